@@ -1,5 +1,5 @@
 //! The cluster benchmark (`ci/bench cluster`). Runs three hosts and three etcd members on this machine. The baseline is
-//! a bare etcd client, built from `src/replication/engine.rs`, whose runs alternate with Strongroom's. Prints the
+//! a bare etcd client, built from `src/replication/etcd_client.rs`, whose runs alternate with Strongroom's. Prints the
 //! ratios, and exits with 1 if a performance target is missed.
 //!
 //! Usage: `cluster MODULE.so [RECORDS]`. The `strongroom` executable must be in the same directory as the module.
@@ -14,7 +14,7 @@ mod promises;
 mod work;
 
 use hosts::Hosts;
-use promises::{Promises, load};
+use promises::{PerformanceTargets, load_average};
 
 fn main() {
     let mut arguments = std::env::args().skip(1).filter(|argument| !argument.starts_with("--"));
@@ -22,26 +22,26 @@ fn main() {
     let records: usize = arguments.next().map_or(100_000, |number| number.parse().expect("a number"));
     // For profiling: `ONLY=stream`, for example, runs only that benchmark and its prerequisites.
     let only = std::env::var("ONLY").unwrap_or_default();
-    let wanted = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
-    let mut promises = Promises::default();
-    println!("Three hosts, three members of etcd, one machine; load before: {}", load());
+    let is_selected = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
+    let mut targets = PerformanceTargets::default();
+    println!("Three hosts, three members of etcd, one machine; load before: {}", load_average());
     let mut hosts = Hosts::new(module.as_ref());
-    if wanted("latency") {
-        work::latency(&mut hosts, &mut promises);
+    if is_selected("latency") {
+        work::measure_latency(&mut hosts, &mut targets);
     }
-    if wanted("stream") || wanted("catch-up") || wanted("join") {
-        work::stream(&mut hosts, records, &mut promises);
+    if is_selected("stream") || is_selected("catch-up") || is_selected("join") {
+        work::measure_send_throughput(&mut hosts, records, &mut targets);
     }
-    if wanted("catch-up") {
-        work::catch_up(&mut hosts, records, &mut promises);
+    if is_selected("catch-up") {
+        work::measure_catch_up(&mut hosts, records, &mut targets);
     }
-    if wanted("join") {
-        work::join(&mut hosts, records, &mut promises);
+    if is_selected("join") {
+        work::measure_join(&mut hosts, records, &mut targets);
     }
-    if wanted("signing") {
-        work::signing(&mut hosts, records.min(10_000), &mut promises);
+    if is_selected("signing") {
+        work::measure_signing_under_replication(&mut hosts, records.min(10_000), &mut targets);
     }
-    println!("\nload after: {}; {} promises broken", load(), promises.broken);
+    println!("\nload after: {}; {} promises broken", load_average(), targets.missed);
     drop(hosts);
-    std::process::exit(i32::from(promises.broken > 0));
+    std::process::exit(i32::from(targets.missed > 0));
 }

@@ -13,11 +13,11 @@ mod promises;
 #[path = "hosts/site.rs"]
 mod site;
 
-use crowd::Crowd;
+use crowd::WorkerGroup;
 use pkcs11_tests::Module;
-use pkcs11_tests::network::{Host, program};
-use promises::{Promises, costs_of, milliseconds, share};
-use site::{EC, RSA, Signer, Site};
+use pkcs11_tests::network::{Host, load_client_module};
+use promises::{PerformanceTargets, milliseconds, percentile_ms, resource_usage_of};
+use site::{Deployment, EC, RSA, Signer};
 use std::time::{Duration, Instant};
 
 const THREADS: usize = 16;
@@ -27,12 +27,12 @@ const PROGRAMS: usize = 20;
 
 /// The number and duration of the measurements.
 #[derive(Clone, Copy)]
-struct Effort {
+struct RunSettings {
     rounds: usize,
     /// How long each side of a ratio runs in a round.
     time: Duration,
     /// How many times a host is killed, and how many times one is paused with SIGSTOP.
-    deaths: usize,
+    failures: usize,
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -47,45 +47,46 @@ fn compare(rounds: usize, mut round: impl FnMut() -> [f64; 2]) -> [f64; 3] {
     [0, 1, 2].map(|column| median(all.iter().map(|row| row[column]).collect()))
 }
 
-fn second_host(site: &Site, effort: Effort, promises: &mut Promises) {
+fn measure_second_host(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTargets) {
     println!("\nRSA-4096 signatures of {THREADS} threads.");
     println!("Two services on one token's file stand for two hosts, each held to one processor by taskset.");
-    let processors = site::processors();
+    let processors = site::allowed_cpus();
     assert!(processors.len() > 1, "two hosts need two processors");
-    let hosts = [0, 1].map(|place| site.host_on(processors[place]));
+    let hosts = [0, 1].map(|place| site.start_pinned_host(processors[place]));
     let signers = [&[&hosts[0]][..], &[&hosts[0], &hosts[1]]]
-        .map(|hosts| Signer::new(program(&site.client(hosts)), RSA));
-    let rate = |signer: &Signer| signer.rate(THREADS, effort.time);
+        .map(|hosts| Signer::new(load_client_module(&site.client(hosts)), RSA));
+    let rate = |signer: &Signer| signer.rate(THREADS, settings.time);
     // Warm-up, so that connection setup is not measured.
     for signer in &signers {
-        signer.count(THREADS, effort.time / 2);
+        signer.count(THREADS, settings.time / 2);
     }
-    let [one, two, ratio] = compare(effort.rounds, || signers.each_ref().map(rate));
+    let [one, two, ratio] = compare(settings.rounds, || signers.each_ref().map(rate));
     println!("  a second: {one:.0} at one host, {two:.0} at two");
     println!("  calls that they answered in all: {} and {}", hosts[0].calls(), hosts[1].calls());
     promises.at_least("two hosts, times one", ratio, 1.8);
 }
 
-fn tls(site: &Site, effort: Effort, promises: &mut Promises) {
+fn tls(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTargets) {
     println!(
         "\nP-256 signatures of one thread at one service, over its Unix socket and over TLS on loopback:"
     );
     let host = Host::start(&site.config);
     let signers = [host.service().client.clone(), site.client(&[&host])]
-        .map(|config| Signer::new(program(&config), EC));
+        .map(|config| Signer::new(load_client_module(&config), EC));
     let [socket, tls, ratio] =
-        compare(effort.rounds, || signers.each_ref().map(|one| one.rate(1, effort.time)));
+        compare(settings.rounds, || signers.each_ref().map(|one| one.rate(1, settings.time)));
     println!("  a second: {socket:.0} over the socket, {tls:.0} over TLS");
     promises.at_least("TLS, of the socket's rate", ratio, 0.7);
 
-    let both = [std::process::id(), host.service().process()];
-    let used = || both.map(|process| costs_of(process).expect("it runs").processor).iter().sum::<Duration>();
+    let both = [std::process::id(), host.service().pid()];
+    let used =
+        || both.map(|process| resource_usage_of(process).expect("it runs").cpu_time).iter().sum::<Duration>();
     let cost = |signer: &Signer| {
         let before = used();
-        let count = signer.count(1, effort.time);
+        let count = signer.count(1, settings.time);
         (used() - before).as_secs_f64() * 1e6 / count as f64
     };
-    let [socket, tls, ratio] = compare(effort.rounds, || signers.each_ref().map(cost));
+    let [socket, tls, ratio] = compare(settings.rounds, || signers.each_ref().map(cost));
     println!(
         "  processor time of program and service for each: {socket:.0} µs over the socket, {tls:.0} µs over TLS"
     );
@@ -93,13 +94,13 @@ fn tls(site: &Site, effort: Effort, promises: &mut Promises) {
 }
 
 /// Kills or pauses a host, and returns the latency of the next signature for each program that was using it.
-fn after_death(site: &Site, is_silent: bool) -> Vec<Duration> {
+fn failover_latencies(site: &Deployment, is_silent: bool) -> Vec<Duration> {
     let mut hosts = [(); 2].map(|()| Host::start(&site.config));
     let client = site.client(&hosts.each_ref());
     // A program chooses its host at random, and a single thread then sticks to it.
     let programs = (0..PROGRAMS).map(|_| {
         let before = hosts.each_ref().map(Host::calls);
-        let program = Crowd::gather(1, || {
+        let program = WorkerGroup::spawn(1, || {
             let signer = Signer::in_own_process(&client);
             (0..20).for_each(|_| signer.sign(signer.session));
             move || signer.sign(signer.session)
@@ -107,36 +108,43 @@ fn after_death(site: &Site, is_silent: bool) -> Vec<Duration> {
         let [first, second] = [0, 1].map(|place| hosts[place].calls() - before[place]);
         (usize::from(second > first), program)
     });
-    let mut programs: Vec<(usize, Crowd)> = programs.collect();
+    let mut programs: Vec<(usize, WorkerGroup)> = programs.collect();
     let dying = programs[0].0;
     programs.retain(|(host, _)| *host == dying);
     if is_silent {
-        hosts[dying].service().hang()
+        hosts[dying].service().freeze()
     } else {
         hosts[dying].kill()
     }
-    programs.iter_mut().for_each(|(_, program)| program.go());
-    programs.iter_mut().map(|(_, program)| program.times().pop().expect("a signature failed")).collect()
+    programs.iter_mut().for_each(|(_, program)| program.release());
+    programs
+        .iter_mut()
+        .map(|(_, program)| program.wait_for_durations().pop().expect("a signature failed"))
+        .collect()
 }
 
-fn deaths(site: &Site, effort: Effort, promises: &mut Promises) {
-    println!("\nA program's first signature after its host died, in {} deaths of each kind:", effort.deaths);
+fn deaths(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTargets) {
+    println!(
+        "\nA program's first signature after its host died, in {} deaths of each kind:",
+        settings.failures
+    );
     for (death, is_silent) in [("kill -9", false), ("SIGSTOP", true)] {
-        let mut times: Vec<_> = (0..effort.deaths).flat_map(|_| after_death(site, is_silent)).collect();
-        let [half, most, all] = [50, 99, 100].map(|of_hundred| share(&mut times, of_hundred));
+        let mut times: Vec<_> =
+            (0..settings.failures).flat_map(|_| failover_latencies(site, is_silent)).collect();
+        let [half, most, all] = [50, 99, 100].map(|of_hundred| percentile_ms(&mut times, of_hundred));
         println!("  {death}, {} programs: half after {half:.0} ms, all after {all:.0} ms", times.len());
         promises.at_most(&format!("{death}: 99 of 100 after seconds"), most / 1e3, 2.0);
     }
 }
 
-fn wave(site: &Site, promises: &mut Promises) {
+fn measure_connection_burst(site: &Deployment, promises: &mut PerformanceTargets) {
     println!("\n{CLIENTS} processes with one client's certificate come to one host at once.");
     println!("Each makes a TLS connection, logs in with a password that costs little to check, and signs:");
     let host = Host::start(&site.config);
     let client = site.client(&[&host]);
     // Loaded before forking, so that the processes share the library's pages. It is not initialised yet.
     let _library = Module::load();
-    let mut crowd = Crowd::gather(CLIENTS, || {
+    let mut crowd = WorkerGroup::spawn(CLIENTS, || {
         || {
             let signer = Signer::in_own_process(&client);
             signer.sign(signer.session);
@@ -145,8 +153,8 @@ fn wave(site: &Site, promises: &mut Promises) {
         }
     });
     let begun = Instant::now();
-    crowd.go();
-    let served = crowd.times().len();
+    crowd.release();
+    let served = crowd.wait_for_durations().len();
     let took = milliseconds(begun.elapsed()) / 1e3;
     let logins = host.connections().iter().filter(|row| row["users"] != "").count();
     println!("  the host has {logins} programs that are logged in");
@@ -159,18 +167,18 @@ fn main() {
         std::env::var_os("STRONGROOM_MODULE").is_some(),
         "the debug build is no measure: use ci/bench hosts"
     );
-    let effort = match std::env::args().any(|argument| argument == "--quick") {
-        true => Effort { rounds: 1, time: Duration::from_secs(1), deaths: 1 },
-        false => Effort { rounds: 5, time: Duration::from_secs(2), deaths: 15 },
+    let settings = match std::env::args().any(|argument| argument == "--quick") {
+        true => RunSettings { rounds: 1, time: Duration::from_secs(1), failures: 1 },
+        false => RunSettings { rounds: 5, time: Duration::from_secs(2), failures: 15 },
     };
-    let mut promises = Promises::default();
-    println!("Hosts and their clients on one machine; load before: {}", promises::load());
-    let site = Site::new();
-    second_host(&site, effort, &mut promises);
-    tls(&site, effort, &mut promises);
-    deaths(&site, effort, &mut promises);
-    wave(&site, &mut promises);
-    println!("\nload after: {}; {} promises broken", promises::load(), promises.broken);
+    let mut promises = PerformanceTargets::default();
+    println!("Hosts and their clients on one machine; load before: {}", promises::load_average());
+    let site = Deployment::new();
+    measure_second_host(&site, settings, &mut promises);
+    tls(&site, settings, &mut promises);
+    deaths(&site, settings, &mut promises);
+    measure_connection_burst(&site, &mut promises);
+    println!("\nload after: {}; {} promises broken", promises::load_average(), promises.missed);
     drop(site);
-    std::process::exit(i32::from(promises.broken > 0));
+    std::process::exit(i32::from(promises.missed > 0));
 }

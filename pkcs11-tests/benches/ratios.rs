@@ -33,17 +33,17 @@ mod task;
 mod trip;
 
 use cryptoki_sys::{CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP, CKM_HKDF_DERIVE, CKM_SP800_108_COUNTER_KDF};
-use report::{Line, Report};
+use report::{Report, ResultRow};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use subject::Subject;
-use task::{Pair::*, Task, Task::*};
+use task::{KeyPairType::*, Task, Task::*};
 
 const PASS_TIME: Duration = Duration::from_millis(150);
 
 /// The benchmarks: name, task, and the target for our minimum throughput relative to the raw primitive (0 for no
 /// target).
-const WORK: &[(&str, Task, f64)] = &[
+const BENCHMARKS: &[(&str, Task, f64)] = &[
     ("RSA-2048 sign", Sign(Rsa(2048)), 0.96),
     ("RSA-3072 sign", Sign(Rsa(3072)), 0.96),
     ("RSA-4096 sign", Sign(Rsa(4096)), 0.96),
@@ -81,26 +81,26 @@ const WORK: &[(&str, Task, f64)] = &[
 ];
 
 /// The target for a call's maximum overhead over the raw primitive on 64 bytes, in microseconds.
-const MORE: f64 = 1.0;
+const MAX_OVERHEAD_MICROS: f64 = 1.0;
 
 /// Performs one operation, and returns whether it succeeded. Boxed, so that all subjects have the same type.
 pub type Operation<'a> = Box<dyn FnMut() -> bool + 'a>;
 
 /// Returns this thread's CPU time, which excludes the machine's other jobs.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// Runs one pass, and returns the operations per second.
-fn pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
-    let (start, mut count, mut batch) = (processor_time(), 0u64, 1u64);
+fn run_pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
+    let (start, mut count, mut batch) = (thread_cpu_time(), 0u64, 1u64);
     loop {
         for _ in 0..batch {
             assert!(operation(), "an operation that went well before");
         }
         count += batch;
-        let spent = processor_time() - start;
+        let spent = thread_cpu_time() - start;
         if spent >= length {
             return count as f64 / spent.as_secs_f64();
         }
@@ -111,12 +111,12 @@ fn pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
 }
 
 /// Runs alternating passes, and returns each subject's median rate, or `None` if it does not support the task.
-fn race(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>> {
+fn median_rates(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>> {
     let (passes, length) = if quick { (3, PASS_TIME / 5) } else { (7, PASS_TIME) };
     let mut rates = vec![Vec::new(); subjects.len()];
     for _ in 0..passes {
         for (subject, rates) in subjects.iter_mut().zip(&mut rates) {
-            rates.extend(subject.as_mut().map(|operation| pass(operation, length)));
+            rates.extend(subject.as_mut().map(|operation| run_pass(operation, length)));
         }
     }
     let median = |mut rates: Vec<f64>| {
@@ -127,13 +127,13 @@ fn race(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>>
 }
 
 /// Runs the rows of `BENCHMARKS` whose name contains `only`. Our module is also measured with a token key.
-fn measure(subjects: &[Subject], quick: bool, only: &str, broken: &mut Vec<String>) -> Report {
+fn measure(subjects: &[Subject], quick: bool, only: &str, missed_targets: &mut Vec<String>) -> Report {
     let openssl = openssl::Openssl::load();
     let names = ["aws-lc", "openssl", "rustcrypto"].into_iter();
     let names = names.chain(subjects.iter().map(|subject| &subject.name[..])).map(str::to_owned).collect();
     let mut report = Report { subjects: names, lines: Vec::new() };
-    report.head();
-    for (name, task, promise) in WORK.iter().filter(|(name, ..)| name.contains(only)) {
+    report.print_header();
+    for (name, task, promise) in BENCHMARKS.iter().filter(|(name, ..)| name.contains(only)) {
         let mut racing = vec![raw::operation(*task), openssl.operation(*task), rustcrypto::operation(*task)];
         for subject in subjects {
             let key = subject.key(*task, false);
@@ -143,14 +143,15 @@ fn measure(subjects: &[Subject], quick: bool, only: &str, broken: &mut Vec<Strin
             (&subjects[0], !matches!(task, Digest(..) | Random(_) | Session | SessionInfo));
         let stored = needs_key.then(|| ours.key(*task, true)).flatten();
         racing.push(stored.and_then(|key| ours.operation(ours.session, *task, key)));
-        let mut rates = race(&mut racing, quick);
-        let line = Line { name, promise: *promise, stored: rates.pop().flatten(), rates };
-        let of_raw = [line.over(0), line.stored.zip(line.rates[0]).map(|(stored, raw)| stored / raw)];
+        let mut rates = median_rates(&mut racing, quick);
+        let line = ResultRow { name, target_ratio: *promise, token_key_rate: rates.pop().flatten(), rates };
+        let of_raw =
+            [line.ratio_to(0), line.token_key_rate.zip(line.rates[0]).map(|(stored, raw)| stored / raw)];
         if let Some(over) = of_raw.into_iter().flatten().reduce(f64::min).filter(|over| over < promise) {
-            broken.push(format!("{name}: {over:.2} of raw, promised {promise:.2}"));
+            missed_targets.push(format!("{name}: {over:.2} of raw, promised {promise:.2}"));
         }
         if let Some((ours, best)) = line.ours().zip(line.best_peer()).filter(|(ours, best)| ours < best) {
-            broken.push(format!("{name}: {:.2} of the best peer", ours / best));
+            missed_targets.push(format!("{name}: {:.2} of the best peer", ours / best));
         }
         report.add(line);
     }
@@ -204,51 +205,51 @@ fn main() {
     let path = &modules.first().expect("a module").1;
     let tool = Path::new(path).with_file_name("strongroom");
     let mut subjects: Vec<Subject> = modules.iter().map(|(name, path)| Subject::load(name, path)).collect();
-    let mut broken = Vec::new();
+    let mut missed_targets = Vec::new();
     // For profiling: `ONLY="GCM 1 KiB"` runs only the rows that contain the text, and `ONLY=threads` and the like run
     // one of the sections below.
     let only = std::env::var("ONLY").unwrap_or_default();
-    let asked = |part: &str| part.contains(&only) && !quick;
-    let report = measure(&subjects, quick, &only, &mut broken);
+    let is_selected = |part: &str| part.contains(&only) && !quick;
+    let report = measure(&subjects, quick, &only, &mut missed_targets);
     if let Some(folder) = out {
         std::fs::write(folder.join("speed.json"), report.json()).expect("speed.json");
-        std::fs::write(folder.join("speed.svg"), report.picture()).expect("speed.svg");
+        std::fs::write(folder.join("speed.svg"), report.svg_chart()).expect("speed.svg");
     }
-    if asked("calls") {
-        calls::calls(path, &mut broken);
+    if is_selected("calls") {
+        calls::calls(path, &mut missed_targets);
     }
-    if asked("threads") {
-        scale::threads(&subjects, &mut broken);
+    if is_selected("threads") {
+        scale::threads(&subjects, &mut missed_targets);
     }
-    if asked("processes") {
-        scale::processes(&subjects[0], path, &mut broken);
+    if is_selected("processes") {
+        scale::measure_process_scaling(&subjects[0], path, &mut missed_targets);
     }
-    if asked("service") {
-        service::service(&subjects[0], path, &mut broken);
+    if is_selected("service") {
+        service::measure_service(&subjects[0], path, &mut missed_targets);
     }
-    if asked("trips") {
-        trip::trips(&subjects[0], path, &mut broken);
+    if is_selected("trips") {
+        trip::measure_round_trips(&subjects[0], path, &mut missed_targets);
     }
-    if asked("logins") {
-        people::logins(&mut subjects, &mut broken);
+    if is_selected("logins") {
+        people::measure_logins(&mut subjects, &mut missed_targets);
     }
-    if asked("sharing") {
-        people::sharing(&mut subjects[0], &tool, &mut broken);
+    if is_selected("sharing") {
+        people::measure_shared_key_signing(&mut subjects[0], &tool, &mut missed_targets);
         subjects[0].restart(true);
     }
-    if asked("listing") {
-        people::listing(&tool, &mut broken);
+    if is_selected("listing") {
+        people::measure_user_listing(&tool, &mut missed_targets);
     }
-    if asked("durable") {
-        objects::durable(&subjects[0], &mut broken);
+    if is_selected("durable") {
+        objects::measure_durable_writes(&subjects[0], &mut missed_targets);
     }
-    if asked("objects") {
-        objects::objects(&mut subjects, objects.unwrap_or(10_000), &mut broken);
+    if is_selected("objects") {
+        objects::objects(&mut subjects, objects.unwrap_or(10_000), &mut missed_targets);
     }
     println!();
-    for promise in &broken {
+    for promise in &missed_targets {
         println!("BROKEN PROMISE: {promise}");
     }
-    println!("{} promises broken", broken.len());
-    std::process::exit(i32::from(!broken.is_empty()));
+    println!("{} promises broken", missed_targets.len());
+    std::process::exit(i32::from(!missed_targets.is_empty()));
 }

@@ -1,7 +1,7 @@
 //! AWS CloudHSM's mechanism numbers (`include/strongroom.h`), and the parameter of its SP 800-108 derivation, which
 //! differs from the standard's.
 
-use crate::derivation::kept;
+use crate::derivation::leak_copy;
 use crate::params::with;
 use cryptoki_sys::*;
 
@@ -16,7 +16,7 @@ pub const CLOUDHSM_WRAP_ZERO_PAD: CK_MECHANISM_TYPE = CKM_VENDOR_DEFINED | 0x216
 /// A field of the PRF's input data: a counter, a byte string, or the total length of the derived keys. The numbers are
 /// widths in bits.
 #[derive(Clone, Copy)]
-pub enum Field<'a> {
+pub enum PrfDataField<'a> {
     Counter(CK_ULONG),
     Bytes(&'a [u8]),
     Length(CK_ULONG),
@@ -31,15 +31,19 @@ struct KdfParams {
 }
 
 /// Builds CloudHSM's SP 800-108 mechanism. Each entry of `fields` pairs a `CK_PRF_DATA_PARAM` type code with its value.
-pub fn kdf(prf: CK_MECHANISM_TYPE, fields: &[(CK_ULONG, Field)]) -> CK_MECHANISM {
-    let one = |(kind, field): &(CK_ULONG, Field)| {
+pub fn kdf(prf: CK_MECHANISM_TYPE, fields: &[(CK_ULONG, PrfDataField)]) -> CK_MECHANISM {
+    let one = |(kind, field): &(CK_ULONG, PrfDataField)| {
         let bytes = match field {
-            Field::Counter(bits) => bits.to_ne_bytes().to_vec(),
-            Field::Bytes(bytes) => bytes.to_vec(),
-            Field::Length(bits) => [1, *bits].map(CK_ULONG::to_ne_bytes).concat(),
+            PrfDataField::Counter(bits) => bits.to_ne_bytes().to_vec(),
+            PrfDataField::Bytes(bytes) => bytes.to_vec(),
+            PrfDataField::Length(bits) => [1, *bits].map(CK_ULONG::to_ne_bytes).concat(),
         };
-        CK_PRF_DATA_PARAM { type_: *kind, pValue: kept(&bytes).cast(), ulValueLen: bytes.len() as CK_ULONG }
+        CK_PRF_DATA_PARAM {
+            type_: *kind,
+            pValue: leak_copy(&bytes).cast(),
+            ulValueLen: bytes.len() as CK_ULONG,
+        }
     };
     let listed: Vec<CK_PRF_DATA_PARAM> = fields.iter().map(one).collect();
-    with(CLOUDHSM_KDF, KdfParams { prf, count: listed.len() as CK_ULONG, first: kept(&listed) })
+    with(CLOUDHSM_KDF, KdfParams { prf, count: listed.len() as CK_ULONG, first: leak_copy(&listed) })
 }

@@ -1,21 +1,21 @@
 //! Builders for the parameters of key derivation mechanisms, and helpers that derive keys. The parameters are leaked,
 //! so their pointers stay valid until the process exits.
 
-use crate::cloudhsm::{self, CLOUDHSM_KDF, Field};
+use crate::cloudhsm::{self, CLOUDHSM_KDF, PrfDataField};
 use crate::keys::{Attribute, no, number, template, yes};
-use crate::params::{remember, with};
+use crate::params::{register_buffer, with};
 use crate::{Module, Result, call, check};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 
 /// Returns a pointer to a leaked copy of `items`, or NULL if `items` is empty.
-pub fn kept<T: Clone + 'static>(items: &[T]) -> *mut T {
+pub fn leak_copy<T: Clone + 'static>(items: &[T]) -> *mut T {
     if items.is_empty() {
         return null_mut();
     }
-    let kept = Box::leak(items.to_vec().into_boxed_slice());
-    remember(kept.as_ptr().addr(), size_of_val(kept));
-    kept.as_mut_ptr()
+    let leak_copy = Box::leak(items.to_vec().into_boxed_slice());
+    register_buffer(leak_copy.as_ptr().addr(), size_of_val(leak_copy));
+    leak_copy.as_mut_ptr()
 }
 
 pub fn ecdh(kind: CK_MECHANISM_TYPE, kdf: CK_EC_KDF_TYPE, shared: &[u8], point: &[u8]) -> CK_MECHANISM {
@@ -24,9 +24,9 @@ pub fn ecdh(kind: CK_MECHANISM_TYPE, kdf: CK_EC_KDF_TYPE, shared: &[u8], point: 
         CK_ECDH1_DERIVE_PARAMS {
             kdf,
             ulSharedDataLen: shared.len() as CK_ULONG,
-            pSharedData: kept(shared),
+            pSharedData: leak_copy(shared),
             ulPublicDataLen: point.len() as CK_ULONG,
-            pPublicData: kept(point),
+            pPublicData: leak_copy(point),
         },
     )
 }
@@ -45,13 +45,13 @@ pub const HKDF: CK_HKDF_PARAMS = CK_HKDF_PARAMS {
 };
 
 /// Builds CKM_CONCATENATE_BASE_AND_DATA or a similar mechanism, with `text` as its data.
-pub fn joined(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
-    with(kind, CK_KEY_DERIVATION_STRING_DATA { pData: kept(text), ulLen: text.len() as CK_ULONG })
+pub fn with_string_data(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
+    with(kind, CK_KEY_DERIVATION_STRING_DATA { pData: leak_copy(text), ulLen: text.len() as CK_ULONG })
 }
 
 /// Builds a KDF mechanism that takes `text` as HKDF's info, SP 800-108's data or PBKDF2's password.
 pub fn kdf(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
-    let (pointer, length) = (kept(text), text.len() as CK_ULONG);
+    let (pointer, length) = (leak_copy(text), text.len() as CK_ULONG);
     match kind {
         CKM_HKDF_DERIVE | CKM_HKDF_DATA => {
             with(kind, CK_HKDF_PARAMS { pInfo: pointer, ulInfoLen: length, ..HKDF })
@@ -60,7 +60,7 @@ pub fn kdf(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
             kind,
             CK_PKCS5_PBKD2_PARAMS2 {
                 saltSource: CKZ_SALT_SPECIFIED,
-                pSaltSourceData: kept(b"salt").cast(),
+                pSaltSourceData: leak_copy(b"salt").cast(),
                 ulSaltSourceDataLen: 4,
                 iterations: 1000,
                 prf: CKP_PKCS5_PBKD2_HMAC_SHA256,
@@ -73,27 +73,33 @@ pub fn kdf(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
         CKM_SP800_108_COUNTER_KDF => {
             sp800_108(kind, CKM_SHA256_HMAC, &[counter(CK_SP800_108_ITERATION_VARIABLE, 32), data(text)], b"")
         }
-        CLOUDHSM_KDF => cloudhsm::kdf(CKM_SHA256_HMAC, &[(1, Field::Counter(32)), (3, Field::Bytes(text))]),
-        _ => sp800_108(kind, CKM_SHA256_HMAC, &[chain(), data(text)], b""),
+        CLOUDHSM_KDF => {
+            cloudhsm::kdf(CKM_SHA256_HMAC, &[(1, PrfDataField::Counter(32)), (3, PrfDataField::Bytes(text))])
+        }
+        _ => sp800_108(kind, CKM_SHA256_HMAC, &[iteration_variable(), data(text)], b""),
     }
 }
 
 /// The iteration variable of feedback and double-pipeline mode.
-pub fn chain() -> CK_PRF_DATA_PARAM {
+pub fn iteration_variable() -> CK_PRF_DATA_PARAM {
     CK_PRF_DATA_PARAM { type_: CK_SP800_108_ITERATION_VARIABLE, pValue: null_mut(), ulValueLen: 0 }
 }
 
 pub fn data(bytes: &[u8]) -> CK_PRF_DATA_PARAM {
     CK_PRF_DATA_PARAM {
         type_: CK_SP800_108_BYTE_ARRAY,
-        pValue: kept(bytes).cast(),
+        pValue: leak_copy(bytes).cast(),
         ulValueLen: bytes.len() as CK_ULONG,
     }
 }
 
 /// Builds an SP 800-108 data parameter whose value is a structure.
 pub fn field<T: Clone + 'static>(kind: CK_PRF_DATA_TYPE, value: T) -> CK_PRF_DATA_PARAM {
-    CK_PRF_DATA_PARAM { type_: kind, pValue: kept(&[value]).cast(), ulValueLen: size_of::<T>() as CK_ULONG }
+    CK_PRF_DATA_PARAM {
+        type_: kind,
+        pValue: leak_copy(&[value]).cast(),
+        ulValueLen: size_of::<T>() as CK_ULONG,
+    }
 }
 
 /// Builds a big-endian counter that is `bits` wide: the iteration variable in counter mode, or an additional counter in
@@ -119,14 +125,14 @@ pub fn sp800_108(
     fields: &[CK_PRF_DATA_PARAM],
     initial: &[u8],
 ) -> CK_MECHANISM {
-    let (count, first) = (fields.len() as CK_ULONG, kept(fields));
+    let (count, first) = (fields.len() as CK_ULONG, leak_copy(fields));
     if kind == CKM_SP800_108_FEEDBACK_KDF {
         let parameter = CK_SP800_108_FEEDBACK_KDF_PARAMS {
             prfType: prf,
             ulNumberOfDataParams: count,
             pDataParams: first,
             ulIVLen: initial.len() as CK_ULONG,
-            pIV: kept(initial),
+            pIV: leak_copy(initial),
             ulAdditionalDerivedKeys: 0,
             pAdditionalDerivedKeys: null_mut(),
         };

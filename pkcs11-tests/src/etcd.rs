@@ -2,8 +2,8 @@
 //! partition its members, exhaust its storage quota, and restore it from a snapshot. Needs Debian's etcd-server,
 //! etcd-client and openssl.
 
-use crate::links::{self, Links};
-use crate::wires::{Mine, Wires};
+use crate::fault_proxy::{FaultProxies, KillTrigger};
+use crate::links::{self, PeerLinks};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use std::io::Write;
 use std::net::TcpListener;
@@ -19,22 +19,22 @@ const PASSWORD: &str = "engine-pw-1";
 const ROOT: &str = "root:root-pw-1";
 
 pub struct Etcd {
-    folder: PathBuf,
+    directory: PathBuf,
     ports: Vec<u16>,
     peers: Vec<u16>,
     /// The connections between the members.
-    pub links: Links,
+    pub links: PeerLinks,
     /// Counts the traffic between the members, and between members and hosts.
-    pub mine: Arc<Mine>,
+    pub traffic: Arc<KillTrigger>,
     members: Vec<Option<Child>>,
     options: Vec<String>,
 }
 
 /// Returns a free port below the kernel's ephemeral range, so that a killed member can bind it again on restart.
 fn free_port() -> u16 {
-    static ASKED: AtomicU32 = AtomicU32::new(0);
+    static COUNTER: AtomicU32 = AtomicU32::new(0);
     loop {
-        let number = std::process::id().wrapping_mul(37).wrapping_add(ASKED.fetch_add(1, Relaxed));
+        let number = std::process::id().wrapping_mul(37).wrapping_add(COUNTER.fetch_add(1, Relaxed));
         let port = 10_000 + (number % 22_000) as u16;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
@@ -56,8 +56,8 @@ fn run(command: &mut Command) -> Output {
 
 /// Creates a CA and one certificate for all endpoints, valid for 127.0.0.1 and for the members' peer addresses. Also
 /// creates a certificate without a common name, because etcd's HTTP gateway rejects certificates that have one.
-fn certificates(folder: &Path) {
-    let openssl = |words: &str| run(Command::new("openssl").current_dir(folder).args(words.split(' ')));
+fn create_certificates(directory: &Path) {
+    let openssl = |args: &str| run(Command::new("openssl").current_dir(directory).args(args.split(' ')));
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
     openssl(&format!("req -x509 {key} -keyout ca.key -out ca.pem -days 2 -subj /CN=test-ca"));
     openssl(&format!("req -new {key} -keyout host.key -out host.csr -subj /CN={USER}"));
@@ -65,7 +65,7 @@ fn certificates(folder: &Path) {
     let members: String =
         (0..links::MEMBERS).map(|member| format!(",IP:{}", links::address(member))).collect();
     let usage = format!("subjectAltName=IP:127.0.0.1{members}\nextendedKeyUsage=serverAuth,clientAuth\n");
-    std::fs::write(folder.join("usage"), usage).expect("file");
+    std::fs::write(directory.join("usage"), usage).expect("file");
     for name in ["host", "nameless"] {
         let signed = "-CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile usage";
         openssl(&format!("x509 -req -in {name}.csr {signed} -out {name}.pem"));
@@ -74,23 +74,24 @@ fn certificates(folder: &Path) {
 
 impl Etcd {
     /// Starts the members, waits until they have elected a leader, and enables authentication.
-    pub fn start(folder: &Path) -> Etcd {
-        Etcd::start_with(folder, &[])
+    pub fn start(directory: &Path) -> Etcd {
+        Etcd::start_with(directory, &[])
     }
 
     /// Like [`Etcd::start`], but passes these extra options to each member.
-    pub fn start_with(folder: &Path, options: &[&str]) -> Etcd {
-        certificates(folder);
-        std::fs::write(folder.join("engine.pw"), PASSWORD).expect("password");
+    pub fn start_with(directory: &Path, options: &[&str]) -> Etcd {
+        create_certificates(directory);
+        std::fs::write(directory.join("engine.pw"), PASSWORD).expect("password");
         let ports = (0..links::MEMBERS).map(|_| free_port()).collect();
         let peers: Vec<u16> = (0..links::MEMBERS).map(|_| free_port()).collect();
-        let mine = Arc::default();
-        let links = Links::new(&peers, &mine);
+        let traffic = Arc::default();
+        let links = PeerLinks::new(&peers, &traffic);
         let (members, options) = (vec![None, None, None], options.iter().map(|o| (*o).to_owned()).collect());
-        let mut etcd = Etcd { folder: folder.to_owned(), ports, peers, links, mine, members, options };
+        let mut etcd =
+            Etcd { directory: directory.to_owned(), ports, peers, links, traffic, members, options };
         (0..3).for_each(|member| etcd.start_member(member));
         etcd.wait();
-        for words in [
+        for args in [
             format!("user add {ROOT}"),
             "user grant-role root root".into(),
             format!("user add {USER}:{PASSWORD}"),
@@ -99,8 +100,8 @@ impl Etcd {
             format!("user grant-role {USER} strongroom"),
             "auth enable".into(),
         ] {
-            let words: Vec<&str> = words.split(' ').collect();
-            run(&mut etcd.command(&words, false));
+            let args: Vec<&str> = args.split(' ').collect();
+            run(&mut etcd.command(&args, false));
         }
         etcd
     }
@@ -113,9 +114,9 @@ impl Etcd {
 
     pub fn start_member(&mut self, member: usize) {
         let (client, peer) = (url(self.ports[member]), url(self.peers[member]));
-        let log = std::fs::File::create(self.folder.join(format!("etcd-{member}.log"))).expect("log");
+        let log = std::fs::File::create(self.directory.join(format!("etcd-{member}.log"))).expect("log");
         let child = Command::new("etcd")
-            .current_dir(&self.folder)
+            .current_dir(&self.directory)
             .args(["--name", &format!("m{member}"), "--data-dir", &format!("etcd-{member}")])
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &links::url(member)])
@@ -143,23 +144,25 @@ impl Etcd {
         }
     }
 
-    pub fn process(&self, member: usize) -> u32 {
+    pub fn pid(&self, member: usize) -> u32 {
         self.members[member].as_ref().expect("a member that runs").id()
     }
 
     fn signal(&self, member: usize, signal: i32) {
         // SAFETY: the target is our own child, which has not been reaped.
-        assert_eq!(unsafe { libc::kill(self.process(member) as i32, signal) }, 0);
+        assert_eq!(unsafe { libc::kill(self.pid(member) as i32, signal) }, 0);
     }
 
     /// Returns the index of the member that reports itself as leader, if any.
     pub fn leader(&self) -> Option<usize> {
         (0..links::MEMBERS).find(|member| {
-            let words = ["endpoint", "status", "--write-out=fields"];
-            let said = self.command_to(&self.endpoints()[*member..=*member], &words, true).output();
-            let said =
-                said.map(|said| String::from_utf8_lossy(&said.stdout).into_owned()).unwrap_or_default();
-            let value = |name: &str| said.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
+            let args = ["endpoint", "status", "--write-out=fields"];
+            let printed = self.command_to(&self.endpoints()[*member..=*member], &args, true).output();
+            let printed = printed
+                .map(|printed| String::from_utf8_lossy(&printed.stdout).into_owned())
+                .unwrap_or_default();
+            let value =
+                |name: &str| printed.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
             let (own, leader) = (value("\"MemberID\" : "), value("\"Leader\" : "));
             own.is_some() && own == leader
         })
@@ -183,18 +186,18 @@ impl Etcd {
     }
 
     /// Saves a snapshot of etcd as it is now.
-    pub fn save(&self, name: &str) {
+    pub fn save_snapshot(&self, name: &str) {
         run(&mut self.command_to(&self.endpoints()[..1], &["snapshot", "save", name], true));
     }
 
     /// Restores all members from a snapshot, as an operator would. The cluster's id stays the same.
-    pub fn put_back(&mut self, name: &str) {
+    pub fn restore_snapshot(&mut self, name: &str) {
         for member in 0..3 {
             self.kill_member(member);
             let data = format!("etcd-{member}");
-            std::fs::remove_dir_all(self.folder.join(&data)).expect("data");
+            std::fs::remove_dir_all(self.directory.join(&data)).expect("data");
             let mut restore = Command::new("etcdctl");
-            restore.current_dir(&self.folder).env("ETCDCTL_API", "3");
+            restore.current_dir(&self.directory).env("ETCDCTL_API", "3");
             restore.args(["snapshot", "restore", name, "--name", &format!("m{member}")]);
             restore.args(["--data-dir", &data, "--initial-cluster", &self.cluster()]);
             run(restore.args(["--initial-advertise-peer-urls", &links::url(member)]));
@@ -205,9 +208,9 @@ impl Etcd {
 
     /// Returns etcd's current revision.
     pub fn revision(&self) -> i64 {
-        let said = self.control(&["get", "strongroom/", "--write-out=fields"]).stdout;
-        let said = String::from_utf8(said).expect("text");
-        let revision = said.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+        let printed = self.etcdctl(&["get", "strongroom/", "--write-out=fields"]).stdout;
+        let printed = String::from_utf8(printed).expect("text");
+        let revision = printed.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
         revision.expect("a revision").parse().expect("a number")
     }
 
@@ -216,38 +219,38 @@ impl Etcd {
         self.ports.iter().map(|port| url(*port)).collect()
     }
 
-    fn command(&self, words: &[&str], as_root: bool) -> Command {
-        self.command_to(&self.endpoints(), words, as_root)
+    fn command(&self, args: &[&str], as_root: bool) -> Command {
+        self.command_to(&self.endpoints(), args, as_root)
     }
 
-    fn command_to(&self, endpoints: &[String], words: &[&str], as_root: bool) -> Command {
+    fn command_to(&self, endpoints: &[String], args: &[&str], as_root: bool) -> Command {
         let mut command = Command::new("etcdctl");
-        command.current_dir(&self.folder).env("ETCDCTL_API", "3").stdin(Stdio::null());
+        command.current_dir(&self.directory).env("ETCDCTL_API", "3").stdin(Stdio::null());
         command.args(["--endpoints", &endpoints.join(","), "--cacert", "ca.pem"]);
         command.args(["--cert", "host.pem", "--key", "host.key"]);
         if as_root {
             command.args(["--user", ROOT]);
         }
-        command.args(words);
+        command.args(args);
         command
     }
 
     /// Runs etcdctl as etcd's root user.
-    pub fn control(&self, words: &[&str]) -> Output {
-        run(&mut self.command(words, true))
+    pub fn etcdctl(&self, args: &[&str]) -> Output {
+        run(&mut self.command(args, true))
     }
 
     /// Compacts the history up to now, unless a host has just done so.
     pub fn compact(&self) {
         let mut command = self.command(&["compaction", &self.revision().to_string()], true);
         let ran = command.output().expect("etcdctl");
-        let said = String::from_utf8_lossy(&ran.stderr);
-        assert!(ran.status.success() || said.contains("has been compacted"), "{said}");
+        let printed = String::from_utf8_lossy(&ran.stderr);
+        assert!(ran.status.success() || printed.contains("has been compacted"), "{printed}");
     }
 
     /// Runs etcdctl with `input` on stdin. Returns whether it succeeded.
-    fn feed(&self, words: &[&str], input: &[u8]) -> bool {
-        let mut command = self.command(words, true);
+    fn etcdctl_with_input(&self, args: &[&str], input: &[u8]) -> bool {
+        let mut command = self.command(args, true);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut child = command.spawn().expect("etcdctl");
         child.stdin.take().expect("stdin").write_all(input).expect("input");
@@ -256,41 +259,42 @@ impl Etcd {
 
     /// Writes a value as etcd's root user.
     pub fn put(&self, key: &str, value: &[u8]) {
-        assert!(self.feed(&["put", key], value), "{key}");
+        assert!(self.etcdctl_with_input(&["put", key], value), "{key}");
     }
 
     /// Writes junk under `prefix` until etcd's storage quota is exhausted.
-    pub fn fill_up(&self, prefix: &str) {
+    pub fn exhaust_quota(&self, prefix: &str) {
         let junk = vec![b'x'; 1 << 20];
-        let room = (0..100).take_while(|number| self.feed(&["put", &format!("{prefix}{number}")], &junk));
+        let room = (0..100)
+            .take_while(|number| self.etcdctl_with_input(&["put", &format!("{prefix}{number}")], &junk));
         assert!(room.count() < 100, "it takes everything");
     }
 
     /// Writes junk under all these names in one transaction. etcd must run with `--max-txn-ops`.
     pub fn put_many(&self, names: impl Iterator<Item = String>) {
         let puts: String = names.map(|name| format!("put {name} junk\n")).collect();
-        assert!(self.feed(&["txn"], format!("\n{puts}\n\n").as_bytes()), "a large transaction");
+        assert!(self.etcdctl_with_input(&["txn"], format!("\n{puts}\n\n").as_bytes()), "a large transaction");
     }
 
     /// The names of all keys that begin with `prefix`.
     pub fn keys(&self, prefix: &str) -> Vec<String> {
-        let output = self.control(&["get", prefix, "--prefix", "--keys-only"]);
+        let output = self.etcdctl(&["get", prefix, "--prefix", "--keys-only"]);
         let text = String::from_utf8(output.stdout).expect("names");
         text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
     }
 
     /// Returns whether hosts may compact this etcd's history. Since 3.4.42, 3.5.28 and 3.6.9 only administrators may.
     pub fn lets_hosts_compact(&self) -> bool {
-        let words = ["--user", &format!("{USER}:{PASSWORD}"), "compaction", "1"];
-        let said = self.command(&words, false).output().expect("etcdctl");
-        !String::from_utf8_lossy(&said.stderr).contains("permission denied")
+        let args = ["--user", &format!("{USER}:{PASSWORD}"), "compaction", "1"];
+        let printed = self.command(&args, false).output().expect("etcdctl");
+        !String::from_utf8_lossy(&printed.stderr).contains("permission denied")
     }
 
     /// Writes a key `times` times, as a host does with its status.
-    pub fn put_often(&self, key: &str, times: u32) {
+    pub fn put_repeatedly(&self, key: &str, times: u32) {
         let ask = |call: &str, token: &str, data: serde_json::Value| {
             let mut curl = Command::new("curl");
-            curl.current_dir(&self.folder).args(["--silent", "--fail", "--noproxy", "*"]);
+            curl.current_dir(&self.directory).args(["--silent", "--fail", "--noproxy", "*"]);
             curl.args(["--parallel", "--parallel-max", "300"]);
             curl.args(["--cacert", "ca.pem", "--cert", "nameless.pem", "--key", "host.key"]);
             curl.args(["--header", &format!("Authorization: {token}"), "--data", &data.to_string()]);
@@ -305,14 +309,14 @@ impl Etcd {
     }
 
     /// True if etcd can still return the value that a key had at a revision. Compaction removes old revisions.
-    pub fn has_past(&self, key: &str, revision: u64) -> bool {
+    pub fn has_revision(&self, key: &str, revision: u64) -> bool {
         let read = self.command(&["get", key, "--rev", &revision.to_string()], true).output();
         read.expect("etcdctl").status.success()
     }
 
     /// The value of a key.
     pub fn get(&self, key: &str) -> Vec<u8> {
-        let mut value = self.control(&["get", key, "--print-value-only"]).stdout;
+        let mut value = self.etcdctl(&["get", key, "--print-value-only"]).stdout;
         assert_eq!(value.pop(), Some(b'\n'), "{key} is not there");
         value
     }
@@ -328,48 +332,48 @@ impl Etcd {
     }
 
     /// Simulates a full disk for a member by setting its file size limit (`RLIMIT_FSIZE`) to zero.
-    pub fn leave_no_room(&self, member: usize) {
+    pub fn simulate_full_disk(&self, member: usize) {
         let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
         // SAFETY: sets a limit on our own child, which has not been reaped.
         let set = unsafe {
-            libc::prlimit(self.process(member) as i32, libc::RLIMIT_FSIZE, &none, std::ptr::null_mut())
+            libc::prlimit(self.pid(member) as i32, libc::RLIMIT_FSIZE, &none, std::ptr::null_mut())
         };
         assert_eq!(set, 0);
     }
 
     /// Waits until a member that was started is healthy.
     pub fn wait_for(&self, member: usize) {
-        self.healthy(&self.endpoints()[member..=member]);
+        self.wait_until_healthy(&self.endpoints()[member..=member]);
     }
 
     fn wait(&self) {
-        self.healthy(&self.endpoints());
+        self.wait_until_healthy(&self.endpoints());
     }
 
-    fn healthy(&self, endpoints: &[String]) {
+    fn wait_until_healthy(&self, endpoints: &[String]) {
         let since = Instant::now();
         while !self
             .command_to(endpoints, &["endpoint", "health"], false)
             .output()
             .is_ok_and(|output| output.status.success())
         {
-            assert!(since.elapsed() < Duration::from_secs(60), "etcd does not start: {}", self.last_words());
+            assert!(since.elapsed() < Duration::from_secs(60), "etcd does not start: {}", self.log_tails());
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
     /// Returns the last lines of each member's log.
-    fn last_words(&self) -> String {
+    fn log_tails(&self) -> String {
         let log = |member| {
-            std::fs::read_to_string(self.folder.join(format!("etcd-{member}.log"))).unwrap_or_default()
+            std::fs::read_to_string(self.directory.join(format!("etcd-{member}.log"))).unwrap_or_default()
         };
         let end = |text: String| text.lines().rev().take(5).collect::<Vec<_>>().join("\n");
         (0..links::MEMBERS).map(log).map(end).collect::<Vec<_>>().join("\n\n")
     }
 
     /// Creates fault-injecting TCP proxies from one host to all members.
-    pub fn wires(&self) -> Wires {
-        Wires::new(&self.ports, &self.mine)
+    pub fn wires(&self) -> FaultProxies {
+        FaultProxies::new(&self.ports, &self.traffic)
     }
 }
 

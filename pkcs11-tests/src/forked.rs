@@ -4,31 +4,31 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// A running forked child.
-pub struct Child(libc::pid_t);
+pub struct ForkedChild(libc::pid_t);
 
-impl Child {
+impl ForkedChild {
     /// Forks and runs `f` in the child. The child exits when `f` returns, or is killed by an alarm after 20 seconds.
-    pub fn start(work: impl FnOnce() -> bool) -> Child {
+    pub fn start(f: impl FnOnce() -> bool) -> ForkedChild {
         // SAFETY: the child only calls the module and the operating system, and then exits.
         let child = unsafe { libc::fork() };
         if child == 0 {
             // SAFETY: only sets a timer, which kills the child if it hangs.
             unsafe { libc::alarm(20) };
             // A panic must not unwind out of this block, or the child would continue with the other tests.
-            let well = catch_unwind(AssertUnwindSafe(work)).unwrap_or(false);
+            let succeeded = catch_unwind(AssertUnwindSafe(f)).unwrap_or(false);
             // SAFETY: exits the child without running the parent's exit handlers.
-            unsafe { libc::_exit(i32::from(!well)) };
+            unsafe { libc::_exit(i32::from(!succeeded)) };
         }
         assert!(child > 0, "no child");
-        Child(child)
+        ForkedChild(child)
     }
 
-    pub fn number(&self) -> libc::pid_t {
+    pub fn pid(&self) -> libc::pid_t {
         self.0
     }
 
     /// Waits for the child to exit. Returns whether its closure returned true.
-    pub fn ends_well(self) -> bool {
+    pub fn wait_for_success(self) -> bool {
         let mut status = -1;
         // SAFETY: the child is ours.
         assert_eq!(unsafe { libc::waitpid(self.0, &mut status, 0) }, self.0);

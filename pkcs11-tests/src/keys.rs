@@ -66,7 +66,7 @@ pub const BP384: &[u8] = b"\x06\x09\x2b\x24\x03\x03\x02\x08\x01\x01\x0b";
 
 /// A key pair, or the same secret key in both fields. `public` verifies and encrypts; `private` signs and decrypts.
 #[derive(Clone, Copy, Debug)]
-pub struct Pair {
+pub struct KeyPairHandles {
     pub public: CK_OBJECT_HANDLE,
     pub private: CK_OBJECT_HANDLE,
 }
@@ -113,10 +113,10 @@ impl Module {
         kind: CK_MECHANISM_TYPE,
         public: &[Attribute],
         private: &[Attribute],
-    ) -> Result<Pair> {
+    ) -> Result<KeyPairHandles> {
         let (mut public, mut private) = (template(public), template(private));
         let mut mechanism = CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 };
-        let mut pair = Pair { public: 0, private: 0 };
+        let mut pair = KeyPairHandles { public: 0, private: 0 };
         check(call!(
             self,
             C_GenerateKeyPair,
@@ -211,22 +211,26 @@ impl Module {
 
     /// An AES key of 32 bytes that encrypts, decrypts, signs and verifies.
     pub fn aes(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
-        self.aes_for(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY])
+        self.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY])
     }
 
     /// Generates an AES key with all usages, which requires a token with relaxed key rules.
-    pub fn aes_of_all_uses(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
-        self.aes_for(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY])
+    pub fn aes_with_all_usages(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+        self.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY])
     }
 
     /// An AES key that wraps and unwraps, and cannot be extracted.
-    pub fn aes_to_wrap(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+    pub fn aes_wrapping_key(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let attributes = [number(CKA_VALUE_LEN, 32), yes(CKA_WRAP), yes(CKA_UNWRAP)];
         self.generate(session, CKM_AES_KEY_GEN, &attributes).expect("AES key")
     }
 
     /// Generates an extractable AES key with these usages.
-    pub fn aes_for(&self, session: CK_SESSION_HANDLE, usage: &[CK_ATTRIBUTE_TYPE]) -> CK_OBJECT_HANDLE {
+    pub fn aes_with_usages(
+        &self,
+        session: CK_SESSION_HANDLE,
+        usage: &[CK_ATTRIBUTE_TYPE],
+    ) -> CK_OBJECT_HANDLE {
         let mut attributes = vec![number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
         attributes.extend(usage.iter().copied().map(yes));
         self.generate(session, CKM_AES_KEY_GEN, &attributes).expect("AES key")
@@ -241,31 +245,31 @@ impl Module {
     }
 
     /// Generates a generic secret that can only derive.
-    pub fn root(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+    pub fn derivation_key(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let attributes = [yes(CKA_DERIVE), number(CKA_VALUE_LEN, 48)];
         self.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a root key")
     }
 
     /// An RSA pair that signs and decrypts.
-    pub fn rsa(&self, session: CK_SESSION_HANDLE) -> Pair {
+    pub fn rsa(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [number(CKA_MODULUS_BITS, 2048), yes(CKA_VERIFY), yes(CKA_ENCRYPT)];
         let private = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_DECRYPT, CKA_EXTRACTABLE].map(yes);
         self.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("RSA pair")
     }
 
     /// Generates an RSA key pair that can also wrap and unwrap, which requires a token with relaxed key rules.
-    pub fn rsa_of_all_uses(&self, session: CK_SESSION_HANDLE) -> Pair {
+    pub fn rsa_with_all_usages(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [number(CKA_MODULUS_BITS, 2048), yes(CKA_WRAP), yes(CKA_VERIFY), yes(CKA_ENCRYPT)];
         let private = [CKA_UNWRAP, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DECRYPT, CKA_EXTRACTABLE].map(yes);
         self.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("RSA pair")
     }
 
-    pub fn ec(&self, session: CK_SESSION_HANDLE, params: &[u8]) -> Pair {
+    pub fn ec(&self, session: CK_SESSION_HANDLE, params: &[u8]) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, params)];
         self.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &[yes(CKA_EXTRACTABLE)]).expect("EC pair")
     }
 
-    pub fn x25519(&self, session: CK_SESSION_HANDLE) -> Pair {
+    pub fn x25519(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, X25519)];
         let private = [yes(CKA_EXTRACTABLE)];
         self.generate_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, &public, &private).expect("X25519 pair")
@@ -300,25 +304,35 @@ impl Module {
     }
 
     /// An EC pair that wraps and unwraps by key agreement.
-    pub fn wrapping_pair(&self, session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, params: &[u8]) -> Pair {
+    pub fn wrapping_pair(
+        &self,
+        session: CK_SESSION_HANDLE,
+        kind: CK_MECHANISM_TYPE,
+        params: &[u8],
+    ) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, params), yes(CKA_WRAP)];
         self.generate_pair(session, kind, &public, &[yes(CKA_UNWRAP)]).expect("a pair that wraps")
     }
 
     /// A Diffie-Hellman pair in RFC 7919's group of 2048 bits.
-    pub fn dh(&self, session: CK_SESSION_HANDLE) -> Pair {
+    pub fn dh(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_PRIME, &vectors::ffdhe2048()), bytes(CKA_BASE, &[2])];
         let private = [yes(CKA_EXTRACTABLE)];
         self.generate_pair(session, CKM_DH_PKCS_KEY_PAIR_GEN, &public, &private).expect("DH pair")
     }
 
     /// Generates a key pair with this `CKA_PARAMETER_SET`, and all usages that its key type supports.
-    pub fn of_set(&self, session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> Pair {
+    pub fn pair_with_parameter_set(
+        &self,
+        session: CK_SESSION_HANDLE,
+        kind: CK_MECHANISM_TYPE,
+        set: CK_ULONG,
+    ) -> KeyPairHandles {
         let public = [number(CKA_PARAMETER_SET, set)];
         self.generate_pair(session, kind, &public, &[yes(CKA_EXTRACTABLE)]).expect("a pair of a set")
     }
 
-    pub fn ed(&self, session: CK_SESSION_HANDLE) -> Pair {
+    pub fn ed(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, ED25519)];
         self.generate_pair(session, CKM_EC_EDWARDS_KEY_PAIR_GEN, &public, &[]).expect("Ed25519 pair")
     }

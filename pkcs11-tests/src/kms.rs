@@ -10,8 +10,8 @@ mod proxy;
 mod request;
 
 pub use certificates::Certificates;
-pub use connection::{Answer, Caller, Connection};
-pub use proxy::{Proxy, soon};
+pub use connection::{Connection, HttpResponse, KmsConnector};
+pub use proxy::{Proxy, poll_until_some};
 pub use request::Request;
 
 use base64::Engine;
@@ -36,7 +36,7 @@ pub fn integrity(additional: &[u8], metadata: &[u8], iv: &[u8], ciphertext: &[u8
 
 /// Builds the AAD for AES-GCM: the additional data and the ciphertext metadata, each prefixed by its length. With
 /// `digested`, the additional data is replaced by its SHA-256, as in AWS's sample proxy.
-pub fn authenticated(additional: Option<&[u8]>, metadata: &[u8], digested: bool) -> Vec<u8> {
+pub fn gcm_aad(additional: Option<&[u8]>, metadata: &[u8], digested: bool) -> Vec<u8> {
     let given = additional.unwrap_or_default();
     let inner = match additional {
         Some(data) if digested => Sha256::digest(data).to_vec(),
@@ -48,7 +48,7 @@ pub fn authenticated(additional: Option<&[u8]>, metadata: &[u8], digested: bool)
 
 /// KMS's view of an external key store: its URI path and credentials.
 #[derive(Clone, Debug)]
-pub struct Store {
+pub struct ExternalKeyStore {
     /// Such as `/pay/kms/xks/v1`.
     pub path: String,
     pub region: String,
@@ -56,14 +56,14 @@ pub struct Store {
     pub secret: String,
 }
 
-impl Store {
+impl ExternalKeyStore {
     /// Reads the configuration file that is meant for upload to the KMS console.
-    pub fn read(file: &Path, region: &str) -> Store {
+    pub fn read(file: &Path, region: &str) -> ExternalKeyStore {
         let file: Value =
             serde_json::from_slice(&std::fs::read(file).expect("the console's file")).expect("JSON");
         let text = |value: &Value| value.as_str().expect("a text").to_owned();
         let credential = &file["XksProxyAuthenticationCredential"];
-        Store {
+        ExternalKeyStore {
             path: text(&file["XksProxyUriPath"]),
             region: region.to_owned(),
             access_key_id: text(&credential["AccessKeyId"]),

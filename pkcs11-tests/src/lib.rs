@@ -7,28 +7,28 @@
 // `call!` puts its callers' expressions into an unsafe block, which saves this client much repetition.
 #![allow(clippy::macro_metavars_in_unsafe)]
 
-pub mod alone;
-pub mod chance;
 pub mod clock;
 pub mod cloudhsm;
 pub mod derivation;
+pub mod descriptor_reuse;
 pub mod etcd;
+pub mod exclusive;
+pub mod fault_proxy;
 pub mod forked;
 pub mod ike;
 pub mod keys;
 pub mod kms;
 pub mod links;
+pub mod model_based;
 pub mod native;
 pub mod network;
-pub mod own_files;
 pub mod params;
-pub mod promises;
 pub mod role;
+pub mod seeded_rng;
 pub mod service;
 pub mod steps;
 pub mod tls;
 pub mod vectors;
-pub mod wires;
 
 use cryptoki_sys::*;
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ macro_rules! call {
 }
 
 /// The function table of PKCS#11 3.2, if the module has one.
-fn newest(library: &libloading::Library) -> Option<*mut CK_FUNCTION_LIST_3_2> {
+fn function_list_3_2(library: &libloading::Library) -> Option<*mut CK_FUNCTION_LIST_3_2> {
     type GetInterface =
         unsafe extern "C" fn(*mut CK_UTF8CHAR, *mut CK_VERSION, *mut *mut CK_INTERFACE, CK_FLAGS) -> CK_RV;
     let (mut interface, mut version) = (null_mut(), CK_VERSION { major: 3, minor: 2 });
@@ -110,7 +110,7 @@ fn newest(library: &libloading::Library) -> Option<*mut CK_FUNCTION_LIST_3_2> {
 }
 
 /// The function table of PKCS#11 2.40.
-fn oldest(library: &libloading::Library) -> Option<*mut CK_FUNCTION_LIST_3_2> {
+fn function_list_2_40(library: &libloading::Library) -> Option<*mut CK_FUNCTION_LIST_3_2> {
     let mut list: *mut CK_FUNCTION_LIST = null_mut();
     // SAFETY: the symbol has this type in every PKCS#11 module.
     unsafe {
@@ -133,7 +133,7 @@ impl Module {
         // SAFETY: loading a PKCS#11 module runs its initialisers; that is what tests do.
         let library = unsafe { libloading::Library::new(path) }
             .unwrap_or_else(|e| panic!("{}: {e}; build it first, or set STRONGROOM_MODULE", path.display()));
-        let list = newest(&library).or_else(|| oldest(&library));
+        let list = function_list_3_2(&library).or_else(|| function_list_2_40(&library));
         Module { list: list.unwrap_or_else(|| panic!("{}: no PKCS#11 module", path.display())), library }
     }
 
@@ -170,7 +170,7 @@ impl Module {
     }
 
     /// Initialises a token with an officer ([`SO_PIN`]) and a user ([`PIN`]). Leaves no session open.
-    pub fn make_token(&self) {
+    pub fn create_token(&self) {
         self.init_token(SO_PIN).expect("C_InitToken");
         let session = self.session(RW).expect("C_OpenSession");
         self.login(session, CKU_SO, SO_PIN).expect("SO login");
@@ -209,22 +209,22 @@ impl Module {
 }
 
 /// Returns this process's resident memory, in bytes.
-pub fn resident() -> usize {
+pub fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").expect("statm");
     pages.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok()).expect("a number") * 4096
 }
 
 /// Creates a temporary directory with a one-slot configuration whose KDF parameters make password hashing fast.
 pub fn cheap_config() -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().expect("temporary folder");
-    let config = folder.path().join("config.toml");
+    let directory = tempfile::tempdir().expect("temporary folder");
+    let config = directory.path().join("config.toml");
     let text = "[[slot]]\nid = 0\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
     std::fs::write(&config, text).expect("configuration");
-    (folder, config)
+    (directory, config)
 }
 
 /// Every switch of `[slot.allow]`.
-pub const SWITCHES: [&str; 12] = [
+pub const ALLOW_SWITCHES: [&str; 12] = [
     "wrap_and_decrypt",
     "wrap_stronger",
     "unauthenticated_wrap",
@@ -249,7 +249,7 @@ pub fn allow(config: &std::path::Path, switches: &[&str]) {
 }
 
 /// Creates a crypto user (CU) with the `strongroom` command, as the default officer with [`SO_PIN`].
-pub fn make_user(config: &std::path::Path, name: &str, pin: &[u8]) {
+pub fn create_crypto_user(config: &std::path::Path, name: &str, pin: &[u8]) {
     let file = config.with_file_name(format!("{name}.pin"));
     std::fs::write(&file, pin).expect("password file");
     let made = std::process::Command::new(tool_path())
@@ -267,29 +267,29 @@ pub fn make_user(config: &std::path::Path, name: &str, pin: &[u8]) {
 pub struct Fixture {
     pub module: Module,
     pub config: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     /// Keeps the user logged in while tests open and close other sessions.
     pub session: CK_SESSION_HANDLE,
 }
 
 impl Fixture {
     fn new(switches: &[&str]) -> Fixture {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         allow(&config, switches);
         let module = Module::load();
-        let there = service::wanted().then(|| service::start(&config));
-        module.initialize(there.as_deref().unwrap_or(&config)).expect("C_Initialize");
-        module.make_token();
+        let client_config = service::is_requested().then(|| service::start(&config));
+        module.initialize(client_config.as_deref().unwrap_or(&config)).expect("C_Initialize");
+        module.create_token();
         if service::is_over_tls() {
             check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
             module.initialize(&service::start_hosts(&config)).expect("C_Initialize");
         }
         let session = module.user();
-        Fixture { module, config, folder, session }
+        Fixture { module, config, directory, session }
     }
 
-    pub fn folder(&self) -> &std::path::Path {
-        self.folder.path()
+    pub fn directory(&self) -> &std::path::Path {
+        self.directory.path()
     }
 
     pub fn open(&self) -> CK_SESSION_HANDLE {
@@ -306,26 +306,26 @@ pub fn fixture() -> &'static Fixture {
 
 /// Returns the process-wide fixture with all key protection rules relaxed. For tests of the mechanisms themselves, and
 /// of applications that need relaxed rules.
-pub fn loosened() -> &'static Fixture {
-    FIXTURE.get_or_init(|| Fixture::new(&SWITCHES))
+pub fn relaxed_fixture() -> &'static Fixture {
+    FIXTURE.get_or_init(|| Fixture::new(&ALLOW_SWITCHES))
 }
 
 /// Returns the path of SoftHSM2's library. Writes its configuration to `softhsm2.conf` in the directory, which also
 /// stores its tokens.
-pub fn softhsm2(folder: &std::path::Path) -> &'static std::path::Path {
-    let tokens = folder.join("softhsm");
+pub fn softhsm2(directory: &std::path::Path) -> &'static std::path::Path {
+    let tokens = directory.join("softhsm");
     std::fs::create_dir(&tokens).expect("folder");
     let text = format!("directories.tokendir = {}\nlog.level = ERROR\n", tokens.display());
-    std::fs::write(folder.join("softhsm2.conf"), text).expect("configuration of SoftHSM2");
+    std::fs::write(directory.join("softhsm2.conf"), text).expect("configuration of SoftHSM2");
     let library = std::path::Path::new("/usr/lib/softhsm/libsofthsm2.so");
     assert!(library.exists(), "package softhsm2 is not installed");
     library
 }
 
 /// Compiles a program from `pkcs11-tests/c` against `include/pkcs11.h`, into the given directory.
-pub fn c_program(name: &str, folder: &std::path::Path) -> PathBuf {
+pub fn c_program(name: &str, directory: &std::path::Path) -> PathBuf {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let program = folder.join(name);
+    let program = directory.join(name);
     let built = std::process::Command::new("cc")
         .args(["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-pthread", "-rdynamic", "-I"])
         .arg(root.join("include"))

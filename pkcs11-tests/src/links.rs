@@ -4,7 +4,7 @@
 //! the proxy's address from its environment, but never uses a proxy for local addresses. The members therefore
 //! advertise unassigned addresses (TEST-NET-1).
 
-use crate::wires::{Mine, Way, Wire};
+use crate::fault_proxy::{Direction, FaultyLink, KillTrigger};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -22,20 +22,20 @@ pub fn url(member: usize) -> String {
     format!("https://{}:{PORT}", address(member))
 }
 
-pub struct Links {
+pub struct PeerLinks {
     /// The port of each member's proxy.
     proxies: Vec<u16>,
     /// Indexed by the connecting member, then by the accepting member.
-    wires: Vec<Vec<Arc<Wire>>>,
+    wires: Vec<Vec<Arc<FaultyLink>>>,
 }
 
-impl Links {
+impl PeerLinks {
     /// `ports` are the members' real peer listening ports.
-    pub fn new(ports: &[u16], mine: &Arc<Mine>) -> Links {
-        let wires = |_| ports.iter().map(|_| Arc::new(Wire::new(mine))).collect();
-        let wires: Vec<Vec<Arc<Wire>>> = ports.iter().map(wires).collect();
+    pub fn new(ports: &[u16], traffic: &Arc<KillTrigger>) -> PeerLinks {
+        let wires = |_| ports.iter().map(|_| Arc::new(FaultyLink::new(traffic))).collect();
+        let wires: Vec<Vec<Arc<FaultyLink>>> = ports.iter().map(wires).collect();
         let proxies = wires.iter().map(|own| proxy(own.clone(), ports.to_vec())).collect();
-        Links { proxies, wires }
+        PeerLinks { proxies, wires }
     }
 
     /// The environment that makes a member use its proxy.
@@ -44,7 +44,7 @@ impl Links {
         [("HTTPS_PROXY", proxy.clone()), ("https_proxy", proxy), ("NO_PROXY", String::new())]
     }
 
-    fn between(&self, one: usize, other: usize) -> [&Arc<Wire>; 2] {
+    fn between(&self, one: usize, other: usize) -> [&Arc<FaultyLink>; 2] {
         [&self.wires[one][other], &self.wires[other][one]]
     }
 
@@ -55,9 +55,9 @@ impl Links {
 
     /// Silently blocks all traffic from `from` to `to`, whichever of them opened the connection.
     pub fn mute(&self, from: usize, to: usize) {
-        let [called, was_called] = self.between(from, to);
-        called.hold(Way::There);
-        was_called.hold(Way::Back);
+        let [read_connect_target, was_called] = self.between(from, to);
+        read_connect_target.hold(Direction::Request);
+        was_called.hold(Direction::Response);
     }
 
     /// Cuts the connections between a member and all others.
@@ -65,22 +65,25 @@ impl Links {
         (0..MEMBERS).filter(|other| *other != member).for_each(|other| self.cut(member, other));
     }
 
-    pub fn mend(&self) {
-        self.wires.iter().flatten().for_each(|wire| wire.mend());
+    pub fn heal(&self) {
+        self.wires.iter().flatten().for_each(|wire| wire.heal());
     }
 }
 
 /// Starts a member's proxy and returns its port.
-fn proxy(wires: Vec<Arc<Wire>>, ports: Vec<u16>) -> u16 {
+fn proxy(wires: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("its number").port();
     std::thread::spawn(move || {
-        for mut near in listener.incoming().flatten() {
+        for mut client in listener.incoming().flatten() {
             let (wires, ports) = (wires.clone(), ports.clone());
             std::thread::spawn(move || {
-                let Some(member) = called(&mut near).filter(|member| *member < ports.len()) else { return };
-                if near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").is_ok() {
-                    wires[member].join(near, ports[member]);
+                let Some(member) = read_connect_target(&mut client).filter(|member| *member < ports.len())
+                else {
+                    return;
+                };
+                if client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").is_ok() {
+                    wires[member].join(client, ports[member]);
                 }
             });
         }
@@ -89,11 +92,11 @@ fn proxy(wires: Vec<Arc<Wire>>, ports: Vec<u16>) -> u16 {
 }
 
 /// Reads a CONNECT request and returns the member that it targets.
-fn called(near: &mut TcpStream) -> Option<usize> {
+fn read_connect_target(client: &mut TcpStream) -> Option<usize> {
     let (mut request, mut byte) = (Vec::new(), [0]);
     // Reads to the request's last byte and no further: what follows is for the other end.
     while !request.ends_with(b"\r\n\r\n") {
-        near.read_exact(&mut byte).ok()?;
+        client.read_exact(&mut byte).ok()?;
         request.push(byte[0]);
     }
     let request = String::from_utf8(request).ok()?;

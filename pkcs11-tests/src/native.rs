@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 /// The length of the handshake message: the version, and an application's id and secret.
-pub const GREETING: usize = 25;
+pub const GREETING_LENGTH: usize = 25;
 
 /// Sends a length-prefixed message.
 pub fn send(mut stream: &UnixStream, message: &[u8]) -> Result<()> {
@@ -23,7 +23,7 @@ pub fn receive(mut stream: &UnixStream) -> Result<Vec<u8>> {
 }
 
 pub fn greeting(mut stream: &UnixStream) -> Result<Vec<u8>> {
-    let mut greeting = vec![0; GREETING];
+    let mut greeting = vec![0; GREETING_LENGTH];
     stream.read_exact(&mut greeting)?;
     Ok(greeting)
 }
@@ -77,34 +77,34 @@ impl Call {
 }
 
 /// Decodes a response into its return value and its writes to client memory (address and bytes).
-pub fn results(answer: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
-    let mut reader = Reader(answer);
+pub fn decode_response(response: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
+    let mut reader = Reader(response);
     let code = reader.word();
     (code, (0..reader.count()).map(|_| (reader.word(), reader.bytes())).collect())
 }
 
 /// Encodes a response with this return value and these writes to client memory.
-pub fn answer(code: u64, written: &[(u64, Vec<u8>)]) -> Vec<u8> {
-    let mut answer = [&code.to_le_bytes()[..], &(written.len() as u32).to_le_bytes()].concat();
+pub fn encode_response(code: u64, written: &[(u64, Vec<u8>)]) -> Vec<u8> {
+    let mut encode_response = [&code.to_le_bytes()[..], &(written.len() as u32).to_le_bytes()].concat();
     for (address, bytes) in written {
-        answer.extend(address.to_le_bytes());
-        answer.extend((bytes.len() as u32).to_le_bytes());
-        answer.extend(bytes);
+        encode_response.extend(address.to_le_bytes());
+        encode_response.extend((bytes.len() as u32).to_le_bytes());
+        encode_response.extend(bytes);
     }
-    answer
+    encode_response
 }
 
 /// Returns a handler for a mock service that forwards each message to the real service and returns its response.
-pub fn passing(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'static {
+pub fn forward_to(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'static {
     let mut service = None;
     move |message| {
-        if message.len() == GREETING && message[0] == 0x81 {
+        if message.len() == GREETING_LENGTH && message[0] == 0x81 {
             // Connect before dropping the previous connection, whose closing would end the application.
             let next = UnixStream::connect(&socket).expect("the service");
             (&next).write_all(message).expect("a greeting");
-            let answer = greeting(&next).expect("a greeting");
+            let response = greeting(&next).expect("a greeting");
             service = Some(next);
-            return answer;
+            return response;
         }
         let service = service.as_ref().expect("a greeting comes first");
         send(service, message).and_then(|()| receive(service)).expect("an answer")
@@ -113,20 +113,20 @@ pub fn passing(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'static
 
 /// Starts a mock service on `socket`. `handler` receives the greetings and messages of all connections, and returns the
 /// responses.
-pub fn stand_in(socket: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) {
+pub fn start_mock_service(socket: &Path, handler: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) {
     let listener = UnixListener::bind(socket).expect("a socket");
-    let answer = Arc::new(Mutex::new(answer));
+    let handler = Arc::new(Mutex::new(handler));
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let (mut stream, answer) = (stream.expect("a connection"), Arc::clone(&answer));
-            let answer = move |message: &[u8]| answer.lock().expect("an answer")(message);
+            let (mut stream, handler) = (stream.expect("a connection"), Arc::clone(&handler));
+            let handler = move |message: &[u8]| handler.lock().expect("an answer")(message);
             std::thread::spawn(move || {
                 // Connections that only probe for the service send nothing.
-                let Ok(theirs) = greeting(&stream) else { return };
-                stream.write_all(&answer(&theirs)).expect("a greeting");
+                let Ok(client_greeting) = greeting(&stream) else { return };
+                stream.write_all(&handler(&client_greeting)).expect("a greeting");
                 while let Ok(message) = receive(&stream) {
                     // An exiting application does not wait for the response.
-                    if send(&stream, &answer(&message)).is_err() {
+                    if send(&stream, &handler(&message)).is_err() {
                         return;
                     }
                 }

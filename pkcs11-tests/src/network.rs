@@ -21,35 +21,35 @@ pub fn address() -> String {
 }
 
 /// Polls until the condition holds. Panics after 30 seconds.
-pub fn soon(what: &str, mut is_true: impl FnMut() -> bool) {
-    crate::kms::soon(what, || is_true().then_some(()));
+pub fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
+    crate::kms::poll_until_some(what, || is_true().then_some(()));
 }
 
 /// Builds a `strongroom` command with this configuration and the test officer's and user's passwords.
-pub fn strongroom(config: &Path, words: &[&str]) -> Command {
+pub fn strongroom(config: &Path, args: &[&str]) -> Command {
     let text = |pin| std::str::from_utf8(pin).expect("text");
     let mut strongroom = Command::new(command());
-    strongroom.args(words).arg("--config").arg(config).env("XDG_DATA_HOME", config.with_extension("data"));
+    strongroom.args(args).arg("--config").arg(config).env("XDG_DATA_HOME", config.with_extension("data"));
     strongroom.env("STRONGROOM_PASSWORD", text(PIN)).env("STRONGROOM_OFFICER_PASSWORD", text(SO_PIN));
     strongroom
 }
 
-fn words_of(ran: &Output) -> String {
+fn combined_output(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
 /// Runs a command that must succeed, and returns the `data` field of its JSON output.
-pub fn answer(config: &Path, words: &[&str]) -> Value {
-    let ran = strongroom(config, words).arg("--json").output().expect("strongroom");
-    assert!(ran.status.success(), "{words:?}: {}", words_of(&ran));
+pub fn run_for_json(config: &Path, args: &[&str]) -> Value {
+    let ran = strongroom(config, args).arg("--json").output().expect("strongroom");
+    assert!(ran.status.success(), "{args:?}: {}", combined_output(&ran));
     serde_json::from_slice::<Value>(&ran.stdout).expect("JSON")["data"].take()
 }
 
 /// Runs a command that must fail, and returns its output.
-pub fn refusal(config: &Path, words: &[&str]) -> String {
-    let ran = strongroom(config, words).output().expect("strongroom");
-    assert!(!ran.status.success(), "{words:?}: {}", words_of(&ran));
-    words_of(&ran)
+pub fn run_expecting_failure(config: &Path, args: &[&str]) -> String {
+    let ran = strongroom(config, args).output().expect("strongroom");
+    assert!(!ran.status.success(), "{args:?}: {}", combined_output(&ran));
+    combined_output(&ran)
 }
 
 /// A `strongroom serve --listen` process. Several may share one token file.
@@ -85,10 +85,10 @@ impl Host {
     }
 
     /// Runs a `serve` subcommand against this service's socket.
-    pub fn serve(&self, words: &[&str]) -> Value {
-        answer(
+    pub fn serve(&self, args: &[&str]) -> Value {
+        run_for_json(
             &self.config,
-            &[&["serve"], words, &["--socket", self.socket().to_str().expect("text")]].concat(),
+            &[&["serve"], args, &["--socket", self.socket().to_str().expect("text")]].concat(),
         )
     }
 
@@ -108,55 +108,55 @@ impl Host {
 }
 
 /// A TCP proxy in front of a host, which records traffic and can drop responses.
-pub struct Tap {
+pub struct RecordingProxy {
     pub address: String,
-    state: Arc<Mutex<Tapped>>,
+    state: Arc<Mutex<ProxyState>>,
 }
 
 #[derive(Default)]
-struct Tapped {
-    heard: Vec<u8>,
+struct ProxyState {
+    captured: Vec<u8>,
     connections: usize,
     /// Responses are dropped on connections whose index is below this.
-    deaf: usize,
+    drop_responses_below: usize,
 }
 
-impl Tap {
-    pub fn before(host: &Host) -> Tap {
-        let tap = Tap { address: address(), state: Arc::default() };
+impl RecordingProxy {
+    pub fn in_front_of(host: &Host) -> RecordingProxy {
+        let tap = RecordingProxy { address: address(), state: Arc::default() };
         let listener = TcpListener::bind(&tap.address).expect("a port");
         let (host, state) = (host.address.clone(), Arc::clone(&tap.state));
         std::thread::spawn(move || {
-            for (number, near) in listener.incoming().flatten().enumerate() {
+            for (number, client) in listener.incoming().flatten().enumerate() {
                 state.lock().expect("the tap").connections += 1;
-                let Ok(far) = TcpStream::connect(&host) else { continue };
+                let Ok(upstream) = TcpStream::connect(&host) else { continue };
                 let copy = |stream: &TcpStream| stream.try_clone().expect("a copy");
-                pass(copy(&near), copy(&far), usize::MAX, Arc::clone(&state));
-                pass(far, near, number, Arc::clone(&state));
+                forward(copy(&client), copy(&upstream), usize::MAX, Arc::clone(&state));
+                forward(upstream, client, number, Arc::clone(&state));
             }
         });
         tap
     }
 
     /// All bytes that passed, in both directions.
-    pub fn heard(&self) -> Vec<u8> {
-        self.state.lock().expect("the tap").heard.clone()
+    pub fn captured(&self) -> Vec<u8> {
+        self.state.lock().expect("the tap").captured.clone()
     }
 
     /// Drops all further responses on existing connections. New connections work.
-    pub fn lose_answers(&self) {
+    pub fn drop_responses(&self) {
         let mut state = self.state.lock().expect("the tap");
-        state.deaf = state.connections;
+        state.drop_responses_below = state.connections;
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mutex<Tapped>>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mutex<ProxyState>>) {
     std::thread::spawn(move || {
         let mut bytes = [0; 4096];
         while let Ok(length @ 1..) = from.read(&mut bytes) {
             let mut state = state.lock().expect("the tap");
-            state.heard.extend(&bytes[..length]);
-            if number >= state.deaf {
+            state.captured.extend(&bytes[..length]);
+            if number >= state.drop_responses_below {
                 let _ = to.write_all(&bytes[..length]);
             }
         }
@@ -167,7 +167,8 @@ fn pass(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mutex<
 /// Returns the enrolment string for a new client of the token in `config`. `more` holds extra arguments for `serve
 /// enroll`.
 pub fn invite(config: &Path, name: &str, addresses: &[&str], more: &[&str]) -> String {
-    let line = answer(config, &[&["serve", "enroll", name, "--hosts", &addresses.join(",")], more].concat());
+    let line =
+        run_for_json(config, &[&["serve", "enroll", name, "--hosts", &addresses.join(",")], more].concat());
     line["line"].as_str().expect("a line").to_owned()
 }
 
@@ -175,12 +176,12 @@ pub fn invite(config: &Path, name: &str, addresses: &[&str], more: &[&str]) -> S
 pub fn enroll(hosts: &[&Host], name: &str, more: &[&str]) -> PathBuf {
     let addresses: Vec<&str> = hosts.iter().map(|host| &*host.address).collect();
     let config = hosts[0].config.with_file_name(name).join("config.toml");
-    answer(&config, &["enroll", &invite(&hosts[0].config, name, &addresses, more)]);
+    run_for_json(&config, &["enroll", &invite(&hosts[0].config, name, &addresses, more)]);
     config
 }
 
 /// Loads and initialises a separate copy of the library, to act as an application on a client machine.
-pub fn program(client: &Path) -> Module {
+pub fn load_client_module(client: &Path) -> Module {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let copy = client.with_file_name(format!("library-{}.so", COUNT.fetch_add(1, Ordering::Relaxed)));
     std::fs::copy(module_path(), &copy).expect("a copy of the library");

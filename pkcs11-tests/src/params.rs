@@ -4,7 +4,7 @@ use crate::cloudhsm::{
     CLOUDHSM_AES_GCM, CLOUDHSM_EDDSA, CLOUDHSM_KDF, CLOUDHSM_ML_DSA_PAIR, CLOUDHSM_WRAP_NO_PAD,
     CLOUDHSM_WRAP_PKCS5_PAD, CLOUDHSM_WRAP_ZERO_PAD,
 };
-use crate::derivation::{ecdh, joined, kdf, kept};
+use crate::derivation::{ecdh, kdf, leak_copy, with_string_data};
 use crate::ike::ike;
 use crate::tls::tls;
 use cryptoki_sys::*;
@@ -13,21 +13,21 @@ use std::ptr::{from_ref, null_mut};
 use std::sync::Mutex;
 
 /// The address and size of every buffer in a mechanism parameter, for tests that follow a parameter's pointers.
-static PARTS: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+static BUFFER_SIZES: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
 
-pub fn remember(address: usize, size: usize) {
-    PARTS.lock().expect("never poisoned").insert(address, size);
+pub fn register_buffer(address: usize, size: usize) {
+    BUFFER_SIZES.lock().expect("never poisoned").insert(address, size);
 }
 
 /// Returns the size of the parameter buffer at `address`.
 pub fn size_at(address: usize) -> Option<usize> {
-    PARTS.lock().expect("never poisoned").get(&address).copied()
+    BUFFER_SIZES.lock().expect("never poisoned").get(&address).copied()
 }
 
 /// A mechanism with a parameter that lives as long as the process.
 pub fn with<T: 'static>(kind: CK_MECHANISM_TYPE, parameter: T) -> CK_MECHANISM {
     let parameter: &'static T = Box::leak(Box::new(parameter));
-    remember(from_ref(parameter).addr(), size_of::<T>());
+    register_buffer(from_ref(parameter).addr(), size_of::<T>());
     CK_MECHANISM {
         mechanism: kind,
         pParameter: from_ref(parameter).cast_mut().cast(),
@@ -48,7 +48,7 @@ pub fn ccm(length: usize) -> CK_MECHANISM {
         CKM_AES_CCM,
         CK_CCM_PARAMS {
             ulDataLen: length as CK_ULONG,
-            pNonce: kept(&[9u8; 13]),
+            pNonce: leak_copy(&[9u8; 13]),
             ulNonceLen: 13,
             pAAD: b"additional".as_ptr().cast_mut(),
             ulAADLen: 10,
@@ -58,11 +58,11 @@ pub fn ccm(length: usize) -> CK_MECHANISM {
 }
 
 /// A valid parameter for any mechanism, also for derivations that need a key or a peer.
-pub fn of_any(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+pub fn any_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     match kind {
         CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(kind, CKD_SHA256_KDF, b"info", GENERATOR),
         CKM_CONCATENATE_BASE_AND_DATA | CKM_CONCATENATE_DATA_AND_BASE | CKM_XOR_BASE_AND_DATA => {
-            joined(kind, b"some data")
+            with_string_data(kind, b"some data")
         }
         CKM_CONCATENATE_BASE_AND_KEY | CKM_EXTRACT_KEY_FROM_KEY => with(kind, 9 as CK_ULONG),
         // The peer's value is 2^8, which is in every group.
@@ -72,7 +72,7 @@ pub fn of_any(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
             with(kind, value)
         }
         CKM_ML_KEM | CKM_AES_XTS_KEY_GEN | CKM_HKDF_KEY_GEN => without(kind),
-        kind if makes_hmac_keys(kind) => without(kind),
+        kind if is_hmac_key_generation(kind) => without(kind),
         _ => mechanism(kind),
     }
 }
@@ -100,23 +100,24 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         CKM_SHA3_512_RSA_PKCS_PSS => pss(CKM_SHA3_512, CKG_MGF1_SHA3_512, 64),
         CKM_RSA_PKCS_OAEP => with(kind, oaep()),
         CKM_RSA_AES_KEY_WRAP => {
-            with(kind, CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: kept(&[oaep()]) })
+            with(kind, CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: leak_copy(&[oaep()]) })
         }
         CKM_AES_CBC | CKM_AES_CBC_PAD | CKM_AES_CFB128 | CKM_AES_CFB8 | CKM_AES_CFB1 | CKM_AES_OFB => {
             with(kind, [7u8; 16])
         }
         CKM_AES_CTS | CKM_AES_XTS => with(kind, [7u8; 16]),
         CKM_SHA512_T | CKM_SHA512_T_HMAC | CKM_SHA512_T_KEY_DERIVATION => with(kind, 320 as CK_ULONG),
-        CKM_AES_ECB_ENCRYPT_DATA => joined(kind, &[5; 64]),
-        CKM_AES_CBC_ENCRYPT_DATA => {
-            with(kind, CK_AES_CBC_ENCRYPT_DATA_PARAMS { iv: [7; 16], pData: kept(&[5u8; 64]), length: 64 })
-        }
+        CKM_AES_ECB_ENCRYPT_DATA => with_string_data(kind, &[5; 64]),
+        CKM_AES_CBC_ENCRYPT_DATA => with(
+            kind,
+            CK_AES_CBC_ENCRYPT_DATA_PARAMS { iv: [7; 16], pData: leak_copy(&[5u8; 64]), length: 64 },
+        ),
         CKM_CHACHA20 => with(
             kind,
             CK_CHACHA20_PARAMS {
-                pBlockCounter: kept(&[1u8, 0, 0, 0]),
+                pBlockCounter: leak_copy(&[1u8, 0, 0, 0]),
                 blockCounterBits: 32,
-                pNonce: kept(&[9u8; 12]),
+                pNonce: leak_copy(&[9u8; 12]),
                 ulNonceBits: 96,
             },
         ),
@@ -139,7 +140,7 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         CKM_AES_GCM => with(
             kind,
             CK_GCM_PARAMS {
-                pIv: kept(&[9u8; 12]),
+                pIv: leak_copy(&[9u8; 12]),
                 ulIvLen: 12,
                 ulIvBits: 96,
                 pAAD: b"additional".as_ptr().cast_mut(),
@@ -161,7 +162,7 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         CKM_AES_GMAC => with(
             kind,
             CK_GCM_PARAMS {
-                pIv: kept(&[9u8; 12]),
+                pIv: leak_copy(&[9u8; 12]),
                 ulIvLen: 12,
                 ulIvBits: 96,
                 pAAD: null_mut(),
@@ -174,7 +175,7 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         CKM_CHACHA20_POLY1305 => with(
             kind,
             CK_SALSA20_CHACHA20_POLY1305_PARAMS {
-                pNonce: kept(&[9u8; 12]),
+                pNonce: leak_copy(&[9u8; 12]),
                 ulNonceLen: 96,
                 pAAD: b"additional".as_ptr().cast_mut(),
                 ulAADLen: 10,
@@ -217,9 +218,9 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         ),
         CKM_HASH_ML_DSA_SHA224..=CKM_HASH_ML_DSA_SHAKE256
         | CKM_HASH_SLH_DSA_SHA224..=CKM_HASH_SLH_DSA_SHAKE256 => none,
-        kind if hashes_keys(kind) => none,
+        kind if is_hash_key_derivation(kind) => none,
         kind if is_general_hmac(kind) => with(kind, 16 as CK_ULONG),
-        kind if needs_none(kind) => none,
+        kind if needs_no_parameter(kind) => none,
         other => panic!("the matrix knows no parameter for mechanism {other:#x}"),
     }
 }
@@ -235,7 +236,7 @@ fn oaep() -> CK_RSA_PKCS_OAEP_PARAMS {
 }
 
 /// True for mechanisms that derive a key as the digest of another key.
-pub fn hashes_keys(kind: CK_MECHANISM_TYPE) -> bool {
+pub fn is_hash_key_derivation(kind: CK_MECHANISM_TYPE) -> bool {
     matches!(
         kind,
         CKM_SHA512_224_KEY_DERIVATION | CKM_SHA512_256_KEY_DERIVATION | CKM_SHA1_KEY_DERIVATION
@@ -247,7 +248,7 @@ pub fn hashes_keys(kind: CK_MECHANISM_TYPE) -> bool {
     )
 }
 
-fn makes_hmac_keys(kind: CK_MECHANISM_TYPE) -> bool {
+fn is_hmac_key_generation(kind: CK_MECHANISM_TYPE) -> bool {
     matches!(
         kind,
         CKM_SHA3_224_KEY_GEN
@@ -284,7 +285,7 @@ fn is_general_hmac(kind: CK_MECHANISM_TYPE) -> bool {
     )
 }
 
-fn needs_none(kind: CK_MECHANISM_TYPE) -> bool {
+fn needs_no_parameter(kind: CK_MECHANISM_TYPE) -> bool {
     matches!(
         kind,
         CKM_RSA_PKCS
@@ -373,12 +374,12 @@ fn needs_none(kind: CK_MECHANISM_TYPE) -> bool {
 }
 
 /// An invalid parameter for every mechanism: three bytes.
-pub fn wrong(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+pub fn with_invalid_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: b"xyz".as_ptr().cast_mut().cast(), ulParameterLen: 3 }
 }
 
 /// True for mechanisms that take no parameter and ignore any. Mechanisms with an optional parameter are not among them.
-pub fn has_none(kind: CK_MECHANISM_TYPE) -> bool {
+pub fn ignores_parameter(kind: CK_MECHANISM_TYPE) -> bool {
     let optional = matches!(
         kind,
         CKM_EDDSA
@@ -394,5 +395,5 @@ pub fn has_none(kind: CK_MECHANISM_TYPE) -> bool {
             ..=CKM_HASH_ML_DSA_SHAKE256 | CKM_HASH_SLH_DSA_SHA224
             ..=CKM_HASH_SLH_DSA_SHAKE256
     );
-    !optional && of_any(kind).pParameter.is_null()
+    !optional && any_mechanism(kind).pParameter.is_null()
 }

@@ -8,22 +8,22 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 /// A helper subprocess. It is killed on drop if it is still running.
 pub struct Role {
     child: Child,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
 }
 
 /// The subprocess's main loop, called by the ignored test. Reports that it is ready, then handles requests until stdin
 /// closes.
-pub fn play(mut answer: impl FnMut(&str, &str) -> String) {
+pub fn serve_requests(mut handler: impl FnMut(&str, &str) -> String) {
     println!("ready");
     for line in std::io::stdin().lines() {
         let line = line.expect("line");
         let (word, rest) = line.split_once(' ').expect("two words");
-        println!("{}", answer(word, rest));
+        println!("{}", handler(word, rest));
     }
 }
 
 impl Role {
-    /// Starts the ignored test `name`, which calls [`play`].
+    /// Starts the ignored test `name`, which calls [`serve_requests`].
     pub fn start(config: &Path, name: &str) -> Role {
         Role::start_with(config, name, &[])
     }
@@ -38,36 +38,36 @@ impl Role {
             .stdout(Stdio::piped())
             .spawn()
             .expect("a process");
-        let answers = BufReader::new(child.stdout.take().expect("stdout"));
-        let mut role = Role { child, answers };
-        while role.answer() != "ready" {}
+        let responses = BufReader::new(child.stdout.take().expect("stdout"));
+        let mut role = Role { child, responses };
+        while role.read_response() != "ready" {}
         role
     }
 
     /// Sends a request without waiting for the response.
-    pub fn begin(&mut self, words: &str) {
+    pub fn send(&mut self, words: &str) {
         let input = self.child.stdin.as_mut().expect("stdin");
         writeln!(input, "{words}").expect("ask");
     }
 
     /// Reads the next response.
-    pub fn answer(&mut self) -> String {
+    pub fn read_response(&mut self) -> String {
         let mut line = String::new();
-        assert_ne!(self.answers.read_line(&mut line).expect("answer"), 0, "the process ended");
+        assert_ne!(self.responses.read_line(&mut line).expect("answer"), 0, "the process ended");
         line.trim().rsplit(' ').next().unwrap_or_default().to_owned()
     }
 
-    pub fn ask(&mut self, words: &str) -> String {
-        self.begin(words);
-        self.answer()
+    pub fn request(&mut self, words: &str) -> String {
+        self.send(words);
+        self.read_response()
     }
 
     /// Sends a request and parses the response as a number.
-    pub fn number(&mut self, words: &str) -> u64 {
-        self.ask(words).parse().expect("a number")
+    pub fn request_number(&mut self, words: &str) -> u64 {
+        self.request(words).parse().expect("a number")
     }
 
-    pub fn process(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -77,9 +77,9 @@ impl Role {
     }
 
     /// Closes the subprocess's stdin, and asserts that it exits successfully.
-    pub fn end(mut self) {
+    pub fn finish(mut self) {
         drop(self.child.stdin.take());
-        std::io::copy(&mut self.answers, &mut std::io::sink()).expect("the rest");
+        std::io::copy(&mut self.responses, &mut std::io::sink()).expect("the rest");
         assert!(self.child.wait().expect("its end").success());
     }
 }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Returns whether the tests should access their token through a service.
-pub fn wanted() -> bool {
+pub fn is_requested() -> bool {
     std::env::var_os("THROUGH_SERVICE").is_some()
 }
 
@@ -42,7 +42,7 @@ pub fn is_over_tls() -> bool {
 
 /// Starts a service that runs until this process exits. Returns a client configuration for it.
 pub fn start(config: &Path) -> PathBuf {
-    start_for_good(config, &socket(config), &[]);
+    start_until_exit(config, &socket(config), &[]);
     client(config, &socket(config))
 }
 
@@ -53,14 +53,14 @@ pub fn start_hosts(config: &Path) -> PathBuf {
         [(); 2].map(|()| Host { config: config.to_owned(), address: network::address(), service: None });
     for Host { address, .. } in &hosts {
         let socket = config.with_file_name(address);
-        start_for_good(config, &socket, &["--listen", address]);
+        start_until_exit(config, &socket, &["--listen", address]);
         client(config, &socket);
         wait_for_port(address);
     }
     network::enroll(&hosts.each_ref(), "tests", &[])
 }
 
-fn start_for_good(config: &Path, socket: &Path, more: &[&str]) {
+fn start_until_exit(config: &Path, socket: &Path, more: &[&str]) {
     // The shell's stdin closes when this process exits for any reason, and the shell then kills the service.
     let mut shell = Command::new("sh");
     shell.args(["-c", r#""$@" & read -r _; kill $!"#, "sh"]).arg(command()).arg("--config").arg(config);
@@ -69,7 +69,7 @@ fn start_for_good(config: &Path, socket: &Path, more: &[&str]) {
 }
 
 fn wait_for_port(address: &str) {
-    network::soon("the service listens", || std::net::TcpStream::connect(address).is_ok());
+    network::wait_until("the service listens", || std::net::TcpStream::connect(address).is_ok());
 }
 
 /// Where the service with this configuration listens.
@@ -106,7 +106,7 @@ impl Service {
     pub fn start_with(config: &Path, environment: &[(String, String)]) -> Service {
         let mut command = Command::new(command());
         command.envs(environment.iter().cloned());
-        Service::start_by(command, config, &socket(config), &[])
+        Service::start_with_command(command, config, &socket(config), &[])
     }
 
     /// Starts the service on the given socket, and on a network address for remote clients.
@@ -117,20 +117,20 @@ impl Service {
     ) -> Service {
         let mut command = Command::new(command());
         command.envs(environment.iter().cloned());
-        let service = Service::start_by(command, config, socket, &["--listen", address]);
+        let service = Service::start_with_command(command, config, socket, &["--listen", address]);
         wait_for_port(address);
         service
     }
 
     /// Starts the service in a new PID namespace, as in a container. Needs root.
-    pub fn start_apart(config: &Path) -> Service {
+    pub fn start_in_pid_namespace(config: &Path) -> Service {
         let mut unshare = Command::new("unshare");
         unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]).arg(command());
-        Service::start_by(unshare, config, &socket(config), &[])
+        Service::start_with_command(unshare, config, &socket(config), &[])
     }
 
     /// Starts the service with `command`, which is `strongroom` or a wrapper that runs it. Standard error is discarded.
-    pub fn start_by(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
+    pub fn start_with_command(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
         command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket).args(more);
         let child = command.stderr(Stdio::null()).spawn().expect("a service");
         Service { child, client: client(config, socket) }
@@ -138,7 +138,7 @@ impl Service {
 }
 
 impl Service {
-    pub fn process(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -153,7 +153,7 @@ impl Service {
     }
 
     /// Freezes the service with SIGSTOP, and waits until all its threads have stopped.
-    pub fn hang(&self) {
+    pub fn freeze(&self) {
         self.signal(libc::SIGSTOP);
         let tasks = format!("/proc/{}/task", self.child.id());
         let is_stopped = |task: std::io::Result<std::fs::DirEntry>| {
@@ -166,7 +166,7 @@ impl Service {
     }
 
     /// Returns the service's resident memory, in bytes.
-    pub fn resident(&self) -> usize {
+    pub fn resident_bytes(&self) -> usize {
         self.pages(1) * 4096
     }
 
@@ -177,12 +177,12 @@ impl Service {
     }
 
     /// Limits the service's address space to its current size plus `bytes`.
-    pub fn leave_memory(&self, bytes: u64) {
+    pub fn limit_memory_growth(&self, bytes: u64) {
         let process = self.child.id();
         let used = self.pages(0) as u64 * 4096;
-        let most = libc::rlimit { rlim_cur: used + bytes, rlim_max: libc::RLIM_INFINITY };
+        let limit = libc::rlimit { rlim_cur: used + bytes, rlim_max: libc::RLIM_INFINITY };
         // SAFETY: sets a limit on our own child, which has not been reaped.
-        let set = unsafe { libc::prlimit(process as i32, libc::RLIMIT_AS, &most, std::ptr::null_mut()) };
+        let set = unsafe { libc::prlimit(process as i32, libc::RLIMIT_AS, &limit, std::ptr::null_mut()) };
         assert_eq!(set, 0);
     }
 }

@@ -9,48 +9,48 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Returns the first step at which this run injects a fault, and the stride to the next. The first step changes daily,
 /// so that all steps are covered over time. The environment variable `STEPS` fixes it to a number, or selects `all`
 /// steps (`ci/soak`).
-pub fn first_and_pace(pace: usize) -> (usize, usize) {
+pub fn first_step_and_stride(stride: usize) -> (usize, usize) {
     let day = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs() as usize / 86_400;
     match std::env::var("STEPS").as_deref() {
         Ok("all") => (1, 1),
-        Ok(first) => (first.parse().expect("STEPS: `all` or a number"), pace),
-        Err(_) => (1 + day() % pace, pace),
+        Ok(first) => (first.parse().expect("STEPS: `all` or a number"), stride),
+        Err(_) => (1 + day() % stride, stride),
     }
 }
 
 /// Selects the faults for this run: every third one, or as set by `STEPS`.
-pub fn chosen<T>(strikes: impl IntoIterator<Item = T>) -> Vec<T> {
-    let (first, pace) = first_and_pace(3);
-    strikes.into_iter().skip(first - 1).step_by(pace).collect()
+pub fn select_faults<T>(faults: impl IntoIterator<Item = T>) -> Vec<T> {
+    let (first, stride) = first_step_and_stride(3);
+    faults.into_iter().skip(first - 1).step_by(stride).collect()
 }
 
 /// Builds `c/steps.c` into a folder, as a library to preload.
-pub fn build(folder: &Path) -> PathBuf {
-    preloaded(folder, "steps")
+pub fn build(directory: &Path) -> PathBuf {
+    build_preload_library(directory, "steps")
 }
 
 /// Builds the file `c/NAME.c` into a folder, as a library to preload.
-pub fn preloaded(folder: &Path, name: &str) -> PathBuf {
-    let preloaded = folder.join(name).with_extension("so");
+pub fn build_preload_library(directory: &Path, name: &str) -> PathBuf {
+    let build_preload_library = directory.join(name).with_extension("so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("c").join(name).with_extension("c");
     let built = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-Wall", "-Wextra", "-Werror", "-o"])
-        .args([&preloaded, &source])
+        .args([&build_preload_library, &source])
         .arg("-ldl")
         .status()
         .expect("a C compiler");
     assert!(built.success());
-    preloaded
+    build_preload_library
 }
 
 /// Returns the environment that makes a process count its file operations in a directory, and inject the fault `mode`
 /// at `step`.
-pub fn environment(library: &Path, folder: &Path, mode: &str, step: usize) -> Vec<(String, String)> {
+pub fn environment(library: &Path, directory: &Path, mode: &str, step: usize) -> Vec<(String, String)> {
     let text = |path: &Path| path.to_str().expect("path").to_owned();
     let value = |name: &str, value: String| (name.to_owned(), value);
     vec![
         value("LD_PRELOAD", text(library)),
-        value("STEPS_FOLDER", text(folder)),
+        value("STEPS_FOLDER", text(directory)),
         value("STEPS_MODE", mode.to_owned()),
         value("STEPS_AT", step.to_string()),
     ]

@@ -1,15 +1,15 @@
 //! The parameters of TLS 1.2's mechanisms, with SHA-256. They live as long as the process.
 
-use crate::derivation::kept;
+use crate::derivation::leak_copy;
 use crate::params::with;
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 
 fn randoms(client: &[u8; 32], server: &[u8; 32]) -> CK_SSL3_RANDOM_DATA {
     CK_SSL3_RANDOM_DATA {
-        pClientRandom: kept(client),
+        pClientRandom: leak_copy(client),
         ulClientRandomLen: 32,
-        pServerRandom: kept(server),
+        pServerRandom: leak_copy(server),
         ulServerRandomLen: 32,
     }
 }
@@ -34,7 +34,7 @@ pub fn master(
             kind,
             CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS {
                 prfHashMechanism: CKM_SHA256,
-                pSessionHash: kept(client),
+                pSessionHash: leak_copy(client),
                 ulSessionHashLen: 32,
                 pVersion: version,
             },
@@ -65,10 +65,10 @@ pub fn key_block(
 }
 
 /// Allocates the output buffers for a key block, with IVs of up to 64 bytes.
-pub fn places() -> *mut CK_SSL3_KEY_MAT_OUT {
-    kept(&[CK_SSL3_KEY_MAT_OUT {
-        pIVClient: kept(&[0; 64]),
-        pIVServer: kept(&[0; 64]),
+pub fn key_block_output() -> *mut CK_SSL3_KEY_MAT_OUT {
+    leak_copy(&[CK_SSL3_KEY_MAT_OUT {
+        pIVClient: leak_copy(&[0; 64]),
+        pIVServer: leak_copy(&[0; 64]),
         ..Default::default()
     }])
 }
@@ -89,11 +89,11 @@ pub fn export_with(
         kind,
         CK_TLS_KDF_PARAMS {
             prfMechanism: CKM_SHA256,
-            pLabel: kept(label),
+            pLabel: leak_copy(label),
             ulLabelLength: label.len() as CK_ULONG,
             RandomInfo: randoms(client, server),
             // An empty context still needs a non-NULL pointer.
-            pContextData: context.map_or(null_mut(), |context| kept(&[context, &[0]].concat())),
+            pContextData: context.map_or(null_mut(), |context| leak_copy(&[context, &[0]].concat())),
             ulContextDataLength: context.map_or(0, |context| context.len() as CK_ULONG),
         },
     )
@@ -108,7 +108,7 @@ pub fn tls(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         ),
         CKM_TLS_KDF | CKM_TLS12_KDF => export(kind, b"EXPORTER-test", None),
         CKM_TLS12_KEY_AND_MAC_DERIVE | CKM_TLS12_KEY_SAFE_DERIVE => {
-            key_block(kind, (&[1; 32], &[2; 32]), [160, 128, 128], places())
+            key_block(kind, (&[1; 32], &[2; 32]), [160, 128, 128], key_block_output())
         }
         _ => master(kind, &[1; 32], &[2; 32], null_mut()),
     }

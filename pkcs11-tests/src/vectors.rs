@@ -24,16 +24,16 @@ pub fn ffdhe2048_agreements() -> Vec<[Vec<u8>; 3]> {
     tests("dh.json", "tests", ["private", "peer", "secret"])
 }
 
-const SIGNED: [&str; 3] = ["public_key", "message", "signature"];
+const SIGNATURE_FIELDS: [&str; 3] = ["public_key", "message", "signature"];
 
 /// RFC 8554's HSS signatures: public key, message, signature.
 pub fn hss() -> Vec<[Vec<u8>; 3]> {
-    tests("hss.json", "tests", SIGNED)
+    tests("hss.json", "tests", SIGNATURE_FIELDS)
 }
 
 /// HSS signatures that are not valid: public key, message, signature.
-pub fn hss_refused() -> Vec<[Vec<u8>; 3]> {
-    tests("hss.json", "refused", SIGNED)
+pub fn hss_invalid() -> Vec<[Vec<u8>; 3]> {
+    tests("hss.json", "refused", SIGNATURE_FIELDS)
 }
 
 fn tests(name: &str, kind: &str, fields: [&str; 3]) -> Vec<[Vec<u8>; 3]> {

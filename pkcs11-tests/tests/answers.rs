@@ -2,7 +2,7 @@
 //! application could notice.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, ED25519, P256, Pair, X25519, bytes, number, template, yes};
+use pkcs11_tests::keys::{Attribute, ED25519, KeyPairHandles, P256, X25519, bytes, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 use std::ptr::null_mut;
@@ -12,7 +12,7 @@ fn start() -> (&'static Fixture, CK_SESSION_HANDLE) {
 }
 
 /// Generates a key pair whose private key has CKA_ALWAYS_AUTHENTICATE.
-fn asking(at: &Fixture, session: CK_SESSION_HANDLE, uses: &[Attribute]) -> Pair {
+fn always_authenticate_pair(at: &Fixture, session: CK_SESSION_HANDLE, uses: &[Attribute]) -> KeyPairHandles {
     let private = [&[yes(CKA_ALWAYS_AUTHENTICATE)], uses].concat();
     let public = [number(CKA_MODULUS_BITS, 2048)];
     at.module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("a pair")
@@ -20,7 +20,7 @@ fn asking(at: &Fixture, session: CK_SESSION_HANDLE, uses: &[Attribute]) -> Pair 
 
 /// Every error ends an operation, except a buffer that is too short (§5.11.2 and similar).
 #[test]
-fn an_operation_ends_with_a_pointer_that_is_missing() {
+fn null_pointer_terminates_operation() {
     let (at, session) = start();
     let (module, aes, ec) = (&at.module, at.module.aes(session), at.module.ec(session, P256));
     let (mut data, mut out) = ([0u8; 32], [0u8; 64]);
@@ -49,7 +49,7 @@ fn an_operation_ends_with_a_pointer_that_is_missing() {
 }
 
 #[test]
-fn a_message_in_parts_ends_with_a_pointer_that_is_missing() {
+fn null_pointer_terminates_multipart_message() {
     let (at, session) = start();
     let (module, ec, mut ecdsa) = (&at.module, at.module.ec(session, P256), mechanism(CKM_ECDSA_SHA256));
     let (mut signature, none) = ([0u8; 64], null_mut());
@@ -65,11 +65,11 @@ fn a_message_in_parts_ends_with_a_pointer_that_is_missing() {
 
 /// A CKU_CONTEXT_SPECIFIC login authorises one operation: the one most recently started or rejected (§5.6.8).
 #[test]
-fn a_login_for_an_operation_is_for_that_operation() {
+fn context_specific_login_authorizes_one_operation() {
     let (at, session) = start();
     let (module, mut pkcs) = (&at.module, mechanism(CKM_RSA_PKCS));
     assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, PIN), Err(CKR_OPERATION_NOT_INITIALIZED));
-    let pair = asking(at, session, &[yes(CKA_SIGN), yes(CKA_DECRYPT)]);
+    let pair = always_authenticate_pair(at, session, &[yes(CKA_SIGN), yes(CKA_DECRYPT)]);
     let (mut data, mut out) = ([0u8; 256], [0u8; 256]);
     let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
     let sign = || call!(module, C_Sign, session, data, 32, out, &mut 256);
@@ -98,7 +98,7 @@ fn a_login_for_an_operation_is_for_that_operation() {
 }
 
 #[test]
-fn a_session_that_is_none_goes_before_other_faults() {
+fn invalid_session_takes_precedence_over_other_errors() {
     let module = &fixture().module;
     let mut unknown = CK_MECHANISM { mechanism: 0x7777_7777, pParameter: null_mut(), ulParameterLen: 0 };
     let mut odd = [CK_ATTRIBUTE { type_: 0x7777_7777, pValue: null_mut(), ulValueLen: 5 }];
@@ -112,7 +112,7 @@ fn a_session_that_is_none_goes_before_other_faults() {
     assert_eq!(call!(module, C_DigestInit, session, &mut unknown), CKR_MECHANISM_INVALID);
 }
 
-fn wrapped(
+fn wrap_key(
     at: &Fixture,
     session: CK_SESSION_HANDLE,
     with: &mut CK_MECHANISM,
@@ -127,7 +127,7 @@ fn wrapped(
     Ok(out)
 }
 
-fn unwrapped(
+fn unwrap_key(
     at: &Fixture,
     session: CK_SESSION_HANDLE,
     (with, under): (&mut CK_MECHANISM, u64),
@@ -143,28 +143,29 @@ fn unwrapped(
 
 /// CKM_AES_KEY_WRAP pads with zeros. The unwrapped key is as long as CKA_VALUE_LEN says (§6.13.7).
 #[test]
-fn key_wrap_takes_keys_of_any_length() {
+fn key_wrap_accepts_keys_of_any_length() {
     let (at, session) = start();
-    let (module, under, mut kind) = (&at.module, at.module.aes_to_wrap(session), mechanism(CKM_AES_KEY_WRAP));
+    let (module, under, mut kind) =
+        (&at.module, at.module.aes_wrapping_key(session), mechanism(CKM_AES_KEY_WRAP));
     for (length, sealed_length) in [(20, 32), (5, 24), (16, 24), (32, 40)] {
         let template = [number(CKA_VALUE_LEN, length), yes(CKA_EXTRACTABLE)];
         let secret = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &template).expect("a secret");
-        let sealed = wrapped(at, session, &mut kind, under, secret).expect("C_WrapKey");
+        let sealed = wrap_key(at, session, &mut kind, under, secret).expect("C_WrapKey");
         assert_eq!(sealed.len(), sealed_length, "{length}");
         let secret_of = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let said = [&secret_of[..], &[number(CKA_VALUE_LEN, length)]].concat();
-        let back = unwrapped(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
+        let back = unwrap_key(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         assert_eq!(check_value(back), check_value(secret), "{length}");
         // A length that would truncate more than the padding is rejected.
         let short = [&secret_of[..], &[number(CKA_VALUE_LEN, 1)]].concat();
-        let cut = unwrapped(at, session, (&mut kind, under), &sealed, &short);
+        let cut = unwrap_key(at, session, (&mut kind, under), &sealed, &short);
         assert_eq!(cut, Err(CKR_WRAPPED_KEY_INVALID), "{length}");
     }
     for (pair, key_type) in [(module.ec(session, P256), CKK_EC), (module.rsa(session), CKK_RSA)] {
-        let sealed = wrapped(at, session, &mut kind, under, pair.private).expect("C_WrapKey");
+        let sealed = wrap_key(at, session, &mut kind, under, pair.private).expect("C_WrapKey");
         let said = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, key_type)];
-        let back = unwrapped(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
+        let back = unwrap_key(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
         let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("its public half");
         assert_eq!(info(back), info(pair.private));
     }
@@ -172,9 +173,9 @@ fn key_wrap_takes_keys_of_any_length() {
 
 /// C_WrapKey with a token-generated nonce (§6.13.5, §6.13.6), including nonce lengths that CCM allows and GCM does not.
 #[test]
-fn wrapping_parameters_let_the_token_make_the_nonce() {
+fn wrap_parameters_support_token_generated_nonce() {
     let (at, session) = start();
-    let (module, under) = (&at.module, at.module.aes_to_wrap(session));
+    let (module, under) = (&at.module, at.module.aes_wrapping_key(session));
     let key = module.aes(session);
     for (kind, length) in [(CKM_AES_GCM, 12), (CKM_AES_CCM, 12), (CKM_AES_CCM, 7), (CKM_AES_CCM, 11)] {
         let (mut nonce, mut aad) = (vec![0u8; length], b"header".to_vec());
@@ -204,15 +205,15 @@ fn wrapping_parameters_let_the_token_make_the_nonce() {
         };
         let mut with =
             CK_MECHANISM { mechanism: kind, pParameter: parameter, ulParameterLen: size as CK_ULONG };
-        let sealed = wrapped(at, session, &mut with, under, key).expect("C_WrapKey");
+        let sealed = wrap_key(at, session, &mut with, under, key).expect("C_WrapKey");
         assert_eq!(sealed.len(), 32 + 16, "the tag comes after the key");
         assert_ne!(nonce, vec![0; length], "{kind:#x}");
         let said = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
-        let back = unwrapped(at, session, (&mut with, under), &sealed, &said).expect("C_UnwrapKey");
+        let back = unwrap_key(at, session, (&mut with, under), &sealed, &said).expect("C_UnwrapKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         assert_eq!(check_value(back), check_value(key));
         aad[0] ^= 1;
-        let other = unwrapped(at, session, (&mut with, under), &sealed, &said);
+        let other = unwrap_key(at, session, (&mut with, under), &sealed, &said);
         assert_eq!(other, Err(CKR_WRAPPED_KEY_INVALID), "the additional data count");
         // These parameters are for wrapping only.
         assert_eq!(call!(module, C_EncryptInit, session, &mut with, key), CKR_MECHANISM_PARAM_INVALID);
@@ -220,7 +221,7 @@ fn wrapping_parameters_let_the_token_make_the_nonce() {
 }
 
 #[test]
-fn a_private_key_with_anothers_public_half_is_refused() {
+fn mismatched_public_key_info_is_rejected() {
     let (at, session) = start();
     let (module, one, other) = (&at.module, at.module.ec(session, P256), at.module.ec(session, P256));
     let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("public half");
@@ -254,7 +255,7 @@ fn a_private_key_with_anothers_public_half_is_refused() {
 }
 
 #[test]
-fn a_point_is_found_as_it_was_given() {
+fn ec_point_search_matches_raw_and_der_encodings() {
     let (at, session) = start();
     let module = &at.module;
     let pairs =
@@ -279,9 +280,10 @@ fn a_point_is_found_as_it_was_given() {
 }
 
 #[test]
-fn ml_kem_makes_keys_as_long_as_asked() {
+fn ml_kem_produces_keys_of_requested_length() {
     let (at, session) = start();
-    let (module, pair) = (&at.module, at.module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768));
+    let (module, pair) =
+        (&at.module, at.module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768));
     for (key_type, length) in [(CKK_AES, 16), (CKK_AES, 24), (CKK_AES, 32), (CKK_GENERIC_SECRET, 16)] {
         let asked = [number(CKA_KEY_TYPE, key_type), number(CKA_VALUE_LEN, length)];
         let (ciphertext, ours) = module.encapsulate(session, pair.public, &asked).expect("C_EncapsulateKey");
@@ -296,7 +298,7 @@ fn ml_kem_makes_keys_as_long_as_asked() {
 }
 
 #[test]
-fn an_exponent_that_cannot_be_used_contradicts_the_template() {
+fn invalid_rsa_exponent_is_template_inconsistent() {
     let (at, session) = start();
     for exponent in [&[1][..], &[4], &[0], &[1, 0, 0, 0, 1]] {
         let public = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, exponent)];
@@ -306,7 +308,7 @@ fn an_exponent_that_cannot_be_used_contradicts_the_template() {
 }
 
 #[test]
-fn key_sizes_are_told_in_the_standards_unit() {
+fn key_sizes_are_reported_in_standard_units() {
     let (at, mut info) = (fixture(), CK_MECHANISM_INFO::default());
     for (kind, sizes) in [
         (CKM_SP800_108_COUNTER_KDF, (8, 8 << 20)),

@@ -1,28 +1,28 @@
 //! Tests of a slot with `approved_only`. Every advertised mechanism works, and all others are rejected, as are
 //! parameters and keys that FIPS 140-3 does not approve.
 
-#[path = "approved/work.rs"]
-mod work;
+#[path = "approved/operations.rs"]
+mod operations;
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
-use pkcs11_tests::derivation::{HKDF, counter, ecdh, kept, sp800_108};
+use operations::MechanismTester;
+use pkcs11_tests::derivation::{HKDF, counter, ecdh, leak_copy, sp800_108};
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{Attribute, BP384, P256, X25519, bytes, no, number, yes};
-use pkcs11_tests::params::{mechanism, of_any, with};
-use pkcs11_tests::{Module, Result, SWITCHES, call, check};
+use pkcs11_tests::params::{any_mechanism, mechanism, with};
+use pkcs11_tests::{ALLOW_SWITCHES, Module, Result, call, check};
 use std::ptr::null_mut;
-use work::Bench;
 
 /// Slot 0 serves only what is approved; slot 1 has everything.
-fn strict() -> Alone {
-    let at = Alone::new();
+fn strict() -> ExclusiveFixture {
+    let at = ExclusiveFixture::new();
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     let mut text = text.replace("[slot.kdf]", "approved_only = true\n[slot.kdf]");
     text.push_str("[[slot]]\nid = 1\npath = \"other.db\"\n[slot.allow]\n");
-    SWITCHES.iter().for_each(|switch| text.push_str(&format!("{switch} = true\n")));
+    ALLOW_SWITCHES.iter().for_each(|switch| text.push_str(&format!("{switch} = true\n")));
     std::fs::write(&at.config, text).expect("configuration");
     at.module.initialize(&at.config).expect("C_Initialize");
-    at.module.make_token();
+    at.module.create_token();
     at
 }
 
@@ -40,12 +40,12 @@ fn mechanisms(module: &Module, slot: CK_SLOT_ID) -> Vec<(CK_MECHANISM_TYPE, CK_F
 }
 
 #[test]
-fn all_that_is_advertised_works() {
+fn all_advertised_mechanisms_work() {
     let at = strict();
-    let bench = Bench::new(&at.module);
+    let bench = MechanismTester::new(&at.module);
     let served = mechanisms(&at.module, 0);
     for (kind, flags) in &served {
-        assert!(bench.works(*kind, *flags) > 0, "{kind:#x} is advertised and can do nothing");
+        assert!(bench.check_all_operations(*kind, *flags) > 0, "{kind:#x} is advertised and can do nothing");
     }
     let has = |kind| served.iter().any(|(served, _)| *served == kind);
     for kind in [CKM_SHA256_RSA_PKCS, CKM_ECDSA_SHA384, CKM_AES_GCM, CKM_ML_DSA, CKM_ML_KEM, CKM_SHA256_HMAC]
@@ -59,7 +59,7 @@ fn all_that_is_advertised_works() {
 
 /// Tries to start each operation that the mechanism's CKF_ flags on the unrestricted slot advertise. Returns the return
 /// codes.
-fn begun(
+fn try_init_operations(
     module: &Module,
     session: CK_SESSION_HANDLE,
     kind: CK_MECHANISM_TYPE,
@@ -67,7 +67,7 @@ fn begun(
 ) -> Vec<CK_RV> {
     let (key, none) = (module.aes(session), null_mut::<CK_ATTRIBUTE>());
     let bare = CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 };
-    let with = if flags & CKF_GENERATE != 0 { bare } else { of_any(kind) };
+    let with = if flags & CKF_GENERATE != 0 { bare } else { any_mechanism(kind) };
     let with = &raw mut *Box::leak(Box::new(with));
     let mut codes = Vec::new();
     let mut begin = |flag, call: &dyn Fn() -> CK_RV| {
@@ -99,7 +99,7 @@ fn begun(
 }
 
 #[test]
-fn all_else_that_there_is_is_refused() {
+fn unapproved_mechanisms_are_rejected() {
     let at = strict();
     let (module, session) = (&at.module, at.module.user());
     let served = mechanisms(module, 0);
@@ -110,7 +110,7 @@ fn all_else_that_there_is_is_refused() {
         }
         let mut info = CK_MECHANISM_INFO::default();
         assert_eq!(call!(module, C_GetMechanismInfo, 0, kind, &mut info), CKR_MECHANISM_INVALID);
-        let codes = begun(module, session, kind, flags);
+        let codes = try_init_operations(module, session, kind, flags);
         assert!(
             !codes.is_empty() && codes.iter().all(|code| *code == CKR_MECHANISM_INVALID),
             "{kind:#x}: {codes:x?}"
@@ -139,14 +139,19 @@ fn init(
 }
 
 #[test]
-fn parameters() {
+fn unapproved_parameters_are_rejected() {
     let at = strict();
     let (module, session) = (&at.module, at.module.user());
     let bad = CKR_MECHANISM_PARAM_INVALID;
     let (aes, rsa, secret) = (module.aes(session), module.rsa(session), module.secret(session));
     let gcm = |iv: &[u8; 12], bits| {
-        let params =
-            CK_GCM_PARAMS { pIv: kept(iv), ulIvLen: 12, ulIvBits: 96, ulTagBits: bits, ..Default::default() };
+        let params = CK_GCM_PARAMS {
+            pIv: leak_copy(iv),
+            ulIvLen: 12,
+            ulIvBits: 96,
+            ulTagBits: bits,
+            ..Default::default()
+        };
         with(CKM_AES_GCM, params)
     };
     // A caller-supplied nonce is rejected, even after a token-generated one. So is a short tag.
@@ -155,9 +160,9 @@ fn parameters() {
     assert_eq!(init(module, session, false, gcm(&[0; 12], 64), aes), bad);
     for (iv, expected) in [([0; 12], CKR_OK), ([9; 12], bad), ([0; 12], CKR_OK)] {
         // The operation finishes, so the next one may reuse its state. The nonce is checked all the same.
-        let begun = call!(module, C_EncryptInit, session, &mut gcm(&iv, 128), aes);
-        assert_eq!(begun, expected);
-        if begun == CKR_OK {
+        let try_init_operations = call!(module, C_EncryptInit, session, &mut gcm(&iv, 128), aes);
+        assert_eq!(try_init_operations, expected);
+        if try_init_operations == CKR_OK {
             let (mut data, mut length) = ([1; 32], 32);
             assert_eq!(
                 call!(module, C_Encrypt, session, data.as_mut_ptr(), 16, data.as_mut_ptr(), &mut length),
@@ -181,7 +186,7 @@ fn parameters() {
     }
     let password = |password: &[u8], salt, iterations| -> Result<()> {
         let key = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];
-        module.generate_with(session, work::pbkdf2(password, salt, iterations), &key).map(drop)
+        module.generate_with(session, operations::pbkdf2(password, salt, iterations), &key).map(drop)
     };
     assert_eq!(password(b"a long password", 16, 1000), Ok(()));
     for (short, salt, iterations) in
@@ -190,7 +195,7 @@ fn parameters() {
         assert_eq!(password(short, salt, iterations), Err(bad));
     }
     let hkdf = with(CKM_HKDF_DERIVE, CK_HKDF_PARAMS { prfHashMechanism: CKM_BLAKE2B_256, ..HKDF });
-    let derived = module.derive(session, hkdf, module.root(session), &[number(CKA_VALUE_LEN, 32)]);
+    let derived = module.derive(session, hkdf, module.derivation_key(session), &[number(CKA_VALUE_LEN, 32)]);
     assert_eq!(derived, Err(bad));
 }
 
@@ -221,7 +226,7 @@ fn message(
 
 /// The same rules for derivation, wrapping, signature keys and messages.
 #[test]
-fn parameters_of_other_functions() {
+fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
     let at = strict();
     let (module, session) = (&at.module, at.module.user());
     let bad = CKR_MECHANISM_PARAM_INVALID;
@@ -234,7 +239,8 @@ fn parameters_of_other_functions() {
     for (prf, expected) in [(CKM_SHA512_HMAC, None), (CKM_BLAKE2B_512_HMAC, Some(bad))] {
         let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 32)];
         let with = sp800_108(CKM_SP800_108_COUNTER_KDF, prf, &fields, b"");
-        let derived = module.derive(session, with, module.root(session), &[number(CKA_VALUE_LEN, 32)]);
+        let derived =
+            module.derive(session, with, module.derivation_key(session), &[number(CKA_VALUE_LEN, 32)]);
         assert_eq!(derived.err(), expected, "{prf:#x}");
     }
     for (hash, expected) in [(CKM_SHA384, CKR_OK), (CKM_SHA224, bad)] {
@@ -254,11 +260,12 @@ fn parameters_of_other_functions() {
     }
     let ed = module.ed(session);
     for (hashes, expected) in [(CK_TRUE, CKR_OK), (CK_FALSE, bad)] {
-        let context = CK_EDDSA_PARAMS { phFlag: hashes, ulContextDataLen: 4, pContextData: kept(b"text") };
+        let context =
+            CK_EDDSA_PARAMS { phFlag: hashes, ulContextDataLen: 4, pContextData: leak_copy(b"text") };
         assert_eq!(init(module, session, true, with(CKM_EDDSA, context), ed.private), expected);
     }
     for (set, expected) in [(CKP_ML_DSA_44, CKR_OK), (CKP_ML_DSA_65, CKR_KEY_SIZE_RANGE)] {
-        let pair = module.of_set(session, CKM_ML_DSA_KEY_PAIR_GEN, set);
+        let pair = module.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, set);
         let with = mechanism(CKM_HASH_ML_DSA_SHA256);
         assert_eq!(init(module, session, true, with, pair.private), expected, "a hash weaker than its key");
     }
@@ -266,7 +273,7 @@ fn parameters_of_other_functions() {
 
 /// A key agreement without a KDF may give a secret for a KDF, but no AES key.
 #[test]
-fn agreements() {
+fn key_agreement_without_kdf_cannot_produce_aes_key() {
     let at = strict();
     let (module, session) = (&at.module, at.module.user());
     let (own, peer) = (module.ec(session, P256), module.ec(session, P256));
@@ -287,7 +294,7 @@ fn secret(kind: CK_KEY_TYPE, length: usize) -> Vec<Attribute> {
 }
 
 #[test]
-fn keys() {
+fn unapproved_keys_are_rejected() {
     let at = strict();
     let (module, session) = (&at.module, at.module.user());
     for (kind, length, expected) in [
@@ -324,8 +331,8 @@ fn keys() {
 
 /// Keys that were made before `approved_only` was set stay on the token, but cannot be used.
 #[test]
-fn keys_from_before() {
-    let at = Alone::with_token();
+fn existing_unapproved_keys_are_unusable() {
+    let at = ExclusiveFixture::with_token();
     let module = &at.module;
     let session = module.user();
     let public = [bytes(CKA_EC_PARAMS, BP384), yes(CKA_TOKEN)];
@@ -338,7 +345,7 @@ fn keys_from_before() {
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     std::fs::write(&at.config, text.replace("[slot.kdf]", "approved_only = true\n[slot.kdf]"))
         .expect("configuration");
-    at.again();
+    at.reinitialize();
     let session = module.user();
     let find = |class, label| {
         module.find(session, &[number(CKA_CLASS, class), bytes(CKA_LABEL, label)]).expect("a search")[0]
@@ -352,8 +359,8 @@ fn keys_from_before() {
 /// CKO_VALIDATION objects define the validation flags. An approved operation sets all of their flags. Without such
 /// objects, no flag is ever set.
 #[test]
-fn the_indicator_tells_the_truth() {
-    let at = Alone::with_token();
+fn validation_flags_are_set_only_for_approved_operations() {
+    let at = ExclusiveFixture::with_token();
     let (module, session) = (&at.module, at.module.user());
     let objects = module.find(session, &[number(CKA_CLASS, CKO_VALIDATION)]).expect("a search");
     let known =

@@ -28,8 +28,8 @@ const LAYERS: &[(&str, &str)] = &[
 const KEY_COMMANDS: &str = "cli/key";
 
 fn sources() -> Vec<(PathBuf, String)> {
-    fn walk(folder: &Path, found: &mut Vec<(PathBuf, String)>) {
-        for entry in fs::read_dir(folder).expect("source folder") {
+    fn walk(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
+        for entry in fs::read_dir(directory).expect("source folder") {
             let path = entry.expect("entry").path();
             if path.is_dir() {
                 walk(&path, found);
@@ -47,13 +47,13 @@ fn sources() -> Vec<(PathBuf, String)> {
 }
 
 /// Returns the lines of a file that are not comments, with their zero-based line numbers.
-fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
+fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().filter(|(_, l)| !l.trim_start().starts_with("//"))
 }
 
 /// Like [`code_lines`], but expands each `use` statement, however nested or wrapped, into one line per imported path.
 fn code_with_paths(text: &str) -> Vec<(usize, String)> {
-    let (mut found, mut lines) = (Vec::new(), code(text));
+    let (mut found, mut lines) = (Vec::new(), code_lines(text));
     while let Some((number, line)) = lines.next() {
         let mut statement = line.to_owned();
         let mut words = line.split_whitespace().skip_while(|word| word.starts_with("pub"));
@@ -64,13 +64,13 @@ fn code_with_paths(text: &str) -> Vec<(usize, String)> {
         while !statement.contains(';') {
             statement += lines.next().expect("the end of a use").1;
         }
-        found.extend(paths(&statement).into_iter().map(|path| (number, path)));
+        found.extend(expand_use_tree(&statement).into_iter().map(|path| (number, path)));
     }
     found
 }
 
 /// Expands a `use` tree: `a::{b, c::{d}};` yields `a::b` and `a::c::d`.
-fn paths(tree: &str) -> Vec<String> {
+fn expand_use_tree(tree: &str) -> Vec<String> {
     let (mut found, mut lists, mut path) = (Vec::new(), vec![String::new()], String::new());
     for letter in tree.chars() {
         match letter {
@@ -91,28 +91,29 @@ fn paths(tree: &str) -> Vec<String> {
 
 /// Returns the identifiers that directly follow `prefix` in a line. For the prefix `crate::`, `crate::module::item`
 /// yields `module`.
-fn names_after<'a>(line: &'a str, inside: &'a str) -> impl Iterator<Item = &'a str> {
+fn names_after<'a>(line: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
     let name = |piece: &'a str| piece.split(|c: char| !c.is_alphanumeric() && c != '_').next();
-    line.split(inside).skip(1).filter_map(name).filter(|name| !name.is_empty())
+    line.split(prefix).skip(1).filter_map(name).filter(|name| !name.is_empty())
 }
 
 /// Returns the entries of `names` that directly follow `prefix` in a line.
-fn named<'a>(line: &str, inside: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
-    names_after(line, inside).filter_map(|name| names.iter().find(|(known, _)| *known == name)).collect()
+fn find_imports<'a>(line: &str, prefix: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
+    names_after(line, prefix).filter_map(|name| names.iter().find(|(known, _)| *known == name)).collect()
 }
 
 #[test]
-fn a_use_is_seen_in_every_form() {
+fn nested_and_multiline_imports_are_detected() {
     const MODULES: &[(&str, u32)] = &[("error", 0), ("store", 1), ("token", 2), ("ffi", 3)];
     let text = "pub use crate::{\n    error::{Error, lock},\n    // store,\n    token::{self as t},\n};\ncrate::ffi::f();";
-    let rooms = code_with_paths(text).into_iter().flat_map(|(_, line)| named(&line, "crate::", MODULES));
-    assert_eq!(rooms.map(|(room, _)| *room).collect::<Vec<_>>(), ["error", "error", "token", "ffi"]);
+    let imports =
+        code_with_paths(text).into_iter().flat_map(|(_, line)| find_imports(&line, "crate::", MODULES));
+    assert_eq!(imports.map(|(parent, _)| *parent).collect::<Vec<_>>(), ["error", "error", "token", "ffi"]);
 }
 
 /// The Windows provider uses the client crate, so that crate must not depend on the token, a database or an async
 /// runtime.
 #[test]
-fn the_client_builds_without_the_library() {
+fn client_crate_has_no_token_database_or_async_dependency() {
     let tree =
         ["tree", "--package", "strongroom-client", "--edges", "normal", "--prefix", "none", "--offline"];
     let tree = Command::new(env!("CARGO"))
@@ -133,61 +134,62 @@ fn the_client_builds_without_the_library() {
 
 /// Returns the path prefixes with which a file, `depth` levels below the directory `parent`, can refer to that
 /// directory's modules.
-fn ways_into(room: &str, depth: usize) -> Vec<String> {
+fn import_prefixes(parent: &str, depth: usize) -> Vec<String> {
     let from_root =
-        room.split_once('/').map_or_else(|| "crate/".into(), |(_, rest)| format!("crate/{rest}/"));
+        parent.split_once('/').map_or_else(|| "crate/".into(), |(_, rest)| format!("crate/{rest}/"));
     [from_root.replace('/', "::")].into_iter().chain((depth == 1).then(|| "super::".to_owned())).collect()
 }
 
 #[test]
-fn arrows_between_folders_point_down_only() {
+fn modules_import_only_from_lower_layers() {
     let sources = sources();
-    for (room, folders) in LAYERS {
-        let folders = folders.split('>').zip(0..);
-        let folders: Vec<(&str, u32)> =
-            folders.flat_map(|(row, floor)| row.split_whitespace().map(move |name| (name, floor))).collect();
-        let mut arrows = 0;
+    for (parent, modules) in LAYERS {
+        let modules = modules.split('>').zip(0..);
+        let modules: Vec<(&str, u32)> =
+            modules.flat_map(|(row, layer)| row.split_whitespace().map(move |name| (name, layer))).collect();
+        let mut import_count = 0;
         for (path, text) in &sources {
-            let Ok(below) = path.strip_prefix(room) else { continue };
+            let Ok(below) = path.strip_prefix(parent) else { continue };
             let parts: Vec<&str> = below.iter().filter_map(|part| part.to_str()).collect();
             let own = parts[0].trim_end_matches(".rs");
             let is_test = parts.iter().any(|part| part.trim_end_matches(".rs") == "tests");
-            let Some((_, floor)) = folders.iter().find(|(name, _)| *name == own && !is_test) else {
+            let Some((_, layer)) = modules.iter().find(|(name, _)| *name == own && !is_test) else {
                 continue;
             };
-            let ways = ways_into(room, parts.len());
+            let prefixes = import_prefixes(parent, parts.len());
             for (number, line) in code_with_paths(text) {
-                for (name, other) in ways.iter().flat_map(|inside| named(&line, inside, &folders)) {
-                    arrows += 1;
-                    let place = format!("{}:{}", path.display(), number + 1);
+                for (name, other) in prefixes.iter().flat_map(|prefix| find_imports(&line, prefix, &modules))
+                {
+                    import_count += 1;
+                    let location = format!("{}:{}", path.display(), number + 1);
                     assert!(
-                        floor < other || own == *name,
-                        "{place}: {room}/{own} must not name {room}/{name}"
+                        layer < other || own == *name,
+                        "{location}: {parent}/{own} must not name {parent}/{name}"
                     );
                 }
             }
-            for (number, line) in code(text).filter(|_| parts.len() <= 2) {
+            for (number, line) in code_lines(text).filter(|_| parts.len() <= 2) {
                 let out = ["super::super::super", "super::super::{"].iter().any(|up| line.contains(up));
-                assert!(!out, "{}:{}: name it from {}", path.display(), number + 1, ways[0]);
+                assert!(!out, "{}:{}: name it from {}", path.display(), number + 1, prefixes[0]);
             }
         }
-        assert!(arrows > 20, "only {arrows} arrows seen in {room}: the guard has gone blind");
+        assert!(import_count > 20, "only {import_count} arrows seen in {parent}: the guard has gone blind");
     }
 }
 
 /// `key.rs` uses all of its submodules, so any import from it would create a dependency cycle.
 #[test]
-fn the_commands_for_keys_take_nothing_from_their_parent() {
-    let (_, order) = LAYERS.iter().find(|(room, _)| *room == KEY_COMMANDS).expect("their order");
-    let has_place = |name: &str| order.split_whitespace().any(|known| known == name);
+fn key_subcommands_do_not_import_from_parent_module() {
+    let (_, order) = LAYERS.iter().find(|(parent, _)| *parent == KEY_COMMANDS).expect("their order");
+    let has_layer = |name: &str| order.split_whitespace().any(|known| known == name);
     for (path, text) in sources() {
         let Ok(below) = path.strip_prefix(KEY_COMMANDS) else { continue };
         let own = below.iter().next().and_then(|own| own.to_str()).expect("a name").trim_end_matches(".rs");
-        assert!(has_place(own), "{}: give it a place in LAYERS", path.display());
-        let ways = ways_into(KEY_COMMANDS, below.iter().count());
+        assert!(has_layer(own), "{}: give it a place in LAYERS", path.display());
+        let prefixes = import_prefixes(KEY_COMMANDS, below.iter().count());
         for (number, line) in code_with_paths(&text) {
-            for name in ways.iter().flat_map(|inside| names_after(&line, inside)) {
-                assert!(has_place(name), "{}:{}: move {name} out of key.rs", path.display(), number + 1);
+            for name in prefixes.iter().flat_map(|prefix| names_after(&line, prefix)) {
+                assert!(has_layer(name), "{}:{}: move {name} out of key.rs", path.display(), number + 1);
             }
         }
     }
@@ -213,17 +215,17 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "windows/table.rs",
 ];
 
-fn is_beside_c(path: &Path) -> bool {
+fn is_unsafe_allowed(path: &Path) -> bool {
     UNSAFE_ALLOWED.iter().any(|allowed| path.starts_with(allowed))
 }
 
 #[test]
-fn unsafe_stays_in_its_rooms() {
+fn unsafe_is_confined_to_allowed_modules() {
     let mut blocks = 0;
     for (path, text) in sources() {
-        let allowed = is_beside_c(&path);
+        let allowed = is_unsafe_allowed(&path);
         let lines: Vec<&str> = text.lines().collect();
-        for (number, line) in code(&text) {
+        for (number, line) in code_lines(&text) {
             if !line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == "unsafe") {
                 continue;
             }
@@ -251,10 +253,10 @@ fn c_structs_stay_in_ffi() {
         "*mut ",
     ];
     for (path, text) in sources() {
-        if is_beside_c(&path) {
+        if is_unsafe_allowed(&path) {
             continue;
         }
-        for (number, line) in code(&text) {
+        for (number, line) in code_lines(&text) {
             for name in structs {
                 assert!(!line.contains(name), "{}:{}: {name} above ffi", path.display(), number + 1);
             }
@@ -273,13 +275,13 @@ fn mechanisms_are_listed_once() {
             continue;
         }
         let program = text.split("#[cfg(test)]").next().unwrap_or_default();
-        let named: usize = code(program).map(|(_, l)| l.matches("CKM_").count()).sum();
-        assert!(named <= 3, "{}: {named} mechanisms named outside mechanism/", path.display());
+        let find_imports: usize = code_lines(program).map(|(_, l)| l.matches("CKM_").count()).sum();
+        assert!(find_imports <= 3, "{}: {find_imports} mechanisms named outside mechanism/", path.display());
     }
 }
 
 #[test]
-fn files_stay_readable() {
+fn source_files_are_short_and_have_module_docs() {
     for (path, text) in sources() {
         let lines = text.lines().count();
         assert!(lines <= 600, "{}: {lines} lines; split it", path.display());
@@ -291,25 +293,26 @@ fn files_stay_readable() {
 /// covered by the differential tests (`ci/differential`). The exceptions: random bytes never match, `set` only returns
 /// the key's parameter set, and `complete` has a single implementation.
 #[test]
-fn what_both_implementations_do_is_compared() {
+fn differential_tests_cover_functions_of_both_backends() {
     const NOT_COMPARED: [&str; 3] = ["random::fill", "ml_kem::set", "rsa::complete"];
     let sources = sources();
-    let storm = || sources.iter().filter(|(path, _)| path.starts_with("crypto/differential"));
+    let differential_tests = || sources.iter().filter(|(path, _)| path.starts_with("crypto/differential"));
     let functions = |text: &str| -> Vec<String> {
         let names = text.split("pub fn ").skip(1);
         names.map(|rest| rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()).collect()
     };
     let mut shared = 0;
-    for (path, ours) in &sources {
+    for (path, aws_lc_source) in &sources {
         let Ok(file) = path.strip_prefix("crypto/aws_lc") else { continue };
         let portable = Path::new("crypto/portable").join(file);
-        let Some((_, theirs)) = sources.iter().find(|(path, _)| *path == portable) else { continue };
+        let Some((_, portable_code)) = sources.iter().find(|(path, _)| *path == portable) else { continue };
         let module = file.with_extension("").to_str().expect("text").replace('/', "::");
-        let theirs = functions(theirs);
-        for name in functions(ours).iter().filter(|name| theirs.contains(name)) {
+        let portable_code = functions(portable_code);
+        for name in functions(aws_lc_source).iter().filter(|name| portable_code.contains(name)) {
             shared += 1;
             let (module_named, called) = (format!("aws_lc::{module}::"), format!("{name}("));
-            let is_there = storm().any(|(_, text)| text.contains(&module_named) && text.contains(&called));
+            let is_there =
+                differential_tests().any(|(_, text)| text.contains(&module_named) && text.contains(&called));
             let wanted = !NOT_COMPARED.contains(&format!("{module}::{name}").as_str());
             assert!(is_there || !wanted, "{module}::{name} is not in crypto/differential/storm");
         }

@@ -4,65 +4,67 @@
 //!
 //! The module has one slot for each switch: slot 0 is strict, slot n has the n-th switch on.
 
+#[path = "attacks/double_unwrap.rs"]
+mod double_unwrap;
+#[path = "attacks/key_separation.rs"]
+mod key_separation;
 #[path = "attacks/oracles.rs"]
 mod oracles;
 #[path = "attacks/points.rs"]
 mod points;
 #[path = "attacks/templates.rs"]
 mod templates;
-#[path = "attacks/twice.rs"]
-mod twice;
-#[path = "attacks/uses.rs"]
-mod uses;
 #[path = "attacks/wrapping.rs"]
 mod wrapping;
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, Pair, bytes, number, set, template, yes};
+use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, number, set, template, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, SWITCHES, call, check};
+use pkcs11_tests::{ALLOW_SWITCHES, Module, PIN, RW, Result, SO_PIN, call, check};
 use std::path::PathBuf;
 use std::ptr::null_mut;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// This slot and the next are each reserved for one test, because an officer logs in to them.
-const OFFICERS: usize = SWITCHES.len() + 1;
+const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + 1;
 
-struct Place {
+struct AttackFixture {
     module: Module,
-    made: Mutex<[bool; SWITCHES.len() + 3]>,
+    made: Mutex<[bool; ALLOW_SWITCHES.len() + 3]>,
     _folder: tempfile::TempDir,
 }
 
-fn place() -> &'static Place {
-    static PLACE: OnceLock<Place> = OnceLock::new();
+fn attack_fixture() -> &'static AttackFixture {
+    static PLACE: OnceLock<AttackFixture> = OnceLock::new();
     PLACE.get_or_init(|| {
         let folder = tempfile::tempdir().expect("temporary folder");
         let config: PathBuf = folder.path().join("config.toml");
         let mut text = String::new();
-        for slot in 0..=OFFICERS + 1 {
+        for slot in 0..=FIRST_OFFICER_SLOT + 1 {
             text += &format!("[[slot]]\nid = {slot}\npath = \"{slot}.db\"\n");
             text += "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
-            if let Some(switch) = slot.checked_sub(1).and_then(|place| SWITCHES.get(place)) {
+            if let Some(switch) =
+                slot.checked_sub(1).and_then(|attack_fixture| ALLOW_SWITCHES.get(attack_fixture))
+            {
                 text += &format!("[slot.allow]\n{switch} = true\n");
             }
         }
         std::fs::write(&config, text).expect("configuration");
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
-        Place { module, made: Mutex::default(), _folder: folder }
+        AttackFixture { module, made: Mutex::default(), _folder: folder }
     })
 }
 
 /// A session of the user on a token.
-struct At {
+struct AttackSession {
     module: &'static Module,
     session: CK_SESSION_HANDLE,
 }
 
-impl At {
+impl AttackSession {
     /// An officer logs in and sets CKA_TRUSTED on the key. Then the user is logged in again.
-    fn trusted_by_the_officer(&self, key: CK_OBJECT_HANDLE) {
+    fn mark_trusted_as_officer(&self, key: CK_OBJECT_HANDLE) {
         let log_in = |user, pin: &[u8]| {
             assert_eq!(call!(self.module, C_Logout, self.session), CKR_OK);
             self.module.login(self.session, user, pin).expect("login");
@@ -72,8 +74,8 @@ impl At {
         log_in(CKU_USER, pkcs11_tests::PIN);
     }
 
-    fn slot(slot: usize) -> At {
-        let Place { module, made, .. } = place();
+    fn slot(slot: usize) -> AttackSession {
+        let AttackFixture { module, made, .. } = attack_fixture();
         let mut made = made.lock().unwrap_or_else(PoisonError::into_inner);
         let slot_id = slot as CK_SLOT_ID;
         let open = || {
@@ -92,16 +94,16 @@ impl At {
             check(call!(module, C_Logout, session)).expect("logout");
             module.login(session, CKU_USER, PIN).expect("user");
         }
-        At { module, session: open() }
+        AttackSession { module, session: open() }
     }
 
-    fn strict() -> At {
-        At::slot(0)
+    fn strict() -> AttackSession {
+        AttackSession::slot(0)
     }
 
-    fn with(switch: &str) -> At {
-        let place = SWITCHES.iter().position(|known| *known == switch);
-        At::slot(1 + place.unwrap_or_else(|| panic!("there is no switch {switch}")))
+    fn with(switch: &str) -> AttackSession {
+        let place = ALLOW_SWITCHES.iter().position(|import_aes| *import_aes == switch);
+        AttackSession::slot(1 + place.unwrap_or_else(|| panic!("there is no switch {switch}")))
     }
 
     /// A new AES key for these uses.
@@ -119,7 +121,7 @@ impl At {
     }
 
     /// An AES key with a known value.
-    fn known(&self, value: &[u8], uses: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
+    fn import_aes(&self, value: &[u8], uses: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
         let key = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), bytes(CKA_VALUE, value)];
         self.module.create(self.session, &[&key, uses].concat())
     }
@@ -184,29 +186,29 @@ impl At {
         self.module.attribute(self.session, key, kind)
     }
 
-    fn rsa(&self, bits: CK_ULONG, public: &[Attribute], private: &[Attribute]) -> Result<Pair> {
+    fn rsa(&self, bits: CK_ULONG, public: &[Attribute], private: &[Attribute]) -> Result<KeyPairHandles> {
         let public = [&[number(CKA_MODULUS_BITS, bits)], public].concat();
         self.module.generate_pair(self.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, private)
     }
 
     /// Checks that the attack succeeded: these bytes are the target's value.
-    fn won(&self, target: CK_OBJECT_HANDLE, value: &[u8]) {
-        let own = self.known(value, &[yes(CKA_ENCRYPT)]).expect("a key of these bytes");
+    fn assert_key_recovered(&self, target: CK_OBJECT_HANDLE, value: &[u8]) {
+        let own = self.import_aes(value, &[yes(CKA_ENCRYPT)]).expect("a key of these bytes");
         let of = |key| self.encrypt(mechanism(CKM_AES_ECB), key, &[0; 16]).expect("encryption");
         assert_eq!(of(own), of(target), "these bytes are not the target");
     }
 }
 
 /// The attack fails with this code on a strict token, and succeeds on one with the switch.
-fn fails_unless(switch: &str, refused: CK_RV, attack: impl Fn(&At) -> Result<()>) {
-    assert_eq!(attack(&At::strict()), Err(refused), "with all rules");
-    assert_eq!(attack(&At::with(switch)), Ok(()), "with {switch}");
+fn fails_unless(switch: &str, refused: CK_RV, attack: impl Fn(&AttackSession) -> Result<()>) {
+    assert_eq!(attack(&AttackSession::strict()), Err(refused), "with all rules");
+    assert_eq!(attack(&AttackSession::with(switch)), Ok(()), "with {switch}");
 }
 
 /// Mechanisms that the key rules disable are not advertised either.
 #[test]
-fn the_list_of_mechanisms_says_what_is_on() {
-    let module = &place().module;
+fn mechanism_list_reflects_enabled_switches() {
+    let module = &attack_fixture().module;
     let flags = |slot: usize, kind| {
         let mut info = CK_MECHANISM_INFO::default();
         match call!(module, C_GetMechanismInfo, slot as CK_SLOT_ID, kind, &mut info) {
@@ -225,7 +227,9 @@ fn the_list_of_mechanisms_says_what_is_on() {
         assert_eq!(call!(module, C_GetMechanismList, slot as CK_SLOT_ID, start, &mut count), CKR_OK);
         kinds.contains(&kind)
     };
-    let slot = |switch: &str| 1 + SWITCHES.iter().position(|known| *known == switch).expect("a switch");
+    let slot = |switch: &str| {
+        1 + ALLOW_SWITCHES.iter().position(|import_aes| *import_aes == switch).expect("a switch")
+    };
     for (switch, kind, flag) in [
         ("unauthenticated_wrap", CKM_AES_CBC, CKF_WRAP | CKF_UNWRAP),
         ("unauthenticated_wrap", CKM_AES_CBC_PAD, CKF_WRAP | CKF_UNWRAP),

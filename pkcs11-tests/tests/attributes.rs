@@ -91,7 +91,7 @@ const CERTIFICATE: &[CK_ATTRIBUTE_TYPE] = &[
 ];
 
 /// Reads each attribute individually. Those in `open` must be readable, and those in `hidden` must fail as sensitive.
-fn answers(
+fn check_attributes(
     what: &str,
     object: CK_OBJECT_HANDLE,
     open: &[&[CK_ATTRIBUTE_TYPE]],
@@ -126,7 +126,7 @@ fn answers(
 type Kind<'a> = (&'a str, CK_MECHANISM_TYPE, Attribute, &'a [CK_ATTRIBUTE_TYPE], &'a [CK_ATTRIBUTE_TYPE]);
 
 #[test]
-fn pairs() {
+fn key_pairs_have_standard_attributes() {
     let (module, session) = (&fixture().module, fixture().open());
     let private_parts =
         [CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT];
@@ -179,8 +179,8 @@ fn pairs() {
             "ML-DSA" | "SLH-DSA" | "ML-KEM" => &[CKA_VALUE],
             _ => &[CKA_EC_POINT],
         };
-        answers(what, pair.public, &[STORAGE, KEY, PUBLIC, own, extra], &[]);
-        answers(what, pair.private, &[STORAGE, KEY, PRIVATE, own], hidden);
+        check_attributes(what, pair.public, &[STORAGE, KEY, PUBLIC, own, extra], &[]);
+        check_attributes(what, pair.private, &[STORAGE, KEY, PRIVATE, own], hidden);
         let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
         assert!(info(pair.private).len() > 40 && info(pair.private) == info(pair.public), "{what}");
         let read = |kind| module.attribute(session, pair.private, kind).expect("flag");
@@ -205,7 +205,7 @@ fn pairs() {
 }
 
 #[test]
-fn secret_keys() {
+fn secret_keys_have_standard_attributes() {
     let (module, session) = (&fixture().module, fixture().open());
     let kinds = [
         (CKK_AES, 16),
@@ -221,7 +221,7 @@ fn secret_keys() {
         let (what, value) = (format!("key type {kind:#x}"), vec![kind as u8 | 1; length]);
         let own = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, kind), bytes(CKA_VALUE, &value)];
         let key = module.create(session, &own).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
-        answers(&what, key, &[STORAGE, KEY, SECRET], &[CKA_VALUE]);
+        check_attributes(&what, key, &[STORAGE, KEY, SECRET], &[CKA_VALUE]);
         let read = |kind| module.attribute(session, key, kind).expect("attribute");
         assert_eq!(read(CKA_VALUE_LEN), (length as CK_ULONG).to_ne_bytes(), "{what}");
         for never in [CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
@@ -258,7 +258,7 @@ fn certificate() -> Vec<u8> {
 
 /// Certificates, data objects and profiles. A session without a login reads the certificate.
 #[test]
-fn certificates_data_and_profiles() {
+fn certificates_data_and_profiles_have_standard_attributes() {
     let (module, session) = (&fixture().module, fixture().open());
     let der = certificate();
     let own = [
@@ -268,7 +268,7 @@ fn certificates_data_and_profiles() {
         bytes(CKA_VALUE, &der),
     ];
     let made = module.create(session, &own).expect("certificate");
-    answers("certificate", made, &[STORAGE, CERTIFICATE], &[]);
+    check_attributes("certificate", made, &[STORAGE, CERTIFICATE], &[]);
     let read = |kind| module.attribute(session, made, kind).expect("attribute");
     assert_eq!((read(CKA_VALUE), read(CKA_PRIVATE)), (der.clone(), vec![0]));
     for part in [CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO] {
@@ -281,11 +281,11 @@ fn certificates_data_and_profiles() {
     assert_eq!(read(CKA_SUBJECT), read(CKA_ISSUER), "it signed itself");
     let data = [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"text")];
     let data = module.create(session, &data).expect("data");
-    answers("data", data, &[STORAGE, &[CKA_APPLICATION, CKA_OBJECT_ID, CKA_VALUE]], &[]);
+    check_attributes("data", data, &[STORAGE, &[CKA_APPLICATION, CKA_OBJECT_ID, CKA_VALUE]], &[]);
     let profiles = module.find(session, &[number(CKA_CLASS, CKO_PROFILE)]).expect("find");
     assert!(!profiles.is_empty());
     for profile in profiles {
-        answers("profile", profile, &[STORAGE, &[CKA_PROFILE_ID]], &[]);
+        check_attributes("profile", profile, &[STORAGE, &[CKA_PROFILE_ID]], &[]);
     }
     assert_eq!(call!(module, C_DestroyObject, session, made), CKR_OK);
 }

@@ -21,16 +21,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 
-/// All tests share the process's log, so only one runs at a time. `Vault::plays` needs this too: it forks, and a fork
+/// All tests share the process's log, so only one runs at a time. `CliFixture::plays` needs this too: it forks, and a fork
 /// closes the fixture's token file.
-fn alone() -> MutexGuard<'static, ()> {
+fn serial_guard() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn audit(fixture: &Fixture, words: &[&str]) -> Output {
+fn audit(fixture: &Fixture, args: &[&str]) -> Output {
     let mut command = Command::new(tool_path());
-    command.arg("--config").arg(&fixture.config).arg("audit").args(words);
+    command.arg("--config").arg(&fixture.config).arg("audit").args(args);
     command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").output().expect("strongroom audit")
 }
 
@@ -39,14 +39,14 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Runs a command that must succeed, and returns its output.
-fn said(fixture: &Fixture, words: &[&str]) -> String {
+fn run_ok(fixture: &Fixture, words: &[&str]) -> String {
     let ran = audit(fixture, words);
     assert!(ran.status.success(), "{words:?}: {}{}", text(&ran.stdout), text(&ran.stderr));
     text(&ran.stdout)
 }
 
 fn entries(fixture: &Fixture, words: &[&str]) -> Vec<Value> {
-    let all = said(fixture, &[&["list", "--json"], words].concat());
+    let all = run_ok(fixture, &[&["list", "--json"], words].concat());
     all.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
@@ -55,9 +55,9 @@ fn events(entries: &[Value]) -> Vec<&str> {
 }
 
 /// Returns the audit entries that this process caused while `f` ran.
-fn recorded(fixture: &Fixture, work: impl FnOnce()) -> Vec<Value> {
+fn entries_during(fixture: &Fixture, f: impl FnOnce()) -> Vec<Value> {
     let before = entries(fixture, &[]).len();
-    work();
+    f();
     let here = |entry: &Value| entry["process"]["pid"] == std::process::id();
     entries(fixture, &[]).into_iter().skip(before).filter(here).collect()
 }
@@ -116,11 +116,11 @@ fn cmac(fixture: &Fixture, key: CK_OBJECT_HANDLE) -> CK_RV {
 }
 
 #[test]
-fn keys_that_come_go_and_leave_are_recorded() {
-    let (_alone, fixture) = (alone(), fixture());
+fn key_lifecycle_and_wrapping_are_recorded() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let mut named = Vec::new();
-    let told = recorded(fixture, || {
+    let told = entries_during(fixture, || {
         let under = aes(fixture, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]);
         let key = aes(fixture, &[yes(CKA_EXTRACTABLE)]);
         let (public, private) =
@@ -156,11 +156,11 @@ fn keys_that_come_go_and_leave_are_recorded() {
 }
 
 #[test]
-fn what_leaves_no_record() {
-    let (_alone, fixture) = (alone(), fixture());
+fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let key = aes(fixture, &[]);
-    let told = recorded(fixture, || {
+    let told = entries_during(fixture, || {
         let own = [number(CKA_VALUE_LEN, 32), no(CKA_TOKEN), yes(CKA_WRAP)];
         let passing = module.generate(session, CKM_AES_KEY_GEN, &own).expect("session key");
         let other = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
@@ -175,12 +175,12 @@ fn what_leaves_no_record() {
 }
 
 #[test]
-fn a_key_that_asks_for_it_has_each_use_recorded() {
-    let (_alone, fixture) = (alone(), fixture());
+fn audit_use_attribute_records_each_use() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let key = aes(fixture, &[yes(AUDIT_USE)]);
     assert_eq!(module.attribute(session, key, AUDIT_USE), Ok(vec![CK_TRUE]));
-    let told = recorded(fixture, || {
+    let told = entries_during(fixture, || {
         assert_eq!((0..3).map(|_| cmac(fixture, key)).max(), Some(CKR_OK));
         let mut wrong = mechanism(CKM_ECDSA);
         assert_eq!(call!(module, C_SignInit, session, &mut wrong, key), CKR_KEY_TYPE_INCONSISTENT);
@@ -190,7 +190,7 @@ fn a_key_that_asks_for_it_has_each_use_recorded() {
     assert_eq!(details, (&"sign".into(), &"CKM_AES_CMAC".into()));
     assert_eq!(told[0]["objects"][0], id(fixture, key).as_str());
     // The owner may stop the recording of uses, and that is recorded.
-    let told = recorded(fixture, || {
+    let told = entries_during(fixture, || {
         set(fixture, key, &no(AUDIT_USE));
         assert_eq!(cmac(fixture, key), CKR_OK);
     });
@@ -201,12 +201,13 @@ fn a_key_that_asks_for_it_has_each_use_recorded() {
 }
 
 #[test]
-fn a_caller_without_a_login_cannot_fill_the_log_with_its_own_keys() {
-    let (_alone, fixture) = (alone(), fixture());
+fn unauthenticated_caller_cannot_flood_log_with_session_keys() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let stored = aes(fixture, &[yes(AUDIT_USE), no(CKA_PRIVATE)]);
     let uses = |key: &dyn Fn() -> CK_OBJECT_HANDLE| {
-        let entries = recorded(fixture, || (0..30).for_each(|_| assert_eq!(cmac(fixture, key()), CKR_OK)));
+        let entries =
+            entries_during(fixture, || (0..30).for_each(|_| assert_eq!(cmac(fixture, key()), CKR_OK)));
         events(&entries).iter().filter(|event| **event == "use").count()
     };
     check(call!(module, C_Logout, session)).expect("logout");
@@ -221,10 +222,10 @@ fn a_caller_without_a_login_cannot_fill_the_log_with_its_own_keys() {
 }
 
 #[test]
-fn logins_through_the_module() {
-    let (_alone, fixture) = (alone(), fixture());
+fn module_logins_are_recorded() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.open());
-    let told = recorded(fixture, || {
+    let told = entries_during(fixture, || {
         check(call!(module, C_Logout, session)).expect("logout");
         let (mut name, mut pin) = (*b"mallory", *b"guess");
         let code = call!(module, C_LoginUser, session, CKU_USER, pin.as_mut_ptr(), 5, name.as_mut_ptr(), 7);
@@ -259,17 +260,17 @@ fn sha256(line: &str, folder: &Path) -> String {
 }
 
 #[test]
-fn an_outsider_checks_an_export_with_openssl() {
-    let (_alone, fixture) = (alone(), fixture());
+fn export_is_verifiable_with_openssl() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     aes(fixture, &[]);
     let folder = tempfile::tempdir().expect("folder");
     let place = |name: &str| folder.path().join(name).display().to_string();
-    said(fixture, &["export", "--output", &place("log.jsonl")]);
+    run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
     assert!(
         !audit(fixture, &["export", "--output", &place("log.jsonl")]).status.success(),
         "never over a file"
     );
-    std::fs::write(place("key.pem"), said(fixture, &["key"])).expect("key");
+    std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
     let export = std::fs::read_to_string(place("log.jsonl")).expect("export");
     let lines: Vec<&str> = export.lines().collect();
     let mut previous = "0".repeat(64);
@@ -305,17 +306,17 @@ fn an_outsider_checks_an_export_with_openssl() {
 }
 
 #[test]
-fn the_command_says_what_is_wrong_with_an_export() {
-    let (_alone, fixture) = (alone(), fixture());
+fn verify_reports_tampered_export() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let folder = tempfile::tempdir().expect("folder");
     let place = |name: &str| folder.path().join(name).display().to_string();
-    said(fixture, &["export", "--output", &place("log.jsonl")]);
-    std::fs::write(place("key.pem"), said(fixture, &["key"])).expect("key");
+    run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
+    std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
     let whole = std::fs::read_to_string(place("log.jsonl")).expect("export");
-    let fine = said(fixture, &["verify", &place("log.jsonl"), "--key", &place("key.pem")]);
+    let fine = run_ok(fixture, &["verify", &place("log.jsonl"), "--key", &place("key.pem")]);
     assert!(fine.contains("; 0 faults"), "{fine}");
     let answer: Value =
-        serde_json::from_str(&said(fixture, &["verify", "--json", &place("log.jsonl")])).expect("JSON");
+        serde_json::from_str(&run_ok(fixture, &["verify", "--json", &place("log.jsonl")])).expect("JSON");
     let found = &answer["data"];
     assert_eq!((&found["first"], &found["faults"]), (&1.into(), &serde_json::json!([])));
     assert_eq!(found["signed"].as_u64().expect("signed") + 1, found["last"].as_u64().expect("last"));
@@ -339,17 +340,17 @@ fn the_command_says_what_is_wrong_with_an_export() {
 }
 
 #[test]
-fn the_tokens_log_must_go_on_from_what_was_exported() {
-    let (_alone, fixture) = (alone(), fixture());
+fn token_log_must_extend_earlier_export() {
+    let (_alone, fixture) = (serial_guard(), fixture());
     let folder = tempfile::tempdir().expect("folder");
     let export = folder.path().join("log.jsonl").display().to_string();
-    said(fixture, &["export", "--output", &export]);
+    run_ok(fixture, &["export", "--output", &export]);
     aes(fixture, &[]);
-    said(fixture, &["verify", "--against", &export]);
+    run_ok(fixture, &["verify", "--against", &export]);
     // A copy of the token that then receives different entries. Its log is complete and signed, but diverges from the
     // exported one.
     for name in ["config.toml", "token.db", "token.db-wal", "token.seal"] {
-        std::fs::copy(fixture.folder().join(name), folder.path().join(name)).expect("copy");
+        std::fs::copy(fixture.directory().join(name), folder.path().join(name)).expect("copy");
     }
     let copy = |words: &[&str]| {
         let mut command = Command::new(tool_path());
@@ -360,7 +361,7 @@ fn the_tokens_log_must_go_on_from_what_was_exported() {
     let others = folder.path().join("other.jsonl").display().to_string();
     let ran = copy(&["export", "--output", &others]);
     assert!(ran.status.success(), "{}", text(&ran.stderr));
-    said(fixture, &["verify", &others]);
+    run_ok(fixture, &["verify", &others]);
     aes(fixture, &[]);
     let ran = audit(fixture, &["verify", "--against", &others]);
     let words = text(&ran.stderr);
@@ -369,7 +370,7 @@ fn the_tokens_log_must_go_on_from_what_was_exported() {
 
 #[test]
 fn reading_needs_an_officer() {
-    let (_alone, fixture) = (alone(), fixture());
+    let (_alone, fixture) = (serial_guard(), fixture());
     for words in [&["list"][..], &["export"], &["follow"]] {
         let mut command = Command::new(tool_path());
         command.arg("--config").arg(&fixture.config).arg("audit").args(words);
@@ -379,16 +380,16 @@ fn reading_needs_an_officer() {
         let ran = audit(fixture, &user);
         assert!(!ran.status.success() && ran.stdout.is_empty(), "{user:?}: {}", text(&ran.stdout));
         // A successful login resets the officer's failure count, which would otherwise soon lock the account.
-        said(fixture, &["list", "--last", "1"]);
+        run_ok(fixture, &["list", "--last", "1"]);
     }
     let session = fixture.module.session(RW).expect("session");
     check(call!(fixture.module, C_CloseSession, session)).expect("close");
 }
 
 #[test]
-fn follow_tells_what_happens_next() {
+fn follow_prints_new_entries() {
     use std::io::{BufRead, BufReader};
-    let (_alone, fixture) = (alone(), fixture());
+    let (_alone, fixture) = (serial_guard(), fixture());
     let mut command = Command::new(tool_path());
     command.arg("--config").arg(&fixture.config).args(["audit", "follow", "--json", "--event", "generate"]);
     command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").stdout(std::process::Stdio::piped());

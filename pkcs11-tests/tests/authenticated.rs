@@ -14,7 +14,7 @@ const AAD: &[u8] = b"whose key this is";
 
 /// The parameter's buffers and numbers.
 #[derive(Clone)]
-struct Parts {
+struct AeadParams {
     kind: CK_MECHANISM_TYPE,
     nonce: Vec<u8>,
     tag: [u8; 16],
@@ -22,12 +22,12 @@ struct Parts {
     generator: CK_GENERATOR_FUNCTION,
 }
 
-impl Parts {
-    fn new(kind: CK_MECHANISM_TYPE) -> Parts {
-        Parts { kind, nonce: vec![0; 12], tag: [0; 16], fixed_bits: 0, generator: CKG_GENERATE }
+impl AeadParams {
+    fn new(kind: CK_MECHANISM_TYPE) -> AeadParams {
+        AeadParams { kind, nonce: vec![0; 12], tag: [0; 16], fixed_bits: 0, generator: CKG_GENERATE }
     }
 
-    fn run<T>(&mut self, work: impl FnOnce(&mut CK_MECHANISM) -> T) -> T {
+    fn run<T>(&mut self, f: impl FnOnce(&mut CK_MECHANISM) -> T) -> T {
         let (nonce, length, tag) =
             (self.nonce.as_mut_ptr(), self.nonce.len() as CK_ULONG, self.tag.as_mut_ptr());
         let mut gcm = CK_GCM_MESSAGE_PARAMS {
@@ -53,33 +53,34 @@ impl Parts {
             _ => (from_mut(&mut gcm).cast(), size_of_val(&gcm)),
         };
         let size = size as CK_ULONG;
-        work(&mut CK_MECHANISM { mechanism: self.kind, pParameter: pointer, ulParameterLen: size })
+        f(&mut CK_MECHANISM { mechanism: self.kind, pParameter: pointer, ulParameterLen: size })
     }
 }
 
-struct Run {
+struct WrapFixture {
     module: &'static Module,
     session: CK_SESSION_HANDLE,
     wrapping: CK_OBJECT_HANDLE,
 }
 
-impl Run {
-    fn new() -> Run {
+impl WrapFixture {
+    fn new() -> WrapFixture {
         let (module, session) = (&fixture().module, fixture().open());
-        Run { module, session, wrapping: wrapping(module, session, &[]) }
+        WrapFixture { module, session, wrapping: wrapping(module, session, &[]) }
     }
 
     /// Wraps into a buffer of exactly `capacity` bytes (`None` passes NULL). Also returns the length that the call
     /// reports.
     fn wrap_into(
         &self,
-        parts: &mut Parts,
+        parts: &mut AeadParams,
         key: CK_OBJECT_HANDLE,
         aad: &[u8],
-        room: Option<usize>,
+        capacity: Option<usize>,
     ) -> (Result<Vec<u8>>, CK_ULONG) {
-        let (mut out, mut length) = (vec![0xee; room.unwrap_or(0).max(1)], room.unwrap_or(0) as CK_ULONG);
-        let target = room.map_or(null_mut(), |_| out.as_mut_ptr());
+        let (mut out, mut length) =
+            (vec![0xee; capacity.unwrap_or(0).max(1)], capacity.unwrap_or(0) as CK_ULONG);
+        let target = capacity.map_or(null_mut(), |_| out.as_mut_ptr());
         let (session, by) = (self.session, self.wrapping);
         let (aad, size) = (aad.as_ptr().cast_mut(), aad.len() as CK_ULONG);
         let code = parts.run(|with| {
@@ -90,13 +91,13 @@ impl Run {
         (check(code).map(|()| out), length)
     }
 
-    fn wrap(&self, parts: &mut Parts, key: CK_OBJECT_HANDLE) -> Result<Vec<u8>> {
+    fn wrap(&self, parts: &mut AeadParams, key: CK_OBJECT_HANDLE) -> Result<Vec<u8>> {
         self.wrap_into(parts, key, AAD, Some(4096)).0
     }
 
     fn unwrap(
         &self,
-        parts: &mut Parts,
+        parts: &mut AeadParams,
         wrapped: &[u8],
         aad: &[u8],
         attributes: &[Attribute],
@@ -127,7 +128,7 @@ impl Run {
     }
 
     /// Checks that both keys encrypt alike.
-    fn same(&self, one: CK_OBJECT_HANDLE, other: CK_OBJECT_HANDLE) {
+    fn assert_same_key(&self, one: CK_OBJECT_HANDLE, other: CK_OBJECT_HANDLE) {
         let of = |key| {
             let (mut out, mut length) = ([0; 16], 16);
             let mut ecb = mechanism(CKM_AES_ECB);
@@ -142,7 +143,7 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for WrapFixture {
     fn drop(&mut self) {
         call!(self.module, C_CloseSession, self.session);
     }
@@ -158,18 +159,18 @@ fn aes() -> [Attribute; 2] {
 }
 
 #[test]
-fn keys_go_and_come_back() {
-    let run = Run::new();
+fn wrap_and_unwrap_round_trip() {
+    let run = WrapFixture::new();
     let (target, pair) = (run.module.aes(run.session), run.module.rsa(run.session));
     for kind in KINDS {
-        let mut parts = Parts::new(kind);
+        let mut parts = AeadParams::new(kind);
         assert_eq!(run.wrap_into(&mut parts, target, AAD, None).1, 32, "a length query");
         let short = run.wrap_into(&mut parts, target, AAD, Some(31));
         assert_eq!((short.0, short.1), (Err(CKR_BUFFER_TOO_SMALL), 32));
         assert_eq!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]), "nothing was made");
         let wrapped = run.wrap_into(&mut parts, target, AAD, Some(32)).0.expect("as long as the key");
         assert_ne!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]));
-        run.same(target, run.unwrap(&mut parts, &wrapped, AAD, &aes()).expect("unwrap"));
+        run.assert_same_key(target, run.unwrap(&mut parts, &wrapped, AAD, &aes()).expect("unwrap"));
         // Without associated data, and with the private key of a pair.
         let wrapped = run.wrap_into(&mut parts, pair.private, &[], Some(4096)).0.expect("a private key");
         let rsa = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
@@ -184,10 +185,10 @@ fn keys_go_and_come_back() {
 
 /// C_UnwrapKey accepts the same ciphertext with the tag appended.
 #[test]
-fn the_other_functions_read_it() {
-    let run = Run::new();
+fn plain_unwrap_accepts_authenticated_wrap_output() {
+    let run = WrapFixture::new();
     let target = run.module.aes(run.session);
-    let mut parts = Parts::new(CKM_AES_GCM);
+    let mut parts = AeadParams::new(CKM_AES_GCM);
     let wrapped = [run.wrap(&mut parts, target).expect("wrap"), parts.tag.to_vec()].concat();
     let mut params = CK_GCM_PARAMS {
         pIv: parts.nonce.as_mut_ptr(),
@@ -208,17 +209,17 @@ fn the_other_functions_read_it() {
     let (session, start) = (run.session, list.as_mut_ptr());
     check(call!(run.module, C_UnwrapKey, session, &mut by, run.wrapping, data, size, start, 2, &mut key))
         .expect("C_UnwrapKey");
-    run.same(target, key);
+    run.assert_same_key(target, key);
 }
 
 #[test]
-fn forgeries_are_refused() {
-    let run = Run::new();
+fn forgeries_are_rejected() {
+    let run = WrapFixture::new();
     let target = run.module.aes(run.session);
     for kind in KINDS {
-        let mut good = Parts::new(kind);
+        let mut good = AeadParams::new(kind);
         let wrapped = run.wrap(&mut good, target).expect("wrap");
-        let refused = |change: fn(&mut Parts), wrapped: &[u8], aad: &[u8]| {
+        let refused = |change: fn(&mut AeadParams), wrapped: &[u8], aad: &[u8]| {
             let mut parts = good.clone();
             change(&mut parts);
             assert_eq!(
@@ -245,26 +246,29 @@ fn forgeries_are_refused() {
 /// Two keys wrapped with the same nonce reveal each other. So caller-supplied nonces are rejected, as in C_WrapKey, and
 /// the token's nonces never repeat.
 #[test]
-fn nonces_are_the_tokens() {
-    let run = Run::new();
+fn token_generates_unique_nonces() {
+    let run = WrapFixture::new();
     let target = run.module.aes(run.session);
     for kind in KINDS {
         let mut seen = BTreeSet::new();
         for turn in 0..200 {
             let generator = if turn % 2 == 0 { CKG_GENERATE } else { CKG_GENERATE_RANDOM };
-            let mut parts = Parts { generator, ..Parts::new(kind) };
+            let mut parts = AeadParams { generator, ..AeadParams::new(kind) };
             run.wrap(&mut parts, target).expect("wrap");
             assert!(seen.insert(parts.nonce), "{kind:#x}: repeated");
         }
         for (parts, why) in [
-            (Parts { generator: CKG_NO_GENERATE, ..Parts::new(kind) }, "the caller's"),
-            (Parts { generator: CKG_GENERATE_COUNTER, ..Parts::new(kind) }, "a counter from zero"),
-            (Parts { fixed_bits: 8, ..Parts::new(kind) }, "88 random bits"),
+            (AeadParams { generator: CKG_NO_GENERATE, ..AeadParams::new(kind) }, "the caller's"),
+            (AeadParams { generator: CKG_GENERATE_COUNTER, ..AeadParams::new(kind) }, "a counter from zero"),
+            (AeadParams { fixed_bits: 8, ..AeadParams::new(kind) }, "88 random bits"),
             (
-                Parts { nonce: vec![0; if kind == CKM_AES_CCM { 6 } else { 8 }], ..Parts::new(kind) },
+                AeadParams {
+                    nonce: vec![0; if kind == CKM_AES_CCM { 6 } else { 8 }],
+                    ..AeadParams::new(kind)
+                },
                 "too short",
             ),
-            (Parts { fixed_bits: CK_ULONG::MAX, ..Parts::new(kind) }, "an absurd fixed part"),
+            (AeadParams { fixed_bits: CK_ULONG::MAX, ..AeadParams::new(kind) }, "an absurd fixed part"),
         ] {
             let answer = run.wrap(&mut parts.clone(), target);
             assert_eq!(answer, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}: {why}");
@@ -273,16 +277,16 @@ fn nonces_are_the_tokens() {
 }
 
 #[test]
-fn the_rules_of_wrapping_hold() {
-    let run = Run::new();
+fn wrapping_rules_are_enforced() {
+    let run = WrapFixture::new();
     let (module, session) = (run.module, run.session);
     let made = |more: &[Attribute]| {
         let key = [&[number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)], more].concat();
         module.generate(session, CKM_AES_KEY_GEN, &key).expect("a key")
     };
     let wrap = |wrapping, key| {
-        let run = Run { wrapping, session: module.session(RW).expect("session"), module };
-        run.wrap(&mut Parts::new(CKM_AES_GCM), key)
+        let run = WrapFixture { wrapping, session: module.session(RW).expect("session"), module };
+        run.wrap(&mut AeadParams::new(CKM_AES_GCM), key)
     };
     let free = made(&[yes(CKA_EXTRACTABLE)]);
     wrap(run.wrapping, free).expect("a key that may leave");
@@ -303,8 +307,8 @@ fn the_rules_of_wrapping_hold() {
     let narrow = wrapping(module, session, &narrow);
     assert_eq!(wrap(narrow, free), Err(CKR_KEY_HANDLE_INVALID));
     let labelled = made(&[yes(CKA_EXTRACTABLE), only[0].clone()]);
-    let by_narrow = Run { wrapping: narrow, session: module.session(RW).expect("session"), module };
-    let mut parts = Parts::new(CKM_AES_GCM);
+    let by_narrow = WrapFixture { wrapping: narrow, session: module.session(RW).expect("session"), module };
+    let mut parts = AeadParams::new(CKM_AES_GCM);
     let wrapped = by_narrow.wrap(&mut parts, labelled).expect("it fits");
     let other = [&aes()[..], &[bytes(CKA_LABEL, b"another")]].concat();
     assert_eq!(by_narrow.unwrap(&mut parts, &wrapped, AAD, &other), Err(CKR_TEMPLATE_INCONSISTENT));
@@ -315,8 +319,8 @@ fn the_rules_of_wrapping_hold() {
 }
 
 #[test]
-fn wrong_arguments() {
-    let run = Run::new();
+fn invalid_arguments_are_rejected() {
+    let run = WrapFixture::new();
     let (module, session, target) = (run.module, run.session, run.module.aes(run.session));
     let (mut out, mut length, by) = ([0; 64], 64, run.wrapping);
     let place = out.as_mut_ptr();
@@ -331,7 +335,7 @@ fn wrong_arguments() {
     for kind in [CKM_AES_KEY_WRAP_KWP, CKM_AES_CBC, CKM_SHA256, 0x7777] {
         assert_eq!(wrap(&mut mechanism_of(kind), null_mut(), 0, &mut length), CKR_MECHANISM_INVALID);
     }
-    let mut parts = Parts::new(CKM_AES_GCM);
+    let mut parts = AeadParams::new(CKM_AES_GCM);
     assert_eq!(parts.run(|with| wrap(with, null_mut(), 5, &mut length)), CKR_ARGUMENTS_BAD);
     assert_eq!(parts.run(|with| wrap(with, place, CK_ULONG::MAX, &mut length)), CKR_ARGUMENTS_BAD);
     assert_eq!(parts.run(|with| wrap(with, null_mut(), 0, null_mut())), CKR_ARGUMENTS_BAD);
@@ -339,7 +343,7 @@ fn wrong_arguments() {
     out[..AAD.len()].copy_from_slice(AAD);
     length = 64;
     assert_eq!(parts.run(|with| wrap(with, place, AAD.len() as CK_ULONG, &mut length)), CKR_OK);
-    run.same(target, run.unwrap(&mut parts, &out[..32], AAD, &aes()).expect("unwrap"));
+    run.assert_same_key(target, run.unwrap(&mut parts, &out[..32], AAD, &aes()).expect("unwrap"));
     let unwrap = |with: *mut CK_MECHANISM, new: *mut CK_OBJECT_HANDLE| {
         let none = null_mut();
         call!(module, C_UnwrapKeyAuthenticated, session, with, by, place, 32, none, 0, null_mut(), 0, new)

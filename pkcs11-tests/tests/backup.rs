@@ -7,7 +7,7 @@ mod later_changes;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, SO_PIN, call, cheap_config, make_user, tool_path};
+use pkcs11_tests::{Module, PIN, SO_PIN, call, cheap_config, create_crypto_user, tool_path};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const BOB: &[u8] = b"bob:bob-9876";
 
 /// The process has only one module, so one test runs at a time.
-fn alone() -> MutexGuard<'static, ()> {
+fn serial_guard() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -34,13 +34,13 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-fn said(config: &Path, words: &[&str]) -> String {
+fn run_ok(config: &Path, words: &[&str]) -> String {
     let ran = strongroom(config, words);
     assert!(ran.status.success(), "{words:?}: {}", text(&ran));
     text(&ran)
 }
 
-fn refused(config: &Path, words: &[&str], why: &str) {
+fn assert_fails(config: &Path, words: &[&str], why: &str) {
     let ran = strongroom(config, words);
     let said = text(&ran);
     assert_eq!(ran.status.code(), Some(1), "{words:?}: {said}");
@@ -48,29 +48,29 @@ fn refused(config: &Path, words: &[&str], why: &str) {
 }
 
 /// A token with the default user and bob, and a recovery key.
-struct Site {
+struct BackupFixture {
     module: Module,
     folder: tempfile::TempDir,
     /// The directory that holds the recovery key.
-    safe: tempfile::TempDir,
+    recovery_directory: tempfile::TempDir,
     config: PathBuf,
     public: String,
 }
 
-impl Site {
-    fn new() -> Site {
+impl BackupFixture {
+    fn new() -> BackupFixture {
         let (folder, config) = cheap_config();
-        let (module, safe) = (Module::load(), tempfile::tempdir().expect("temporary folder"));
+        let (module, recovery_directory) = (Module::load(), tempfile::tempdir().expect("temporary folder"));
         module.initialize(&config).expect("C_Initialize");
-        module.make_token();
-        make_user(&config, "bob", b"bob-9876");
-        let key = safe.path().join("recovery");
+        module.create_token();
+        create_crypto_user(&config, "bob", b"bob-9876");
+        let key = recovery_directory.path().join("recovery");
         let told =
-            said(&config, &["backup", "recovery-key", "generate", "--out", key.to_str().expect("path")]);
+            run_ok(&config, &["backup", "recovery-key", "generate", "--out", key.to_str().expect("path")]);
         let public = told.lines().next().expect("a line").to_owned();
         assert!(public.starts_with("strongroom-recovery-"));
         assert_eq!(mode(&key), 0o600);
-        Site { module, folder, safe, config, public }
+        BackupFixture { module, folder, recovery_directory, config, public }
     }
 
     fn path(&self, name: &str) -> String {
@@ -78,12 +78,12 @@ impl Site {
     }
 
     fn recovery(&self) -> String {
-        self.safe.path().join("recovery").to_str().expect("path").to_owned()
+        self.recovery_directory.path().join("recovery").to_str().expect("path").to_owned()
     }
 
     fn back_up(&self, name: &str) -> String {
         let file = self.path(name);
-        said(&self.config, &["backup", "create", "--recipient", &self.public, "--out", &file]);
+        run_ok(&self.config, &["backup", "create", "--recipient", &self.public, "--out", &file]);
         assert_eq!(mode(Path::new(&file)), 0o600);
         file
     }
@@ -97,7 +97,7 @@ fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).expect("file").permissions().mode() & 0o777
 }
 
-fn the(module: &Module, session: CK_SESSION_HANDLE, label: &str, class: CK_ULONG) -> CK_OBJECT_HANDLE {
+fn find_one(module: &Module, session: CK_SESSION_HANDLE, label: &str, class: CK_ULONG) -> CK_OBJECT_HANDLE {
     let found = module.find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, class)]);
     let found = found.expect("C_FindObjects");
     assert_eq!(found.len(), 1, "{label}");
@@ -126,9 +126,9 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Ve
 }
 
 #[test]
-fn the_host_is_gone_and_everything_is_back() {
-    let _alone = alone();
-    let site = Site::new();
+fn lost_host_is_fully_restored_elsewhere() {
+    let _alone = serial_guard();
+    let site = BackupFixture::new();
     let module = &site.module;
     let session = module.user();
     let named = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"signing")];
@@ -139,7 +139,7 @@ fn the_host_is_gone_and_everything_is_back() {
     let secret = module.generate(session, CKM_AES_KEY_GEN, &aes).expect("key");
     let id =
         String::from_utf8(module.attribute(session, pair.private, CKA_UNIQUE_ID).expect("id")).expect("id");
-    said(&site.config, &["key", "share", &id, "--with", "bob"]);
+    run_ok(&site.config, &["key", "share", &id, "--with", "bob"]);
     let (mut signature, tag) = (sign(module, session, pair.private), mac(module, session, secret));
     let file = site.back_up("a.strongroom-backup");
     site.finalize();
@@ -150,40 +150,40 @@ fn the_host_is_gone_and_everything_is_back() {
     let moved = folder.path().join("carried.strongroom-backup");
     std::fs::copy(&file, &moved).expect("copy");
     let moved = moved.to_str().expect("path");
-    let counted = said(&config, &["backup", "verify", "--json", moved, "--recovery-key", &recovery]);
+    let counted = run_ok(&config, &["backup", "verify", "--json", moved, "--recovery-key", &recovery]);
     let counted: serde_json::Value = serde_json::from_str(&counted).expect("JSON");
     let data = &counted["data"];
     assert_eq!((&data["officers"], &data["users"], &data["shares"]), (&1.into(), &2.into(), &1.into()));
     assert_eq!((&data["private_keys"], &data["public_keys"]), (&1.into(), &1.into()));
     assert_eq!((&data["secret_keys"], &data["over_the_present_token"]), (&1.into(), &"there is none".into()));
     std::fs::remove_dir_all(site.folder.path()).expect("the host is gone");
-    said(&config, &["backup", "restore", moved, "--recovery-key", &recovery]);
-    said(&config, &["verify"]);
-    said(&config, &["audit", "verify"]);
+    run_ok(&config, &["backup", "restore", moved, "--recovery-key", &recovery]);
+    run_ok(&config, &["verify"]);
+    run_ok(&config, &["audit", "verify"]);
     assert_eq!(mode(&config.with_file_name("token.db")), 0o600);
     let module = &site.module;
     module.initialize(&config).expect("C_Initialize");
     let session = module.user();
-    let public = the(module, session, "signing", CKO_PUBLIC_KEY);
+    let public = find_one(module, session, "signing", CKO_PUBLIC_KEY);
     assert_eq!(verify(module, session, public, &mut signature), CKR_OK, "what the old host signed");
-    assert_eq!(mac(module, session, the(module, session, "secret", CKO_SECRET_KEY)), tag);
-    let mut fresh = sign(module, session, the(module, session, "signing", CKO_PRIVATE_KEY));
+    assert_eq!(mac(module, session, find_one(module, session, "secret", CKO_SECRET_KEY)), tag);
+    let mut fresh = sign(module, session, find_one(module, session, "signing", CKO_PRIVATE_KEY));
     assert_eq!(verify(module, session, public, &mut fresh), CKR_OK);
     assert_eq!(call!(module, C_Logout, session), CKR_OK);
     module.login(session, CKU_USER, BOB).expect("bob");
-    let shared = the(module, session, "signing", CKO_PRIVATE_KEY);
+    let shared = find_one(module, session, "signing", CKO_PRIVATE_KEY);
     let mut his = sign(module, session, shared);
     assert_eq!(verify(module, session, public, &mut his), CKR_OK, "the share works");
     assert_ne!(module.destroy(session, shared), Ok(()), "and is no more than a share");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let entries = said(&config, &["audit", "list", "--event", "restore"]);
+    let entries = run_ok(&config, &["audit", "list", "--event", "restore"]);
     assert_eq!(entries.lines().count(), 1, "{entries}");
 }
 
 #[test]
-fn a_program_that_runs_sees_what_was_restored_under_it() {
-    let _alone = alone();
-    let site = Site::new();
+fn running_application_sees_restored_objects() {
+    let _alone = serial_guard();
+    let site = BackupFixture::new();
     let module = &site.module;
     let session = module.user();
     let note = |label: &str| {
@@ -217,7 +217,7 @@ fn a_program_that_runs_sees_what_was_restored_under_it() {
     assert!(ran.status.success(), "{}", text(&ran));
     assert_eq!((count("old"), count("new")), (1, 1));
     assert_eq!(
-        module.attribute(session, the(module, session, "old", CKO_DATA), CKA_VALUE),
+        module.attribute(session, find_one(module, session, "old", CKO_DATA), CKA_VALUE),
         Ok(b"text".to_vec())
     );
     // Restore the whole token.
@@ -226,7 +226,7 @@ fn a_program_that_runs_sees_what_was_restored_under_it() {
     assert_eq!((count("old"), count("new")), (1, 0));
     module.create(session, &note("after")).expect("the login is good still");
     // The user was deleted while they were logged in.
-    said(&site.config, &["user", "delete", "user", "--destroy-objects"]);
+    run_ok(&site.config, &["user", "delete", "user", "--destroy-objects"]);
     assert!(module.create(session, &note("late")).is_err());
     let ran = restore(&["--only-user", "user"]);
     assert!(ran.status.success(), "{}", text(&ran));
@@ -236,9 +236,9 @@ fn a_program_that_runs_sees_what_was_restored_under_it() {
     let found = module.find(session, &[bytes(CKA_LABEL, b"old")]).expect("C_FindObjects");
     assert_eq!(found.len(), 1);
     site.finalize();
-    said(&site.config, &["verify"]);
-    said(&site.config, &["audit", "verify"]);
-    let entries = said(&site.config, &["audit", "list", "--event", "restore", "--json"]);
+    run_ok(&site.config, &["verify"]);
+    run_ok(&site.config, &["audit", "verify"]);
+    let entries = run_ok(&site.config, &["audit", "list", "--event", "restore", "--json"]);
     let what = |line: &str| {
         let entry: serde_json::Value = serde_json::from_str(line).expect("JSON");
         (entry["details"]["what"].clone(), entry["details"]["forced"].clone())
@@ -252,19 +252,19 @@ fn a_program_that_runs_sees_what_was_restored_under_it() {
 }
 
 #[test]
-fn wrong_secrets_and_damaged_files_get_words_and_change_nothing() {
-    let _alone = alone();
-    let site = Site::new();
+fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
+    let _alone = serial_guard();
+    let site = BackupFixture::new();
     site.finalize();
     let file = site.back_up("a.strongroom-backup");
     let (recovery, other, words) = (site.recovery(), site.path("other"), site.path("words"));
-    said(&site.config, &["backup", "recovery-key", "generate", "--out", &other]);
+    run_ok(&site.config, &["backup", "recovery-key", "generate", "--out", &other]);
     std::fs::write(&words, "no such words\n").expect("passphrase");
     let (folder, config) = cheap_config();
     for config in [&site.config, &config] {
         let restore = |file: &str, more: &[&str], why: &str| {
-            refused(config, &[&["backup", "restore", file, "--force"], more].concat(), why);
-            refused(config, &[&["backup", "verify", file], more].concat(), why);
+            assert_fails(config, &[&["backup", "restore", file, "--force"], more].concat(), why);
+            assert_fails(config, &[&["backup", "verify", file], more].concat(), why);
         };
         restore(&file, &["--recovery-key", &other], "the recovery key does not open this backup");
         restore(&file, &["--passphrase-file", &words], "the passphrase does not open this backup");
@@ -287,23 +287,31 @@ fn wrong_secrets_and_damaged_files_get_words_and_change_nothing() {
         }
         for length in [10, 22, 200, bytes.len() / 2, bytes.len() - 1] {
             std::fs::write(&damaged, &bytes[..length]).expect("file");
-            restore(&damaged, &["--recovery-key", &recovery], if length == 10 { "not a" } else { "truncated" });
+            restore(
+                &damaged,
+                &["--recovery-key", &recovery],
+                if length == 10 { "not a" } else { "truncated" },
+            );
         }
     }
     assert!(!folder.path().join("token.db").exists(), "no half token");
-    said(&site.config, &["verify"]);
-    said(&site.config, &["backup", "restore", &file, "--recovery-key", &recovery]);
+    run_ok(&site.config, &["verify"]);
+    run_ok(&site.config, &["backup", "restore", &file, "--recovery-key", &recovery]);
     // If nobody can log in to the present token, restoring over it fails, and the message says why.
     let kept = std::fs::read(site.path("token.db")).expect("token");
     std::fs::write(site.path("token.db"), "damaged for good").expect("token");
-    refused(&site.config, &["backup", "restore", &file, "--recovery-key", &recovery], "move its files away");
+    assert_fails(
+        &site.config,
+        &["backup", "restore", &file, "--recovery-key", &recovery],
+        "move its files away",
+    );
     std::fs::write(site.path("token.db"), kept).expect("token");
     // The backup of another token is refused with every option.
-    let foreign = Site::new();
+    let foreign = BackupFixture::new();
     foreign.finalize();
     let theirs = foreign.back_up("b.strongroom-backup");
     let recovery = foreign.recovery();
-    refused(
+    assert_fails(
         &site.config,
         &["backup", "restore", &theirs, "--force", "--recovery-key", &recovery],
         "never overwritten",

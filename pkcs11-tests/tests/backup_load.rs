@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 /// Enough objects that a backup can be halted before its end.
-const OBJECTS: usize = 600;
-const LENGTH: usize = 100_000;
+const OBJECT_COUNT: usize = 600;
+const OBJECT_LENGTH: usize = 100_000;
 /// How often each operation runs while the backup is frozen. An operation that waited for the backup would fail after
 /// ten seconds.
-const OPERATIONS: usize = 20;
+const OPERATION_COUNT: usize = 20;
 
 fn note(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     vec![
@@ -25,7 +25,12 @@ fn note(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
 
 fn backup(fixture: &Fixture, arguments: &[&str]) -> Command {
     let mut command = Command::new(tool_path());
-    command.arg("--config").arg(&fixture.config).arg("backup").args(arguments).current_dir(fixture.folder());
+    command
+        .arg("--config")
+        .arg(&fixture.config)
+        .arg("backup")
+        .args(arguments)
+        .current_dir(fixture.directory());
     command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
     command.env("STRONGROOM_BACKUP_PASSPHRASE", "many long words");
     command
@@ -37,36 +42,36 @@ fn signal(process: &Child, signal: i32) {
 }
 
 /// A backup process that was halted after it had written part of its file.
-fn halted(fixture: &Fixture) -> Child {
+fn start_and_freeze_backup(fixture: &Fixture) -> Child {
     let mut command = backup(fixture, &["create", "--out", "halted.strongroom-backup"]);
     let mut running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("strongroom");
-    let draft = fixture.folder().join("halted.strongroom-backup.draft");
+    let draft = fixture.directory().join("halted.strongroom-backup.draft");
     let length = |path: &Path| std::fs::metadata(path).map_or(0, |file| file.len());
     while length(&draft) < 1 << 20 {
         assert!(running.try_wait().expect("its state").is_none(), "it ended before it could be halted");
         std::thread::yield_now();
     }
     signal(&running, libc::SIGSTOP);
-    assert!(length(&draft) < (OBJECTS * LENGTH) as u64, "it was done already");
+    assert!(length(&draft) < (OBJECT_COUNT * OBJECT_LENGTH) as u64, "it was done already");
     running
 }
 
-fn succeeded(output: &Output) {
+fn assert_success(output: &Output) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
-fn nobody_waits_for_a_backup() {
+fn backup_does_not_block_other_operations() {
     let fixture = fixture();
     let (module, session) = (&fixture.module, fixture.session);
-    for at in 0..OBJECTS {
-        module.create(session, &note(&format!("note {at}"), LENGTH)).expect("note");
+    for at in 0..OBJECT_COUNT {
+        module.create(session, &note(&format!("note {at}"), OBJECT_LENGTH)).expect("note");
     }
     let public = [yes(CKA_TOKEN), bytes(CKA_EC_PARAMS, P256)];
     let own = [yes(CKA_TOKEN), yes(CKA_PRIVATE)];
     let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own).expect("pair");
-    let running = halted(fixture);
-    for _ in 0..OPERATIONS {
+    let running = start_and_freeze_backup(fixture);
+    for _ in 0..OPERATION_COUNT {
         assert_eq!(sign(module, session, pair.private), CKR_OK);
         let made = module.create(session, &note("passing", 500)).expect("C_CreateObject");
         module.destroy(session, made).expect("C_DestroyObject");
@@ -75,9 +80,9 @@ fn nobody_waits_for_a_backup() {
         module.login(session, CKU_USER, pkcs11_tests::PIN).expect("C_Login");
     }
     signal(&running, libc::SIGCONT);
-    succeeded(&running.wait_with_output().expect("strongroom"));
+    assert_success(&running.wait_with_output().expect("strongroom"));
     // Data that was deleted while the backup read the file does not stay in SQLite's WAL.
-    let log = std::fs::metadata(fixture.folder().join("token.db-wal")).map_or(0, |file| file.len());
+    let log = std::fs::metadata(fixture.directory().join("token.db-wal")).map_or(0, |file| file.len());
     assert!(log < 16 << 20, "the log has {log} bytes");
-    succeeded(&backup(fixture, &["verify", "halted.strongroom-backup"]).output().expect("strongroom"));
+    assert_success(&backup(fixture, &["verify", "halted.strongroom-backup"]).output().expect("strongroom"));
 }

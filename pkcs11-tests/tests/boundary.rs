@@ -2,14 +2,14 @@
 //! CKR_GENERAL_ERROR (a caught panic), and the session must stay usable.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Pair, number, yes};
+use pkcs11_tests::keys::{KeyPairHandles, number, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config};
 use std::os::raw::c_void;
 use std::ptr::null_mut;
 
 /// Generates the arguments for a sweep over all functions. The first integer argument is always the session handle.
-struct Filler {
+struct ArgumentGenerator {
     session: CK_ULONG,
     first: bool,
     number: CK_ULONG,
@@ -20,9 +20,9 @@ struct Filler {
     regions: Vec<Vec<u64>>,
 }
 
-impl Filler {
-    fn new(number: CK_ULONG, byte: Option<u8>, offset: usize) -> Filler {
-        Filler { session: 0, first: true, number, byte, offset, regions: Vec::new() }
+impl ArgumentGenerator {
+    fn new(number: CK_ULONG, byte: Option<u8>, offset: usize) -> ArgumentGenerator {
+        ArgumentGenerator { session: 0, first: true, number, byte, offset, regions: Vec::new() }
     }
 
     fn start(&mut self, session: CK_ULONG) {
@@ -43,44 +43,44 @@ impl Filler {
 }
 
 trait Argument {
-    fn made(filler: &mut Filler) -> Self;
+    fn generate(filler: &mut ArgumentGenerator) -> Self;
 }
 
 impl Argument for CK_ULONG {
-    fn made(filler: &mut Filler) -> Self {
+    fn generate(filler: &mut ArgumentGenerator) -> Self {
         filler.number()
     }
 }
 
 impl Argument for CK_BYTE {
-    fn made(_: &mut Filler) -> Self {
+    fn generate(_: &mut ArgumentGenerator) -> Self {
         CK_TRUE
     }
 }
 
 impl<T> Argument for *mut T {
-    fn made(filler: &mut Filler) -> Self {
+    fn generate(filler: &mut ArgumentGenerator) -> Self {
         filler.pointer().cast()
     }
 }
 
 impl Argument for CK_NOTIFY {
-    fn made(_: &mut Filler) -> Self {
+    fn generate(_: &mut ArgumentGenerator) -> Self {
         None
     }
 }
 
 trait Function {
-    fn run(self, filler: &mut Filler) -> CK_RV;
+    fn run(self, filler: &mut ArgumentGenerator) -> CK_RV;
 }
 
 macro_rules! arity {
     ($($type:ident)*) => {
         impl<$($type: Argument),*> Function for unsafe extern "C" fn($($type),*) -> CK_RV {
-            fn run(self, filler: &mut Filler) -> CK_RV {
+            fn run(self, filler: &mut ArgumentGenerator) -> CK_RV {
                 // SAFETY: pointers are NULL or point to 8 KiB that only this call uses. The lengths are either within
                 // that, or so large that a module must reject them.
-                unsafe { self($($type::made(filler)),*) }
+                unsafe { self($($type::generate(filler)),*) }
             }
         }
     };
@@ -97,7 +97,7 @@ arity!(A B C D E F G H);
 arity!(A B C D E F G H I);
 arity!(A B C D E F G H I J);
 
-type Entry = (&'static str, fn(&Module, &mut Filler) -> CK_RV);
+type Entry = (&'static str, fn(&Module, &mut ArgumentGenerator) -> CK_RV);
 
 macro_rules! entries {
     ($($name:ident)*) => { [$((stringify!($name), |module, filler| {
@@ -129,38 +129,39 @@ const ENTRIES: [Entry; 104] = entries! {
 };
 
 /// The functions that need no initialised library.
-const ALWAYS: [&str; 4] = ["C_Initialize", "C_GetFunctionList", "C_GetInterfaceList", "C_GetInterface"];
+const CALLABLE_BEFORE_INITIALIZE: [&str; 4] =
+    ["C_Initialize", "C_GetFunctionList", "C_GetInterfaceList", "C_GetInterface"];
 
-fn not_before_initialize(module: &Module) {
-    for (name, run) in ENTRIES.iter().filter(|(name, _)| !ALWAYS.contains(name)) {
-        let mut filler = Filler::new(0, None, 0);
+fn assert_all_report_not_initialized(module: &Module) {
+    for (name, run) in ENTRIES.iter().filter(|(name, _)| !CALLABLE_BEFORE_INITIALIZE.contains(name)) {
+        let mut filler = ArgumentGenerator::new(0, None, 0);
         filler.start(1);
         assert_eq!(run(module, &mut filler), CKR_CRYPTOKI_NOT_INITIALIZED, "{name}");
     }
 }
 
 /// A session of the logged-in user, with an operation of each kind and a search running in it.
-struct Busy<'a> {
+struct BusySession<'a> {
     module: &'a Module,
     /// The session that owns the keys, and keeps the login alive while others are closed.
     keeper: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
-    rsa: Pair,
+    rsa: KeyPairHandles,
     session: CK_SESSION_HANDLE,
 }
 
-impl<'a> Busy<'a> {
-    fn new(module: &'a Module) -> Busy<'a> {
+impl<'a> BusySession<'a> {
+    fn new(module: &'a Module) -> BusySession<'a> {
         let (keeper, session) = (module.session(RW).expect("session"), module.session(RW).expect("session"));
-        let rsa = Pair { public: 0, private: 0 };
-        let mut busy = Busy { module, keeper, key: 0, rsa, session };
-        busy.renew("nothing");
+        let rsa = KeyPairHandles { public: 0, private: 0 };
+        let mut busy = BusySession { module, keeper, key: 0, rsa, session };
+        busy.restart_operations("nothing");
         busy
     }
 
     /// Starts all operations again, whatever the last call did. Fails if the session is gone, unless C_CloseSession
     /// was called.
-    fn renew(&mut self, after: &str) {
+    fn restart_operations(&mut self, after: &str) {
         let module = self.module;
         if call!(module, C_GetSessionInfo, self.session, &mut CK_SESSION_INFO::default()) != CKR_OK {
             assert_eq!(after, "C_CloseSession", "the session is gone");
@@ -221,7 +222,11 @@ impl<'a> Busy<'a> {
 }
 
 /// Calls every function once with the filler's arguments, and returns the codes.
-fn sweep(busy: &mut Busy<'_>, filler: &mut Filler, session: Option<CK_ULONG>) -> Vec<(&'static str, CK_RV)> {
+fn sweep(
+    busy: &mut BusySession<'_>,
+    filler: &mut ArgumentGenerator,
+    session: Option<CK_ULONG>,
+) -> Vec<(&'static str, CK_RV)> {
     let mut codes = Vec::new();
     for (name, run) in &ENTRIES {
         // C_Finalize(NULL) is valid and would end the sweep. C_Initialize follows a string pointer in its arguments,
@@ -238,14 +243,14 @@ fn sweep(busy: &mut Busy<'_>, filler: &mut Filler, session: Option<CK_ULONG>) ->
         let code = run(busy.module, filler);
         assert_ne!(code, CKR_GENERAL_ERROR, "{name} panicked with {:?} {}", filler.byte, filler.number);
         assert_ne!(code, CKR_CRYPTOKI_NOT_INITIALIZED, "{name}");
-        busy.renew(name);
+        busy.restart_operations(name);
         codes.push((*name, code));
     }
     codes
 }
 
 /// Checks that exactly the functions in `fine` return CKR_OK, and that all others return one of the expected errors.
-fn only(codes: &[(&str, CK_RV)], fine: &[&str], refusals: &[CK_RV]) {
+fn assert_only_succeed(codes: &[(&str, CK_RV)], fine: &[&str], refusals: &[CK_RV]) {
     for (name, code) in codes {
         let expected = if fine.contains(name) { *code == CKR_OK } else { refusals.contains(code) };
         assert!(expected, "{name}: {code:#x}");
@@ -253,13 +258,13 @@ fn only(codes: &[(&str, CK_RV)], fine: &[&str], refusals: &[CK_RV]) {
 }
 
 #[test]
-fn every_function_with_null_and_garbage() {
+fn every_function_survives_null_and_garbage_arguments() {
     let module = Module::load();
-    not_before_initialize(&module);
+    assert_all_report_not_initialized(&module);
     let (_folder, config) = cheap_config();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
-    let mut busy = Busy::new(&module);
+    module.create_token();
+    let mut busy = BusySession::new(&module);
     // NULL everywhere. A NULL mechanism ends the running operation.
     let refusals = [
         CKR_ARGUMENTS_BAD,
@@ -299,17 +304,29 @@ fn every_function_with_null_and_garbage() {
         "C_MessageVerifyFinal",
         "C_VerifySignatureInit",
     ];
-    only(&sweep(&mut busy, &mut Filler::new(7777, None, 0), None), &fine, &refusals);
-    only(&sweep(&mut busy, &mut Filler::new(7777, None, 0), Some(0xdead)), &[], &refusals);
+    assert_only_succeed(
+        &sweep(&mut busy, &mut ArgumentGenerator::new(7777, None, 0), None),
+        &fine,
+        &refusals,
+    );
+    assert_only_succeed(
+        &sweep(&mut busy, &mut ArgumentGenerator::new(7777, None, 0), Some(0xdead)),
+        &[],
+        &refusals,
+    );
     // Garbage input: memory filled with zeros or ones, valid and absurd lengths, misaligned pointers.
-    let zeros = sweep(&mut busy, &mut Filler::new(3, Some(0), 0), None);
-    assert_eq!(zeros, sweep(&mut busy, &mut Filler::new(3, Some(0), 1), None), "alignment changes nothing");
+    let zeros = sweep(&mut busy, &mut ArgumentGenerator::new(3, Some(0), 0), None);
+    assert_eq!(
+        zeros,
+        sweep(&mut busy, &mut ArgumentGenerator::new(3, Some(0), 1), None),
+        "alignment changes nothing"
+    );
     for (number, byte, offset) in [(3, 0xff, 0), (3, 1, 5), (1, 1, 1), (300, 0x30, 2), (CK_ULONG::MAX, 0, 0)]
     {
-        sweep(&mut busy, &mut Filler::new(number, Some(byte), offset), None);
+        sweep(&mut busy, &mut ArgumentGenerator::new(number, Some(byte), offset), None);
     }
-    let absurd = sweep(&mut busy, &mut Filler::new(CK_ULONG::MAX, Some(0xff), 3), None);
+    let absurd = sweep(&mut busy, &mut ArgumentGenerator::new(CK_ULONG::MAX, Some(0xff), 3), None);
     assert!(absurd.iter().filter(|(_, code)| *code == CKR_ARGUMENTS_BAD).count() > 20);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    not_before_initialize(&module);
+    assert_all_report_not_initialized(&module);
 }

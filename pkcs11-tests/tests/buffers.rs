@@ -5,35 +5,35 @@ use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};
 use pkcs11_tests::params::{ccm, mechanism};
-use pkcs11_tests::{Fixture, Result, call, check, loosened as fixture};
+use pkcs11_tests::{Fixture, Result, call, check, relaxed_fixture as fixture};
 use std::os::raw::c_void;
 use std::ptr::{from_mut, null_mut};
 
 /// What an uninitialised length may hold.
-const RUBBISH: CK_ULONG = CK_ULONG::MAX - 5;
+const GARBAGE_LENGTH: CK_ULONG = CK_ULONG::MAX - 5;
 
-struct Run {
+struct CipherFixture {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
 }
 
 /// How many bytes are encrypted here.
-const LENGTH: usize = 160;
+const PLAINTEXT_LENGTH: usize = 160;
 
 type Step =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
-impl Run {
-    fn new() -> Run {
+impl CipherFixture {
+    fn new() -> CipherFixture {
         let at = fixture();
         let session = at.open();
-        Run { at, session, key: at.module.aes(session) }
+        CipherFixture { at, session, key: at.module.aes(session) }
     }
 
     fn start(&self, encrypt: bool, kind: CK_MECHANISM_TYPE) -> Result<()> {
         let module = &self.at.module;
-        let mut mechanism = if kind == CKM_AES_CCM { ccm(LENGTH) } else { mechanism(kind) };
+        let mut mechanism = if kind == CKM_AES_CCM { ccm(PLAINTEXT_LENGTH) } else { mechanism(kind) };
         check(if encrypt {
             call!(module, C_EncryptInit, self.session, &mut mechanism, self.key)
         } else {
@@ -65,7 +65,7 @@ impl Run {
     }
 
     /// Encrypts or decrypts into a separate buffer.
-    fn apart(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
+    fn run_separate(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
         let (mut out, mut length) = (vec![0; input.len() + 64], input.len() as CK_ULONG + 64);
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
@@ -77,7 +77,14 @@ impl Run {
     }
 
     /// Encrypts or decrypts within one buffer: the input starts at `from`, and the output at `to`.
-    fn over(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8], from: usize, to: usize) -> Vec<u8> {
+    fn run_overlapping(
+        &self,
+        encrypt: bool,
+        kind: CK_MECHANISM_TYPE,
+        input: &[u8],
+        from: usize,
+        to: usize,
+    ) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
         let mut memory = vec![0; input.len() + 128];
         memory[from..from + input.len()].copy_from_slice(input);
@@ -92,14 +99,14 @@ impl Run {
 
     /// Encrypts or decrypts in parts, each in place. Before each part, it queries the length with a garbage initial
     /// value, and tries a buffer that is too small.
-    fn parts_over(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
+    fn run_parts_in_place(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
         let (update, mut all) = (self.steps(encrypt).1, Vec::new());
         for part in input.chunks(37) {
             let mut memory = part.to_vec();
             memory.resize(part.len() + 64, 0);
             let (base, size) = (memory.as_mut_ptr(), part.len() as CK_ULONG);
-            let mut needed = RUBBISH;
+            let mut needed = GARBAGE_LENGTH;
             // SAFETY: the lengths match the buffers, and a NULL buffer's length is ignored.
             let step =
                 |out, length: &mut CK_ULONG| check(unsafe { update(self.session, base, size, out, length) });
@@ -115,7 +122,7 @@ impl Run {
             assert!(length <= needed, "{kind:#x}: the query promised enough");
             all.extend_from_slice(&memory[..length as usize]);
         }
-        let mut needed = RUBBISH;
+        let mut needed = GARBAGE_LENGTH;
         self.finish(encrypt, null_mut(), &mut needed).expect("length query of final");
         let mut out = vec![0; needed as usize + 1];
         if needed > 1 {
@@ -132,7 +139,7 @@ impl Run {
 }
 
 fn advertised(at: &Fixture, flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
-    let (mut count, mut info) = (RUBBISH, CK_MECHANISM_INFO::default());
+    let (mut count, mut info) = (GARBAGE_LENGTH, CK_MECHANISM_INFO::default());
     assert_eq!(call!(at.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
     assert_eq!(call!(at.module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
@@ -144,8 +151,8 @@ fn advertised(at: &Fixture, flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
 
 #[test]
 fn results_may_overlap_their_input() {
-    let run = Run::new();
-    let plain: Vec<u8> = (0..LENGTH as u8).collect();
+    let run = CipherFixture::new();
+    let plain: Vec<u8> = (0..PLAINTEXT_LENGTH as u8).collect();
     let mut walked = 0;
     for kind in advertised(run.at, CKF_ENCRYPT) {
         match run.start(true, kind) {
@@ -155,16 +162,20 @@ fn results_may_overlap_their_input() {
             }
             Ok(()) => check(call!(run.at.module, C_SessionCancel, run.session, CKF_ENCRYPT)).expect("cancel"),
         }
-        let sealed = run.apart(true, kind, &plain);
+        let sealed = run.run_separate(true, kind, &plain);
         for (encrypt, input, output) in [(true, &plain, &sealed), (false, &sealed, &plain)] {
             // This mechanism makes a new IV for each encryption, so results differ.
             if encrypt && kind == CLOUDHSM_AES_GCM {
                 continue;
             }
             for (from, to) in [(0, 0), (0, 1), (1, 0), (0, 16), (16, 0), (7, 3), (50, 49)] {
-                assert_eq!(&run.over(encrypt, kind, input, from, to), output, "{kind:#x} {from} {to}");
+                assert_eq!(
+                    &run.run_overlapping(encrypt, kind, input, from, to),
+                    output,
+                    "{kind:#x} {from} {to}"
+                );
             }
-            assert_eq!(&run.parts_over(encrypt, kind, input), output, "{kind:#x} in parts");
+            assert_eq!(&run.run_parts_in_place(encrypt, kind, input), output, "{kind:#x} in parts");
         }
         walked += 1;
     }
@@ -172,8 +183,8 @@ fn results_may_overlap_their_input() {
 }
 
 #[test]
-fn digests_and_signatures_may_lie_over_the_data() {
-    let run = Run::new();
+fn digests_and_signatures_may_overlap_their_input() {
+    let run = CipherFixture::new();
     let (module, session) = (&run.at.module, run.session);
     let secret = module.secret(session);
     for kind in [CKM_SHA256, CKM_SHA3_512, CKM_SHA256_HMAC, CKM_SHA512_HMAC] {
@@ -183,7 +194,7 @@ fn digests_and_signatures_may_lie_over_the_data() {
             let mut memory = vec![0u8; 300];
             memory[from..from + 100].fill(7);
             let (data, out) = (memory.as_mut_ptr().wrapping_add(from), memory.as_mut_ptr().wrapping_add(to));
-            let (mut length, mut asked) = (64, RUBBISH);
+            let (mut length, mut asked) = (64, GARBAGE_LENGTH);
             let codes = if signs {
                 [
                     call!(module, C_SignInit, session, &mut mechanism(kind), secret),
@@ -213,7 +224,7 @@ fn nest(inner: &mut [CK_ATTRIBUTE], kind: CK_ATTRIBUTE_TYPE) -> CK_ATTRIBUTE {
 }
 
 #[test]
-fn nested_templates_go_in_and_come_out() {
+fn nested_templates_round_trip() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let outer = [
@@ -237,9 +248,9 @@ fn nested_templates_go_in_and_come_out() {
 
     let read =
         |entry: &mut CK_ATTRIBUTE| call!(module, C_GetAttributeValue, session, key, from_mut(entry), 1);
-    let mut asked = CK_ATTRIBUTE { type_: CKA_WRAP_TEMPLATE, pValue: null_mut(), ulValueLen: RUBBISH };
+    let mut asked = CK_ATTRIBUTE { type_: CKA_WRAP_TEMPLATE, pValue: null_mut(), ulValueLen: GARBAGE_LENGTH };
     assert_eq!((read(&mut asked), asked.ulValueLen as usize), (CKR_OK, 2 * size_of::<CK_ATTRIBUTE>()));
-    let mut inner = [CK_ATTRIBUTE { type_: 0x99, pValue: null_mut(), ulValueLen: RUBBISH }; 2];
+    let mut inner = [CK_ATTRIBUTE { type_: 0x99, pValue: null_mut(), ulValueLen: GARBAGE_LENGTH }; 2];
     assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK, "lengths of the inner ones");
     let mut lengths: Vec<_> = inner.iter().map(|a| (a.type_, a.ulValueLen)).collect();
     lengths.sort_unstable();
@@ -276,7 +287,7 @@ fn with<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
 
 #[test]
 fn jdk_gcm_40_byte_params() {
-    let run = Run::new();
+    let run = CipherFixture::new();
     let (module, session) = (&run.at.module, run.session);
     let (mut iv, mut aad) = ([5u8; 12], *b"header");
     let long = CK_GCM_PARAMS {
@@ -301,7 +312,7 @@ fn jdk_gcm_40_byte_params() {
     let mut old = Short(short.0, short.1, short.2, short.3, short.4);
     assert_eq!(seal(with(CKM_AES_GCM, &mut old)), Ok(sealed.clone()), "40 bytes");
     // Applications often leave `ulIvBits` uninitialised.
-    assert_eq!(seal(with(CKM_AES_GCM, &mut CK_GCM_PARAMS { ulIvBits: RUBBISH, ..long })), Ok(sealed));
+    assert_eq!(seal(with(CKM_AES_GCM, &mut CK_GCM_PARAMS { ulIvBits: GARBAGE_LENGTH, ..long })), Ok(sealed));
     let bad: [CK_GCM_PARAMS; 6] = [
         CK_GCM_PARAMS { ulTagBits: 136, ..long },
         CK_GCM_PARAMS { ulTagBits: 33, ..long },
@@ -321,7 +332,7 @@ fn jdk_gcm_40_byte_params() {
 
 #[test]
 fn parameters_are_read_and_checked() {
-    let run = Run::new();
+    let run = CipherFixture::new();
     let (module, session) = (&run.at.module, run.session);
     let encrypt = |mut mechanism: CK_MECHANISM, key| {
         let code = call!(module, C_EncryptInit, session, &mut mechanism, key);

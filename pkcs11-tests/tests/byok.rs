@@ -3,9 +3,9 @@
 
 mod vault;
 
-use vault::Vault;
+use vault::CliFixture;
 
-const MADE: [(&str, &str, &str, &str); 3] = [
+const KEY_TYPES: [(&str, &str, &str, &str); 3] = [
     ("rsa-private", "RSA -pkeyopt rsa_keygen_bits:2048", "sha256-rsa-pkcs", "rsa"),
     ("ec-private", "EC -pkeyopt ec_paramgen_curve:P-256", "ecdsa-sha256", "ec"),
     ("ed25519-private", "ED25519", "eddsa", "ed"),
@@ -16,15 +16,15 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Creates a transport key, and exports its public key to `transport.pem`.
-fn transport(vault: &Vault, label: &str) {
-    vault.said(&["key", "transport", "create", "--label", label]);
+fn transport(vault: &CliFixture, label: &str) {
+    vault.checked_output(&["key", "transport", "create", "--label", label]);
     // The command refuses to overwrite a file.
     let _ = std::fs::remove_file(vault.path("transport.pem"));
-    vault.said(&["key", "transport", "export", label, "--path", "transport.pem"]);
+    vault.checked_output(&["key", "transport", "export", label, "--path", "transport.pem"]);
 }
 
 /// Wraps a file for `transport.pem` using only openssl, as a customer would.
-fn wrap_by_openssl(vault: &Vault, file: &str, hash: &str, bytes: usize) -> Vec<u8> {
+fn wrap_by_openssl(vault: &CliFixture, file: &str, hash: &str, bytes: usize) -> Vec<u8> {
     vault.openssl(&format!("rand -out between {bytes}"));
     let between = hex(&vault.read("between"));
     let oaep =
@@ -36,11 +36,11 @@ fn wrap_by_openssl(vault: &Vault, file: &str, hash: &str, bytes: usize) -> Vec<u
 }
 
 #[test]
-fn what_openssl_wraps_comes_in() {
-    let vault = Vault::new();
+fn keys_wrapped_by_openssl_are_imported() {
+    let vault = CliFixture::new();
     transport(&vault, "way");
     for ((class, algorithm, mechanism, name), (hash, bytes)) in
-        MADE.into_iter().zip([("sha256", 32), ("sha1", 16), ("sha512", 24)])
+        KEY_TYPES.into_iter().zip([("sha256", 32), ("sha1", 16), ("sha512", 24)])
     {
         vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
         vault.openssl(&format!("pkcs8 -topk8 -nocrypt -in {name}.pem -outform DER -out {name}.der"));
@@ -48,8 +48,8 @@ fn what_openssl_wraps_comes_in() {
         let blob = wrap_by_openssl(&vault, &format!("{name}.der"), hash, bytes);
         vault.write("blob", blob);
         let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", class];
-        vault.said(&[&import[..], &["--label", name, "--hash-function", hash]].concat());
-        vault.signs(name, mechanism, &format!("{name}.pub"));
+        vault.checked_output(&[&import[..], &["--label", name, "--hash-function", hash]].concat());
+        vault.assert_signature_verifies(name, mechanism, &format!("{name}.pub"));
         let info = vault.json(&["key", "info", name]);
         for (attribute, is) in [
             ("local", false),
@@ -61,7 +61,7 @@ fn what_openssl_wraps_comes_in() {
             assert_eq!(info[attribute], is, "{name} {attribute}");
         }
         assert_eq!(
-            vault.said(&["key", "generate-file", name]).as_bytes(),
+            vault.checked_output(&["key", "generate-file", name]).as_bytes(),
             vault.read(&format!("{name}.pub")).trim_ascii()
         );
     }
@@ -69,42 +69,43 @@ fn what_openssl_wraps_comes_in() {
     vault.openssl("rand -out aes 32");
     vault.write("blob", wrap_by_openssl(&vault, "aes", "sha256", 32));
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "aes"];
-    vault.said(&[&import[..], &["--label", "aes", "--delete-transport"]].concat());
+    vault.checked_output(&[&import[..], &["--label", "aes", "--delete-transport"]].concat());
     let iv = "00112233445566778899aabbccddeeff";
     let encrypt =
         ["crypto", "encrypt", "-m", "aes-cbc-pad", "--key-label", "aes", "--data", "text", "--iv", iv];
-    vault.said(&[&encrypt[..], &["--out", "sealed"]].concat());
+    vault.checked_output(&[&encrypt[..], &["--out", "sealed"]].concat());
     let key = hex(&vault.read("aes"));
     assert_eq!(vault.openssl(&format!("enc -d -aes-256-cbc -K {key} -iv {iv} -in sealed")), b"text");
     let left = vault.keys();
     assert!(left.iter().all(|key| key["label"] != "way"), "the transport key is gone: {left:?}");
-    assert_eq!(vault.events("unwrap").len(), 4);
-    assert_eq!(vault.events("destroy").len(), 2);
-    let unwrapped = &vault.events("unwrap")[0];
+    assert_eq!(vault.audit_events("unwrap").len(), 4);
+    assert_eq!(vault.audit_events("destroy").len(), 2);
+    let unwrapped = &vault.audit_events("unwrap")[0];
     assert_eq!(unwrapped["details"]["mechanism"], "CKM_RSA_AES_KEY_WRAP");
     assert!(unwrapped["objects"].as_array().is_some_and(|objects| objects.len() == 1));
 }
 
 #[test]
-fn what_the_token_wraps_openssl_opens() {
-    let vault = Vault::new();
+fn openssl_unwraps_keys_wrapped_by_token() {
+    let vault = CliFixture::new();
     vault.openssl("genrsa -out receiver.key 3072");
     vault.openssl("rsa -in receiver.key -pubout -out receiver.pem");
-    vault.said(&["key", "import", "pem", "receiver.pem", "--attributes", "wrap=true"]);
+    vault.checked_output(&["key", "import", "pem", "receiver.pem", "--attributes", "wrap=true"]);
     let pair = ["key", "generate-asymmetric-pair", "ec", "--curve", "p256", "--public-label", "out.pub"];
-    vault
-        .said(&[&pair[..], &["--private-label", "out", "--private-attributes", "extractable=true"]].concat());
+    vault.checked_output(
+        &[&pair[..], &["--private-label", "out", "--private-attributes", "extractable=true"]].concat(),
+    );
     let wrap = ["key", "wrap", "rsa-aes", "--payload", "out", "--wrapping", "receiver", "--path", "wrapped"];
     // An imported key wraps only after an officer has trusted it.
-    assert!(vault.refused(1, &wrap).contains("foreign_wrapping_keys"));
+    assert!(vault.expect_failure(1, &wrap).contains("foreign_wrapping_keys"));
     let receiver = || vault.json(&["key", "info", "receiver", "--class", "public"]);
     assert_eq!(receiver()["trusted"], false);
     let trust = ["key", "set-attribute", "receiver", "--class", "public", "--name", "trusted", "--value"];
-    vault.said(&[&trust[..], &["true"]].concat());
+    vault.checked_output(&[&trust[..], &["true"]].concat());
     assert_eq!(receiver()["trusted"], true);
-    vault.said(&wrap);
+    vault.checked_output(&wrap);
     let wrapped = vault.read("wrapped");
-    assert!(vault.refused(1, &wrap).contains("exists already"));
+    assert!(vault.expect_failure(1, &wrap).contains("exists already"));
     std::fs::remove_file(vault.path("wrapped")).expect("remove");
     vault.write("first", &wrapped[..384]);
     vault.write("second", &wrapped[384..]);
@@ -115,26 +116,28 @@ fn what_the_token_wraps_openssl_opens() {
     let opened = vault.openssl("pkey -inform DER -in out.der -pubout");
     assert_eq!(
         String::from_utf8(opened).expect("PEM").trim_end(),
-        vault.said(&["key", "generate-file", "out"])
+        vault.checked_output(&["key", "generate-file", "out"])
     );
-    assert_eq!(vault.events("wrap").len(), 1);
+    assert_eq!(vault.audit_events("wrap").len(), 1);
     // Another owner's key, an unextractable one, and a key that may not wrap.
     let sealed = ["key", "generate-symmetric", "aes", "--label", "sealed", "--key-length-bytes", "32"];
-    vault.said(&[&sealed[..], &["--share-with", "bob"]].concat());
+    vault.checked_output(&[&sealed[..], &["--share-with", "bob"]].concat());
     let aes = ["key", "wrap", "aes-zero-pad", "--wrapping", "sealed", "--payload"];
-    assert!(vault.refused(1, &[&aes[..], &["out"]].concat()).contains("CKR_KEY_FUNCTION_NOT_PERMITTED"));
+    assert!(
+        vault.expect_failure(1, &[&aes[..], &["out"]].concat()).contains("CKR_KEY_FUNCTION_NOT_PERMITTED")
+    );
     let rsa = ["key", "wrap", "rsa-oaep", "--wrapping", "receiver", "--payload", "sealed"];
-    assert!(vault.refused(1, &rsa).contains("CKR_KEY_UNEXTRACTABLE"));
-    assert_eq!(vault.events("wrap").len(), 1);
+    assert!(vault.expect_failure(1, &rsa).contains("CKR_KEY_UNEXTRACTABLE"));
+    assert_eq!(vault.audit_events("wrap").len(), 1);
     // A key with CKA_WRAP_WITH_TRUSTED can be wrapped by the trusted key, and only an officer can revoke that trust.
-    vault.said(&["key", "set-attribute", "out", "--name", "wrap-with-trusted", "--value", "true"]);
-    vault.said(&wrap);
-    vault.refused(1, &[&trust[..], &["false", "--user", "user"]].concat());
+    vault.checked_output(&["key", "set-attribute", "out", "--name", "wrap-with-trusted", "--value", "true"]);
+    vault.checked_output(&wrap);
+    vault.expect_failure(1, &[&trust[..], &["false", "--user", "user"]].concat());
 }
 
 #[test]
-fn a_customer_needs_no_token() {
-    let vault = Vault::new();
+fn wrap_for_works_without_a_token() {
+    let vault = CliFixture::new();
     transport(&vault, "way");
     let customer = tempfile::tempdir().expect("temporary folder");
     let alone = |words: &[&str]| {
@@ -169,13 +172,13 @@ fn a_customer_needs_no_token() {
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "ec-private"];
     let import =
         [&import[..], &["--label", "own", "--share-with", "bob", "--hash-function", "sha384"]].concat();
-    vault.refused(1, &import);
+    vault.expect_failure(1, &import);
     let import = [&import[..], &["--mgf", "sha1"]].concat();
-    vault.said(&import);
-    vault.signs("own", "ecdsa-sha256", "own.pub");
+    vault.checked_output(&import);
+    vault.assert_signature_verifies("own", "ecdsa-sha256", "own.pub");
     assert_eq!(vault.json(&["key", "info", "own", "--user", "bob"])["owner"], "user");
     // A second import finds that the key is there.
-    assert!(vault.refused(1, &import).contains("It is there already, as own"));
+    assert!(vault.expect_failure(1, &import).contains("It is there already, as own"));
     let again = vault.json(&[&import[..], &["--skip-existing"]].concat());
     assert_eq!(again["imported"], false);
     assert_eq!(vault.keys().iter().filter(|key| key["label"] == "own").count(), 2);
@@ -184,13 +187,13 @@ fn a_customer_needs_no_token() {
     std::fs::remove_file(blob).expect("remove");
     alone(&["key", "wrap-for", "transport.pem", "key.hex", "--secret", "--encoding", "hex", "--path", blob]);
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "aes"];
-    vault.said(&import);
+    vault.checked_output(&import);
     assert_eq!(vault.json(&["key", "info", "blob"])["size"], 128);
 }
 
 #[test]
-fn what_does_not_fit_stays_out() {
-    let vault = Vault::new();
+fn invalid_wrapped_keys_are_not_imported() {
+    let vault = CliFixture::new();
     transport(&vault, "first");
     vault.openssl("rand -out aes 32");
     let blob = wrap_by_openssl(&vault, "aes", "sha256", 32);
@@ -199,7 +202,7 @@ fn what_does_not_fit_stays_out() {
     let before = vault.keys();
     let import = |transport: &str, class: &str| {
         let words = ["key", "import", "wrapped", "blob", "--transport", transport, "--key-type-class", class];
-        let said = vault.refused(1, &words);
+        let said = vault.expect_failure(1, &words);
         assert!(
             said.contains("nothing was imported") || said.contains("empty"),
             "{transport} {class}: {said}"
@@ -225,20 +228,23 @@ fn what_does_not_fit_stays_out() {
     assert_eq!(vault.keys(), before);
     // An expired transport key is rejected.
     vault.write("blob", &blob);
-    vault.said(&["key", "set-attribute", "first", "--name", "start-date", "--value", "2020-01-01"]);
-    vault.said(&["key", "set-attribute", "first", "--name", "end-date", "--value", "2020-01-02"]);
+    vault.checked_output(&["key", "set-attribute", "first", "--name", "start-date", "--value", "2020-01-01"]);
+    vault.checked_output(&["key", "set-attribute", "first", "--name", "end-date", "--value", "2020-01-02"]);
     let after = vault.keys();
     assert!(import("first", "aes").contains("expired after 2020-01-02"));
     assert_eq!(vault.keys(), after);
     // A transport key can only unwrap.
     for words in [["sign", "sha256-rsa-pkcs"], ["decrypt", "rsa-pkcs-oaep"]] {
         let words = ["crypto", words[0], "-m", words[1], "--key-label", "second", "--data-path", "aes"];
-        assert!(vault.refused(1, &words).contains("CKR_KEY_FUNCTION_NOT_PERMITTED"));
+        assert!(vault.expect_failure(1, &words).contains("CKR_KEY_FUNCTION_NOT_PERMITTED"));
     }
     let info = vault.json(&["key", "info", "second"]);
     assert_eq!(
         (info["never_extractable"].as_bool(), &info["uses"]),
         (Some(true), &serde_json::json!(["unwrap"]))
     );
-    vault.refused(2, &["key", "transport", "create", "--label", "small", "--modulus-size-bits", "2048"]);
+    vault.expect_failure(
+        2,
+        &["key", "transport", "create", "--label", "small", "--modulus-size-bits", "2048"],
+    );
 }

@@ -3,7 +3,8 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{
-    CLOUDHSM_AES_GCM, CLOUDHSM_WRAP_NO_PAD, CLOUDHSM_WRAP_PKCS5_PAD, CLOUDHSM_WRAP_ZERO_PAD, Field, kdf,
+    CLOUDHSM_AES_GCM, CLOUDHSM_WRAP_NO_PAD, CLOUDHSM_WRAP_PKCS5_PAD, CLOUDHSM_WRAP_ZERO_PAD, PrfDataField,
+    kdf,
 };
 use pkcs11_tests::derivation::{counter, data, field, sp800_108};
 use pkcs11_tests::keys::{bytes, no, number, yes};
@@ -52,7 +53,7 @@ fn gcm(kind: CK_MECHANISM_TYPE, iv: &[u8]) -> CK_MECHANISM {
 }
 
 #[test]
-fn gcm_with_the_iv_in_front() {
+fn gcm_prepends_generated_iv() {
     let (module, session) = (&fixture().module, fixture().open());
     let key = module.aes(session);
     let plain = vec![5; 20_000];
@@ -78,9 +79,9 @@ fn gcm_with_the_iv_in_front() {
 }
 
 #[test]
-fn key_wraps_are_the_standards() {
+fn key_wrapping_matches_standard_mechanisms() {
     let (module, session) = (&fixture().module, fixture().open());
-    let wrapping = module.aes_to_wrap(session);
+    let wrapping = module.aes_wrapping_key(session);
     let key = module.aes(session);
     let wrap = |kind| {
         let (mut out, mut length) = (vec![0; 64], 64);
@@ -100,7 +101,7 @@ fn key_wraps_are_the_standards() {
 /// The parameters in AWS's own examples: a label, a context and a length, from an AES key by HMAC; and pieces in the
 /// caller's order by AES-CMAC.
 #[test]
-fn derived_keys_are_the_standards() {
+fn derived_keys_match_standard_mechanisms() {
     let (module, session) = (&fixture().module, fixture().open());
     let key = |kind| {
         let list = [
@@ -127,27 +128,29 @@ fn derived_keys_are_the_standards() {
     };
 
     let named = [
-        (4, Field::Counter(16)),
-        (7, Field::Length(32)),
-        (5, Field::Bytes(b"label")),
-        (6, Field::Bytes(b"context")),
+        (4, PrfDataField::Counter(16)),
+        (7, PrfDataField::Length(32)),
+        (5, PrfDataField::Bytes(b"label")),
+        (6, PrfDataField::Bytes(b"context")),
     ];
     let whole = standard(CKM_SHA512_HMAC, &[counter, data(b"label\0context"), length], secret);
     assert_eq!(derive(kdf(CKM_SHA512_HMAC, &named), aes), Ok(whole.clone()));
     assert_eq!(derive(kdf(CKM_SHA512_HMAC, &named), secret), Ok(whole));
 
     let ordered = [
-        (3, Field::Bytes(b"label")),
-        (1, Field::Counter(16)),
-        (3, Field::Bytes(b"context")),
-        (2, Field::Length(32)),
+        (3, PrfDataField::Bytes(b"label")),
+        (1, PrfDataField::Counter(16)),
+        (3, PrfDataField::Bytes(b"context")),
+        (2, PrfDataField::Length(32)),
     ];
     let whole = standard(CKM_AES_CMAC, &[data(b"label"), counter, data(b"context"), length], aes);
     assert_eq!(derive(kdf(CKM_AES_CMAC, &ordered), aes), Ok(whole));
     assert_eq!(derive(kdf(CKM_AES_CMAC, &ordered), secret), Err(CKR_KEY_TYPE_INCONSISTENT));
 
     let mixed = [named[0], ordered[0], ordered[2], named[1]];
-    for wrong in [&named[..3], &mixed, &ordered[2..], &[named[0]; 4], &[(8, Field::Bytes(b"label"))], &[]] {
+    for wrong in
+        [&named[..3], &mixed, &ordered[2..], &[named[0]; 4], &[(8, PrfDataField::Bytes(b"label"))], &[]]
+    {
         assert_eq!(derive(kdf(CKM_SHA512_HMAC, wrong), aes), Err(CKR_MECHANISM_PARAM_INVALID));
     }
     check(call!(module, C_CloseSession, session)).expect("close");

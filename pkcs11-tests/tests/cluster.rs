@@ -7,13 +7,13 @@
 mod hosts;
 #[path = "cluster/links.rs"]
 mod links;
-#[path = "cluster/observation.rs"]
-mod observation;
+#[path = "cluster/observability.rs"]
+mod observability;
 #[path = "cluster/shared.rs"]
 mod shared;
 
 use cryptoki_sys::*;
-use hosts::{A, B, C, LIMIT, soon};
+use hosts::{A, B, C, WAIT_TIMEOUT, poll_until_some};
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
@@ -29,24 +29,24 @@ use std::time::{Duration, Instant};
 const CKF_STRONGROOM_LOCAL: CK_FLAGS = 0x4000_0000;
 
 #[test]
-fn keys_made_on_one_host_are_used_on_another() {
+fn keys_generated_on_one_host_work_on_another() {
     let hosts = &*hosts();
     let user = hosts.user(A);
     let begun = Instant::now();
-    hosts.pair(user, "made-on-a");
+    hosts.generate_pair(user, "made-on-a");
     let made = begun.elapsed();
     let there = hosts.user(B);
-    let key = soon("the key is on B", || hosts.find(there, "made-on-a").first().copied());
+    let key = poll_until_some("the key is on B", || hosts.find(there, "made-on-a").first().copied());
     println!("made in {made:?}, found on another host {:?} after the call began", begun.elapsed());
     assert_eq!(hosts.sign(there, key), CKR_OK);
     // The key is shared with another user on A, who then uses it on B.
     hosts.strongroom(A, &["user", "create", "bob", "--role", "CU"], "bob-9876");
     hosts.strongroom(A, &["key", "share", "made-on-a", "--with", "bob"], "");
-    let bob = soon("bob can log in on B", || hosts.log_in(B, b"bob:bob-9876").ok());
-    let key = soon("bob finds what is shared", || hosts.find(bob, "made-on-a").first().copied());
+    let bob = poll_until_some("bob can log in on B", || hosts.log_in(B, b"bob:bob-9876").ok());
+    let key = poll_until_some("bob finds what is shared", || hosts.find(bob, "made-on-a").first().copied());
     assert_eq!(hosts.sign(bob, key), CKR_OK);
     hosts.strongroom(A, &["key", "unshare", "made-on-a", "--with", "bob"], "");
-    soon("it is his no more", || hosts.find(bob, "made-on-a").is_empty().then_some(()));
+    poll_until_some("it is his no more", || hosts.find(bob, "made-on-a").is_empty().then_some(()));
     hosts.log_out(bob);
     // An attribute that is changed on B is seen on A.
     let user = hosts.user(B);
@@ -54,7 +54,7 @@ fn keys_made_on_one_host_are_used_on_another() {
     let key = hosts.find(user, "made-on-a")[0];
     assert_eq!(hosts.set(user, key, &label), CKR_OK);
     let user = hosts.user(A);
-    soon("the new name is on A", || hosts.find(user, "named-on-b").first().copied());
+    poll_until_some("the new name is on A", || hosts.find(user, "named-on-b").first().copied());
     assert!(hosts.find(user, "made-on-a").is_empty());
 }
 
@@ -78,7 +78,8 @@ fn objects_of_every_class_are_the_same_on_all_hosts() {
     for (class, own, shown) in all {
         let name = [number(CKA_CLASS, class), bytes(CKA_LABEL, b"of a class")];
         let made = hosts.create(here, &[&name[..], &[yes(CKA_TOKEN)], own].concat());
-        let found = soon("it is on B", || hosts.module.find(there, &name).expect("find").first().copied());
+        let found =
+            poll_until_some("it is on B", || hosts.module.find(there, &name).expect("find").first().copied());
         let read = |session, object| hosts.module.attribute(session, object, shown).expect("an attribute");
         assert_eq!(read(here, made), read(there, found), "{class:#x}");
     }
@@ -86,71 +87,71 @@ fn objects_of_every_class_are_the_same_on_all_hosts() {
 
 /// A and B encrypt with the same key, and never generate the same nonce.
 #[test]
-fn no_two_hosts_make_the_same_nonce() {
+fn hosts_never_generate_the_same_nonce() {
     let hosts = &*hosts();
     let name = [number(CKA_CLASS, CKO_SECRET_KEY), bytes(CKA_LABEL, b"of both")];
     let secret = [number(CKA_KEY_TYPE, CKK_AES), bytes(CKA_VALUE, &[7; 32]), yes(CKA_TOKEN)];
     let (module, here, there) = (&hosts.module, hosts.user(A), hosts.user(B));
     let one = hosts.create(here, &[&name[..], &secret].concat());
-    let other = soon("it is on B", || module.find(there, &name).expect("find").first().copied());
-    const EACH: usize = 2_000;
+    let other = poll_until_some("it is on B", || module.find(there, &name).expect("find").first().copied());
+    const NONCES_PER_HOST: usize = 2_000;
     let mut nonces = HashSet::new();
-    for (session, key) in [(here, one), (there, other)].into_iter().cycle().take(2 * EACH) {
+    for (session, key) in [(here, one), (there, other)].into_iter().cycle().take(2 * NONCES_PER_HOST) {
         let (mut data, mut out, mut length, mut with) = ([1; 8], [0; 64], 64, mechanism(CLOUDHSM_AES_GCM));
         assert_eq!(call!(module, C_EncryptInit, session, &mut with, key), CKR_OK);
         let (data, target) = (data.as_mut_ptr(), out.as_mut_ptr());
         assert_eq!(call!(module, C_Encrypt, session, data, 8, target, &mut length), CKR_OK);
         nonces.insert(out[..12].to_vec());
     }
-    assert_eq!(nonces.len(), 2 * EACH);
+    assert_eq!(nonces.len(), 2 * NONCES_PER_HOST);
 }
 
 #[test]
 fn users_passwords_and_locks_are_the_same_everywhere() {
     let hosts = &*hosts();
     hosts.strongroom(A, &["user", "create", "carol", "--role", "CU"], "carol-9876");
-    soon("carol can log in on B", || hosts.log_in(B, b"carol:carol-9876").ok());
+    poll_until_some("carol can log in on B", || hosts.log_in(B, b"carol:carol-9876").ok());
     let done = hosts.strongroom(B, &["user", "change-password", "carol", "--json"], "carol-new-1");
     assert!(done.contains("carol"), "{done}");
-    soon("the new password is good on A", || hosts.log_in(A, b"carol:carol-new-1").ok());
+    poll_until_some("the new password is good on A", || hosts.log_in(A, b"carol:carol-new-1").ok());
     let old = hosts.log_in(A, b"carol:carol-9876");
     assert_eq!(old.err(), Some(CKR_PIN_INCORRECT));
     for guess in 0..4 {
         assert_eq!(hosts.log_in(A, format!("carol:wrong-{guess}").as_bytes()).err(), Some(CKR_PIN_INCORRECT));
     }
-    soon("the lock is on B", || {
+    poll_until_some("the lock is on B", || {
         (hosts.log_in(B, b"carol:carol-new-1").err() == Some(CKR_PIN_LOCKED)).then_some(())
     });
     hosts.strongroom(B, &["user", "unlock", "carol"], "");
-    soon("its end is on A", || hosts.log_in(A, b"carol:carol-new-1").ok());
+    poll_until_some("its end is on A", || hosts.log_in(A, b"carol:carol-new-1").ok());
     hosts.strongroom(C, &["user", "delete", "carol"], "");
-    soon("carol is nobody on A", || {
+    poll_until_some("carol is nobody on A", || {
         (hosts.log_in(A, b"carol:carol-new-1").err() == Some(CKR_PIN_INCORRECT)).then_some(())
     });
 }
 
 #[test]
-fn what_is_destroyed_stays_destroyed() {
+fn destroyed_key_stays_destroyed_after_partition_heals() {
     let hosts = &*hosts();
     let user = hosts.user(A);
-    hosts.pair(user, "doomed");
+    hosts.generate_pair(user, "doomed");
     let away = hosts.user(C);
-    let key = soon("it is on C", || hosts.find(away, "doomed").first().copied());
-    hosts.cut(C);
+    let key = poll_until_some("it is on C", || hosts.find(away, "doomed").first().copied());
+    hosts.partition(C);
     let user = hosts.user(A);
     let mine = hosts.find(user, "doomed")[0];
     assert_eq!(hosts.destroy(user, mine), CKR_OK);
     let there = hosts.user(B);
-    soon("B has it no more", || hosts.find(there, "doomed").is_empty().then_some(()));
+    poll_until_some("B has it no more", || hosts.find(there, "doomed").is_empty().then_some(()));
     // C is partitioned and has not seen the deletion, so it can still use and even modify the key.
     let away = hosts.user(C);
     assert_eq!(hosts.sign(away, key), CKR_OK);
     for round in 0..3 {
         assert_eq!(hosts.set(away, key, &[bytes(CKA_ID, &[round])]), CKR_OK, "durability is local on C");
     }
-    hosts.mend(C);
-    soon("C has it no more", || hosts.find(away, "doomed").is_empty().then_some(()));
-    hosts.all_the_same();
+    hosts.heal(C);
+    poll_until_some("C has it no more", || hosts.find(away, "doomed").is_empty().then_some(()));
+    hosts.assert_all_converged();
     assert_eq!(hosts.sign(away, key), CKR_KEY_HANDLE_INVALID);
     let user = hosts.user(B);
     assert!(hosts.find(user, "doomed").is_empty());
@@ -159,43 +160,43 @@ fn what_is_destroyed_stays_destroyed() {
 }
 
 #[test]
-fn a_host_that_is_cut_off_goes_on() {
+fn partitioned_host_keeps_serving() {
     let hosts = &*hosts();
     let user = hosts.user(B);
-    hosts.pair(user, "before");
+    hosts.generate_pair(user, "before");
     let key = hosts.find(user, "before")[0];
-    [B, C].iter().for_each(|host| hosts.cut(*host));
+    [B, C].iter().for_each(|host| hosts.partition(*host));
     assert_eq!(hosts.sign(user, key), CKR_OK, "signing needs nobody");
     // With durability `quorum`, the call is rejected and has no effect. With `local`, it succeeds and is replicated
     // later.
-    assert_eq!(hosts.try_pair(user, "refused").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
+    assert_eq!(hosts.try_generate_pair(user, "refused").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
     assert!(hosts.find(user, "refused").is_empty());
     // A caller can request local durability, with a session flag or a command-line option.
     let (mut local, flags) = (0, RW | CKF_STRONGROOM_LOCAL);
     let opened = call!(hosts.module, C_OpenSession, B as CK_SLOT_ID, flags, null_mut(), None, &mut local);
     assert_eq!(opened, CKR_OK);
-    hosts.pair(local, "made-for-now");
+    hosts.generate_pair(local, "made-for-now");
     assert_eq!(call!(hosts.module, C_CloseSession, local), CKR_OK);
-    hosts.failing(B, &["user", "create", "dora"]);
+    hosts.run_expecting_failure(B, &["user", "create", "dora"]);
     hosts.strongroom(B, &["user", "create", "dora", "--durability", "local"], "dora-9876");
     let alone = hosts.user(C);
     // This login may add a pending change to the user's record on C, if an earlier login on another host had not
     // replicated before the partition.
     let pending = || hosts.status(C)["pending"].as_u64().expect("a number");
     let counted = pending();
-    hosts.pair(alone, "made-alone");
+    hosts.generate_pair(alone, "made-alone");
     assert_eq!(pending(), counted + 2, "both halves");
     let user = hosts.user(A);
-    hosts.pair(user, "made-meanwhile");
-    [B, C].iter().for_each(|host| hosts.mend(*host));
+    hosts.generate_pair(user, "made-meanwhile");
+    [B, C].iter().for_each(|host| hosts.heal(*host));
     for host in [A, B, C] {
         let user = hosts.user(host);
         for label in ["made-alone", "made-meanwhile", "made-for-now"] {
-            let key = soon(label, || hosts.find(user, label).first().copied());
+            let key = poll_until_some(label, || hosts.find(user, label).first().copied());
             assert_eq!(hosts.sign(user, key), CKR_OK);
         }
     }
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     assert!(hosts.strongroom(A, &["user", "list"], "").contains("dora"));
     hosts.strongroom(A, &["user", "delete", "dora"], "");
 }
@@ -204,11 +205,11 @@ fn a_host_that_is_cut_off_goes_on() {
 /// Values in etcd are altered, replayed, moved, deleted and forged. Each is rejected, and members that have the correct
 /// value write it again.
 #[test]
-fn the_operator_of_etcd_can_only_delay() {
+fn tampered_etcd_values_are_rejected_and_repaired() {
     let hosts = &*hosts();
     let user = hosts.user(A);
     let record = |label: &str| {
-        hosts.pair(user, label);
+        hosts.generate_pair(user, label);
         format!("{}r/{}", hosts.prefix(), hosts.unique_id(hosts.find(user, label)[0]))
     };
     let (one, other) = (record("sealed"), record("older"));
@@ -221,18 +222,18 @@ fn the_operator_of_etcd_can_only_delay() {
     *altered.last_mut().expect("bytes") ^= 1;
     let refused = hosts.status(A)["refused"].as_u64().expect("number");
     hosts.etcd.put(&one, &altered);
-    soon("A refuses it", || (hosts.status(A)["refused"].as_u64() > Some(refused)).then_some(()));
+    poll_until_some("A refuses it", || (hosts.status(A)["refused"].as_u64() > Some(refused)).then_some(()));
     let said = hosts.status(A)["last_error"].to_string();
     assert!(said.contains("refused: altered"), "{said}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
-    soon("the right one is back", right);
+    poll_until_some("the right one is back", right);
     // Next: another record's value, an older value of the same record, a deletion, and junk.
     hosts.etcd.put(&one, &newer);
-    soon("the right one is back", || (hosts.etcd.get(&one) != newer).then_some(()));
+    poll_until_some("the right one is back", || (hosts.etcd.get(&one) != newer).then_some(()));
     hosts.etcd.put(&other, &old);
-    soon("the newer one is back", || (hosts.etcd.get(&other) != old).then_some(()));
-    hosts.etcd.control(&["del", &one]);
-    soon("it is back", || hosts.etcd.keys(&one).first().cloned());
+    poll_until_some("the newer one is back", || (hosts.etcd.get(&other) != old).then_some(()));
+    hosts.etcd.etcdctl(&["del", &one]);
+    poll_until_some("it is back", || hosts.etcd.keys(&one).first().cloned());
     let invented = [
         ("r/00000000-0000-0000-0000-000000000001", &genuine[..]),
         ("r/no-name", b"junk"),
@@ -244,52 +245,52 @@ fn the_operator_of_etcd_can_only_delay() {
     for host in [A, B, C] {
         let user = hosts.user(host);
         for label in ["newer", "sealed"] {
-            let key = soon("all serve on", || hosts.find(user, label).first().copied());
+            let key = poll_until_some("all serve on", || hosts.find(user, label).first().copied());
             assert_eq!(hosts.sign(user, key), CKR_OK);
         }
     }
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     // No member wrote these records, so none overwrites them. The operator who forged them has to delete them.
-    invented.iter().for_each(|(name, _)| drop(hosts.etcd.control(&["del", name])));
+    invented.iter().for_each(|(name, _)| drop(hosts.etcd.etcdctl(&["del", name])));
 }
 
 #[test]
-fn members_of_etcd_and_agents_may_die() {
+fn cluster_survives_killed_etcd_members_and_agents() {
     let hosts = &mut *hosts();
     for member in 0..3 {
         hosts.etcd.kill_member(member);
         let label = format!("without-{member}");
         let user = hosts.user(A);
-        soon("a majority is left", || hosts.try_pair(user, &label).ok());
+        poll_until_some("a majority is left", || hosts.try_generate_pair(user, &label).ok());
         hosts.etcd.start_member(member);
         let there = hosts.user(B);
-        soon("it is on B", || hosts.find(there, &label).first().copied());
+        poll_until_some("it is on B", || hosts.find(there, &label).first().copied());
     }
     hosts.kill_agent(B);
     let user = hosts.user(B);
-    hosts.pair(user, "no-agent");
+    hosts.generate_pair(user, "no-agent");
     let user = hosts.user(A);
-    soon("the caller took it there", || hosts.find(user, "no-agent").first().copied());
-    hosts.pair(user, "while-b-slept");
+    poll_until_some("the caller took it there", || hosts.find(user, "no-agent").first().copied());
+    hosts.generate_pair(user, "while-b-slept");
     hosts.start_agent(B);
     let there = hosts.user(B);
-    let key = soon("B has read on", || hosts.find(there, "while-b-slept").first().copied());
+    let key = poll_until_some("B has read on", || hosts.find(there, "while-b-slept").first().copied());
     assert_eq!(hosts.sign(there, key), CKR_OK);
-    assert!(hosts.stop_agent(B) < LIMIT, "a clean stop");
+    assert!(hosts.stop_agent(B) < WAIT_TIMEOUT, "a clean stop");
     hosts.start_agent(B);
-    hosts.all_the_same();
+    hosts.assert_all_converged();
 }
 
 /// All hosts generate, modify, use and destroy keys concurrently, while each in turn is partitioned. Afterwards all
 /// acknowledged keys exist, destroyed keys do not, and the hosts have converged.
 #[test]
-fn what_was_confirmed_is_not_lost_when_all_hosts_work_at_once() {
+fn acknowledged_writes_survive_concurrency_and_partitions() {
     let hosts = &*hosts();
     let stop = AtomicBool::new(false);
     let (made, destroyed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let shared = ["common-0", "common-1", "common-2"];
     let user = hosts.user(A);
-    shared.iter().for_each(|label| hosts.pair(user, label));
+    shared.iter().for_each(|label| hosts.generate_pair(user, label));
     let work = &|host: usize| {
         let user = hosts.user(host);
         for round in 0..10_000 {
@@ -301,7 +302,7 @@ fn what_was_confirmed_is_not_lost_when_all_hosts_work_at_once() {
                 hosts.set(user, key, &[bytes(CKA_ID, label.as_bytes())]);
                 assert_eq!(hosts.sign(user, key), CKR_OK, "{label}");
             }
-            if hosts.try_pair(user, &label).is_err() {
+            if hosts.try_generate_pair(user, &label).is_err() {
                 continue;
             }
             if round % 3 < 2 {
@@ -312,24 +313,24 @@ fn what_was_confirmed_is_not_lost_when_all_hosts_work_at_once() {
         }
     };
     /// Stops the threads even if an assertion fails, because the scope waits for them.
-    struct Stop<'a>(&'a AtomicBool);
-    impl Drop for Stop<'_> {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
     }
     std::thread::scope(|scope| {
-        let end = Stop(&stop);
+        let end = StopOnDrop(&stop);
         let workers = [A, B, C].map(|host| scope.spawn(move || work(host)));
         for host in [C, B, A] {
-            hosts.wires[host].cut();
+            hosts.proxies[host].cut();
             std::thread::sleep(Duration::from_millis(700));
-            hosts.mend(host);
+            hosts.heal(host);
         }
         drop(end);
         workers.into_iter().for_each(|worker| worker.join().expect("a host"));
     });
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     let (made, destroyed) = (made.into_inner().expect("list"), destroyed.into_inner().expect("list"));
     println!("a storm: {} keys made and confirmed, {} destroyed", made.len(), destroyed.len());
     assert!(made.len() > 10 && !destroyed.is_empty());
@@ -345,7 +346,7 @@ fn what_was_confirmed_is_not_lost_when_all_hosts_work_at_once() {
 }
 
 #[test]
-fn a_token_without_a_cluster_is_told_so() {
+fn cluster_commands_report_that_token_has_no_cluster() {
     let (folder, config) = pkcs11_tests::cheap_config();
     let strongroom = |words: &[&str]| {
         let mut command = std::process::Command::new(pkcs11_tests::tool_path());

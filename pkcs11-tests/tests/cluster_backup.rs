@@ -9,10 +9,10 @@ mod hosts;
 mod shared;
 
 use cryptoki_sys::*;
-use hosts::{A, B, C, Hosts, soon};
+use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::etcd::{Etcd, USER};
+use pkcs11_tests::fault_proxy::FaultProxies;
 use pkcs11_tests::keys::bytes;
-use pkcs11_tests::wires::Wires;
 use pkcs11_tests::{PIN, SO_PIN, tool_path};
 use serde_json::Value;
 use shared::hosts;
@@ -37,13 +37,13 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-fn said(command: &mut Command) -> String {
+fn run_ok(command: &mut Command) -> String {
     let output = command.output().expect("strongroom");
     assert!(output.status.success(), "{command:?}: {}", text(&output));
     String::from_utf8(output.stdout).expect("text")
 }
 
-fn refused(command: &mut Command, why: &[&str]) {
+fn assert_fails(command: &mut Command, why: &[&str]) {
     let output = command.output().expect("strongroom");
     let said = text(&output);
     assert!(!output.status.success(), "{command:?}: {said}");
@@ -54,23 +54,23 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).expect("JSON")
 }
 
-fn back_up(hosts: &Hosts, host: usize, name: &str) -> PathBuf {
-    let file = hosts.folder().join(name).with_extension("strongroom-backup");
+fn back_up(hosts: &TestCluster, host: usize, name: &str) -> PathBuf {
+    let file = hosts.directory().join(name).with_extension("strongroom-backup");
     let name = file.to_str().expect("text").to_owned();
-    said(&mut command(&hosts.config, host, &["backup", "create", "--out", &name], ""));
+    run_ok(&mut command(&hosts.config, host, &["backup", "create", "--out", &name], ""));
     file
 }
 
-fn restore(hosts: &Hosts, host: usize, file: &Path, more: &[&str]) -> Command {
+fn restore(hosts: &TestCluster, host: usize, file: &Path, more: &[&str]) -> Command {
     let words = [&["backup", "restore", file.to_str().expect("text"), "--json"], more].concat();
     command(&hosts.config, host, &words, "")
 }
 
-fn everywhere(hosts: &Hosts, label: &str, there: bool) {
+fn assert_presence_on_all_hosts(hosts: &TestCluster, label: &str, there: bool) {
     for host in [A, B, C] {
         let user = hosts.user(host);
         let found = || (hosts.find(user, label).is_empty() != there).then_some(());
-        soon(&format!("{label} on {host}: {there}"), found);
+        poll_until_some(&format!("{label} on {host}: {there}"), found);
         if there {
             assert_eq!(hosts.sign(user, hosts.find(user, label)[0]), CKR_OK, "{label} on {host}");
         }
@@ -79,10 +79,10 @@ fn everywhere(hosts: &Hosts, label: &str, there: bool) {
 
 /// Returns a backup, and the id of the key `doomed`. That key and the user `name`, with whom the key `kept` was shared, are
 /// destroyed after the backup.
-fn stale_backup(hosts: &Hosts, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
+fn stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
     let user = hosts.user(A);
-    hosts.pair(user, kept);
-    hosts.pair(user, doomed);
+    hosts.generate_pair(user, kept);
+    hosts.generate_pair(user, doomed);
     hosts.strongroom(A, &["user", "create", name, "--role", "CU"], "its-9876");
     hosts.strongroom(A, &["key", "share", kept, "--with", name], "");
     let stale = back_up(hosts, A, name);
@@ -90,26 +90,26 @@ fn stale_backup(hosts: &Hosts, name: &str, [kept, doomed]: [&str; 2]) -> (PathBu
     let id = hosts.unique_id(key);
     assert_eq!(hosts.destroy(user, key), CKR_OK);
     hosts.strongroom(A, &["user", "delete", name], "");
-    everywhere(hosts, doomed, false);
+    assert_presence_on_all_hosts(hosts, doomed, false);
     (stale, id)
 }
 
 #[test]
-fn a_stale_backup_brings_nothing_back() {
+fn stale_backup_does_not_resurrect_destroyed_records() {
     let hosts = &*hosts();
     let (stale, id) = stale_backup(hosts, "bob", ["stays", "gone"]);
     // An officer has to choose --merge or --new-cluster. A user cannot merge.
-    refused(&mut restore(hosts, A, &stale, &["--force"]), &["--merge", "--new-cluster"]);
+    assert_fails(&mut restore(hosts, A, &stale, &["--force"]), &["--merge", "--new-cluster"]);
     for more in [&["--only-user", "bob"][..], &["--only-key", &id]] {
-        refused(&mut restore(hosts, A, &stale, more), &["--merge", "--new-cluster"]);
+        assert_fails(&mut restore(hosts, A, &stale, more), &["--merge", "--new-cluster"]);
     }
-    refused(&mut restore(hosts, A, &stale, &["--merge", "--user", "user"]), &["an officer"]);
-    let merged = json(&said(&mut restore(hosts, A, &stale, &["--merge"])));
+    assert_fails(&mut restore(hosts, A, &stale, &["--merge", "--user", "user"]), &["an officer"]);
+    let merged = json(&run_ok(&mut restore(hosts, A, &stale, &["--merge"])));
     let data = &merged["data"];
     assert_eq!((&data["users"], &data["objects"]), (&0.into(), &0.into()), "{data}");
     assert_eq!(data["merged"]["destroyed"], 2, "the key and bob: {data}");
-    hosts.all_the_same();
-    everywhere(hosts, "gone", false);
+    hosts.assert_all_converged();
+    assert_presence_on_all_hosts(hosts, "gone", false);
     for host in [A, B, C] {
         assert_eq!(hosts.log_in(host, b"bob:its-9876").err(), Some(CKR_PIN_INCORRECT));
     }
@@ -117,59 +117,60 @@ fn a_stale_backup_brings_nothing_back() {
 
 /// C generates keys while partitioned. If C is then lost, only its backup has them.
 #[test]
-fn what_a_lost_host_had_is_merged() {
+fn backup_of_lost_host_is_merged() {
     let hosts = &*hosts();
-    hosts.cut(C);
+    hosts.partition(C);
     let user = hosts.user(C);
-    hosts.pair(user, "only-on-c");
+    hosts.generate_pair(user, "only-on-c");
     let file = back_up(hosts, C, "c");
     let user = hosts.user(A);
     assert!(hosts.find(user, "only-on-c").is_empty());
-    let merged = json(&said(&mut restore(hosts, A, &file, &["--merge"])));
+    let merged = json(&run_ok(&mut restore(hosts, A, &file, &["--merge"])));
     assert_eq!(merged["data"]["objects"], 2, "both halves: {merged}");
     let there = hosts.user(B);
-    let key = soon("B has it from A", || hosts.find(there, "only-on-c").first().copied());
+    let key = poll_until_some("B has it from A", || hosts.find(there, "only-on-c").first().copied());
     assert_eq!(hosts.sign(there, key), CKR_OK);
-    hosts.mend(C);
-    hosts.all_the_same();
-    everywhere(hosts, "only-on-c", true);
+    hosts.heal(C);
+    hosts.assert_all_converged();
+    assert_presence_on_all_hosts(hosts, "only-on-c", true);
 }
 
 #[test]
-fn an_officer_brings_back_by_name() {
+fn officer_restores_destroyed_records_by_name() {
     let hosts = &*hosts();
     let (stale, id) = &stale_backup(hosts, "dan", ["kept", "doomed"]);
-    said(&mut restore(hosts, B, stale, &["--merge", "--only-key", id]));
-    everywhere(hosts, "doomed", true);
-    said(&mut restore(hosts, A, stale, &["--merge", "--only-user", "dan"]));
+    run_ok(&mut restore(hosts, B, stale, &["--merge", "--only-key", id]));
+    assert_presence_on_all_hosts(hosts, "doomed", true);
+    run_ok(&mut restore(hosts, A, stale, &["--merge", "--only-user", "dan"]));
     for host in [A, B, C] {
-        let dan = soon("dan is back", || hosts.log_in(host, b"dan:its-9876").ok());
-        let key = soon("with what is shared with him", || hosts.find(dan, "kept").first().copied());
+        let dan = poll_until_some("dan is back", || hosts.log_in(host, b"dan:its-9876").ok());
+        let key =
+            poll_until_some("with what is shared with him", || hosts.find(dan, "kept").first().copied());
         assert_eq!(hosts.sign(dan, key), CKR_OK);
         hosts.log_out(dan);
     }
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     // Restored keys can be changed and destroyed like all others.
     let user = hosts.user(C);
     let key = hosts.find(user, "doomed")[0];
     assert_eq!(hosts.set(user, key, &[bytes(CKA_LABEL, b"doomed-again")]), CKR_OK);
-    everywhere(hosts, "doomed-again", true);
+    assert_presence_on_all_hosts(hosts, "doomed-again", true);
     let user = hosts.user(B);
     assert_eq!(hosts.destroy(user, hosts.find(user, "doomed-again")[0]), CKR_OK);
-    everywhere(hosts, "doomed-again", false);
-    hosts.all_the_same();
+    assert_presence_on_all_hosts(hosts, "doomed-again", false);
+    hosts.assert_all_converged();
 }
 
 /// A host in another region, with three slots. Slot 0 uses a separate etcd, if there is one. Slot 1 uses the first
 /// cluster's etcd with another prefix, and slot 2 uses it with the same prefix.
-struct Far {
-    etcd: Option<(Etcd, Wires)>,
+struct RemoteSite {
+    etcd: Option<(Etcd, FaultProxies)>,
     folder: tempfile::TempDir,
     config: PathBuf,
 }
 
-impl Far {
-    fn new(hosts: &Hosts, has_etcd: bool) -> Far {
+impl RemoteSite {
+    fn new(hosts: &TestCluster, has_etcd: bool) -> RemoteSite {
         let folder = tempfile::tempdir().expect("temporary folder");
         let etcd = has_etcd.then(|| {
             let etcd = Etcd::start(folder.path());
@@ -177,7 +178,7 @@ impl Far {
             (etcd, wires)
         });
         let near = hosts.config.parent().expect("folder").display().to_string();
-        let slot = |id: usize, wires: &Wires, place: &str, prefix: &str| {
+        let slot = |id: usize, wires: &FaultProxies, place: &str, prefix: &str| {
             let endpoints: Vec<String> =
                 wires.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
             format!(
@@ -191,12 +192,12 @@ impl Far {
         let near = format!("{near}/");
         let slots = [
             etcd.as_ref().map_or_else(String::new, |(_, wires)| slot(0, wires, "", "strongroom/")),
-            slot(1, &hosts.wires[A], &near, "strongroom/clone/"),
-            slot(2, &hosts.wires[A], &near, "strongroom/"),
+            slot(1, &hosts.proxies[A], &near, "strongroom/clone/"),
+            slot(2, &hosts.proxies[A], &near, "strongroom/"),
         ];
         let config = folder.path().join("far.toml");
         std::fs::write(&config, slots.concat()).expect("configuration");
-        Far { etcd, folder, config }
+        RemoteSite { etcd, folder, config }
     }
 
     fn command(&self, slot: usize, words: &[&str]) -> Command {
@@ -207,20 +208,20 @@ impl Far {
         let agent = self.command(slot, &["agent"]).stderr(Stdio::null()).spawn().expect("agent");
         let said = self.folder.path().join(format!("far-{slot}/token.sync"));
         let agent = Agent(agent);
-        soon("the far agent is connected", || {
+        poll_until_some("the far agent is connected", || {
             (json(&std::fs::read_to_string(&said).ok()?)["connected"] == true).then_some(())
         });
         agent
     }
 
     fn labels(&self, slot: usize) -> String {
-        said(&mut self.command(slot, &["key", "list", "--json"]))
+        run_ok(&mut self.command(slot, &["key", "list", "--json"]))
     }
 
-    fn signs(&self, slot: usize, label: &str) {
+    fn assert_can_sign(&self, slot: usize, label: &str) {
         let words =
             ["crypto", "sign", "--mechanism", "ecdsa-sha256", "--key-label", label, "--data", "x", "--json"];
-        said(&mut self.command(slot, &words));
+        run_ok(&mut self.command(slot, &words));
     }
 }
 
@@ -234,28 +235,28 @@ impl Drop for Agent {
 }
 
 #[test]
-fn a_clone_at_another_etcd_has_all_keys_and_gets_later_ones_by_name() {
+fn clone_has_all_keys_and_later_ones_replicate_on_request() {
     let hosts = &*hosts();
-    let far = Far::new(hosts, true);
-    let _agent = clone(hosts, &far);
-    keys_and_users_are_taken_there(hosts, &far);
+    let remote = RemoteSite::new(hosts, true);
+    let _agent = clone(hosts, &remote);
+    check_replication_to_clone(hosts, &remote);
 }
 
 /// Creates a clone, which requests approval like a joining host but does not become a member. Returns its agent.
-fn clone(hosts: &Hosts, far: &Far) -> Agent {
-    hosts.pair(hosts.user(A), "of-a");
-    hosts.pair(hosts.user(C), "of-c");
-    hosts.all_the_same();
+fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
+    hosts.generate_pair(hosts.user(A), "of-a");
+    hosts.generate_pair(hosts.user(C), "of-c");
+    hosts.assert_all_converged();
     let near = hosts.config.to_str().expect("text");
     let words = ["cluster", "clone", "--from-config", near, "--from-slot", "1", "--name", "far"];
-    let mut clone = far.command(0, &words);
+    let mut clone = remote.command(0, &words);
     let mut clone = clone.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let clone = clone.as_mut().expect("strongroom");
     let mut lines = BufReader::new(clone.stderr.take().expect("stderr")).lines();
     let fingerprint = lines.by_ref().map(|line| line.expect("line").trim().to_owned());
     let fingerprint = fingerprint.skip_while(|line| !line.is_empty()).nth(1).expect("a fingerprint");
     let approve = ["cluster", "approve", &fingerprint, "--as-clone", "--json"];
-    let approved = soon("the request is there", || {
+    let approved = poll_until_some("the request is there", || {
         let output = command(&hosts.config, A, &approve, "").output().expect("strongroom");
         output.status.success().then(|| json(&text(&output)))
     });
@@ -263,13 +264,13 @@ fn clone(hosts: &Hosts, far: &Far) -> Agent {
     writeln!(clone.stdin.take().expect("stdin"), "{code}").expect("the code");
     let told: Vec<String> = lines.map(|line| line.expect("line")).collect();
     assert!(clone.wait().expect("strongroom").success(), "{told:?}");
-    assert!(!far.folder.path().join("far-0/token.clone-draft").exists());
+    assert!(!remote.folder.path().join("far-0/token.clone-draft").exists());
     // The clone has all keys, and the two clusters have separate members.
-    far.signs(0, "of-a");
-    far.signs(0, "of-c");
-    let agent = far.agent(0);
-    soon("everything is in the far etcd", || {
-        let status = json(&said(&mut far.command(0, &["cluster", "status", "--json"])));
+    remote.assert_can_sign(0, "of-a");
+    remote.assert_can_sign(0, "of-c");
+    let agent = remote.agent(0);
+    poll_until_some("everything is in the far etcd", || {
+        let status = json(&run_ok(&mut remote.command(0, &["cluster", "status", "--json"])));
         let rows = status["data"]["members"].as_array().expect("rows").clone();
         (rows.len() == 1 && rows[0]["pending"] == 0).then_some(())
     });
@@ -279,21 +280,21 @@ fn clone(hosts: &Hosts, far: &Far) -> Agent {
             .filter(|key| key.contains("/m/") && !key.contains("/clone/"))
             .collect()
     };
-    let (here, there) = (members(&hosts.etcd), members(&far.etcd.as_ref().expect("its etcd").0));
+    let (here, there) = (members(&hosts.etcd), members(&remote.etcd.as_ref().expect("its etcd").0));
     assert_eq!((here.len(), there.len()), (3, 1));
     assert!(!here.contains(&there[0]));
     let log = hosts.strongroom(A, &["audit", "list", "--json"], "");
     assert!(log.contains("clone-approved"));
-    assert!(said(&mut far.command(0, &["audit", "list", "--json"])).contains("cluster-cloned"));
-    assert!(said(&mut far.command(0, &["verify"])).contains(" 0 faults"));
+    assert!(run_ok(&mut remote.command(0, &["audit", "list", "--json"])).contains("cluster-cloned"));
+    assert!(run_ok(&mut remote.command(0, &["verify"])).contains(" 0 faults"));
     agent
 }
 
-fn keys_and_users_are_taken_there(hosts: &Hosts, far: &Far) {
+fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     let user = hosts.user(A);
-    hosts.pair(user, "later");
-    assert!(!far.labels(0).contains("later"), "nothing goes by itself");
-    let to = far.config.to_str().expect("text").to_owned();
+    hosts.generate_pair(user, "later");
+    assert!(!remote.labels(0).contains("later"), "nothing goes by itself");
+    let to = remote.config.to_str().expect("text").to_owned();
     let replicate = |words: &[&str], who: &str, password: &str, there: &str| {
         let words = [words, &["--to-config", &to, "--user", who, "--json"]].concat();
         let mut command = command(&hosts.config, A, &words, password);
@@ -303,58 +304,61 @@ fn keys_and_users_are_taken_there(hosts: &Hosts, far: &Far) {
     let pin = std::str::from_utf8(PIN).expect("text");
     let officer = std::str::from_utf8(SO_PIN).expect("text");
     let owner = |key: &str| replicate(&["key", "replicate", key], "user", "", pin);
-    refused(&mut replicate(&["key", "replicate", "later"], "user", "", "wrong-one"), &["is wrong"]);
-    let done = json(&said(&mut owner("later")));
+    assert_fails(&mut replicate(&["key", "replicate", "later"], "user", "", "wrong-one"), &["is wrong"]);
+    let done = json(&run_ok(&mut owner("later")));
     assert_eq!(done["data"]["replicated"], 2, "both halves");
-    far.signs(0, "later");
-    assert_eq!(json(&said(&mut owner("later")))["data"]["same"], 2);
+    remote.assert_can_sign(0, "later");
+    assert_eq!(json(&run_ok(&mut owner("later")))["data"]["same"], 2);
     // A key cannot be replicated before the users who share it, and only an officer can replicate a user.
     hosts.strongroom(A, &["user", "create", "carol", "--role", "CU"], "carol-9876");
     hosts.strongroom(A, &["key", "share", "later", "--with", "carol"], "");
-    refused(&mut owner("later"), &["strongroom user replicate carol"]);
-    refused(&mut replicate(&["user", "replicate", "carol"], "user", "", pin), &["an officer"]);
-    said(&mut replicate(&["user", "replicate", "carol"], "so", "", officer));
+    assert_fails(&mut owner("later"), &["strongroom user replicate carol"]);
+    assert_fails(&mut replicate(&["user", "replicate", "carol"], "user", "", pin), &["an officer"]);
+    run_ok(&mut replicate(&["user", "replicate", "carol"], "so", "", officer));
     let private = hosts.find(hosts.user(A), "later")[0];
     let id = hosts.unique_id(private);
-    said(&mut replicate(&["key", "replicate", &id], "so", "", officer));
-    let shared = command(&far.config, 0, &["key", "list", "--user", "carol", "--json"], "carol-9876");
+    run_ok(&mut replicate(&["key", "replicate", &id], "so", "", officer));
+    let shared = command(&remote.config, 0, &["key", "list", "--user", "carol", "--json"], "carol-9876");
     let mut shared = shared;
-    assert!(said(&mut shared).contains("later"));
+    assert!(run_ok(&mut shared).contains("later"));
     // A key that was destroyed in the clone stays destroyed.
-    said(&mut far.command(0, &["key", "delete", "later", "--yes"]));
-    refused(&mut owner("later"), &["destroyed there"]);
+    run_ok(&mut remote.command(0, &["key", "delete", "later", "--yes"]));
+    assert_fails(&mut owner("later"), &["destroyed there"]);
     let logs = [
         (hosts.strongroom(A, &["audit", "list", "--json"], ""), "replicated-out"),
-        (said(&mut far.command(0, &["audit", "list", "--json"])), "replicated-in"),
+        (run_ok(&mut remote.command(0, &["audit", "list", "--json"])), "replicated-in"),
     ];
     for (log, event) in logs {
         assert_eq!(log.matches(event).count(), 4, "both halves, carol, and the private half with her share");
     }
-    assert!(said(&mut far.command(0, &["verify"])).contains(" 0 faults"));
+    assert!(run_ok(&mut remote.command(0, &["verify"])).contains(" 0 faults"));
 }
 
 #[test]
-fn a_clone_of_a_backup_never_takes_the_place_of_the_cluster() {
+fn clone_from_backup_cannot_replace_the_cluster() {
     let hosts = &*hosts();
-    let (far, user) = (Far::new(hosts, false), hosts.user(A));
-    hosts.pair(user, "backed-up");
+    let (remote, user) = (RemoteSite::new(hosts, false), hosts.user(A));
+    hosts.generate_pair(user, "backed-up");
     let stale = back_up(hosts, A, "cloned");
     assert_eq!(hosts.destroy(user, hosts.find(user, "backed-up")[0]), CKR_OK);
     let file = stale.to_str().expect("text");
-    refused(&mut far.command(2, &["backup", "restore", file]), &["cluster join", "--new-cluster"]);
-    refused(
-        &mut far.command(2, &["cluster", "clone", "--from-backup", file]),
+    assert_fails(&mut remote.command(2, &["backup", "restore", file]), &["cluster join", "--new-cluster"]);
+    assert_fails(
+        &mut remote.command(2, &["cluster", "clone", "--from-backup", file]),
         &["already has a cluster for this token"],
     );
-    assert!(!far.folder.path().join("far-2/token.db").exists());
-    said(&mut far.command(1, &["cluster", "clone", "--from-backup", file, "--name", "cheap"]));
-    far.signs(1, "backed-up");
-    let listed = said(&mut far.command(1, &["cluster", "list", "--json"]));
+    assert!(!remote.folder.path().join("far-2/token.db").exists());
+    run_ok(&mut remote.command(1, &["cluster", "clone", "--from-backup", file, "--name", "cheap"]));
+    remote.assert_can_sign(1, "backed-up");
+    let listed = run_ok(&mut remote.command(1, &["cluster", "list", "--json"]));
     assert_eq!(json(&listed)["data"]["members"].as_array().map(Vec::len), Some(1), "{listed}");
     // The restored token is not in a cluster. It cannot create one under the first cluster's etcd prefix, only
     // elsewhere.
-    said(&mut far.command(2, &["backup", "restore", file, "--new-cluster"]));
-    refused(&mut far.command(2, &["cluster", "init"]), &["already has a cluster for this token", "prefix"]);
-    assert!(said(&mut far.command(2, &["verify"])).contains(" 0 faults"));
-    hosts.all_the_same();
+    run_ok(&mut remote.command(2, &["backup", "restore", file, "--new-cluster"]));
+    assert_fails(
+        &mut remote.command(2, &["cluster", "init"]),
+        &["already has a cluster for this token", "prefix"],
+    );
+    assert!(run_ok(&mut remote.command(2, &["verify"])).contains(" 0 faults"));
+    hosts.assert_all_converged();
 }

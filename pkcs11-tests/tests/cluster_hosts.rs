@@ -6,29 +6,31 @@
 mod hosts;
 
 use cryptoki_sys::*;
-use hosts::{A, B, C, Hosts, soon};
+use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
-use pkcs11_tests::network::{Host, Tap, answer, enroll, program, refusal, strongroom};
+use pkcs11_tests::network::{
+    Host, RecordingProxy, enroll, load_client_module, run_expecting_failure, run_for_json, strongroom,
+};
 use pkcs11_tests::{Module, PIN, RW, Result};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 struct Cluster {
     services: Vec<Host>,
-    hosts: Hosts,
+    hosts: TestCluster,
 }
 
 impl Cluster {
     /// Creates a cluster of A and B, both with durability `quorum`.
-    fn of_two() -> Cluster {
-        let mut cluster = Cluster { services: Vec::new(), hosts: Hosts::founded(&[]) };
+    fn with_two_hosts() -> Cluster {
+        let mut cluster = Cluster { services: Vec::new(), hosts: TestCluster::with_first_host(&[]) };
         cluster.serve(A);
         cluster.add(B, "b");
         cluster
     }
 
     fn serve(&mut self, host: usize) {
-        self.services.push(Host::start(&self.hosts.alone(host, "background = false")));
+        self.services.push(Host::start(&self.hosts.single_host_config(host, "background = false")));
     }
 
     fn add(&mut self, host: usize, name: &str) {
@@ -40,8 +42,8 @@ impl Cluster {
     /// Enrols a client, and waits until that has replicated to all hosts.
     fn enroll(&self, name: &str) -> PathBuf {
         let client = enroll(&self.services.iter().collect::<Vec<_>>(), name, &[]);
-        let lists = |host: &Host| answer(&host.config, &["serve", "clients"]);
-        soon("all know it", || {
+        let lists = |host: &Host| run_for_json(&host.config, &["serve", "clients"]);
+        poll_until_some("all know it", || {
             self.services.iter().all(|host| lists(host) == lists(&self.services[A])).then_some(())
         });
         client
@@ -51,15 +53,15 @@ impl Cluster {
     fn program(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
         let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
         let before: Vec<usize> = self.services.iter().map(logins).collect();
-        let module = program(client);
+        let module = load_client_module(client);
         let session = module.user();
         let host = self.services.iter().zip(before).position(|(host, before)| logins(host) > before);
         (module, session, host.expect("its host"))
     }
 
     /// How many private keys with this label a host's file has.
-    fn keys(&self, host: usize, label: &str) -> usize {
-        let listed = answer(&self.services[host].config, &["key", "list"]);
+    fn count_private_keys(&self, host: usize, label: &str) -> usize {
+        let listed = run_for_json(&self.services[host].config, &["key", "list"]);
         let is_it =
             |key: &&serde_json::Value| key["label"] == label && key["class"].to_string().contains("private");
         listed["keys"].as_array().expect("keys").iter().filter(is_it).count()
@@ -83,11 +85,11 @@ fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJE
 }
 
 #[test]
-fn what_one_session_does_the_next_call_sees_at_whichever_host() {
-    let mut cluster = Cluster::of_two();
+fn client_reads_its_own_writes_on_every_host() {
+    let mut cluster = Cluster::with_two_hosts();
     let (module, session, home) = cluster.program(&cluster.enroll("web1"));
     // Delay replication to the other host.
-    cluster.hosts.wires[1 - home].slow(Duration::from_millis(100));
+    cluster.hosts.proxies[1 - home].add_latency(Duration::from_millis(100));
     let everywhere = |key, expected: &[CK_RV]| {
         std::thread::scope(|scope| {
             for _ in 0..6 {
@@ -117,19 +119,22 @@ fn what_one_session_does_the_next_call_sees_at_whichever_host() {
 }
 
 #[test]
-fn a_key_whose_answer_was_lost_is_found_and_none_is_made_twice() {
-    let mut cluster = Cluster::of_two();
+fn lost_response_does_not_duplicate_key() {
+    let mut cluster = Cluster::with_two_hosts();
     let client = cluster.enroll("web1");
-    let (taps, direct) = ([A, B].map(|host| Tap::before(&cluster.services[host])), read(&client));
+    let (taps, direct) =
+        ([A, B].map(|host| RecordingProxy::in_front_of(&cluster.services[host])), read(&client));
     let through =
         |text: String, host: usize| text.replace(&cluster.services[host].address, &taps[host].address);
     let tapped = client.with_file_name("tapped.toml");
     std::fs::write(&tapped, [A, B].into_iter().fold(direct, through)).expect("a configuration");
     let (module, session, home) = cluster.program(&tapped);
-    taps[home].lose_answers();
+    taps[home].drop_responses();
     let key = std::thread::scope(|scope| {
         let made = scope.spawn(|| pair(&module, session, "answer lost"));
-        soon("the other has it", || (cluster.keys(1 - home, "answer lost") == 1).then_some(()));
+        poll_until_some("the other has it", || {
+            (cluster.count_private_keys(1 - home, "answer lost") == 1).then_some(())
+        });
         cluster.services[home].kill();
         made.join().expect("the call").expect("the key")
     });
@@ -138,68 +143,76 @@ fn a_key_whose_answer_was_lost_is_found_and_none_is_made_twice() {
 
     // A frozen host may still generate the key later, so the call must not fail over to the other one.
     let (module, session, home) = cluster.program(&client);
-    cluster.services[home].service().hang();
+    cluster.services[home].service().freeze();
     assert_eq!(pair(&module, session, "unheard"), Err(CKR_PENDING));
-    assert_eq!(cluster.keys(1 - home, "unheard"), 0);
+    assert_eq!(cluster.count_private_keys(1 - home, "unheard"), 0);
     cluster.services[home].service().signal(libc::SIGCONT);
-    soon("it appears", || (find(&module, session, "unheard").len() == 1).then_some(()));
-    cluster.hosts.same(&[A, B]);
-    assert_eq!([cluster.keys(home, "answer lost"), cluster.keys(home, "unheard")], [1, 1]);
+    poll_until_some("it appears", || (find(&module, session, "unheard").len() == 1).then_some(()));
+    cluster.hosts.assert_converged(&[A, B]);
+    assert_eq!(
+        [cluster.count_private_keys(home, "answer lost"), cluster.count_private_keys(home, "unheard")],
+        [1, 1]
+    );
 }
 
 #[test]
-fn a_host_that_is_cut_off_is_left_and_all_that_reads_works_without_etcd() {
-    let mut cluster = Cluster::of_two();
+fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
+    let mut cluster = Cluster::with_two_hosts();
     let client = cluster.enroll("web1");
     let (module, session, home) = cluster.program(&client);
-    cluster.hosts.cut(home);
+    cluster.hosts.partition(home);
     let status = || strongroom(&client, &["serve", "status"]).output().expect("strongroom").stdout;
-    soon("the client hears of it", || String::from_utf8_lossy(&status()).contains("cut off").then_some(()));
+    poll_until_some("the client hears of it", || {
+        String::from_utf8_lossy(&status()).contains("cut off").then_some(())
+    });
     let key = pair(&module, session, "elsewhere").expect("the other host makes it");
     assert_eq!((find(&module, session, "elsewhere"), sign(&module, session, key)), (vec![key], CKR_OK));
-    cluster.hosts.mend(home);
-    soon("it has the key", || (cluster.keys(home, "elsewhere") == 1).then_some(()));
+    cluster.hosts.heal(home);
+    poll_until_some("it has the key", || (cluster.count_private_keys(home, "elsewhere") == 1).then_some(()));
 
-    [A, B].into_iter().for_each(|host| cluster.hosts.cut(host));
+    [A, B].into_iter().for_each(|host| cluster.hosts.partition(host));
     assert_eq!(pair(&module, session, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     for host in [A, B] {
         cluster.services[host].restart(&[]);
         cluster.services[1 - host].kill();
         assert_eq!(sign(&module, session, key), CKR_OK);
     }
-    let later = program(&client);
+    let later = load_client_module(&client);
     assert_eq!(sign(&later, later.user(), key), CKR_OK);
 }
 
 /// Threat model, "Clients on other machines": a removed host with its keys
 #[test]
-fn clients_learn_of_new_and_removed_hosts_and_hosts_of_revoked_clients() {
-    let mut cluster = Cluster::of_two();
+fn membership_changes_and_client_revocations_propagate() {
+    let mut cluster = Cluster::with_two_hosts();
     let client = cluster.enroll("web1");
     cluster.add(C, "c");
     let text = read(&client);
     let with_third = text.replace("\"]", &format!("\", \"tls:{}\"]", cluster.services[C].address));
     std::fs::write(&client, with_third).expect("its configuration");
-    assert!(refusal(&client, &["serve", "status"]).contains("enroll --update"));
-    cluster.hosts.all_the_same();
-    assert_eq!(answer(&client, &["enroll", "--update"])["added"], 1);
-    let hosts = answer(&client, &["serve", "status"])["hosts"].take();
+    assert!(run_expecting_failure(&client, &["serve", "status"]).contains("enroll --update"));
+    cluster.hosts.assert_all_converged();
+    assert_eq!(run_for_json(&client, &["enroll", "--update"])["added"], 1);
+    let hosts = run_for_json(&client, &["serve", "status"])["hosts"].take();
     assert_eq!([A, B, C].map(|host| hosts[host]["member"].as_str()), ["a", "b", "c"].map(Some));
 
     let other = cluster.enroll("web2");
     let (_module, _, home) = cluster.program(&other);
-    answer(&cluster.services[if home == A { B } else { A }].config, &["serve", "revoke", "web2"]);
-    soon("its connection ends", || cluster.services[home].connections().is_empty().then_some(()));
+    run_for_json(&cluster.services[if home == A { B } else { A }].config, &["serve", "revoke", "web2"]);
+    poll_until_some("its connection ends", || cluster.services[home].connections().is_empty().then_some(()));
 
     // Host B is compromised, and does not receive its removal. The client's login survives the new epoch.
     let (module, session, _) = cluster.program(&client);
     let key = pair(&module, session, "site").expect("a pair");
-    cluster.hosts.all_the_same();
+    cluster.hosts.assert_all_converged();
     cluster.hosts.kill_agent(B);
     cluster.hosts.strongroom(A, &["cluster", "remove", "b"], "");
-    assert_eq!(answer(&client, &["serve", "status"])["hosts"][B]["state"], "answers");
-    assert_eq!(answer(&client, &["enroll", "--update"])["removed"], 1);
-    assert!(refusal(&client, &["serve", "status"]).contains("not one of the hosts that this client trusts"));
+    assert_eq!(run_for_json(&client, &["serve", "status"])["hosts"][B]["state"], "answers");
+    assert_eq!(run_for_json(&client, &["enroll", "--update"])["removed"], 1);
+    assert!(
+        run_expecting_failure(&client, &["serve", "status"])
+            .contains("not one of the hosts that this client trusts")
+    );
     cluster.services.iter_mut().for_each(|host| host.restart(&[]));
     assert_eq!((sign(&module, session, key), cluster.services[B].calls()), (CKR_OK, 0));
 }

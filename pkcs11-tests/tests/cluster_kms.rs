@@ -4,28 +4,28 @@
 #[path = "cluster/hosts.rs"]
 mod hosts;
 
-use hosts::{A, B, Hosts};
+use hosts::{A, B, TestCluster};
 use pkcs11_tests::PIN;
-use pkcs11_tests::kms::{Certificates, Proxy, Store, bytes, soon};
+use pkcs11_tests::kms::{Certificates, ExternalKeyStore, Proxy, bytes, poll_until_some};
 
 const REGION: &str = "eu-central-1";
 
 /// Returns a host's own health status, and the number of hosts that it lists.
-fn health(proxy: &Proxy, store: &Store) -> (String, usize) {
-    let answer = proxy.connect().ask(&store.health()).fine();
+fn health(proxy: &Proxy, store: &ExternalKeyStore) -> (String, usize) {
+    let answer = proxy.connect().request(&store.health()).expect_ok();
     let hosts = answer["ekmFleetDetails"].as_array().expect("hosts").clone();
     (hosts[0]["healthStatus"].as_str().expect("a status").to_owned(), hosts.len())
 }
 
 #[test]
-fn each_host_answers_for_the_same_key_store() {
-    let hosts = Hosts::new();
-    let file = hosts.folder().join("pay.json");
+fn every_host_serves_the_same_key_store() {
+    let hosts = TestCluster::new();
+    let file = hosts.directory().join("pay.json");
     let out = file.to_str().expect("text");
     hosts.strongroom(A, &["kms", "create-store", "pay", "--region", REGION, "--out", out], "");
     hosts.strongroom(A, &["kms", "add-key", "pay", "orders"], "");
-    let store = Store::read(&file, REGION);
-    let folder = hosts.folder().join("certificates");
+    let store = ExternalKeyStore::read(&file, REGION);
+    let folder = hosts.directory().join("certificates");
     std::fs::create_dir(&folder).expect("a folder");
     let certificates = Certificates::new(&folder);
     let serve = |host| {
@@ -35,18 +35,20 @@ fn each_host_answers_for_the_same_key_store() {
     };
     let (a, b) = (serve(A), serve(B));
 
-    let encrypted = a.connect().ask(&store.encrypt("orders", b"a data key", None)).fine();
+    let encrypted = a.connect().request(&store.encrypt("orders", b"a data key", None)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, None);
     let opens = || {
-        let answer = b.connect().ask(&decryption);
-        (answer.status == 200).then(|| answer.fine())
+        let answer = b.connect().request(&decryption);
+        (answer.status == 200).then(|| answer.expect_ok())
     };
-    assert_eq!(bytes(&soon("B has the key store", opens)["plaintext"]), b"a data key");
+    assert_eq!(bytes(&poll_until_some("B has the key store", opens)["plaintext"]), b"a data key");
 
-    soon("B is in step", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
-    hosts.cut(B);
-    soon("B says that it is cut off", || (health(&b, &store) == ("DEGRADED".into(), 3)).then_some(()));
+    poll_until_some("B is in step", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
+    hosts.partition(B);
+    poll_until_some("B says that it is cut off", || {
+        (health(&b, &store) == ("DEGRADED".into(), 3)).then_some(())
+    });
     assert_eq!(bytes(&opens().expect("KMS is served all the same")["plaintext"]), b"a data key");
-    hosts.mend(B);
-    soon("B is in step again", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
+    hosts.heal(B);
+    poll_until_some("B is in step again", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
 }

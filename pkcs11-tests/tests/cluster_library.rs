@@ -10,10 +10,10 @@ mod hosts;
 mod shared;
 
 use cryptoki_sys::*;
-use hosts::{A, B, Hosts, LIMIT, soon};
+use hosts::{A, B, TestCluster, WAIT_TIMEOUT, poll_until_some};
+use pkcs11_tests::descriptor_reuse::ApplicationFiles;
 use pkcs11_tests::keys::{P256, bytes, yes};
-use pkcs11_tests::own_files::OwnFiles;
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::{Module, PIN, RW, call};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -22,52 +22,52 @@ use std::ptr::{addr_of_mut, null_mut};
 use std::time::{Duration, Instant};
 
 /// For writes that must be confirmed, even on a busy machine.
-const PATIENT: &str = "quorum_timeout_ms = 30000";
-const PATIENT_AND_ALONE: &str = "background = false\nquorum_timeout_ms = 30000";
+const LONG_QUORUM_TIMEOUT: &str = "quorum_timeout_ms = 30000";
+const LONG_QUORUM_TIMEOUT_NO_THREAD: &str = "background = false\nquorum_timeout_ms = 30000";
 
 /// The cluster, without an agent on B.
-fn without_agent() -> shared::Shared {
+fn without_agent() -> shared::ClusterGuard {
     let mut hosts = shared::hosts();
     hosts.kill_agent(B);
     hosts
 }
 
 /// Starts B's agent, and checks that the hosts converge whatever state partitioned or killed applications left behind.
-fn nothing_is_lost(hosts: &mut Hosts) {
+fn assert_converges_with_agent(hosts: &mut TestCluster) {
     hosts.start_agent(B);
-    hosts.all_the_same();
+    hosts.assert_all_converged();
 }
 
 /// Starts a program on host B, which calls C_Initialize and logs in.
 fn program(config: &Path, threads: &str) -> Role {
     let mut role = Role::start(config, "role_program");
-    let answer = role.ask(&format!("initialize {threads}"));
+    let answer = role.request(&format!("initialize {threads}"));
     assert!(answer.starts_with("0:"), "C_Initialize: {answer}");
-    assert_eq!(role.ask("threads -"), "0:0", "nothing is used yet");
-    assert_eq!(role.ask("login -"), "0");
+    assert_eq!(role.request("threads -"), "0:0", "nothing is used yet");
+    assert_eq!(role.request("login -"), "0");
     role
 }
 
 /// The resident memory of a process, in MiB.
-fn memory(process: u32) -> u64 {
+fn resident_mib(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("status");
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a line");
     line.split_whitespace().nth(1).expect("KiB").parse::<u64>().expect("a number") / 1024
 }
 
 /// Generates a key pair in the application. Returns how long that took.
-fn made(role: &mut Role, label: &str) -> Duration {
-    let answer = role.ask(&format!("pair {label}"));
+fn time_key_generation(role: &mut Role, label: &str) -> Duration {
+    let answer = role.request(&format!("pair {label}"));
     let (code, micros) = answer.split_once(':').expect("code and time");
     assert_eq!(code, "0", "{label}");
     Duration::from_micros(micros.parse().expect("a number"))
 }
 
 /// Waits until this process is the one that replicates for B. Returns how long that took.
-fn kept_by(hosts: &Hosts, process: u32) -> Duration {
+fn wait_until_replicator_is(hosts: &TestCluster, process: u32) -> Duration {
     let since = Instant::now();
-    soon("it keeps B in step", || {
-        let said = hosts.keeper(B)?;
+    poll_until_some("it keeps B in step", || {
+        let said = hosts.replicator_status(B)?;
         (said["pid"] == process && said["connected"] == true).then_some(())
     });
     since.elapsed()
@@ -81,16 +81,17 @@ fn median(mut times: Vec<Duration>) -> Duration {
 #[test]
 fn without_a_thread_the_caller_sends_its_change() {
     let hosts = &*without_agent();
-    let never = hosts.alone(B, PATIENT_AND_ALONE);
-    let config = hosts.alone(B, PATIENT);
+    let never = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD);
+    let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     for (what, config, threads) in [("forbidden", &config, "forbidden"), ("switched off", &never, "allowed")]
     {
         let mut role = program(config, threads);
-        let times: Vec<_> = (0..7).map(|n| made(&mut role, &format!("alone-{threads}-{n}"))).collect();
+        let times: Vec<_> =
+            (0..7).map(|n| time_key_generation(&mut role, &format!("alone-{threads}-{n}"))).collect();
         println!("threads {what}: a quorum write that connects by itself: {:?}", median(times));
-        assert_eq!(role.ask("threads -"), "0:0", "of ours, and any others, {what}");
-        assert!(hosts.keeper(B).is_none(), "it is over with the call");
-        role.end();
+        assert_eq!(role.request("threads -"), "0:0", "of ours, and any others, {what}");
+        assert!(hosts.replicator_status(B).is_none(), "it is over with the call");
+        role.finish();
     }
     let begun = Instant::now();
     hosts.strongroom(
@@ -100,45 +101,45 @@ fn without_a_thread_the_caller_sends_its_change() {
     );
     println!("the command, without an agent: {:?}", begun.elapsed());
     let user = hosts.user(A);
-    soon("all are on A", || hosts.find(user, "alone-forbidden-6").first().copied());
+    poll_until_some("all are on A", || hosts.find(user, "alone-forbidden-6").first().copied());
     assert_eq!(hosts.find(user, "alone-allowed-6").len(), 1);
     // With many concurrent applications, they connect one at a time, and each also sends the others' pending changes.
     let mut roles: Vec<_> = (0..6).map(|_| program(&never, "allowed")).collect();
     let begun = Instant::now();
-    roles.iter_mut().enumerate().for_each(|(n, role)| role.begin(&format!("pair crowd-{n}")));
-    let answers: Vec<_> = roles.iter_mut().map(Role::answer).collect();
+    roles.iter_mut().enumerate().for_each(|(n, role)| role.send(&format!("pair crowd-{n}")));
+    let answers: Vec<_> = roles.iter_mut().map(Role::read_response).collect();
     println!("6 programs at once, each by itself: {:?}", begun.elapsed());
     assert!(answers.iter().all(|answer| answer.starts_with("0:")), "{answers:?}");
-    roles.into_iter().for_each(Role::end);
+    roles.into_iter().for_each(Role::finish);
     // Without a connection, the errors are the same as with an agent.
-    hosts.wires[B].cut();
+    hosts.proxies[B].cut();
     let mut role = program(&never, "allowed");
-    let answer = role.ask("pair unreachable");
+    let answer = role.request("pair unreachable");
     assert!(answer.starts_with(&format!("{CKR_TOKEN_WRITE_PROTECTED}:")), "{answer}");
-    hosts.wires[B].mend();
-    assert_eq!(role.ask("find unreachable"), "0", "nothing was done");
-    made(&mut role, "reachable");
-    role.end();
+    hosts.proxies[B].heal();
+    assert_eq!(role.request("find unreachable"), "0", "nothing was done");
+    time_key_generation(&mut role, "reachable");
+    role.finish();
 }
 
 /// The applications keep the default SIGPIPE action, so a SIGPIPE would kill them.
 #[test]
-fn a_caller_survives_a_broken_line() {
+fn caller_survives_broken_connection() {
     let hosts = &mut *without_agent();
-    for config in [hosts.alone(B, "background = false"), hosts.alone(B, "")] {
+    for config in [hosts.single_host_config(B, "background = false"), hosts.single_host_config(B, "")] {
         let mut role = program(&config, "allowed");
-        assert_eq!(role.ask("sigpipe default"), "done");
+        assert_eq!(role.request("sigpipe default"), "done");
         for round in 0..6 {
-            role.begin(&format!("pair broken-{round}"));
+            role.send(&format!("pair broken-{round}"));
             std::thread::sleep(Duration::from_millis(40 * round));
-            hosts.wires[B].cut();
-            role.answer();
-            hosts.wires[B].mend();
+            hosts.proxies[B].cut();
+            role.read_response();
+            hosts.proxies[B].heal();
         }
-        soon("it is back", || role.ask("pair mended").starts_with("0:").then_some(()));
-        role.end();
+        poll_until_some("it is back", || role.request("pair mended").starts_with("0:").then_some(()));
+        role.finish();
     }
-    nothing_is_lost(hosts);
+    assert_converges_with_agent(hosts);
 }
 
 /// A daemon that closes all descriptors also closes the etcd connection, the runtime's descriptors and the lock file.
@@ -148,76 +149,87 @@ fn a_caller_survives_a_broken_line() {
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     let hosts = &mut *without_agent();
-    let mut daemon = program(&hosts.alone(B, PATIENT_AND_ALONE), "allowed");
-    made(&mut daemon, "before-closing");
-    assert_ne!(daemon.number("reuse all"), 0);
-    soon("it has given up the lock", || hosts.keeper(B).is_none().then_some(()));
-    assert!(daemon.ask("pair without-descriptors").starts_with(&format!("{CKR_TOKEN_WRITE_PROTECTED}:")));
+    let mut daemon = program(&hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD), "allowed");
+    time_key_generation(&mut daemon, "before-closing");
+    assert_ne!(daemon.request_number("reuse all"), 0);
+    poll_until_some("it has given up the lock", || hosts.replicator_status(B).is_none().then_some(()));
+    assert!(daemon.request("pair without-descriptors").starts_with(&format!("{CKR_TOKEN_WRITE_PROTECTED}:")));
     hosts.start_agent(B);
-    soon("the agent sends it", || daemon.ask("pair after-closing").starts_with("0:").then_some(()));
-    assert_eq!(daemon.ask("intact -"), "true");
-    daemon.end();
+    poll_until_some("the agent sends it", || {
+        daemon.request("pair after-closing").starts_with("0:").then_some(())
+    });
+    assert_eq!(daemon.request("intact -"), "true");
+    daemon.finish();
     hosts.kill_agent(B);
-    nothing_is_lost(hosts);
+    assert_converges_with_agent(hosts);
 }
 
 #[test]
 fn the_next_program_takes_over_from_one_that_is_killed() {
     let hosts = &mut *without_agent();
-    let config = hosts.alone(B, PATIENT);
+    let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     let mut first = program(&config, "allowed");
-    let before = memory(first.process());
-    println!("C_Initialize, and a thread is connected after {:?}", kept_by(hosts, first.process()));
-    println!("memory of the program before and after: {before} and {} MiB", memory(first.process()));
-    let blocked = u64::from_str_radix(&first.ask("blocked -"), 16).expect("a mask");
+    let before = resident_mib(first.pid());
+    println!(
+        "C_Initialize, and a thread is connected after {:?}",
+        wait_until_replicator_is(hosts, first.pid())
+    );
+    println!("memory of the program before and after: {before} and {} MiB", resident_mib(first.pid()));
+    let blocked = u64::from_str_radix(&first.request("blocked -"), 16).expect("a mask");
     let all = (1..32).filter(|signal| ![4, 5, 7, 8, 9, 11, 19, 31].contains(signal));
     assert!(all.into_iter().all(|signal| blocked & (1 << (signal - 1)) != 0), "{blocked:x}");
     let mut second = program(&config, "allowed");
-    let times: Vec<_> = (0..7).map(|n| made(&mut first, &format!("own-thread-{n}"))).collect();
+    let times: Vec<_> = (0..7).map(|n| time_key_generation(&mut first, &format!("own-thread-{n}"))).collect();
     println!("a quorum write by the program's own thread: {:?}", median(times));
-    let times: Vec<_> = (0..7).map(|n| made(&mut second, &format!("others-thread-{n}"))).collect();
+    let times: Vec<_> =
+        (0..7).map(|n| time_key_generation(&mut second, &format!("others-thread-{n}"))).collect();
     println!("a quorum write by another program's thread: {:?}", median(times));
-    println!("8 threads that make 5 pairs each: {}", second.ask("storm 8"));
+    println!("8 threads that make 5 pairs each: {}", second.request("storm 8"));
     let user = hosts.user(A);
-    soon("they are on A", || hosts.find(user, "others-thread-6").first().copied());
-    hosts.pair(user, "for-b");
-    soon("and A's are here", || (second.ask("find for-b") == "1").then_some(()));
+    poll_until_some("they are on A", || hosts.find(user, "others-thread-6").first().copied());
+    hosts.generate_pair(user, "for-b");
+    poll_until_some("and A's are here", || (second.request("find for-b") == "1").then_some(()));
     let mut taken = Vec::new();
     for _ in 0..3 {
-        let next = second.process();
+        let next = second.pid();
         first.kill();
-        taken.push(kept_by(hosts, next));
+        taken.push(wait_until_replicator_is(hosts, next));
         first = std::mem::replace(&mut second, program(&config, "allowed"));
     }
     println!("killed, and the next one is connected after {taken:?}");
     // A write succeeds even between the death of one replicating process and the takeover by the next.
     first.kill();
-    println!("the first write after a kill: {:?}", made(&mut second, "in-the-gap"));
+    println!("the first write after a kill: {:?}", time_key_generation(&mut second, "in-the-gap"));
     // The replicating process dies before it has sent a change. The waiting application then sends it, from its
     // background thread or in the call itself.
-    let first = orphaned(hosts, second, program(&config, "allowed"), "by-its-thread");
-    let alone = program(&hosts.alone(B, PATIENT_AND_ALONE), "allowed");
-    orphaned(hosts, first, alone, "by-itself").end();
-    nothing_is_lost(hosts);
+    let first = kill_replicator_during_write(hosts, second, program(&config, "allowed"), "by-its-thread");
+    let alone = program(&hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD), "allowed");
+    kill_replicator_during_write(hosts, first, alone, "by-itself").finish();
+    assert_converges_with_agent(hosts);
 }
 
 /// `writer` generates a key while `replicator`, the process that replicates for B, is frozen. Then `replicator` is
 /// killed.
-fn orphaned(hosts: &Hosts, keeps: Role, mut waits: Role, label: &str) -> Role {
-    kept_by(hosts, keeps.process());
-    send(keeps.process(), libc::SIGSTOP);
-    waits.begin(&format!("pair {label}"));
+fn kill_replicator_during_write(
+    hosts: &TestCluster,
+    replicator: Role,
+    mut writer: Role,
+    label: &str,
+) -> Role {
+    wait_until_replicator_is(hosts, replicator.pid());
+    send(replicator.pid(), libc::SIGSTOP);
+    writer.send(&format!("pair {label}"));
     std::thread::sleep(Duration::from_millis(300));
     let killed = Instant::now();
-    keeps.kill();
-    let answer = waits.answer();
+    replicator.kill();
+    let answer = writer.read_response();
     println!("killed before it sent a change, which was sent {label} {:?} later", killed.elapsed());
     assert!(answer.starts_with("0:"), "{answer}");
-    waits
+    writer
 }
 
 /// The files and connections that a process has open, as the links in /proc name them.
-fn open(process: u32) -> Vec<String> {
+fn open_descriptors(process: u32) -> Vec<String> {
     let entries = std::fs::read_dir(format!("/proc/{process}/fd")).expect("descriptors").flatten();
     entries
         .filter_map(|entry| std::fs::read_link(entry.path()).ok())
@@ -226,7 +238,7 @@ fn open(process: u32) -> Vec<String> {
 }
 
 /// How many connections a process has to these ports.
-fn lines(process: u32, ports: &[u16]) -> usize {
+fn connection_count(process: u32, ports: &[u16]) -> usize {
     let table = std::fs::read_to_string("/proc/net/tcp").expect("connections");
     let of_these = |row: &&str| {
         let remote = row.split_whitespace().nth(2).and_then(|far| far.split_once(':')).map(|(_, port)| port);
@@ -234,45 +246,45 @@ fn lines(process: u32, ports: &[u16]) -> usize {
     };
     let inodes = table.lines().filter(of_these).filter_map(|row| row.split_whitespace().nth(9));
     let sockets: Vec<_> = inodes.map(|inode| format!("socket:[{inode}]")).collect();
-    open(process).iter().filter(|link| sockets.contains(link)).count()
+    open_descriptors(process).iter().filter(|link| sockets.contains(link)).count()
 }
 
 #[test]
 fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
     let hosts = &mut *without_agent();
-    let config = hosts.alone(B, PATIENT);
-    let (mut parent, ports) = (program(&config, "allowed"), &hosts.wires[B].ports);
-    kept_by(hosts, parent.process());
-    assert_eq!(lines(parent.process(), ports), 1);
-    let child: u32 = parent.ask("fork idle").parse().expect("a process");
-    assert_eq!(lines(child, ports), 0, "etcd would keep it");
-    let inherited = open(child);
+    let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
+    let (mut parent, ports) = (program(&config, "allowed"), &hosts.proxies[B].ports);
+    wait_until_replicator_is(hosts, parent.pid());
+    assert_eq!(connection_count(parent.pid(), ports), 1);
+    let child: u32 = parent.request("fork idle").parse().expect("a process");
+    assert_eq!(connection_count(child, ports), 0, "etcd would keep it");
+    let inherited = open_descriptors(child);
     let ours = |link: &&String| link.contains("inotify") || link.contains(".sync");
     assert_eq!(inherited.iter().find(ours), None);
-    made(&mut parent, "after-a-fork");
+    time_key_generation(&mut parent, "after-a-fork");
     // The parent's background thread receives keys from A while children are forked, and each child uses the inherited
     // module.
     let user = hosts.user(A);
-    parent.begin("forks 60");
-    (0..20).for_each(|n| hosts.pair(user, &format!("while-b-forks-{n}")));
-    println!("60 forks, of a program whose thread takes 20 pairs: {} us", parent.answer());
-    soon("all have come", || (parent.ask("find while-b-forks-19") == "1").then_some(()));
-    assert_eq!(lines(parent.process(), ports), 1, "the parent's goes on");
+    parent.send("forks 60");
+    (0..20).for_each(|n| hosts.generate_pair(user, &format!("while-b-forks-{n}")));
+    println!("60 forks, of a program whose thread takes 20 pairs: {} us", parent.read_response());
+    poll_until_some("all have come", || (parent.request("find while-b-forks-19") == "1").then_some(()));
+    assert_eq!(connection_count(parent.pid(), ports), 1, "the parent's goes on");
     // The child outlives its parent, and holds none of the parent's locks.
     let other = program(&config, "allowed");
     parent.kill();
-    let taken = kept_by(hosts, other.process());
+    let taken = wait_until_replicator_is(hosts, other.pid());
     println!("killed, with a child that lives on, and the next one is connected after {taken:?}");
     end(child);
-    other.end();
+    other.finish();
     // A child that calls C_Initialize starts its own background thread.
     let mut parent = program(&config, "allowed");
-    kept_by(hosts, parent.process());
-    let child: u32 = parent.ask("fork own").parse().expect("a process");
+    wait_until_replicator_is(hosts, parent.pid());
+    let child: u32 = parent.request("fork own").parse().expect("a process");
     parent.kill();
-    kept_by(hosts, child);
+    wait_until_replicator_is(hosts, child);
     end(child);
-    nothing_is_lost(hosts);
+    assert_converges_with_agent(hosts);
 }
 
 fn send(process: u32, signal: i32) {
@@ -285,89 +297,91 @@ fn end(child: u32) {
 }
 
 /// Reads an agent's log until a line contains this.
-fn says(agent: &mut Child, what: &str) {
+fn wait_for_log_line(agent: &mut Child, what: &str) {
     let stderr = agent.stderr.as_mut().expect("stderr");
     let mut lines = BufReader::new(stderr).lines().map(|line| line.expect("line"));
     assert!(lines.any(|line| line.contains(what)), "the agent never said {what:?}");
 }
 
 #[test]
-fn an_agent_comes_before_threads() {
+fn agent_takes_precedence_over_background_threads() {
     let hosts = &*without_agent();
-    let config = hosts.alone(B, PATIENT);
+    let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     let mut role = program(&config, "allowed");
-    kept_by(hosts, role.process());
-    let mut agent = hosts.other_agent(B, &[]);
-    let taken = kept_by(hosts, agent.id());
+    wait_until_replicator_is(hosts, role.pid());
+    let mut agent = hosts.spawn_extra_agent(B, &[]);
+    let taken = wait_until_replicator_is(hosts, agent.id());
     println!("an agent starts, and is connected in a thread's place after {taken:?}");
-    let times: Vec<_> = (0..7).map(|n| made(&mut role, &format!("by-an-agent-{n}"))).collect();
+    let times: Vec<_> = (0..7).map(|n| time_key_generation(&mut role, &format!("by-an-agent-{n}"))).collect();
     println!("a quorum write by an agent: {:?}", median(times));
-    let mut second = hosts.other_agent(B, &[]);
-    says(&mut second, "Another agent is already replicating this token.");
+    let mut second = hosts.spawn_extra_agent(B, &[]);
+    wait_for_log_line(&mut second, "Another agent is already replicating this token.");
     assert_eq!(second.wait().expect("agent").code(), Some(1));
-    let mut standby = hosts.other_agent(B, &["--standby"]);
-    says(&mut standby, "standing by: another agent, process");
+    let mut standby = hosts.spawn_extra_agent(B, &["--standby"]);
+    wait_for_log_line(&mut standby, "standing by: another agent, process");
     agent.kill().expect("kill");
-    let taken = kept_by(hosts, standby.id());
+    let taken = wait_until_replicator_is(hosts, standby.id());
     println!("killed, and the agent that stood by is connected after {taken:?}");
     standby.kill().expect("kill");
-    let taken = kept_by(hosts, role.process());
+    let taken = wait_until_replicator_is(hosts, role.pid());
     println!("killed, and the thread is connected again after {taken:?}");
     agent.wait().expect("agent");
     standby.wait().expect("agent");
-    role.end();
+    role.finish();
 }
 
 #[test]
 fn a_program_starts_and_ends_without_waiting_for_etcd() {
     let hosts = &*without_agent();
-    let config = hosts.alone(B, "");
-    hosts.wires[B].cut();
+    let config = hosts.single_host_config(B, "");
+    hosts.proxies[B].cut();
     let mut role = Role::start(&config, "role_program");
     // A call that waits for etcd could never meet these limits. One that does not wait may still be slow on a busy
     // machine, so retry.
     let took =
         |answer: String| -> u64 { answer.strip_prefix("0:").expect("CKR_OK").parse().expect("a number") };
-    soon("C_Initialize and C_Finalize are fast without etcd", || {
-        let begun = took(role.ask("initialize allowed"));
-        assert_eq!(role.ask("login -"), "0");
-        soon("the thread knows that it is cut off", || (hosts.keeper(B)?["last_error"] != "").then_some(()));
-        let ended = took(role.ask("finalize -"));
+    poll_until_some("C_Initialize and C_Finalize are fast without etcd", || {
+        let begun = took(role.request("initialize allowed"));
+        assert_eq!(role.request("login -"), "0");
+        poll_until_some("the thread knows that it is cut off", || {
+            (hosts.replicator_status(B)?["last_error"] != "").then_some(())
+        });
+        let ended = took(role.request("finalize -"));
         println!("without etcd: C_Initialize {begun} us, C_Finalize {ended} us");
-        assert_eq!(role.ask("threads -"), "0:0");
+        assert_eq!(role.request("threads -"), "0:0");
         (begun < 500_000 && ended < 1_000_000).then_some(())
     });
-    hosts.wires[B].mend();
+    hosts.proxies[B].heal();
     // The same with a connection that is up.
-    assert!(role.ask("initialize allowed").starts_with("0:"));
-    assert_eq!(role.ask("login -"), "0");
-    kept_by(hosts, role.process());
-    let answer = role.ask("finalize -");
+    assert!(role.request("initialize allowed").starts_with("0:"));
+    assert_eq!(role.request("login -"), "0");
+    wait_until_replicator_is(hosts, role.pid());
+    let answer = role.request("finalize -");
     println!("connected: C_Finalize {} us", &answer[2..]);
-    assert_eq!(role.ask("threads -"), "0:0");
-    assert!(hosts.keeper(B).is_none());
-    role.end();
+    assert_eq!(role.request("threads -"), "0:0");
+    assert!(hosts.replicator_status(B).is_none());
+    role.finish();
 }
 
 #[test]
-fn a_program_with_a_thread_ends_cleanly_in_every_way() {
+fn program_with_background_thread_exits_cleanly() {
     let hosts = &*without_agent();
-    let config = hosts.alone(B, "");
+    let config = hosts.single_host_config(B, "");
     for way in ["exit", "dlclose", "return"] {
         let mut role = program(&config, "allowed");
-        kept_by(hosts, role.process());
+        wait_until_replicator_is(hosts, role.pid());
         let begun = Instant::now();
         if way != "return" {
-            role.begin(&format!("end {way}"));
+            role.send(&format!("end {way}"));
         }
-        role.end();
-        assert!(begun.elapsed() < LIMIT, "{way}");
+        role.finish();
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{way}");
     }
 }
 
 /// The application subprocess, which uses the module as the test requests.
 struct Program {
-    own: OwnFiles,
+    own: ApplicationFiles,
     module: Option<Module>,
     session: CK_SESSION_HANDLE,
     /// How many threads there were before the module was loaded.
@@ -419,9 +433,9 @@ impl Program {
                 let wanted = [bytes(CKA_LABEL, rest.as_bytes()), yes(CKA_PRIVATE)];
                 self.module().find(self.session, &wanted).expect("find").len().to_string()
             }
-            "storm" => self.storm(rest.parse().expect("a number")),
+            "storm" => self.generate_concurrently(rest.parse().expect("a number")),
             "threads" => format!("{}:{}", tasks().0.len(), tasks().1 - self.before),
-            "blocked" => blocked(),
+            "blocked" => blocked_signals(),
             "reuse" => self.own.replace_descriptors(rest).to_string(),
             "intact" => self.own.are_intact().to_string(),
             "sigpipe" => {
@@ -437,8 +451,8 @@ impl Program {
     }
 
     /// Generates key pairs in `threads` threads concurrently. Returns the elapsed time and the CPU time.
-    fn storm(&self, threads: usize) -> String {
-        let (begun, used) = (Instant::now(), processor());
+    fn generate_concurrently(&self, threads: usize) -> String {
+        let (begun, used) = (Instant::now(), cpu_time());
         std::thread::scope(|scope| {
             for thread in 0..threads {
                 scope.spawn(move || {
@@ -448,7 +462,7 @@ impl Program {
                 });
             }
         });
-        format!("{:?},processor:{:?}", begun.elapsed(), processor() - used)
+        format!("{:?},processor:{:?}", begun.elapsed(), cpu_time() - used)
     }
 
     /// Forks a child that lives until it is killed.
@@ -508,7 +522,7 @@ impl Program {
 }
 
 /// Returns the CPU time that this process has used.
-fn processor() -> Duration {
+fn cpu_time() -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is a writable `timespec`.
     unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut now) };
@@ -524,7 +538,7 @@ fn tasks() -> (Vec<std::path::PathBuf>, usize) {
 }
 
 /// The signals that the library's thread blocks, as the kernel shows them.
-fn blocked() -> String {
+fn blocked_signals() -> String {
     let status = std::fs::read_to_string(tasks().0[0].join("status")).expect("status");
     let line = status.lines().find(|line| line.starts_with("SigBlk:")).expect("a line");
     line.split_whitespace().nth(1).expect("a mask").to_owned()
@@ -534,6 +548,7 @@ fn blocked() -> String {
 #[ignore = "the program on host B"]
 fn role_program() {
     let before = tasks().1;
-    let mut program = Program { module: Some(Module::load()), session: 0, before, own: OwnFiles::default() };
-    play(|word, rest| program.answer(word, rest));
+    let mut program =
+        Program { module: Some(Module::load()), session: 0, before, own: ApplicationFiles::default() };
+    serve_requests(|word, rest| program.answer(word, rest));
 }

@@ -7,20 +7,20 @@
 mod hosts;
 
 use cryptoki_sys::*;
-use hosts::{A, B, C, Hosts, soon};
+use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use serde_json::Value;
 
 /// Captures all keys and values under an etcd prefix, as an attacker might.
-fn kept(hosts: &Hosts, below: &str) -> Vec<(String, Vec<u8>)> {
+fn capture_values(hosts: &TestCluster, below: &str) -> Vec<(String, Vec<u8>)> {
     let keys = hosts.etcd.keys(below);
     keys.into_iter().map(|key| (key.clone(), hosts.etcd.get(&key))).collect()
 }
 
 /// Waits until a host's audit log shows that all epochs before this one have ended.
-fn closed(hosts: &Hosts, host: usize, before: u64) {
+fn wait_for_earlier_epochs_to_end(hosts: &TestCluster, host: usize, before: u64) {
     let ended = format!("\"{}\"", before - 1);
-    soon("the earlier epochs are closed", || {
+    poll_until_some("the earlier epochs are closed", || {
         let log = hosts.strongroom(host, &["audit", "list", "--json"], "");
         log.lines().any(|line| line.contains("epoch-ended") && line.contains(&ended)).then_some(())
     });
@@ -29,14 +29,14 @@ fn closed(hosts: &Hosts, host: usize, before: u64) {
 }
 
 #[test]
-fn a_host_leaves() {
-    let mut hosts = Hosts::new();
+fn removed_host_is_locked_out_and_others_reencrypt() {
+    let mut hosts = TestCluster::new();
     let user = hosts.user(A);
     for label in ["before", "doomed"] {
-        hosts.pair(user, label);
+        hosts.generate_pair(user, label);
     }
     let by_b = hosts.user(B);
-    hosts.pair(by_b, "by-b");
+    hosts.generate_pair(by_b, "by-b");
     let notes: Vec<String> = (0..30).map(|number| format!("note-{number}")).collect();
     let user = hosts.user(A);
     for note in &notes {
@@ -45,30 +45,30 @@ fn a_host_leaves() {
         hosts.create(user, &public);
     }
     let away = hosts.user(C);
-    soon("C has it all", || hosts.find(away, "by-b").first().copied());
-    hosts.all_the_same();
-    let everything = kept(&hosts, &hosts.prefix());
+    poll_until_some("C has it all", || hosts.find(away, "by-b").first().copied());
+    hosts.assert_all_converged();
+    let everything = capture_values(&hosts, &hosts.prefix());
     hosts.kill_agent(C);
-    removed(&mut hosts);
-    the_removed_host_serves_on_alone(&mut hosts);
-    closed(&hosts, A, 2);
-    what_the_removed_host_kept_is_refused(&hosts, &everything);
-    more_happens_meanwhile(&hosts);
-    one_who_was_away_follows(&mut hosts);
-    two_officers_at_once(&mut hosts);
+    remove_host_b(&mut hosts);
+    removed_host_keeps_serving_existing_keys(&mut hosts);
+    wait_for_earlier_epochs_to_end(&hosts, A, 2);
+    replays_by_removed_host_are_rejected(&hosts, &everything);
+    destroy_rotate_and_compact(&hosts);
+    offline_member_catches_up(&mut hosts);
+    concurrent_rotations_get_distinct_epochs(&mut hosts);
 }
 
-fn removed(hosts: &mut Hosts) {
-    let refused = hosts.failing(A, &["cluster", "remove", "nobody"]);
+fn remove_host_b(hosts: &mut TestCluster) {
+    let refused = hosts.run_expecting_failure(A, &["cluster", "remove", "nobody"]);
     assert!(refused.contains("No member is called nobody"), "{refused}");
-    let refused = hosts.failing(B, &["cluster", "remove", "b"]);
+    let refused = hosts.run_expecting_failure(B, &["cluster", "remove", "b"]);
     assert!(refused.contains("another member"), "{refused}");
     // The host to be removed has set the backup schedule, with its own recovery key.
-    let file = hosts.folder().join("recovery").display().to_string();
+    let file = hosts.directory().join("recovery").display().to_string();
     let made = hosts.strongroom(B, &["backup", "recovery-key", "generate", "--out", &file], "");
     let key = made.split_whitespace().find(|word| word.starts_with("strongroom-recovery-")).expect("a key");
     hosts.strongroom(B, &["backup", "schedule", "--recipient", key], "");
-    soon("A has the schedule", || {
+    poll_until_some("A has the schedule", || {
         hosts.strongroom(A, &["backup", "schedule", "show"], "").contains(key).then_some(())
     });
     let said = hosts.strongroom(A, &["cluster", "remove", "b", "--json"], "");
@@ -82,23 +82,23 @@ fn removed(hosts: &mut Hosts) {
         hosts.start_agent(A);
     }
     let user = hosts.user(A);
-    soon("the agent is back", || hosts.try_pair(user, "after").ok());
+    poll_until_some("the agent is back", || hosts.try_generate_pair(user, "after").ok());
     let list = hosts.strongroom(A, &["cluster", "list"], "");
     assert!(!list.contains(" b "), "{list}");
 }
 
-fn the_removed_host_serves_on_alone(hosts: &mut Hosts) {
-    let log = hosts.ended(B);
+fn removed_host_keeps_serving_existing_keys(hosts: &mut TestCluster) {
+    let log = hosts.wait_for_agent_failure(B);
     assert!(log.contains("removed from"), "{log}");
     let user = hosts.user(B);
     let key = hosts.find(user, "before")[0];
     assert_eq!(hosts.sign(user, key), CKR_OK);
     assert!(hosts.find(user, "after").is_empty());
-    assert_eq!(hosts.try_pair(user, "more").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
-    let said = hosts.failing(B, &["user", "create", "carl", "--role", "CU"]);
+    assert_eq!(hosts.try_generate_pair(user, "more").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
+    let said = hosts.run_expecting_failure(B, &["user", "create", "carl", "--role", "CU"]);
     assert!(said.contains("removed from the cluster"), "{said}");
     for words in [&["cluster", "rotate"][..], &["cluster", "remove", "a"], &["agent"]] {
-        let said = hosts.failing(B, words);
+        let said = hosts.run_expecting_failure(B, words);
         assert!(said.contains("removed"), "{words:?}: {said}");
     }
     assert!(hosts.strongroom(B, &["verify"], "").contains(" 0 faults"));
@@ -106,9 +106,9 @@ fn the_removed_host_serves_on_alone(hosts: &mut Hosts) {
 
 /// The removed host still has etcd's certificate, the values that etcd had when it was a member, and those that it
 /// signed itself.
-fn what_the_removed_host_kept_is_refused(hosts: &Hosts, everything: &[(String, Vec<u8>)]) {
+fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(String, Vec<u8>)]) {
     let (mut own, mut others) = (0, 0);
-    let now = kept(hosts, &hosts.prefix());
+    let now = capture_values(hosts, &hosts.prefix());
     for (key, value) in everything.iter().filter(|(key, _)| !key.contains("/m/")) {
         let there = &now.iter().find(|(name, _)| name == key).expect("still there").1;
         assert_ne!(there, value, "{key} was sealed anew");
@@ -128,7 +128,7 @@ fn what_the_removed_host_kept_is_refused(hosts: &Hosts, everything: &[(String, V
         hosts.etcd.put(key, value);
     }
     for (key, value) in &attacked {
-        soon("it is written over", || (hosts.etcd.get(key) != *value).then_some(()));
+        poll_until_some("it is written over", || (hosts.etcd.get(key) != *value).then_some(()));
     }
     let list = hosts.strongroom(A, &["cluster", "list"], "");
     assert!(!list.contains(" b "), "{list}");
@@ -138,41 +138,41 @@ fn what_the_removed_host_kept_is_refused(hosts: &Hosts, everything: &[(String, V
 }
 
 /// A key is destroyed, etcd compacts its history, and another epoch begins.
-fn more_happens_meanwhile(hosts: &Hosts) {
+fn destroy_rotate_and_compact(hosts: &TestCluster) {
     let revision = hosts.status(A)["revision"].as_u64().expect("a revision");
-    assert!(hosts.etcd.has_past("strongroom/", revision));
+    assert!(hosts.etcd.has_revision("strongroom/", revision));
     let user = hosts.user(A);
     let doomed = hosts.find(user, "doomed")[0];
     assert_eq!(hosts.destroy(user, doomed), CKR_OK);
     hosts.strongroom(A, &["cluster", "rotate"], "");
-    closed(hosts, A, 3);
-    soon("the agent compacts etcd's history", || {
-        (!hosts.etcd.has_past("strongroom/", revision)).then_some(())
+    wait_for_earlier_epochs_to_end(hosts, A, 3);
+    poll_until_some("the agent compacts etcd's history", || {
+        (!hosts.etcd.has_revision("strongroom/", revision)).then_some(())
     });
 }
 
 /// C was offline during the deletion and the compaction, and catches up.
-fn one_who_was_away_follows(hosts: &mut Hosts) {
+fn offline_member_catches_up(hosts: &mut TestCluster) {
     let away = hosts.user(C);
-    hosts.pair(away, "made-away");
+    hosts.generate_pair(away, "made-away");
     let doomed = hosts.find(away, "doomed")[0];
     assert_eq!(hosts.set(away, doomed, &[bytes(CKA_ID, b"changed")]), CKR_OK);
     let said = hosts.status(C);
     assert_eq!(said["epoch"], 1);
     hosts.start_agent(C);
-    hosts.same(&[A, C]);
-    closed(hosts, C, 3);
+    hosts.assert_converged(&[A, C]);
+    wait_for_earlier_epochs_to_end(hosts, C, 3);
     for host in [A, C] {
         let user = hosts.user(host);
         for label in ["made-away", "after", "before"] {
-            let key = soon(label, || hosts.find(user, label).first().copied());
+            let key = poll_until_some(label, || hosts.find(user, label).first().copied());
             assert_eq!(hosts.sign(user, key), CKR_OK);
         }
         assert!(hosts.find(user, "doomed").is_empty(), "what was destroyed comes back nowhere");
     }
 }
 
-fn two_officers_at_once(hosts: &mut Hosts) {
+fn concurrent_rotations_get_distinct_epochs(hosts: &mut TestCluster) {
     let begin = |host: usize| {
         let said = hosts.strongroom(host, &["cluster", "rotate", "--json"], "");
         let said: Value = serde_json::from_str(&said).expect("JSON");
@@ -185,11 +185,11 @@ fn two_officers_at_once(hosts: &mut Hosts) {
     epochs.sort_unstable();
     assert_eq!(epochs, [4, 5]);
     let user = hosts.user(A);
-    hosts.pair(user, "in-the-last");
+    hosts.generate_pair(user, "in-the-last");
     let there = hosts.user(C);
-    let key = soon("C follows", || hosts.find(there, "in-the-last").first().copied());
+    let key = poll_until_some("C follows", || hosts.find(there, "in-the-last").first().copied());
     assert_eq!(hosts.sign(there, key), CKR_OK);
-    closed(hosts, A, 5);
-    closed(hosts, C, 5);
-    hosts.same(&[A, C]);
+    wait_for_earlier_epochs_to_end(hosts, A, 5);
+    wait_for_earlier_epochs_to_end(hosts, C, 5);
+    hosts.assert_converged(&[A, C]);
 }

@@ -7,15 +7,15 @@
 #[allow(dead_code)]
 mod hosts;
 
-use hosts::{A, C, Hosts, soon};
-use pkcs11_tests::promises::commands::Command;
-use pkcs11_tests::promises::house::{HOLDS_AFTER, House};
-use pkcs11_tests::promises::invariants::program::{self, Program};
-use pkcs11_tests::promises::model::{Day, Model, Relation, USERS};
-use pkcs11_tests::promises::rules::Rule;
-use pkcs11_tests::promises::search::{self, search};
-use pkcs11_tests::promises::site::{SECRETS, Site, Variables, written};
-use pkcs11_tests::promises::user;
+use hosts::{A, C, TestCluster, poll_until_some};
+use pkcs11_tests::model_based::commands::Command;
+use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
+use pkcs11_tests::model_based::environment::{SECRETS, TestEnvironment, Variables, format_date};
+use pkcs11_tests::model_based::invariants::program::{self, Program};
+use pkcs11_tests::model_based::model::{Day, Model, TokenRelation, USERS};
+use pkcs11_tests::model_based::rules::Rule;
+use pkcs11_tests::model_based::search::{self, search};
+use pkcs11_tests::model_based::user;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -36,31 +36,32 @@ fn role_program() {
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// An upper bound on the duration of one sequence.
-const ONE_SEQUENCE: Duration = Duration::from_secs(90);
+const MAX_SEQUENCE_DURATION: Duration = Duration::from_secs(90);
 
 /// Two hosts of a three-host cluster, as slots 0 and 1. The second has durability `local`, so its users can keep
 /// writing during a partition.
-struct Pair {
-    hosts: Hosts,
+struct HostPair {
+    hosts: TestCluster,
     first_day: SystemTime,
 }
 
-impl Pair {
-    fn new() -> Pair {
-        let hosts = Hosts::new();
+impl HostPair {
+    fn new() -> HostPair {
+        let hosts = TestCluster::new();
         USERS.iter().for_each(|user| drop(hosts.strongroom(A, &["user", "create", user], SECRETS[1].1)));
-        let pair = Pair { hosts, first_day: SystemTime::now() };
-        std::fs::create_dir(pair.folder()).expect("folder");
+        let pair = HostPair { hosts, first_day: SystemTime::now() };
+        std::fs::create_dir(pair.directory()).expect("folder");
         let slots = [A, C].into_iter().enumerate().map(|(slot, host)| pair.configuration(slot, host));
-        std::fs::write(pair.folder().join("config.toml"), slots.collect::<String>()).expect("configuration");
+        std::fs::write(pair.directory().join("config.toml"), slots.collect::<String>())
+            .expect("configuration");
         pair
     }
 
     /// Returns a host's configuration as this slot, with absolute paths so that it works from another directory.
     fn configuration(&self, slot: usize, host: usize) -> String {
-        let text =
-            std::fs::read_to_string(self.hosts.alone(host, "background = false")).expect("configuration");
-        let home = self.hosts.folder().display();
+        let text = std::fs::read_to_string(self.hosts.single_host_config(host, "background = false"))
+            .expect("configuration");
+        let home = self.hosts.directory().display();
         let files = ["host-", "ca.pem", "host.", "engine.pw"];
         let text = files
             .iter()
@@ -69,10 +70,10 @@ impl Pair {
     }
 }
 
-impl Site for Pair {
+impl TestEnvironment for HostPair {
     fn begin(&mut self) -> PathBuf {
-        self.hosts.mend(C);
-        self.settle(Relation::Connected);
+        self.hosts.heal(C);
+        self.settle(TokenRelation::Connected);
         for user in USERS {
             let list = self.hosts.strongroom(A, &["--user", user, "key", "list", "--json"], SECRETS[1].1);
             let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
@@ -85,36 +86,36 @@ impl Site for Pair {
                 self.hosts.strongroom(A, &words, SECRETS[1].1);
             }
         }
-        self.settle(Relation::Connected);
+        self.settle(TokenRelation::Connected);
         // Make sure that the sequence does not cross midnight.
         let since_midnight = || {
             SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a time").as_secs()
                 % DAY.as_secs()
         };
-        while since_midnight() + ONE_SEQUENCE.as_secs() > DAY.as_secs() {
+        while since_midnight() + MAX_SEQUENCE_DURATION.as_secs() > DAY.as_secs() {
             std::thread::sleep(Duration::from_secs(1));
         }
         self.first_day = SystemTime::now();
-        self.folder().join("config.toml")
+        self.directory().join("config.toml")
     }
 
-    fn folder(&self) -> PathBuf {
-        self.hosts.folder().join("pair")
+    fn directory(&self) -> PathBuf {
+        self.hosts.directory().join("pair")
     }
 
     fn tokens(&self) -> usize {
         2
     }
 
-    fn happens(&mut self, command: &Command, _today: Day) -> String {
+    fn perform_event(&mut self, command: &Command, _today: Day) -> String {
         match command {
-            Command::CutOff => {
-                self.hosts.wires[C].cut();
-                self.hosts.cut_off(C);
+            Command::Partition => {
+                self.hosts.proxies[C].cut();
+                self.hosts.wait_until_disconnected(C);
                 "# Here the host of slot 1 is cut off.".to_owned()
             }
             Command::Heal => {
-                self.hosts.mend(C);
+                self.hosts.heal(C);
                 "# Here the hosts reach each other again.".to_owned()
             }
             other => panic!("{other:?}"),
@@ -123,7 +124,7 @@ impl Site for Pair {
 
     fn date(&self, day: Day) -> String {
         let distance = DAY * day.unsigned_abs();
-        written(if day < 0 { self.first_day - distance } else { self.first_day + distance })
+        format_date(if day < 0 { self.first_day - distance } else { self.first_day + distance })
     }
 
     fn environment(&self, _today: Day) -> Variables {
@@ -134,11 +135,11 @@ impl Site for Pair {
         Vec::new()
     }
 
-    fn settle(&mut self, relation: Relation) {
-        if relation != Relation::Connected {
+    fn settle(&mut self, relation: TokenRelation) {
+        if relation != TokenRelation::Connected {
             return;
         }
-        soon("all hosts have the change", || {
+        poll_until_some("all hosts have the change", || {
             let said = self.hosts.strongroom(A, &["cluster", "status", "--json"], "");
             let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
             let same = |row: &serde_json::Value| row["same_digest"] == true && row["pending"] == 0;
@@ -157,40 +158,40 @@ impl Site for Pair {
 
 /// An application on the second host is idle while the first host locks and then unlocks its user. If partitioned
 /// meanwhile, the second host never sees the locked state.
-fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut Pair) {
+fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut HostPair) {
     let config = pair.begin();
     let mut idle = Program::start(&config, "role_program");
     for (lift, is_cut_off) in [("unlock", false), ("set-password", true), ("unlock", true)] {
         idle.log_in(&config, 1, "alice", "web").expect("a login");
         assert!(idle.is_logged_in());
-        pair.settle(Relation::Connected);
+        pair.settle(TokenRelation::Connected);
         if is_cut_off {
-            pair.happens(&Command::CutOff, 0);
+            pair.perform_event(&Command::Partition, 0);
         }
         for verb in ["lock", lift] {
             pair.hosts.strongroom(A, &["user", verb, "alice"], SECRETS[1].1);
         }
-        pair.happens(&Command::Heal, 0);
-        pair.settle(Relation::Connected);
-        std::thread::sleep(HOLDS_AFTER);
+        pair.perform_event(&Command::Heal, 0);
+        pair.settle(TokenRelation::Connected);
+        std::thread::sleep(PROPAGATION_DELAY);
         assert!(!idle.is_logged_in(), "still logged in after lock and {lift}; cut off: {is_cut_off}");
     }
 }
 
 #[test]
-fn what_is_done_to_a_key_holds_on_all_hosts() {
+fn key_changes_take_effect_on_all_hosts() {
     // Both parts share one cluster, which takes long to start.
-    let mut pair = Pair::new();
+    let mut pair = HostPair::new();
     a_lock_ends_idle_logins_on_other_hosts(&mut pair);
-    let mut house = House::new(pair, "role_user");
-    let model = |left_out: &[Rule]| Model::new(2, Relation::Connected, left_out);
-    for (rule, steps) in Rule::OF_HOSTS {
+    let mut house = ModelDriver::new(pair, "role_user");
+    let model = |left_out: &[Rule]| Model::new(2, TokenRelation::Connected, left_out);
+    for (rule, steps) in Rule::CLUSTER_RULES {
         assert!(
             search::differ(steps, [model(&[]), model(&[rule])]),
             "{rule:?}: the sequence does not show it"
         );
         if let Err((_, wrong)) = search::play(&mut house, steps, model(&[])) {
-            panic!("{rule:?}: {wrong}\n{}", house.said());
+            panic!("{rule:?}: {wrong}\n{}", house.script());
         }
     }
     search(vec![house], &model(&[]), 6);

@@ -3,55 +3,55 @@
 //!
 //! Here etcd issues signed login tokens (JWT), which every change to its users invalidates.
 
-#[path = "cluster_repeats/cut_off.rs"]
-mod cut_off;
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code, reason = "shared by several tests")]
 mod hosts;
+#[path = "cluster_repeats/interrupted.rs"]
+mod interrupted;
 
 use cryptoki_sys::*;
-use hosts::{A, Asking, B, C, Hosts, soon};
+use hosts::{A, B, C, PendingJoin, TestCluster, poll_until_some};
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-const TOKENS: [&str; 2] = ["--auth-token", "jwt,priv-key=engine.pw,sign-method=HS256"];
+const JWT_OPTIONS: [&str; 2] = ["--auth-token", "jwt,priv-key=engine.pw,sign-method=HS256"];
 
 #[test]
-fn a_cluster_stays_one() {
-    let mut hosts = Hosts::founded(&TOKENS);
+fn cluster_converges_after_interrupted_membership_changes() {
+    let mut hosts = TestCluster::with_first_host(&JWT_OPTIONS);
     hosts.join(C, "c");
     hosts.start_agent(C);
     hosts.stop_agent(C);
-    approved_while_the_agent_sleeps(&mut hosts);
-    not_known_to_all(&mut hosts);
-    etcds_users_change(&mut hosts);
+    approval_while_agent_is_frozen(&mut hosts);
+    member_unknown_to_another_host(&mut hosts);
+    etcd_user_changes(&mut hosts);
     without_inotify(&mut hosts);
-    cut_off::at_its_steps(&mut hosts);
-    hosts.all_the_same();
+    interrupted::kill_commands_at_each_step(&mut hosts);
+    hosts.assert_all_converged();
 }
 
 /// A approves B's join request while A's agent is frozen. Repeated approvals return the same code.
-fn approved_while_the_agent_sleeps(hosts: &mut Hosts) {
+fn approval_while_agent_is_frozen(hosts: &mut TestCluster) {
     hosts.signal_agent(A, libc::SIGSTOP);
-    let asking = Asking::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
+    let asking = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
     let code = hosts.approve(&asking.fingerprint).expect("a code");
     let request = format!("strongroom/join/{}", asking.fingerprint);
-    soon("B has its answer", || hosts.etcd.keys(&request).is_empty().then_some(()));
+    poll_until_some("B has its answer", || hosts.etcd.keys(&request).is_empty().then_some(()));
     assert_eq!(hosts.approve(&asking.fingerprint).as_ref(), Some(&code), "for who missed it");
-    let (joined, said) = asking.answer(&code);
+    let (joined, said) = asking.enter_code(&code);
     assert!(joined, "{said}");
     hosts.start_agent(B);
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
-    hosts.pair(hosts.user(B), "by-the-new-host");
+    hosts.generate_pair(hosts.user(B), "by-the-new-host");
     hosts.signal_agent(A, libc::SIGCONT);
     let user = hosts.user(A);
-    soon("A has it", || hosts.find(user, "by-the-new-host").first().copied());
+    poll_until_some("A has it", || hosts.find(user, "by-the-new-host").first().copied());
 }
 
 /// The id of the member with this name.
-fn member(hosts: &Hosts, name: &str) -> String {
+fn member_id(hosts: &TestCluster, name: &str) -> String {
     let list = hosts.strongroom(A, &["cluster", "status", "--json"], "");
     let list: Value = serde_json::from_str(&list).expect("JSON");
     let rows = list["data"]["members"].as_array().expect("members");
@@ -61,56 +61,57 @@ fn member(hosts: &Hosts, name: &str) -> String {
 
 /// Regression test for a state that a repeated approval could leave: etcd has only the member record that B wrote
 /// itself, and C never received another.
-fn not_known_to_all(hosts: &mut Hosts) {
-    let record = format!("{}m/{}", hosts.prefix(), member(hosts, "b"));
+fn member_unknown_to_another_host(hosts: &mut TestCluster) {
+    let record = format!("{}m/{}", hosts.prefix(), member_id(hosts, "b"));
     for host in [A, B] {
         hosts.stop_agent(host);
     }
-    hosts.etcd.control(&["del", &record]);
+    hosts.etcd.etcdctl(&["del", &record]);
     hosts.start_agent(B);
-    soon("B writes its own record", || hosts.etcd.keys(&record).pop());
-    hosts.begin_agent(C);
-    let why =
-        soon("B knows", || Some(hosts.cut_off(B)).filter(|why| why.contains("not known as a member by c")));
+    poll_until_some("B writes its own record", || hosts.etcd.keys(&record).pop());
+    hosts.spawn_agent(C);
+    let why = poll_until_some("B knows", || {
+        Some(hosts.wait_until_disconnected(B)).filter(|why| why.contains("not known as a member by c"))
+    });
     let user = hosts.user(B);
-    assert_eq!(hosts.try_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{why}");
+    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{why}");
     let check = hosts.try_strongroom(B, &["cluster", "status", "--check"], "");
     let said = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
     assert!(check.status.code() == Some(2) && said.contains("not known as a member by c"), "{said}");
     let doctor = hosts.try_strongroom(B, &["doctor", "--quick", "--json"], "");
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("not known as a member by c"));
     hosts.stop_agent(B);
-    assert_eq!(hosts.try_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "without an agent");
-    hosts.begin_agent(B);
+    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "without an agent");
+    hosts.spawn_agent(B);
     // A knows B, and sends C its record.
     hosts.start_agent(A);
-    [B, C].iter().for_each(|host| hosts.connected(*host));
-    hosts.pair(hosts.user(B), "known-again");
-    hosts.all_the_same();
+    [B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+    hosts.generate_pair(hosts.user(B), "known-again");
+    hosts.assert_all_converged();
     assert!(hosts.find(hosts.user(C), "refused").is_empty());
 }
 
 /// Changing etcd's users must not disconnect a host or leave a change unsent.
-fn etcds_users_change(hosts: &mut Hosts) {
+fn etcd_user_changes(hosts: &mut TestCluster) {
     let user = hosts.user(A);
-    hosts.etcd.control(&["user", "add", "somebody:else"]);
-    hosts.pair(user, "after-a-change");
-    hosts.etcd.control(&["auth", "disable"]);
-    hosts.pair(user, "without-authentication");
+    hosts.etcd.etcdctl(&["user", "add", "somebody:else"]);
+    hosts.generate_pair(user, "after-a-change");
+    hosts.etcd.etcdctl(&["auth", "disable"]);
+    hosts.generate_pair(user, "without-authentication");
     hosts.stop_agent(A);
     hosts.start_agent(A);
-    hosts.pair(user, "begun-without-authentication");
-    hosts.etcd.control(&["auth", "enable"]);
-    hosts.pair(user, "with-authentication");
+    hosts.generate_pair(user, "begun-without-authentication");
+    hosts.etcd.etcdctl(&["auth", "enable"]);
+    hosts.generate_pair(user, "with-authentication");
     assert!(!hosts.log(A).contains("does not accept"), "{}", hosts.log(A));
-    hosts.all_the_same();
+    hosts.assert_all_converged();
 }
 
 /// B's agent runs in a user namespace that allows no inotify instance. Its log lines have no time, because systemd's
 /// journal adds one.
-fn without_inotify(hosts: &mut Hosts) {
+fn without_inotify(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
-    let log = hosts.folder().join("without-inotify.log");
+    let log = hosts.directory().join("without-inotify.log");
     let journal = File::create(&log).expect("a file");
     let stream = journal.metadata().expect("a file");
     let agent = hosts.command(B, &["agent"]);
@@ -120,8 +121,8 @@ fn without_inotify(hosts: &mut Hosts) {
     command.args(agent.get_args()).envs(agent.get_envs().filter_map(|(name, value)| Some((name, value?))));
     command.env("JOURNAL_STREAM", format!("{}:{}", stream.dev(), stream.ino())).stderr(journal);
     let mut agent = command.spawn().expect("unshare, of util-linux");
-    hosts.connected(B);
-    hosts.pair(hosts.user(B), "looked-for");
+    hosts.wait_until_connected(B);
+    hosts.generate_pair(hosts.user(B), "looked-for");
     agent.kill().expect("kill");
     agent.wait().expect("agent");
     let said = std::fs::read_to_string(&log).expect("a log");

@@ -7,23 +7,29 @@
 mod hosts;
 
 use cryptoki_sys::*;
-use hosts::{A, B, C, Hosts, Programs, soon};
-use pkcs11_tests::chance::{Chance, setting};
+use hosts::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
+use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::keys::bytes;
-use pkcs11_tests::wires::Way;
+use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The keys whose creation or destruction was acknowledged to the applications.
 #[derive(Default)]
-struct Told {
+struct Acknowledged {
     made: Mutex<Vec<String>>,
     destroyed: Mutex<Vec<String>>,
 }
 
 /// The workload of one host. It keeps most of its keys and destroys some. All hosts use and modify three shared keys.
-fn work(programs: &Programs, host: usize, user: CK_SESSION_HANDLE, told: &Told, stop: &AtomicBool) {
+fn run_workload(
+    programs: &Pkcs11Client,
+    host: usize,
+    user: CK_SESSION_HANDLE,
+    acknowledged: &Acknowledged,
+    stop: &AtomicBool,
+) {
     for round in 0.. {
         if stop.load(Ordering::Relaxed) {
             return;
@@ -33,62 +39,62 @@ fn work(programs: &Programs, host: usize, user: CK_SESSION_HANDLE, told: &Told, 
             programs.set(user, key, &[bytes(CKA_ID, label.as_bytes())]);
             assert_eq!(programs.sign(user, key), CKR_OK, "{label}");
         }
-        if programs.try_pair(user, &label).is_err() {
+        if programs.try_generate_pair(user, &label).is_err() {
             std::thread::sleep(Duration::from_millis(20));
         } else if round % 3 < 2 {
-            told.made.lock().expect("list").push(label);
+            acknowledged.made.lock().expect("list").push(label);
         } else if programs.destroy(user, programs.find(user, &label)[0]) == CKR_OK {
-            told.destroyed.lock().expect("list").push(label);
+            acknowledged.destroyed.lock().expect("list").push(label);
         }
     }
 }
 
 /// Injects one random fault, waits for a while, and repairs it. Only the caller may start or stop agents and etcd
 /// members.
-fn fault(hosts: &mut Hosts, dice: &mut Chance) {
-    let (host, member) = (dice.below(3), dice.below(3));
-    let a_while = Duration::from_millis(100 + dice.below(1500) as u64);
-    match dice.below(8) {
-        0 => hosts.wires[host].cut(),
-        1 => hosts.wires[host].hold(Way::There),
-        2 => hosts.wires[host].hold(Way::Back),
-        3 => hosts.wires[host].slow(Duration::from_millis(200)),
+fn inject_random_fault(hosts: &mut TestCluster, rng: &mut SeededRng) {
+    let (host, member) = (rng.below(3), rng.below(3));
+    let a_while = Duration::from_millis(100 + rng.below(1500) as u64);
+    match rng.below(8) {
+        0 => hosts.proxies[host].cut(),
+        1 => hosts.proxies[host].hold(Direction::Request),
+        2 => hosts.proxies[host].hold(Direction::Response),
+        3 => hosts.proxies[host].add_latency(Duration::from_millis(200)),
         4 => hosts.kill_agent(host),
         5 => hosts.etcd.kill_member(member),
         6 => hosts.etcd.freeze_member(member),
         _ => {
             let revision = hosts.etcd.revision();
-            hosts.etcd.control(&["compaction", &revision.to_string()]);
+            hosts.etcd.etcdctl(&["compaction", &revision.to_string()]);
         }
     }
     std::thread::sleep(a_while);
-    hosts.wires[host].mend();
+    hosts.proxies[host].heal();
     if hosts.is_dead(host) {
-        hosts.begin_agent(host);
+        hosts.spawn_agent(host);
     }
     hosts.etcd.revive(member);
 }
 
 #[test]
 fn a_storm() {
-    let (seconds, seed) = (setting("SOAK_SECONDS", 10), setting("SOAK_SEED", 1));
+    let (seconds, seed) = (env_setting("SOAK_SECONDS", 10), env_setting("SOAK_SEED", 1));
     println!("SOAK_SEED={seed}");
-    let mut hosts = Hosts::new();
+    let mut hosts = TestCluster::new();
     let user = hosts.user(A);
-    (0..3).for_each(|number| hosts.pair(user, &format!("common-{number}")));
-    hosts.all_the_same();
+    (0..3).for_each(|number| hosts.generate_pair(user, &format!("common-{number}")));
+    hosts.assert_all_converged();
     let users = [A, B, C].map(|host| hosts.user(host));
-    let (told, stop, end) =
-        (Told::default(), AtomicBool::new(false), Instant::now() + Duration::from_secs(seconds));
-    let mut dice = Chance(seed);
+    let (acknowledged, stop, end) =
+        (Acknowledged::default(), AtomicBool::new(false), Instant::now() + Duration::from_secs(seconds));
+    let mut rng = SeededRng(seed);
     let mut faults = 0;
-    let programs = Programs::load();
+    let programs = Pkcs11Client::load();
     std::thread::scope(|scope| {
-        let (programs, told, stop) = (&programs, &told, &stop);
-        let workers =
-            [A, B, C].map(|host| scope.spawn(move || work(programs, host, users[host], told, stop)));
+        let (programs, acknowledged, stop) = (&programs, &acknowledged, &stop);
+        let workers = [A, B, C]
+            .map(|host| scope.spawn(move || run_workload(programs, host, users[host], acknowledged, stop)));
         while Instant::now() < end {
-            fault(&mut hosts, &mut dice);
+            inject_random_fault(&mut hosts, &mut rng);
             faults += 1;
             if workers.iter().any(std::thread::ScopedJoinHandle::is_finished) {
                 break;
@@ -97,10 +103,10 @@ fn a_storm() {
         stop.store(true, Ordering::Relaxed);
         workers.into_iter().for_each(|worker| worker.join().expect("a program"));
     });
-    [A, B, C].iter().for_each(|host| hosts.connected(*host));
-    hosts.all_the_same();
+    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+    hosts.assert_all_converged();
     let (made, destroyed) =
-        (told.made.into_inner().expect("list"), told.destroyed.into_inner().expect("list"));
+        (acknowledged.made.into_inner().expect("list"), acknowledged.destroyed.into_inner().expect("list"));
     println!("{faults} faults; {} keys made and confirmed, {} destroyed", made.len(), destroyed.len());
     assert!(!made.is_empty() && !destroyed.is_empty());
     for host in [A, B, C] {
@@ -110,6 +116,6 @@ fn a_storm() {
         assert!(lost.is_empty(), "SOAK_SEED={seed}: confirmed keys are lost on {host}: {lost:?}");
         let back: Vec<_> = destroyed.iter().filter(|label| there(label) != 0).collect();
         assert!(back.is_empty(), "SOAK_SEED={seed}: destroyed keys are back on {host}: {back:?}");
-        soon("it works on", || hosts.try_pair(user, "after-the-storm").ok());
+        poll_until_some("it works on", || hosts.try_generate_pair(user, "after-the-storm").ok());
     }
 }

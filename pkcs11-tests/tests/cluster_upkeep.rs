@@ -6,52 +6,52 @@
 mod hosts;
 
 use cryptoki_sys::CKR_OK;
-use hosts::{A, Asking, B, C, Hosts, soon};
+use hosts::{A, B, C, PendingJoin, TestCluster, poll_until_some};
 use serde_json::Value;
 
 /// The number of status updates that a host publishes in a day.
-const DAY: u32 = 17_280;
-const UNCOMPACTED: &str = "nobody compacts etcd's history";
+const STATUS_UPDATES_PER_DAY: u32 = 17_280;
+const COMPACTION_WARNING: &str = "nobody compacts etcd's history";
 
 #[test]
-fn an_operator_is_told_what_to_do() {
-    let mut hosts = Hosts::founded(&[]);
+fn hosts_warn_operator_about_needed_maintenance() {
+    let mut hosts = TestCluster::with_first_host(&[]);
     joins_while_a_member_of_etcd_stops(&mut hosts);
     hosts.join(C, "c");
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
     // C sends nothing without an agent, because its durability is `local`.
     members_publish_their_version(&mut hosts);
     hosts.stop_agent(C);
-    hosts.pair(hosts.user(C), "only-on-c");
-    a_history_that_grows(&mut hosts);
-    a_host_that_has_something_alone_is_removed(&hosts);
-    soon("all is well", || {
+    hosts.generate_pair(hosts.user(C), "only-on-c");
+    uncompacted_history_is_reported(&mut hosts);
+    remove_host_with_unreplicated_changes(&hosts);
+    poll_until_some("all is well", || {
         let (code, said) = check(&hosts);
         (code == 0 && said.starts_with("OK - 2 of 2 members in step")).then_some(())
     });
 }
 
 /// Starts the agent of C, which has published nothing so far.
-fn members_publish_their_version(hosts: &mut Hosts) {
-    let warning = |hosts: &Hosts| {
+fn members_publish_their_version(hosts: &mut TestCluster) {
+    let warning = |hosts: &TestCluster| {
         let locked = hosts.try_strongroom(A, &["user", "lock", "user"], "");
         assert!(locked.status.success());
         hosts.strongroom(A, &["user", "unlock", "user"], "");
         String::from_utf8_lossy(&locked.stderr).into_owned()
     };
-    soon("only c is unknown", || warning(hosts).contains("not seen yet: c.").then_some(()));
+    poll_until_some("only c is unknown", || warning(hosts).contains("not seen yet: c.").then_some(()));
     hosts.start_agent(C);
-    soon("c is known", || (!warning(hosts).contains("Members")).then_some(()));
-    hosts.all_the_same();
+    poll_until_some("c is known", || (!warning(hosts).contains("Members")).then_some(()));
+    hosts.assert_all_converged();
     let status = hosts.status(C);
     assert!(status["version"].is_string() && status["feature_level"].as_u64() >= Some(1), "{status}");
 }
 
-fn joins_while_a_member_of_etcd_stops(hosts: &mut Hosts) {
-    let asking = Asking::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
+fn joins_while_a_member_of_etcd_stops(hosts: &mut TestCluster) {
+    let asking = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
     hosts.etcd.kill_member(0);
-    let code = soon("it is approved", || hosts.approve(&asking.fingerprint));
-    let (joined, said) = asking.answer(&code);
+    let code = poll_until_some("it is approved", || hosts.approve(&asking.fingerprint));
+    let (joined, said) = asking.enter_code(&code);
     assert!(joined, "{said}");
     hosts.etcd.start_member(0);
     hosts.etcd.wait_for(0);
@@ -59,7 +59,7 @@ fn joins_while_a_member_of_etcd_stops(hosts: &mut Hosts) {
 }
 
 /// Runs `cluster status --check` on A. Returns the exit code and the single line of output.
-fn check(hosts: &Hosts) -> (i32, String) {
+fn check(hosts: &TestCluster) -> (i32, String) {
     let output = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     let said = String::from_utf8(output.stdout).expect("text");
@@ -68,7 +68,7 @@ fn check(hosts: &Hosts) -> (i32, String) {
 }
 
 /// Returns whether `strongroom doctor` on host A warns about etcd.
-fn doctor_warns(hosts: &Hosts) -> bool {
+fn doctor_warns(hosts: &TestCluster) -> bool {
     let said = hosts.try_strongroom(A, &["doctor", "--quick", "--json"], "").stdout;
     let said: Value = serde_json::from_slice(&said).expect("JSON");
     let findings =
@@ -77,9 +77,9 @@ fn doctor_warns(hosts: &Hosts) -> bool {
 }
 
 /// Simulates a day without compaction, and destroys a key.
-fn a_history_that_grows(hosts: &mut Hosts) {
+fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
     let user = hosts.user(A);
-    hosts.pair(user, "doomed");
+    hosts.generate_pair(user, "doomed");
     let doomed = hosts.find(user, "doomed")[0];
     let place = format!("{}r/{}", hosts.prefix(), hosts.unique_id(doomed));
     let alive = hosts.etcd.revision() as u64;
@@ -88,34 +88,38 @@ fn a_history_that_grows(hosts: &mut Hosts) {
         let own = hosts.status(A)["peer"].as_str().expect("an id").to_owned();
         let status = hosts.etcd.keys("strongroom/status/").into_iter().find(|key| key.ends_with(&own));
         hosts.stop_agent(A);
-        hosts.etcd.put_often(&status.expect("a status"), DAY);
+        hosts.etcd.put_repeatedly(&status.expect("a status"), STATUS_UPDATES_PER_DAY);
         hosts.start_agent(A);
     }
     assert_eq!(hosts.destroy(user, doomed), CKR_OK);
-    let warns = |hosts: &Hosts| check(hosts).1.contains(UNCOMPACTED);
+    let warns = |hosts: &TestCluster| check(hosts).1.contains(COMPACTION_WARNING);
     if is_left_to_operator {
-        soon("the monitor is warned", || warns(hosts).then_some(()));
-        assert!(doctor_warns(hosts) && hosts.etcd.has_past(&place, alive));
-        assert!(hosts.strongroom(A, &["cluster", "status"], "").contains(UNCOMPACTED));
+        poll_until_some("the monitor is warned", || warns(hosts).then_some(()));
+        assert!(doctor_warns(hosts) && hosts.etcd.has_revision(&place, alive));
+        assert!(hosts.strongroom(A, &["cluster", "status"], "").contains(COMPACTION_WARNING));
     } else {
-        soon("the agent compacts", || (!hosts.etcd.has_past(&place, alive)).then_some(()));
+        poll_until_some("the agent compacts", || (!hosts.etcd.has_revision(&place, alive)).then_some(()));
     }
     // Follow the steps in docs/cluster.md to purge the destroyed key from etcd's history immediately.
     let said = hosts.strongroom(A, &["cluster", "status"], "");
     let revision = said.split_once("etcd: revision ").and_then(|(_, rest)| rest.split(',').next());
-    hosts.etcd.control(&["compaction", revision.expect("a revision")]);
-    assert!(!hosts.etcd.has_past(&place, alive));
+    hosts.etcd.etcdctl(&["compaction", revision.expect("a revision")]);
+    assert!(!hosts.etcd.has_revision(&place, alive));
     hosts.stop_agent(A);
     hosts.start_agent(A);
     assert!(!warns(hosts) && !doctor_warns(hosts));
-    assert_eq!(hosts.log(A).matches(UNCOMPACTED).count(), usize::from(is_left_to_operator), "told once");
+    assert_eq!(
+        hosts.log(A).matches(COMPACTION_WARNING).count(),
+        usize::from(is_left_to_operator),
+        "told once"
+    );
 }
 
-fn a_host_that_has_something_alone_is_removed(hosts: &Hosts) {
-    soon("c is silent", || check(hosts).1.contains("c is silent").then_some(()));
+fn remove_host_with_unreplicated_changes(hosts: &TestCluster) {
+    poll_until_some("c is silent", || check(hosts).1.contains("c is silent").then_some(()));
     let said = hosts.strongroom(A, &["cluster", "remove", "c"], "");
     assert!(said.contains("No other member has the changes made on c after 20"), "{said}");
-    let file = hosts.folder().join("of-c");
+    let file = hosts.directory().join("of-c");
     let file = file.to_str().expect("text");
     let run = |host: usize, words: &[&str]| {
         let mut command = hosts.command(host, words);
@@ -126,6 +130,6 @@ fn a_host_that_has_something_alone_is_removed(hosts: &Hosts) {
     run(C, &["backup", "create", "--out", file]);
     run(A, &["backup", "restore", file, "--merge"]);
     let user = hosts.user(B);
-    let key = soon("the others have it", || hosts.find(user, "only-on-c").first().copied());
+    let key = poll_until_some("the others have it", || hosts.find(user, "only-on-c").first().copied());
     assert_eq!(hosts.sign(user, key), CKR_OK);
 }

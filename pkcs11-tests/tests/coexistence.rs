@@ -33,7 +33,7 @@ fn folder() -> tempfile::TempDir {
 }
 
 #[test]
-fn loaded_twice_from_one_file_is_one_library() {
+fn loading_same_file_twice_yields_one_instance() {
     coexist("same-file", &[], folder().path());
 }
 
@@ -43,8 +43,7 @@ fn two_copies_never_share_a_token() {
     let copy = folder.path().join("other-name.so");
     std::fs::copy(module_path(), &copy).expect("a copy of the module");
     let words = coexist("two-copies", &[copy.as_os_str()], folder.path());
-    let said =
-        "a.db: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one";
+    let said = "a.db: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one";
     assert_eq!(words.matches(said).count(), 1, "{words}");
 }
 
@@ -66,7 +65,7 @@ fn library(name: &str) -> PathBuf {
 }
 
 #[test]
-fn beside_softhsm_in_turns() {
+fn calls_interleave_with_softhsm() {
     let folder = folder();
     coexist("softhsm", &[softhsm2(folder.path()).as_os_str()], folder.path());
 }
@@ -88,32 +87,32 @@ fn nothing_is_imported_but_the_c_library() {
 }
 
 /// Runs an exit scenario of `exits.c`, with open sessions and a logged-in user.
-fn exits(scenario: &str) {
+fn run_exit_scenario(scenario: &str) {
     let (folder, config) = cheap_config();
     let program = c_program("exits", folder.path());
     run(Command::new(program).arg(scenario).arg(module_path()).env("STRONGROOM_CONFIG", config));
 }
 
 #[test]
-fn crash_at_exit_without_finalize() {
-    exits("plain");
-    exits("quick-exit");
+fn exit_without_finalize_does_not_crash() {
+    run_exit_scenario("plain");
+    run_exit_scenario("quick-exit");
 }
 
 #[test]
 fn dlclose_with_sessions_open() {
-    exits("dlclose");
+    run_exit_scenario("dlclose");
 }
 
 #[test]
 fn atexit_handlers_call_the_module() {
-    exits("finalize-at-exit");
+    run_exit_scenario("finalize-at-exit");
 }
 
 #[test]
 fn threads_call_during_exit() {
     for _ in 0..5 {
-        exits("busy-threads");
+        run_exit_scenario("busy-threads");
     }
-    exits("main-thread-gone");
+    run_exit_scenario("main-thread-gone");
 }

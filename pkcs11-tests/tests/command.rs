@@ -11,7 +11,7 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 use std::ptr::null_mut;
 use std::time::Duration;
-use vault::Vault;
+use vault::CliFixture;
 
 /// Runs the command on the fixture's token, with the passwords of its officer and its user.
 fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
@@ -19,7 +19,7 @@ fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
         .args(arguments)
         .arg("--config")
         .arg(&fixture.config)
-        .env("HOME", fixture.folder())
+        .env("HOME", fixture.directory())
         .env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"))
         .env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"))
         .stdin(Stdio::piped())
@@ -32,14 +32,14 @@ fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
     child.wait_with_output().expect("strongroom")
 }
 
-fn said(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> String {
+fn run_ok(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> String {
     let ran = strongroom(fixture, arguments, input);
     assert!(ran.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&ran.stderr));
     String::from_utf8(ran.stdout).expect("text").trim_end().to_owned()
 }
 
 /// Generates an RSA key pair, an EC key pair and an AES key as token objects.
-fn make_keys(fixture: &Fixture) {
+fn generate_keys(fixture: &Fixture) {
     let (module, session) = (&fixture.module, fixture.open());
     let named = |label: &str| [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
     let pair = |kind, label: &str, more: &[_]| {
@@ -58,7 +58,7 @@ fn make_keys(fixture: &Fixture) {
 #[test]
 fn keys_work_from_the_command_line() {
     let fixture = fixture();
-    make_keys(fixture);
+    generate_keys(fixture);
     let run = |arguments: &[&str], input: &[u8]| strongroom(fixture, arguments, input);
     for (mechanism, key) in [
         ("ecdsa-sha256", ["--key-id", "ab:01"]),
@@ -66,7 +66,7 @@ fn keys_work_from_the_command_line() {
         ("sha256_rsa_pkcs", ["--key-label", "rsa"]),
     ] {
         let work = |command| ["crypto", command, "--mechanism", mechanism, key[0], key[1]];
-        let signature = said(fixture, &work("sign"), b"a text");
+        let signature = run_ok(fixture, &work("sign"), b"a text");
         let verify = [&work("verify")[..], &["--signature", &signature]].concat();
         assert!(run(&verify, b"a text").status.success(), "{mechanism}");
         let other = run(&verify, b"b text");
@@ -81,11 +81,11 @@ fn keys_work_from_the_command_line() {
         ("rsa-pkcs-oaep", "rsa"),
     ] {
         let work = |command| ["crypto", command, "--mechanism", mechanism, "--key-label", key];
-        let file = fixture.folder().join(mechanism);
+        let file = fixture.directory().join(mechanism);
         let file = file.to_str().expect("path");
         let plain = [&b"a secret\n\0\xff"[..], b" of a few bytes"].concat();
-        said(fixture, &[&work("encrypt")[..], &["--out", file]].concat(), &plain);
-        let again = said(fixture, &work("encrypt"), &plain);
+        run_ok(fixture, &[&work("encrypt")[..], &["--out", file]].concat(), &plain);
+        let again = run_ok(fixture, &work("encrypt"), &plain);
         assert!(!again.is_empty() && std::fs::read(file).expect("ciphertext") != plain, "{mechanism}");
         let decrypt = [&work("decrypt")[..], &["--data-path", file]].concat();
         assert_eq!(run(&decrypt, b"").stdout, plain, "{mechanism}");
@@ -97,26 +97,26 @@ fn keys_work_from_the_command_line() {
 }
 
 #[test]
-fn what_is_encrypted_decrypts_whoever_makes_the_iv() {
-    let vault = Vault::new();
-    vault.said(&["key", "generate-symmetric", "aes", "--label", "aes", "--key-length-bytes", "32"]);
+fn encryption_round_trips_with_caller_or_token_iv() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "generate-symmetric", "aes", "--label", "aes", "--key-length-bytes", "32"]);
     let work = |command| ["crypto", command, "-m", "aes-gcm", "--key-label", "aes", "--data"];
-    let decrypted = |text: &str| vault.said(&[&work("decrypt")[..], &[text, "--base64"]].concat());
+    let decrypted = |text: &str| vault.checked_output(&[&work("decrypt")[..], &[text, "--base64"]].concat());
     let encrypt = [&work("encrypt")[..], &["a secret"]].concat();
     for line in ["token_ivs = false", "token_ivs = true", "approved_only = true"] {
         vault.configure(line);
-        assert_eq!(decrypted(&vault.said(&encrypt)), "a secret", "{line}");
+        assert_eq!(decrypted(&vault.checked_output(&encrypt)), "a secret", "{line}");
     }
     let zeros = [&encrypt[..], &["--iv", "000000000000000000000000"]].concat();
-    assert_eq!(decrypted(&vault.said(&zeros)), "a secret");
+    assert_eq!(decrypted(&vault.checked_output(&zeros)), "a secret");
 }
 
 #[test]
-fn data_from_before_a_rotation_opens() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "aes", "--type", "AES-256"]);
-    vault.said(&["key", "create", "rsa", "--type", "RSA-2048"]);
-    let encrypted = |key: &str, data: &str| vault.said(&["crypto", "encrypt", key, "--data", data]);
+fn data_from_before_a_rotation_decrypts() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "aes", "--type", "AES-256"]);
+    vault.checked_output(&["key", "create", "rsa", "--type", "RSA-2048"]);
+    let encrypted = |key: &str, data: &str| vault.checked_output(&["crypto", "encrypt", key, "--data", data]);
     let decrypt = |key: &str, data: &str| {
         let words = ["crypto", "decrypt", key, "--base64", "--data", data, "--json"];
         let ran = vault.run(&words);
@@ -125,7 +125,7 @@ fn data_from_before_a_rotation_opens() {
     for key in ["aes", "rsa"] {
         let versions = [0; 3].map(|_| {
             let data = encrypted(key, "a secret");
-            vault.said(&["key", "rotate", key, "--retire-now"]);
+            vault.checked_output(&["key", "rotate", key, "--retire-now"]);
             data
         });
         let present = encrypted(key, "a secret");
@@ -141,22 +141,22 @@ fn data_from_before_a_rotation_opens() {
 }
 
 #[test]
-fn a_signature_from_before_a_rotation_is_told_from_a_forged_one() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "web"]);
-    let signature = vault.said(&["crypto", "sign", "web", "--data", "a text"]);
-    vault.said(&["key", "rotate", "web", "--retire-now"]);
+fn verify_distinguishes_retired_version_from_forgery() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "web"]);
+    let signature = vault.checked_output(&["crypto", "sign", "web", "--data", "a text"]);
+    vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
     let verify = |key, data| ["crypto", "verify", key, "--data", data, "--signature", &signature];
     // It is not accepted: the key may have been rotated because it was stolen.
-    let said = vault.refused(1, &verify("web", "a text"));
+    let said = vault.expect_failure(1, &verify("web", "a text"));
     assert!(said.contains("web.v1") && said.contains("CKR_SIGNATURE_INVALID"), "{said}");
-    assert!(!vault.refused(1, &verify("web", "b text")).contains("web.v1"));
-    vault.said(&verify("web.v1", "a text"));
+    assert!(!vault.expect_failure(1, &verify("web", "b text")).contains("web.v1"));
+    vault.checked_output(&verify("web.v1", "a text"));
 }
 
 #[test]
-fn the_configuration_that_still_names_a_renamed_user_is_named() {
-    let vault = Vault::new();
+fn renaming_user_reports_stale_configuration_entries() {
+    let vault = CliFixture::new();
     let config = String::from_utf8(vault.read("strongroom.toml")).expect("text");
     let more = "[[service.client]]\naccount = \"web\"\nusers = [\"alice\"]\n[[kms.user]]\nname = \"alice\"\n";
     vault.write("strongroom.toml", config + more);
@@ -164,31 +164,31 @@ fn the_configuration_that_still_names_a_renamed_user_is_named() {
     assert_eq!(places(&["user", "rename", "alice", "carol"]), 2);
     assert_eq!(places(&["user", "rename", "carol", "eve"]), 0);
     assert_eq!(places(&["user", "rename", "user", "usual"]), 1, "default_user");
-    vault.said(&["user", "create", "alice"]);
+    vault.checked_output(&["user", "create", "alice"]);
     assert_eq!(places(&["user", "delete", "alice"]), 2);
 }
 
 #[test]
-fn a_unit_does_not_hide_the_home_that_has_the_token() {
-    let vault = Vault::new();
+fn systemd_unit_omits_protect_home_if_token_is_in_home() {
+    let vault = CliFixture::new();
     vault.write("strongroom.toml", "[[slot]]\npath = \"/home/ann/token.db\"\n");
     for unit in [&["agent", "--print-unit"][..], &["serve", "--print-unit", "service"]] {
-        let unit = vault.said(unit);
+        let unit = vault.checked_output(unit);
         assert!(unit.contains("ProtectSystem=") && !unit.contains("ProtectHome="), "{unit}");
     }
 }
 
 /// systemd splits paths at spaces, and expands specifiers that start with a percent sign.
 #[test]
-fn a_unit_names_folders_as_systemd_reads_them() {
-    let vault = Vault::new();
+fn systemd_unit_escapes_paths() {
+    let vault = CliFixture::new();
     vault.write("strongroom.toml", "[[slot]]\npath = \"/srv/my keys/100%/token.db\"\n");
     for unit in [
         &["agent", "--print-unit"][..],
         &["serve", "--print-unit", "service"],
         &["kms", "serve", "--print-unit"],
     ] {
-        let unit = vault.said(unit);
+        let unit = vault.checked_output(unit);
         assert!(unit.contains("\nRequiresMountsFor=\"/srv/my keys/100%%\"\n"), "{unit}");
         let writes = unit.contains("ReadWritePaths=");
         assert!(!writes || unit.contains("\nReadWritePaths=\"-/srv/my keys/100%%\"\n"), "{unit}");
@@ -197,20 +197,20 @@ fn a_unit_names_folders_as_systemd_reads_them() {
 
 #[test]
 fn a_service_is_not_its_own_client() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.write("strongroom.toml", "[[slot]]\nservice = \"unix:socket\"\n");
-    assert!(vault.refused(1, &["serve", "--socket", "socket"]).contains("each points to a service"));
+    assert!(vault.expect_failure(1, &["serve", "--socket", "socket"]).contains("each points to a service"));
     assert!(!vault.path("socket").exists());
 }
 
 #[test]
-fn a_mode_is_shown() {
-    let vault = Vault::new();
+fn status_shows_approved_only_mode() {
+    let vault = CliFixture::new();
     assert_eq!(vault.json(&["status"])["approved_only"], false);
     vault.configure("approved_only = true");
     let status = vault.json(&["status"]);
     assert_eq!((&status["approved_only"], &status["token_ivs"]), (&true.into(), &true.into()));
-    assert!(vault.said(&["doctor", "--quick"]).contains("approved_only: "));
+    assert!(vault.checked_output(&["doctor", "--quick"]).contains("approved_only: "));
 }
 
 fn state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
@@ -223,7 +223,7 @@ fn state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
 #[test]
 fn a_deleted_user_is_out_of_a_running_program() {
     let fixture = fixture();
-    said(fixture, &["user", "create", "alice"], b"");
+    run_ok(fixture, &["user", "create", "alice"], b"");
     let program = std::env::current_exe().expect("this test");
     let mut program = Command::new(program)
         .args(["--ignored", "--exact", "works_as_alice", "--nocapture"])
@@ -231,7 +231,7 @@ fn a_deleted_user_is_out_of_a_running_program() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("this test");
-    let ready = fixture.folder().join("ready");
+    let ready = fixture.directory().join("ready");
     for _ in 0..600 {
         if ready.exists() {
             break;
@@ -241,8 +241,8 @@ fn a_deleted_user_is_out_of_a_running_program() {
     assert!(ready.exists(), "alice does not work");
     let kept = strongroom(fixture, &["user", "delete", "alice"], b"");
     assert_eq!(kept.status.code(), Some(1), "she owns a key");
-    said(fixture, &["user", "delete", "alice", "--destroy-objects"], b"");
-    std::fs::write(fixture.folder().join("deleted"), b"").expect("mark");
+    run_ok(fixture, &["user", "delete", "alice", "--destroy-objects"], b"");
+    std::fs::write(fixture.directory().join("deleted"), b"").expect("mark");
     assert!(program.wait().expect("alice").success(), "see above");
 }
 
@@ -287,12 +287,12 @@ fn works_as_alice() {
 }
 
 #[test]
-fn the_history_holds_commands_and_no_data() {
+fn shell_history_omits_secret_data() {
     let fixture = fixture();
     let lines = "login user\ncrypto hash -m sha256 --data top-secret\nuser list\nlogout\n";
-    let said = said(fixture, &["interactive"], lines.as_bytes());
+    let said = run_ok(fixture, &["interactive"], lines.as_bytes());
     assert!(said.contains("Logged in as user (CU)."), "{said}");
-    let history = fixture.folder().join(".local/state/strongroom/history");
+    let history = fixture.directory().join(".local/state/strongroom/history");
     let kept = std::fs::read_to_string(&history).expect("history");
     assert!(kept.contains("user list") && !kept.contains("top-secret"), "{kept}");
     use std::os::unix::fs::PermissionsExt;
@@ -302,8 +302,8 @@ fn the_history_holds_commands_and_no_data() {
 
 /// A failed write must be reported, or a user could encrypt to a full disk and then delete the original.
 #[test]
-fn what_nobody_takes_is_no_success_and_no_crash() {
-    let vault = Vault::new();
+fn unwritable_output_fails_without_crashing() {
+    let vault = CliFixture::new();
     let full = || std::fs::File::options().write(true).open("/dev/full").expect("/dev/full");
     for words in [&["user", "list"][..], &["user", "list", "--json"]] {
         let ran = vault.command(words).stdout(full()).output().expect("strongroom");
@@ -315,39 +315,39 @@ fn what_nobody_takes_is_no_success_and_no_crash() {
 }
 
 #[test]
-fn a_process_does_not_steer_the_terminal_of_an_upgrade() {
+fn upgrade_script_sanitizes_process_names() {
     let functions = concat!(env!("CARGO_MANIFEST_DIR"), "/../ci/packaging/system.sh");
     let script = r#". "$0"; printf 'web\033[2J\n\\033' >/proc/$$/comm; process_name $$"#;
-    assert_eq!(Vault::new().ran("sh", &["-c", script, functions]), b"web??2J?033");
+    assert_eq!(CliFixture::new().ran("sh", &["-c", script, functions]), b"web??2J?033");
 }
 
 #[test]
-fn the_list_of_keys_names_who_gave_one() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "own", "--type", "AES-256"]);
+fn key_list_shows_who_transferred_a_key() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "own", "--type", "AES-256"]);
     assert_eq!(vault.keys()[0].get("given_by"), None, "no column where nothing was given");
-    vault.said(&["key", "create", "gift", "--type", "AES-256", "--user", "bob"]);
-    vault.said(&["key", "transfer", "gift", "--to", "user", "--user", "bob"]);
+    vault.checked_output(&["key", "create", "gift", "--type", "AES-256", "--user", "bob"]);
+    vault.checked_output(&["key", "transfer", "gift", "--to", "user", "--user", "bob"]);
     let givers: Vec<_> =
         vault.keys().iter().map(|key| format!("{} {}", key["label"], key["given_by"])).collect();
     assert_eq!(givers, [r#""gift" "bob""#, r#""own" """#]);
-    let table = vault.said(&["key", "list"]);
+    let table = vault.checked_output(&["key", "list"]);
     assert!(table.lines().any(|line| line.contains("gift") && line.contains("bob")), "{table}");
 }
 
 #[test]
-fn what_cannot_be_undone_or_is_lost_is_said() {
-    let vault = Vault::new();
-    assert!(vault.said(&["init", "-h"]).contains("reset_policy"));
-    vault.said(&["key", "create", "www"]);
+fn reset_policy_and_duplicate_labels_are_pointed_out() {
+    let vault = CliFixture::new();
+    assert!(vault.checked_output(&["init", "-h"]).contains("reset_policy"));
+    vault.checked_output(&["key", "create", "www"]);
     let second = ["key", "generate-symmetric", "aes", "--label", "www", "--key-length-bytes", "32"];
-    let warning = vault.refused(0, &second);
+    let warning = vault.expect_failure(0, &second);
     assert!(warning.contains("Java loses the alias"), "{warning}");
 }
 
 #[test]
-fn programs_get_the_name_of_the_tokens_code() {
-    let vault = Vault::new();
+fn json_error_includes_pkcs11_error_name() {
+    let vault = CliFixture::new();
     let wrong = vault.command(&["key", "list", "--json"]).env("STRONGROOM_PASSWORD", "no-staple").output();
     let answer: serde_json::Value = serde_json::from_slice(&wrong.expect("strongroom").stdout).expect("JSON");
     assert_eq!(answer["pkcs11_error"], "CKR_PIN_INCORRECT", "{answer}");
@@ -355,9 +355,9 @@ fn programs_get_the_name_of_the_tokens_code() {
 
 /// Each fsync costs some milliseconds on a real disk, in every command and every short-lived application.
 #[test]
-fn a_process_that_logs_in_once_waits_for_the_disk_six_times_at_most() {
-    let (vault, tools) = (Vault::new(), tempfile::tempdir().expect("temporary folder"));
-    vault.said(&["key", "create", "signing"]);
+fn single_login_needs_at_most_six_fsyncs() {
+    let (vault, tools) = (CliFixture::new(), tempfile::tempdir().expect("temporary folder"));
+    vault.checked_output(&["key", "create", "signing"]);
     let (folder, log) = (vault.folder().canonicalize().expect("the folder"), tools.path().join("steps"));
     let counting = steps::environment(&steps::build(tools.path()), &folder, "count", 0);
     for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {

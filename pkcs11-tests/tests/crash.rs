@@ -18,43 +18,55 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const NEW_PIN: &[u8] = b"new-pin-5678";
 
 /// A change to interrupt.
-struct Work {
+struct Operation {
     name: &'static str,
     /// The prepared directory that the operation starts from.
-    base: Base,
+    base: InitialState,
     run: fn(&Module, CK_SESSION_HANDLE) -> Result<()>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Base {
-    Nothing,
+enum InitialState {
+    Uninitialized,
     /// A token that has only its officer.
     Officer,
     /// A token with a logged-in user, a data object and a key.
     User,
     /// A token with an officer, a user, a data object and a key. No user is logged in.
-    Public,
+    LoggedOut,
 }
 
-const WORKS: [Work; 11] = [
-    Work { name: "first C_InitToken", base: Base::Nothing, run: |m, _| m.init_token(SO_PIN) },
-    Work { name: "C_InitToken again", base: Base::Public, run: |m, _| m.init_token(SO_PIN) },
-    Work { name: "C_InitPIN", base: Base::Officer, run: |m, s| m.init_pin(s, PIN) },
-    Work { name: "C_SetPIN", base: Base::User, run: |m, s| set_pin(m, s, PIN, NEW_PIN) },
-    Work { name: "a wrong PIN", base: Base::Public, run: wrong_pin },
-    Work {
-        name: "C_CreateObject",
-        base: Base::User,
-        run: |m, s| m.create(s, &note(b"second", 20_000)).map(drop),
+const OPERATIONS: [Operation; 11] = [
+    Operation {
+        name: "first C_InitToken",
+        base: InitialState::Uninitialized,
+        run: |m, _| m.init_token(SO_PIN),
     },
-    Work { name: "C_GenerateKeyPair", base: Base::User, run: generate },
-    Work { name: "C_SetAttributeValue", base: Base::User, run: modify },
-    Work { name: "C_CopyObject", base: Base::User, run: copy },
-    Work { name: "C_DestroyObject", base: Base::User, run: |m, s| m.destroy(s, the_note(m, s)?) },
-    Work { name: "C_Finalize", base: Base::User, run: |m, _| check(call!(m, C_Finalize, null_mut())) },
+    Operation { name: "C_InitToken again", base: InitialState::LoggedOut, run: |m, _| m.init_token(SO_PIN) },
+    Operation { name: "C_InitPIN", base: InitialState::Officer, run: |m, s| m.init_pin(s, PIN) },
+    Operation { name: "C_SetPIN", base: InitialState::User, run: |m, s| set_pin(m, s, PIN, NEW_PIN) },
+    Operation { name: "a wrong PIN", base: InitialState::LoggedOut, run: login_with_wrong_pin },
+    Operation {
+        name: "C_CreateObject",
+        base: InitialState::User,
+        run: |m, s| m.create(s, &data_object_template(b"second", 20_000)).map(drop),
+    },
+    Operation { name: "C_GenerateKeyPair", base: InitialState::User, run: generate },
+    Operation { name: "C_SetAttributeValue", base: InitialState::User, run: modify },
+    Operation { name: "C_CopyObject", base: InitialState::User, run: copy },
+    Operation {
+        name: "C_DestroyObject",
+        base: InitialState::User,
+        run: |m, s| m.destroy(s, find_data_object(m, s)?),
+    },
+    Operation {
+        name: "C_Finalize",
+        base: InitialState::User,
+        run: |m, _| check(call!(m, C_Finalize, null_mut())),
+    },
 ];
 
-fn note(label: &[u8], length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
+fn data_object_template(label: &[u8], length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     vec![
         number(CKA_CLASS, CKO_DATA),
         yes(CKA_TOKEN),
@@ -64,7 +76,7 @@ fn note(label: &[u8], length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     ]
 }
 
-fn the_note(module: &Module, session: CK_SESSION_HANDLE) -> Result<CK_OBJECT_HANDLE> {
+fn find_data_object(module: &Module, session: CK_SESSION_HANDLE) -> Result<CK_OBJECT_HANDLE> {
     Ok(module.find(session, &[bytes(CKA_LABEL, b"first")])?[0])
 }
 
@@ -73,7 +85,7 @@ fn set_pin(module: &Module, session: CK_SESSION_HANDLE, old: &[u8], new: &[u8]) 
     check(call!(module, C_SetPIN, session, old_at, old.len() as CK_ULONG, new_at, new.len() as CK_ULONG))
 }
 
-fn wrong_pin(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
+fn login_with_wrong_pin(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     match module.login(session, CKU_USER, b"not-the-pin") {
         Err(CKR_PIN_INCORRECT) => Ok(()),
         other => other,
@@ -88,14 +100,14 @@ fn generate(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
 
 fn modify(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     let changes = [bytes(CKA_LABEL, b"changed"), bytes(CKA_VALUE, &[b'w'; 9000])];
-    let (mut list, object) = (template(&changes), the_note(module, session)?);
+    let (mut list, object) = (template(&changes), find_data_object(module, session)?);
     check(call!(module, C_SetAttributeValue, session, object, list.as_mut_ptr(), 2))
 }
 
 fn copy(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     let changes = [bytes(CKA_LABEL, b"twin")];
-    let (mut list, object, mut twin) = (template(&changes), the_note(module, session)?, 0);
-    check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut twin))
+    let (mut list, object, mut copied) = (template(&changes), find_data_object(module, session)?, 0);
+    check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut copied))
 }
 
 /// Child process: runs the operation named in `WORK`, injects the fault `MODE` at step `STEP`, and prints `result CODE
@@ -105,7 +117,7 @@ fn copy(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
 #[ignore = "a role of the tests below"]
 fn role_work() {
     let named = std::env::var("WORK").expect("WORK");
-    let work = WORKS.iter().find(|work| work.name == named).expect("a known work");
+    let work = OPERATIONS.iter().find(|work| work.name == named).expect("a known work");
     let mode = std::env::var("MODE").expect("MODE");
     let step = std::env::var("STEP").expect("STEP").parse().expect("a number");
     let module = Module::load();
@@ -116,15 +128,15 @@ fn role_work() {
         session
     };
     let session = match work.base {
-        Base::Nothing => 0,
-        Base::Officer => open(CKU_SO, SO_PIN),
-        Base::User => open(CKU_USER, PIN),
-        Base::Public if work.name.starts_with("C_InitToken") => 0,
-        Base::Public => module.session(RW).expect("session"),
+        InitialState::Uninitialized => 0,
+        InitialState::Officer => open(CKU_SO, SO_PIN),
+        InitialState::User => open(CKU_USER, PIN),
+        InitialState::LoggedOut if work.name.starts_with("C_InitToken") => 0,
+        InitialState::LoggedOut => module.session(RW).expect("session"),
     };
     // Leaves pages in SQLite's WAL for C_Finalize to checkpoint.
     if work.name == "C_Finalize" {
-        module.create(session, &note(b"late", 9000)).expect("note");
+        module.create(session, &data_object_template(b"late", 9000)).expect("note");
     }
     arm(mode.replace("again", "full").as_str(), step);
     let code = (work.run)(&module, session).err().unwrap_or(CKR_OK);
@@ -150,7 +162,7 @@ fn role_tell() {
     let session = module.session(RW).expect("session");
     let user = [PIN, NEW_PIN].map(|pin| module.login(session, CKU_USER, pin));
     println!("seen user {user:x?}");
-    for line in objects(&module, session) {
+    for line in describe_objects(&module, session) {
         println!("seen {line}");
     }
     let _ = call!(module, C_Logout, session);
@@ -158,7 +170,7 @@ fn role_tell() {
 }
 
 /// One line for each object except the profiles, sorted. Also checks that a search by label finds the same objects.
-fn objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
+fn describe_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
     let mut lines = Vec::new();
     for object in module.find(session, &[]).expect("find") {
         let read = |kind| module.attribute(session, object, kind);
@@ -191,79 +203,81 @@ fn objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
 }
 
 /// The fixture for the child processes: the preloaded library and the initial token directories.
-struct Place {
-    folder: tempfile::TempDir,
+struct CrashFixture {
+    directory: tempfile::TempDir,
     preloaded: PathBuf,
 }
 
-impl Place {
-    fn new() -> Place {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let preloaded = steps::build(folder.path());
-        let place = Place { folder, preloaded };
-        place.prepare();
-        place
+impl CrashFixture {
+    fn new() -> CrashFixture {
+        let directory = tempfile::tempdir().expect("temporary folder");
+        let preloaded = steps::build(directory.path());
+        let fixture = CrashFixture { directory, preloaded };
+        fixture.prepare();
+        fixture
     }
 
     /// Creates a directory for each initial state, using the module itself.
     fn prepare(&self) {
         let module = Module::load();
-        for base in [Base::Nothing, Base::Officer, Base::User] {
-            let (folder, config) = cheap_config();
+        for base in [InitialState::Uninitialized, InitialState::Officer, InitialState::User] {
+            let (directory, config) = cheap_config();
             let text = std::fs::read_to_string(&config).expect("configuration");
             std::fs::write(&config, format!("log = \"stderr\"\n{text}")).expect("configuration");
-            if base != Base::Nothing {
+            if base != InitialState::Uninitialized {
                 module.initialize(&config).expect("C_Initialize");
                 module.init_token(SO_PIN).expect("C_InitToken");
             }
-            if base == Base::User {
+            if base == InitialState::User {
                 let session = module.session(RW).expect("session");
                 module.login(session, CKU_SO, SO_PIN).expect("SO login");
                 module.init_pin(session, PIN).expect("C_InitPIN");
                 check(call!(module, C_Logout, session)).expect("logout");
                 module.login(session, CKU_USER, PIN).expect("login");
-                module.create(session, &note(b"first", 3000)).expect("note");
+                module.create(session, &data_object_template(b"first", 3000)).expect("note");
                 let key =
                     [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), no(CKA_SENSITIVE), bytes(CKA_LABEL, b"key")];
                 module.generate(session, CKM_AES_KEY_GEN, &key).expect("key");
             }
-            if base != Base::Nothing {
+            if base != InitialState::Uninitialized {
                 assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
             }
-            copy_folder(folder.path(), &self.base(base));
+            copy_directory(directory.path(), &self.base(base));
         }
     }
 
-    fn base(&self, base: Base) -> PathBuf {
-        self.folder.path().join(match base {
-            Base::Nothing => "nothing",
-            Base::Officer => "officer",
-            Base::User | Base::Public => "user",
+    fn base(&self, base: InitialState) -> PathBuf {
+        self.directory.path().join(match base {
+            InitialState::Uninitialized => "nothing",
+            InitialState::Officer => "officer",
+            InitialState::User | InitialState::LoggedOut => "user",
         })
     }
 
     /// Returns a fresh copy of the directory of an initial state.
-    fn fresh(&self, base: Base) -> tempfile::TempDir {
+    fn fresh_copy(&self, base: InitialState) -> tempfile::TempDir {
         let copy = tempfile::tempdir().expect("temporary folder");
-        copy_folder(&self.base(base), copy.path());
+        copy_directory(&self.base(base), copy.path());
         copy
     }
 
-    fn role(&self, role: &str, folder: &Path) -> Command {
+    fn child_command(&self, child_command: &str, directory: &Path) -> Command {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command.args(["--exact", role, "--ignored", "--nocapture", "--test-threads=1"]);
-        command.env("STRONGROOM_CONFIG", folder.join("config.toml"));
+        command.args(["--exact", child_command, "--ignored", "--nocapture", "--test-threads=1"]);
+        command.env("STRONGROOM_CONFIG", directory.join("config.toml"));
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
     /// Runs the operation in a child process. Returns its `result` and `again` codes, and its number of I/O steps.
-    fn work(&self, work: &Work, folder: &Path, mode: &str, step: usize) -> Outcome {
-        let mut command = self.role("role_work", folder);
-        command.env("LD_PRELOAD", &self.preloaded).env("STEPS_FOLDER", folder);
+    fn work(&self, work: &Operation, directory: &Path, mode: &str, step: usize) -> Outcome {
+        let mut command = self.child_command("role_work", directory);
+        command.env("LD_PRELOAD", &self.preloaded).env("STEPS_FOLDER", directory);
         command.env(
             "STEPS_LOG",
-            folder.join("../").join(format!("{}.steps", folder.file_name().expect("name").to_string_lossy())),
+            directory
+                .join("../")
+                .join(format!("{}.steps", directory.file_name().expect("name").to_string_lossy())),
         );
         command.env("WORK", work.name).env("MODE", mode).env("STEP", step.to_string());
         let output = command.output().expect("run");
@@ -276,10 +290,10 @@ impl Place {
             Some((code, parts.next().expect("steps").parse::<usize>().expect("a number")))
         };
         let killed = output.status.signal() == Some(libc::SIGKILL);
-        let words = String::from_utf8_lossy(&output.stderr);
-        assert!(killed || output.status.success(), "{} {mode} {step}: {words} {text}", work.name);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(killed || output.status.success(), "{} {mode} {step}: {stderr} {text}", work.name);
         Outcome {
-            words: words.into_owned(),
+            stderr: stderr.into_owned(),
             killed,
             result: line("result "),
             again: line("again ").map(|(code, _)| code),
@@ -289,16 +303,16 @@ impl Place {
     /// Returns the token's observable state, and checks that `strongroom verify` passes. A login attempt is counted as
     /// failed before the PIN is checked, so a killed login may raise the failure count. The count is therefore omitted,
     /// unless the operation under test is a login with a wrong PIN.
-    fn tell(&self, work: &Work, folder: &Path, what: &str) -> String {
-        let output = self.role("role_tell", folder).output().expect("run");
-        let words = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{what}: {words} {}", String::from_utf8_lossy(&output.stdout));
+    fn read_state(&self, work: &Operation, directory: &Path, what: &str) -> String {
+        let output = self.child_command("role_tell", directory).output().expect("run");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{what}: {stderr} {}", String::from_utf8_lossy(&output.stdout));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let told = |line: &&str| !line.starts_with("seen count") || work.name == "a wrong PIN";
         let lines = text.lines().filter_map(|line| Some(&line[line.find("seen ")?..]));
         let seen = lines.filter(told).collect::<Vec<_>>().join("\n");
-        if folder.join("token.db").exists() {
-            let config = folder.join("config.toml");
+        if directory.join("token.db").exists() {
+            let config = directory.join("config.toml");
             let verify =
                 Command::new(tool_path()).arg("verify").arg("--config").arg(config).output().expect("verify");
             assert!(verify.status.success(), "{what}: {}", String::from_utf8_lossy(&verify.stdout));
@@ -309,14 +323,14 @@ impl Place {
 
 struct Outcome {
     /// What the module logged.
-    words: String,
+    stderr: String,
     killed: bool,
     /// The code and the number of steps; `None` if the process was killed first.
     result: Option<(CK_RV, usize)>,
     again: Option<CK_RV>,
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("folder");
     for entry in std::fs::read_dir(from).expect("folder") {
         let entry = entry.expect("entry");
@@ -325,9 +339,9 @@ fn copy_folder(from: &Path, to: &Path) {
 }
 
 /// Returns each I/O operation and the file that it affected, from the step log.
-fn steps_of(folder: &Path) -> Vec<(String, String)> {
-    let name = format!("{}.steps", folder.file_name().expect("name").to_string_lossy());
-    let path = folder.parent().expect("parent").join(name);
+fn take_step_log(directory: &Path) -> Vec<(String, String)> {
+    let name = format!("{}.steps", directory.file_name().expect("name").to_string_lossy());
+    let path = directory.parent().expect("parent").join(name);
     let text = std::fs::read_to_string(&path).expect("steps");
     std::fs::remove_file(path).expect("remove");
     let pair = |line: &str| line.split_once(' ').map(|(what, file)| (what.to_owned(), file.to_owned()));
@@ -336,14 +350,14 @@ fn steps_of(folder: &Path) -> Vec<(String, String)> {
 
 /// Checks that every write is synced before the call returns CKR_OK, since the power may fail at any later moment. (The
 /// WAL index, `-shm`, is rebuilt after a power loss and is never synced.)
-fn durable(steps: &[(String, String)], folder: &str, what: &str) {
+fn assert_durable(steps: &[(String, String)], directory: &str, what: &str) {
     let mut unsynced: Vec<&str> = Vec::new();
     for (step, file) in steps {
         if step == "write" && !file.ends_with("-shm") {
             unsynced.push(file);
         } else if step == "link" {
             // A new file name is durable only once its directory is synced, which is logged under the directory's name.
-            unsynced.push(folder);
+            unsynced.push(directory);
         } else if matches!(step.as_str(), "sync" | "remove") {
             unsynced.retain(|written| written != file);
         }
@@ -353,17 +367,17 @@ fn durable(steps: &[(String, String)], folder: &str, what: &str) {
 
 /// Injects each kind of fault at the steps of one operation. Counts how often the token ends in the old state, and how
 /// often in the new one.
-fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
-    let whole = place.fresh(work.base);
-    let before = place.tell(work, whole.path(), work.name);
+fn inject_faults(fixture: &CrashFixture, work: &Operation, outcomes: &[AtomicUsize; 2]) {
+    let whole = fixture.fresh_copy(work.base);
+    let before = fixture.read_state(work, whole.path(), work.name);
     drop(whole);
-    let whole = place.fresh(work.base);
-    let (code, count) = place.work(work, whole.path(), "count", 0).result.expect("a result");
+    let whole = fixture.fresh_copy(work.base);
+    let (code, count) = fixture.work(work, whole.path(), "count", 0).result.expect("a result");
     assert_eq!(code, CKR_OK, "{}", work.name);
     let name = whole.path().file_name().expect("name").to_string_lossy();
-    let taken = steps_of(whole.path());
-    durable(&taken, &name, work.name);
-    let after = place.tell(work, whole.path(), work.name);
+    let taken = take_step_log(whole.path());
+    assert_durable(&taken, &name, work.name);
+    let after = fixture.read_state(work, whole.path(), work.name);
     // C_Finalize only cleans up, so the observable state does not change.
     let before = if work.name == "C_Finalize" { after.clone() } else { before };
     assert!(count > 1, "{}: {count} steps", work.name);
@@ -375,13 +389,13 @@ fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
             ("full" | "again", step) => matches!(step, "write" | "make" | "link" | "folder"),
             _ => false,
         };
-        for step in steps::chosen((1..=count).filter(differs)) {
+        for step in steps::select_faults((1..=count).filter(differs)) {
             let what = format!("{} {mode} at step {step} of {count}", work.name);
-            let folder = place.fresh(work.base);
-            let outcome = place.work(work, folder.path(), mode, step);
-            let _ = steps_of(folder.path());
+            let directory = fixture.fresh_copy(work.base);
+            let outcome = fixture.work(work, directory.path(), mode, step);
+            let _ = take_step_log(directory.path());
             let what = format!("{what}, {:?}", taken[step - 1]);
-            let seen = place.tell(work, folder.path(), &what);
+            let seen = fixture.read_state(work, directory.path(), &what);
             let expected_after = match (mode, outcome.result) {
                 ("full" | "again", Some((CKR_OK, _))) => true,
                 ("full" | "again", Some((code, _))) => {
@@ -391,7 +405,7 @@ fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
                     let unsaid = file.ends_with("-shm") || (step == "make" && file.ends_with("-wal"));
                     let codes = [CKR_DEVICE_MEMORY, CKR_DEVICE_ERROR, CKR_TOKEN_WRITE_PROTECTED];
                     let fine = codes[..if unsaid { 3 } else { 1 }].contains(&code);
-                    assert!(fine, "{what}: {code:#x}: {}", outcome.words);
+                    assert!(fine, "{what}: {code:#x}: {}", outcome.stderr);
                     let again = (mode == "again").then_some(CKR_OK);
                     assert_eq!(outcome.again, again, "{what}: with room again");
                     mode == "again"
@@ -408,14 +422,14 @@ fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
 }
 
 #[test]
-fn every_step_of_every_change() {
-    let place = Place::new();
+fn writes_are_atomic_under_a_fault_at_any_step() {
+    let fixture = CrashFixture::new();
     let (next, outcomes) = (AtomicUsize::new(0), [const { AtomicUsize::new(0) }; 2]);
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                while let Some(work) = WORKS.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    strike(&place, work, &outcomes);
+                while let Some(work) = OPERATIONS.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    inject_faults(&fixture, work, &outcomes);
                 }
             });
         }

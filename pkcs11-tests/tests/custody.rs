@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, bytes, number, set, sign, yes};
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, make_user, tool_path};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, create_crypto_user, tool_path};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::ptr::null_mut;
@@ -28,20 +28,20 @@ fn role_bob() {
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, BOB).expect("bob");
     let mut key = 0;
-    role::play(|word, rest| match word {
+    role::serve_requests(|word, rest| match word {
         "find" => {
             let found = find(&module, session, rest);
             key = found.first().copied().unwrap_or(key);
             found.len().to_string()
         }
         "make" => {
-            pair(&module, session, rest);
+            generate_private_key(&module, session, rest);
             "0".into()
         }
         "sign" => {
-            let (begun, most) = (Instant::now(), rest.parse().expect("number"));
+            let (begun, timeout_ms) = (Instant::now(), rest.parse().expect("number"));
             let mut answer = sign(&module, session, key);
-            while answer == CKR_OK && begun.elapsed() < Duration::from_millis(most) {
+            while answer == CKR_OK && begun.elapsed() < Duration::from_millis(timeout_ms) {
                 answer = sign(&module, session, key);
             }
             answer.to_string()
@@ -50,30 +50,30 @@ fn role_bob() {
     });
 }
 
-fn pair(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> CK_OBJECT_HANDLE {
+fn generate_private_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> CK_OBJECT_HANDLE {
     let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
     let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
     module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own).expect("pair").private
 }
 
-fn shared_through_the_module(module: &Module, session: CK_SESSION_HANDLE, bob: &mut Role) {
-    let key = pair(module, session, "signing");
-    assert_eq!(bob.number("find signing"), 0);
+fn check_sharing_through_module(module: &Module, session: CK_SESSION_HANDLE, bob: &mut Role) {
+    let key = generate_private_key(module, session, "signing");
+    assert_eq!(bob.request_number("find signing"), 0);
     assert_eq!(set(module, session, key, SHARED_WITH, b"bob\ncarol"), CKR_OK);
-    assert_eq!(bob.number("find signing"), 1, "at once");
-    assert_eq!(bob.number("sign 0"), CKR_OK);
+    assert_eq!(bob.request_number("find signing"), 1, "at once");
+    assert_eq!(bob.request_number("sign 0"), CKR_OK);
     assert_eq!(module.attribute(session, key, SHARED_WITH), Ok(b"bob\ncarol".to_vec()));
     // Unshare the key while bob's process is signing. If that had no effect, signing would continue for a minute and
     // end with CKR_OK.
-    bob.begin("sign 60000");
+    bob.send("sign 60000");
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(set(module, session, key, SHARED_WITH, b"carol"), CKR_OK);
-    assert_eq!(bob.answer(), CKR_KEY_HANDLE_INVALID.to_string());
-    assert_eq!(bob.number("find signing"), 0);
+    assert_eq!(bob.read_response(), CKR_KEY_HANDLE_INVALID.to_string());
+    assert_eq!(bob.request_number("find signing"), 0);
     // After the transfer bob has the key, and its previous owner does not.
     assert_eq!(set(module, session, key, OWNER, b"bob"), CKR_OK);
-    assert_eq!(bob.number("find signing"), 1);
-    assert_eq!(bob.number("sign 0"), CKR_OK);
+    assert_eq!(bob.request_number("find signing"), 1);
+    assert_eq!(bob.request_number("sign 0"), CKR_OK);
     assert!(find(module, session, "signing").is_empty());
     assert_eq!(sign(module, session, key), CKR_KEY_HANDLE_INVALID);
     assert_eq!(set(module, session, key, SHARED_WITH, b""), CKR_OBJECT_HANDLE_INVALID);
@@ -86,16 +86,16 @@ fn strongroom(config: &Path, arguments: &[&str]) -> Output {
     command.output().expect("strongroom")
 }
 
-fn shared_by_the_command(module: &Module, session: CK_SESSION_HANDLE, bob: &mut Role, config: &Path) {
-    let key = pair(module, session, "by-command");
+fn check_sharing_through_cli(module: &Module, session: CK_SESSION_HANDLE, bob: &mut Role, config: &Path) {
+    let key = generate_private_key(module, session, "by-command");
     let done = |arguments: &[&str]| {
         let output = strongroom(config, arguments);
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     done(&["key", "share", "by-command", "--with", "bob"]);
-    assert_eq!(bob.number("find by-command"), 1);
-    assert_eq!(bob.number("sign 0"), CKR_OK);
+    assert_eq!(bob.request_number("find by-command"), 1);
+    assert_eq!(bob.request_number("sign 0"), CKR_OK);
     assert_eq!(module.attribute(session, key, SHARED_WITH), Ok(b"bob".to_vec()));
     let shown = r#""label":"by-command","owner":"user","shared_with":["bob"]"#;
     for arguments in [&["key", "list", "--json"][..], &["key", "info", "by-command", "--json"]] {
@@ -109,25 +109,25 @@ fn shared_by_the_command(module: &Module, session: CK_SESSION_HANDLE, bob: &mut 
     let refused = strongroom(config, &["key", "share", "signing", "--with", "bob"]);
     assert!(!refused.status.success(), "a key that was given away");
     done(&["key", "unshare", "by-command", "--with", "bob"]);
-    assert_eq!(bob.number("find by-command"), 0);
+    assert_eq!(bob.request_number("find by-command"), 0);
     done(&["key", "transfer", "by-command", "--to", "bob"]);
-    assert_eq!(bob.number("find by-command"), 1);
+    assert_eq!(bob.request_number("find by-command"), 1);
     assert!(find(module, session, "by-command").is_empty());
 }
 
 #[test]
-fn custody_changes_at_once_everywhere() {
+fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
-    make_user(&config, "bob", b"bob-9876");
-    make_user(&config, "carol", b"carol-9876");
+    module.create_token();
+    create_crypto_user(&config, "bob", b"bob-9876");
+    create_crypto_user(&config, "carol", b"carol-9876");
     let session = module.user();
     let mut bob = Role::start(&config, "role_bob");
-    shared_through_the_module(&module, session, &mut bob);
-    shared_by_the_command(&module, session, &mut bob, &config);
-    bob.end();
+    check_sharing_through_module(&module, session, &mut bob);
+    check_sharing_through_cli(&module, session, &mut bob, &config);
+    bob.finish();
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let verified = strongroom(&config, &["verify"]);
     assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
@@ -135,17 +135,17 @@ fn custody_changes_at_once_everywhere() {
 
 /// Replacing bob's temporary password generates new keys, which his running programs cannot obtain.
 #[test]
-fn a_first_own_password_names_the_programs_that_it_logs_out() {
+fn replacing_temporary_password_lists_the_processes_it_logs_out() {
     let (_folder, config) = cheap_config();
     let mut init = Command::new(tool_path());
     init.args(["init", "--config"]).arg(&config).env("STRONGROOM_PASSWORD", "12345678");
     let officer = std::str::from_utf8(SO_PIN).expect("text");
     assert!(init.env("STRONGROOM_OFFICER_PASSWORD", officer).output().expect("strongroom").status.success());
-    make_user(&config, "bob", b"bob-9876");
+    create_crypto_user(&config, "bob", b"bob-9876");
     let mut bob = Role::start(&config, "role_bob");
-    assert_eq!(bob.ask("make own"), "0");
-    assert_eq!((bob.number("find own"), bob.number("sign 0")), (1, CKR_OK));
-    let named = format!("(process {})", bob.process());
+    assert_eq!(bob.request("make own"), "0");
+    assert_eq!((bob.request_number("find own"), bob.request_number("sign 0")), (1, CKR_OK));
+    let named = format!("(process {})", bob.pid());
     // On a terminal the command asks for confirmation. Without one it proceeds.
     let change = "strongroom user change-password --user bob";
     for (answer, asks, ended) in [("no", true, false), ("", false, true)] {
@@ -157,11 +157,11 @@ fn a_first_own_password_names_the_programs_that_it_logs_out() {
         command.args(["-c", &line]).env("PATH", path).env("STRONGROOM_CONFIG", &config).stdin(Stdio::null());
         let passwords = [("STRONGROOM_PASSWORD", "bob-9876"), ("STRONGROOM_NEW_PASSWORD", "bobs-own")];
         let output = command.envs(passwords).output().expect("sh");
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(said.contains(&named), "{said}");
-        assert_eq!((said.contains("[yes/no]"), said.contains("is logged out")), (asks, ended), "{said}");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(text.contains(&named), "{text}");
+        assert_eq!((text.contains("[yes/no]"), text.contains("is logged out")), (asks, ended), "{text}");
         let expected = if ended { CKR_USER_NOT_LOGGED_IN } else { CKR_OK };
-        assert_eq!(bob.number("sign 0"), expected);
+        assert_eq!(bob.request_number("sign 0"), expected);
     }
-    bob.end();
+    bob.finish();
 }

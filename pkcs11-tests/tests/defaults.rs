@@ -20,24 +20,24 @@ use std::sync::OnceLock;
 
 /// A user's session on a token.
 #[derive(Clone, Copy)]
-struct At {
+struct UserSession {
     module: &'static Module,
     session: CK_SESSION_HANDLE,
 }
 
-struct Place {
+struct DefaultsFixture {
     /// A Strongroom slot without the `defaults` setting.
-    own: At,
-    softhsm2: At,
-    cloudhsm: At,
+    native: UserSession,
+    softhsm2: UserSession,
+    cloudhsm: UserSession,
     /// SoftHSM2 itself.
-    real_softhsm2: At,
+    real_softhsm2: UserSession,
     config: PathBuf,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 /// Initialises a token with a user, and logs that user in.
-fn new_token(module: &'static Module, slot: CK_SLOT_ID) -> At {
+fn new_token(module: &'static Module, slot: CK_SLOT_ID) -> UserSession {
     let (pin, length, mut label) = (SO_PIN.as_ptr().cast_mut(), SO_PIN.len() as CK_ULONG, [b' '; 32]);
     check(call!(module, C_InitToken, slot, pin, length, label.as_mut_ptr())).expect("C_InitToken");
     let mut session = 0;
@@ -46,16 +46,16 @@ fn new_token(module: &'static Module, slot: CK_SLOT_ID) -> At {
     module.init_pin(session, PIN).expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("user");
-    At { module, session }
+    UserSession { module, session }
 }
 
-fn loaded(library: &Path) -> &'static Module {
+fn load_module(library: &Path) -> &'static Module {
     Box::leak(Box::new(Module::load_from(library)))
 }
 
-fn place() -> &'static Place {
-    static PLACE: OnceLock<Place> = OnceLock::new();
-    PLACE.get_or_init(|| {
+fn shared_fixture() -> &'static DefaultsFixture {
+    static FIXTURE: OnceLock<DefaultsFixture> = OnceLock::new();
+    FIXTURE.get_or_init(|| {
         let folder = tempfile::tempdir().expect("temporary folder");
         let config = folder.path().join("config.toml");
         let slot = |id: usize, more: &str| {
@@ -69,36 +69,36 @@ fn place() -> &'static Place {
         let library = pkcs11_tests::softhsm2(folder.path());
         // SAFETY: every test in this file blocks until this fixture is initialised.
         unsafe { std::env::set_var("SOFTHSM2_CONF", folder.path().join("softhsm2.conf")) };
-        let (ours, theirs) = (loaded(&pkcs11_tests::module_path()), loaded(library));
+        let (ours, theirs) = (load_module(&pkcs11_tests::module_path()), load_module(library));
         ours.initialize(&config).expect("C_Initialize");
         check(call!(theirs, C_Initialize, null_mut())).expect("C_Initialize of SoftHSM2");
-        Place {
-            own: new_token(ours, 0),
+        DefaultsFixture {
+            native: new_token(ours, 0),
             softhsm2: new_token(ours, 1),
             cloudhsm: new_token(ours, 2),
             real_softhsm2: new_token(theirs, 0),
             config,
-            _folder: folder,
+            _directory: folder,
         }
     })
 }
 
 /// Returns a template with only the class and the key type.
-fn of(class: CK_OBJECT_CLASS, key_type: CK_KEY_TYPE) -> Vec<Attribute> {
+fn key_template(class: CK_OBJECT_CLASS, key_type: CK_KEY_TYPE) -> Vec<Attribute> {
     vec![number(CKA_CLASS, class), number(CKA_KEY_TYPE, key_type)]
 }
 
-impl At {
+impl UserSession {
     fn flag(&self, key: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Option<bool> {
         self.module.attribute(self.session, key, kind).ok().map(|value| value == [CK_TRUE])
     }
 
-    fn read(&self, key: CK_OBJECT_HANDLE, kinds: &[CK_ATTRIBUTE_TYPE]) -> Vec<Attribute> {
+    fn read_attributes(&self, key: CK_OBJECT_HANDLE, kinds: &[CK_ATTRIBUTE_TYPE]) -> Vec<Attribute> {
         let value = |kind| self.module.attribute(self.session, key, kind).expect("a value");
         kinds.iter().map(|kind| bytes(*kind, &value(*kind))).collect()
     }
 
-    fn aes(&self, more: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
+    fn generate_aes(&self, more: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
         self.generate(CKM_AES_KEY_GEN, more)
     }
 

@@ -7,7 +7,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{Module, RW, SO_PIN, call, cheap_config, make_user, tool_path};
+use pkcs11_tests::{Module, RW, SO_PIN, call, cheap_config, create_crypto_user, tool_path};
 use rusqlite::Connection;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -26,21 +26,21 @@ fn role_user() {
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, ALICE.as_bytes()).expect("alice");
     let named = |label: &str| module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("find");
-    role::play(|word, label| match word {
+    role::serve_requests(|word, label| match word {
         "make" => {
             let key = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
             let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), yes(CKA_TOKEN)];
             let own = [
                 bytes(CKA_LABEL, label.as_bytes()),
-                bytes(CKA_ID, &id(label)),
-                bytes(CKA_VALUE, &value(label)),
+                bytes(CKA_ID, &key_id(label)),
+                bytes(CKA_VALUE, &key_value(label)),
             ];
             module.create(session, &[&key[..], &open, &own].concat()).expect("key").to_string()
         }
         "read" => {
             let found = named(label);
             let read = found.first().map(|key| module.attribute(session, *key, CKA_VALUE));
-            read.map_or("gone".to_owned(), |read| (read == Ok(value(label))).to_string())
+            read.map_or("gone".to_owned(), |read| (read == Ok(key_value(label))).to_string())
         }
         "destroy" => module.destroy(session, named(label)[0]).err().unwrap_or(CKR_OK).to_string(),
         other => panic!("{other}"),
@@ -48,16 +48,16 @@ fn role_user() {
 }
 
 /// The bytes of a key, computed from its label. They are unlike anything else in the files.
-fn value(label: &str) -> Vec<u8> {
+fn key_value(label: &str) -> Vec<u8> {
     label.bytes().cycle().take(640).enumerate().map(|(at, byte)| byte ^ (at * 7 % 251) as u8).collect()
 }
 
-fn id(label: &str) -> Vec<u8> {
-    value(label).iter().rev().take(20).map(|byte| byte ^ 0x55).collect()
+fn key_id(label: &str) -> Vec<u8> {
+    key_value(label).iter().rev().take(20).map(|byte| byte ^ 0x55).collect()
 }
 
 /// Creates a token with the user alice, and returns the path of its file.
-fn token(config: &Path) -> PathBuf {
+fn create_token(config: &Path) -> PathBuf {
     let made = Command::new(tool_path())
         .args(["cluster", "activate", "--label", "test", "--config"])
         .arg(config)
@@ -65,7 +65,7 @@ fn token(config: &Path) -> PathBuf {
         .output()
         .expect("strongroom");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    make_user(config, "alice", b"alice-9876");
+    create_crypto_user(config, "alice", b"alice-9876");
     config.with_file_name("token.db")
 }
 
@@ -75,7 +75,7 @@ fn strongroom(config: &Path, arguments: &[&str]) -> Output {
     command.output().expect("strongroom")
 }
 
-fn files(file: &Path) -> Vec<u8> {
+fn read_database_files(file: &Path) -> Vec<u8> {
     let mut all = Vec::new();
     for suffix in ["", "-wal", "-shm"] {
         let mut path = file.to_owned().into_os_string();
@@ -88,61 +88,62 @@ fn files(file: &Path) -> Vec<u8> {
 /// The traces that objects leave in the files: their encrypted bodies, data keys, index terms and plaintext key values.
 struct Traces(Vec<(&'static str, Vec<u8>)>);
 
-const WINDOW: usize = 16;
+const MATCH_LENGTH: usize = 16;
 
 impl Traces {
     /// Collects the traces of the objects that are not in `before`. Index terms that earlier objects share (such as the
     /// class, or the key type for the same owner) are excluded.
-    fn of_new(file: &Path, before: &Objects, labels: &[&str]) -> Traces {
+    fn of_new_objects(file: &Path, before: &ObjectIds, labels: &[&str]) -> Traces {
         let connection = Connection::open(file).expect("the file");
         let mut traces = Vec::new();
-        for object in objects(file).iter().filter(|object| !before.contains(object)) {
+        for object in object_ids(file).iter().filter(|object| !before.contains(object)) {
             for (name, query) in [
                 ("body", "SELECT body FROM records WHERE id = ?"),
                 ("element", "SELECT element FROM records WHERE id = ?"),
                 ("data key", "SELECT wrapped FROM keys WHERE object = ?"),
                 ("term", "SELECT term FROM terms WHERE object = ?"),
             ] {
-                traces.extend(column(&connection, query, object).into_iter().map(|bytes| (name, bytes)));
+                traces
+                    .extend(query_column(&connection, query, object).into_iter().map(|bytes| (name, bytes)));
             }
         }
         for object in before {
-            let common = column(&connection, "SELECT term FROM terms WHERE object = ?", object);
+            let common = query_column(&connection, "SELECT term FROM terms WHERE object = ?", object);
             traces.retain(|(_, bytes)| !common.contains(bytes));
         }
         assert!(traces.len() >= 5 * labels.len(), "{} traces of {} keys", traces.len(), labels.len());
         for label in labels {
-            traces.extend([("value", value(label)), ("id", id(label))]);
+            traces.extend([("value", key_value(label)), ("id", key_id(label))]);
         }
         Traces(traces)
     }
 
     /// The kinds of traces that are still in the files.
-    fn left(&self, file: &Path) -> Vec<&str> {
+    fn remaining(&self, file: &Path) -> Vec<&str> {
         let mut wanted = HashMap::new();
         for (name, piece) in &self.0 {
-            wanted.extend(piece.windows(WINDOW).map(|window| (window, *name)));
+            wanted.extend(piece.windows(MATCH_LENGTH).map(|window| (window, *name)));
         }
-        let heap = files(file);
+        let heap = read_database_files(file);
         let mut found: Vec<_> =
-            heap.windows(WINDOW).filter_map(|window| wanted.get(window).copied()).collect();
+            heap.windows(MATCH_LENGTH).filter_map(|window| wanted.get(window).copied()).collect();
         found.sort_unstable();
         found.dedup();
         found
     }
 }
 
-fn column(connection: &Connection, query: &str, object: &[u8]) -> Vec<Vec<u8>> {
+fn query_column(connection: &Connection, query: &str, object: &[u8]) -> Vec<Vec<u8>> {
     let mut statement = connection.prepare(query).expect("query");
     let rows = statement.query_map([object], |row| row.get(0)).expect("rows");
     rows.map(|row| row.expect("bytes")).collect()
 }
 
-type Objects = Vec<Vec<u8>>;
+type ObjectIds = Vec<Vec<u8>>;
 
 /// Returns the IDs of all objects. Ownerless records are skipped: they hold the restrictions that owners set on a key,
 /// outlive it on purpose, and contain none of its data.
-fn objects(file: &Path) -> Objects {
+fn object_ids(file: &Path) -> ObjectIds {
     let connection = Connection::open(file).expect("the file");
     let query = "SELECT id FROM records WHERE kind = 3 AND owner != x'ffffffffffffffffffffffffffffffff'";
     let mut statement = connection.prepare(query).expect("query");
@@ -151,88 +152,88 @@ fn objects(file: &Path) -> Objects {
 }
 
 /// The kinds of traces expected before deletion: ciphertexts and index terms, never plaintext key values.
-const SEALED: [&str; 4] = ["body", "data key", "element", "term"];
+const ENCRYPTED_TRACES: [&str; 4] = ["body", "data key", "element", "term"];
 
 #[test]
-fn nothing_is_left_of_a_deleted_key() {
+fn deleted_key_leaves_no_trace_on_disk() {
     let (_folder, config) = cheap_config();
-    let file = token(&config);
+    let file = create_token(&config);
     let (mut owner, mut other) = (Role::start(&config, "role_user"), Role::start(&config, "role_user"));
     for label in ["stays-1", "stays-2", "stays-3"] {
-        owner.ask(&format!("make {label}"));
+        owner.request(&format!("make {label}"));
     }
-    let before = objects(&file);
+    let before = object_ids(&file);
     let labels = ["by-module", "by-other", "by-command", "renewed"];
     for label in labels {
-        owner.ask(&format!("make {label}"));
-        assert_eq!(other.ask(&format!("read {label}")), "true", "another process has it open");
+        owner.request(&format!("make {label}"));
+        assert_eq!(other.request(&format!("read {label}")), "true", "another process has it open");
     }
     // Rotation re-encrypts the key, so its earlier ciphertext must be erased too.
-    let all = Traces::of_new(&file, &before, &labels);
-    assert_eq!(all.left(&file), SEALED);
+    let all = Traces::of_new_objects(&file, &before, &labels);
+    assert_eq!(all.remaining(&file), ENCRYPTED_TRACES);
     let rotated = strongroom(&config, &["key", "rotate", "renewed"]);
     assert!(rotated.status.success(), "{}", String::from_utf8_lossy(&rotated.stderr));
-    let again = Traces::of_new(&file, &before, &labels);
-    assert_eq!(owner.number("destroy by-module"), CKR_OK);
-    assert_eq!(other.number("destroy by-other"), CKR_OK);
+    let again = Traces::of_new_objects(&file, &before, &labels);
+    assert_eq!(owner.request_number("destroy by-module"), CKR_OK);
+    assert_eq!(other.request_number("destroy by-other"), CKR_OK);
     let refused = strongroom(&config, &["key", "delete", "by-command"]);
     assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--yes"));
     for label in ["by-command", "renewed"] {
         let deleted = strongroom(&config, &["key", "delete", label, "--yes"]);
         assert!(deleted.status.success(), "{}", String::from_utf8_lossy(&deleted.stderr));
     }
-    assert_eq!((all.left(&file), again.left(&file)), (vec![], vec![]));
+    assert_eq!((all.remaining(&file), again.remaining(&file)), (vec![], vec![]));
     for label in labels {
         assert_eq!(
-            (owner.ask(&format!("read {label}")), other.ask(&format!("read {label}"))),
+            (owner.request(&format!("read {label}")), other.request(&format!("read {label}"))),
             ("gone".into(), "gone".into())
         );
     }
-    assert_eq!(owner.ask("read stays-2"), "true");
-    owner.end();
-    other.end();
-    assert_eq!((all.left(&file), again.left(&file)), (vec![], vec![]));
+    assert_eq!(owner.request("read stays-2"), "true");
+    owner.finish();
+    other.finish();
+    assert_eq!((all.remaining(&file), again.remaining(&file)), (vec![], vec![]));
     assert!(strongroom(&config, &["verify"]).status.success());
 }
 
 /// An open read transaction keeps a deleted key's pages in the files. After it ends, the traces are erased as soon as
 /// the deleting process next accesses the file, or exits.
 #[test]
-fn a_reader_delays_it_and_no_more() {
+fn open_reader_only_delays_erasure() {
     let (_folder, config) = cheap_config();
-    let file = token(&config);
+    let file = create_token(&config);
     let mut owner = Role::start(&config, "role_user");
-    let before = objects(&file);
-    owner.ask("make by-module");
-    let traces = Traces::of_new(&file, &before, &["by-module"]);
+    let before = object_ids(&file);
+    owner.request("make by-module");
+    let traces = Traces::of_new_objects(&file, &before, &["by-module"]);
     let reader = Connection::open(&file).expect("the file");
     let begin = || {
         reader.execute_batch("BEGIN; SELECT count(*) FROM records;").expect("a reader");
     };
     begin();
-    assert_eq!(owner.number("destroy by-module"), CKR_OK);
-    assert_eq!(traces.left(&file), SEALED, "the reader still needs it");
+    assert_eq!(owner.request_number("destroy by-module"), CKR_OK);
+    assert_eq!(traces.remaining(&file), ENCRYPTED_TRACES, "the reader still needs it");
     reader.execute_batch("COMMIT").expect("its end");
     // The module waits at least 50 ms before it retries the erasure.
     std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(owner.ask("read by-module"), "gone");
-    assert_eq!(traces.left(&file), [""; 0]);
-    owner.ask("make by-command");
-    let traces = Traces::of_new(&file, &before, &["by-command"]);
+    assert_eq!(owner.request("read by-module"), "gone");
+    assert_eq!(traces.remaining(&file), [""; 0]);
+    owner.request("make by-command");
+    let traces = Traces::of_new_objects(&file, &before, &["by-command"]);
     // Before it exits, a command waits up to a second for readers. This reader takes a third of that.
     begin();
     let deleting = std::thread::spawn({
         let config = config.clone();
         move || strongroom(&config, &["key", "delete", "by-command", "--yes"])
     });
-    while !deleting.is_finished() && objects(&file).len() > before.len() {
+    while !deleting.is_finished() && object_ids(&file).len() > before.len() {
         std::thread::sleep(Duration::from_millis(5));
     }
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(traces.left(&file), SEALED);
+    assert_eq!(traces.remaining(&file), ENCRYPTED_TRACES);
     reader.execute_batch("COMMIT").expect("its end");
     let deleted = deleting.join().expect("the command");
     assert!(deleted.status.success(), "{}", String::from_utf8_lossy(&deleted.stderr));
-    assert_eq!(traces.left(&file), [""; 0]);
-    owner.end();
+    assert_eq!(traces.remaining(&file), [""; 0]);
+    owner.finish();
 }

@@ -3,22 +3,24 @@
 //! that would otherwise be sensitive.
 
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::{HKDF, chain, counter, data, derived_length, field, kdf, sp800_108};
+use pkcs11_tests::derivation::{
+    HKDF, counter, data, derived_length, field, iteration_variable, kdf, sp800_108,
+};
 use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
 use pkcs11_tests::params::{mechanism, with};
-use pkcs11_tests::{Fixture, Module, Result, call, check, loosened as fixture};
+use pkcs11_tests::{Fixture, Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
 const SP800_108: [CK_MECHANISM_TYPE; 3] =
     [CKM_SP800_108_COUNTER_KDF, CKM_SP800_108_FEEDBACK_KDF, CKM_SP800_108_DOUBLE_PIPELINE_KDF];
 
-fn at() -> (&'static Fixture, &'static Module, CK_SESSION_HANDLE) {
+fn open_session() -> (&'static Fixture, &'static Module, CK_SESSION_HANDLE) {
     let fixture = fixture();
     (fixture, &fixture.module, fixture.open())
 }
 
 /// Creates a base key with a known value.
-fn base(session: CK_SESSION_HANDLE, more: &[Attribute]) -> CK_OBJECT_HANDLE {
+fn create_base_key(session: CK_SESSION_HANDLE, more: &[Attribute]) -> CK_OBJECT_HANDLE {
     let known = [
         number(CKA_CLASS, CKO_SECRET_KEY),
         number(CKA_KEY_TYPE, CKK_GENERIC_SECRET),
@@ -28,9 +30,9 @@ fn base(session: CK_SESSION_HANDLE, more: &[Attribute]) -> CK_OBJECT_HANDLE {
     fixture().module.create(session, &[&known[..], more].concat()).expect("base key")
 }
 
-const LENGTH: CK_ULONG = 32;
+const KEY_LENGTH: CK_ULONG = 32;
 
-fn flags(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> [bool; 4] {
+fn protection_flags(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> [bool; 4] {
     [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE]
         .map(|kind| module.attribute(session, key, kind) == Ok(vec![CK_TRUE]))
 }
@@ -39,9 +41,9 @@ fn flags(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> 
 /// base key, and keys from HKDF are like new keys. CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE can only be
 /// inherited.
 #[test]
-fn what_keys_inherit() {
-    let (_, module, session) = at();
-    let length = number(CKA_VALUE_LEN, LENGTH);
+fn derived_keys_inherit_protection_flags() {
+    let (_, module, session) = open_session();
+    let length = number(CKA_VALUE_LEN, KEY_LENGTH);
     let made = |attributes: &[Attribute]| {
         let all = [attributes, &[length.clone(), yes(CKA_DERIVE)]].concat();
         module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &all).expect("base key")
@@ -58,7 +60,7 @@ fn what_keys_inherit() {
                 base,
                 &[more, std::slice::from_ref(&length)].concat(),
             );
-            flags(module, session, key.expect("derive"))
+            protection_flags(module, session, key.expect("derive"))
         };
         assert_eq!(derive(closed, &[]), [true, false, true, true], "{kind:#x}");
         assert_eq!(derive(closed, &loose), [false, true, false, false], "{kind:#x}");
@@ -72,8 +74,8 @@ fn what_keys_inherit() {
 
 /// OpenSSL's provider imports the secrets for HKDF in this way, and reads the keys that are derived from them.
 #[test]
-fn secrets_that_a_program_brings_are_open() {
-    let (_, module, session) = at();
+fn imported_session_secrets_are_readable_by_default() {
+    let (_, module, session) = open_session();
     let protection = |key| {
         [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE]
             .map(|kind| module.attribute(session, key, kind) == Ok(vec![CK_TRUE]))
@@ -81,25 +83,33 @@ fn secrets_that_a_program_brings_are_open() {
     // Attributes that request no protection do not make the key sensitive.
     let open = [&[][..], &[no(CKA_SENSITIVE)], &[yes(CKA_EXTRACTABLE)], &[no(CKA_WRAP_WITH_TRUSTED)]];
     for template in open {
-        assert_eq!(protection(base(session, template)), [false, true, true]);
+        assert_eq!(protection(create_base_key(session, template)), [false, true, true]);
     }
-    assert_eq!(protection(base(session, &[no(CKA_EXTRACTABLE)])), [true, false, true]);
-    assert_eq!(protection(base(session, &[yes(CKA_SENSITIVE)])), [true, false, true], "whoever says more");
-    assert_eq!(protection(base(session, &[yes(CKA_TOKEN)])), [true, false, true], "and what stays");
+    assert_eq!(protection(create_base_key(session, &[no(CKA_EXTRACTABLE)])), [true, false, true]);
+    assert_eq!(
+        protection(create_base_key(session, &[yes(CKA_SENSITIVE)])),
+        [true, false, true],
+        "whoever says more"
+    );
+    assert_eq!(
+        protection(create_base_key(session, &[yes(CKA_TOKEN)])),
+        [true, false, true],
+        "and what stays"
+    );
 }
 
 /// CKA_DERIVE_TEMPLATE lets an owner restrict derived keys. A caller cannot request less protection, a shorter key (to
 /// guess it byte by byte), or a data object instead of a key.
 #[test]
-fn an_owner_can_keep_derived_keys_closed() {
-    let (_, module, session) = at();
-    let imposed = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, LENGTH)];
+fn derive_template_restricts_derived_keys() {
+    let (_, module, session) = open_session();
+    let imposed = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, KEY_LENGTH)];
     let inner = template(&imposed);
-    let key = base(session, &[nested(CKA_DERIVE_TEMPLATE, &inner)]);
+    let key = create_base_key(session, &[nested(CKA_DERIVE_TEMPLATE, &inner)]);
     for kind in SP800_108.into_iter().chain([CKM_HKDF_DERIVE]) {
         let derive = |more: &[Attribute]| module.derive(session, mechanism(kind), key, more);
         let derived = derive(&[]).expect("as the template says");
-        assert_eq!(flags(module, session, derived)[..2], [true, false], "{kind:#x}");
+        assert_eq!(protection_flags(module, session, derived)[..2], [true, false], "{kind:#x}");
         for loose in [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 1)] {
             assert_eq!(derive(&[loose]), Err(CKR_TEMPLATE_INCONSISTENT), "{kind:#x}");
         }
@@ -107,17 +117,17 @@ fn an_owner_can_keep_derived_keys_closed() {
     let data = module.derive(session, mechanism(CKM_HKDF_DATA), key, &[]);
     assert_eq!(data, Err(CKR_TEMPLATE_INCONSISTENT));
     let listed = [CKM_HKDF_DERIVE].map(CK_ULONG::to_ne_bytes).concat();
-    let only = base(session, &[bytes(CKA_ALLOWED_MECHANISMS, &listed)]);
-    let length = [number(CKA_VALUE_LEN, LENGTH)];
+    let only = create_base_key(session, &[bytes(CKA_ALLOWED_MECHANISMS, &listed)]);
+    let length = [number(CKA_VALUE_LEN, KEY_LENGTH)];
     assert_eq!(module.derive(session, mechanism(CKM_HKDF_DATA), only, &length), Err(CKR_MECHANISM_INVALID));
 }
 
 #[test]
 fn derived_data_is_as_private_as_its_key() {
-    let (_, module, session) = at();
-    let length = number(CKA_VALUE_LEN, LENGTH);
+    let (_, module, session) = open_session();
+    let length = number(CKA_VALUE_LEN, KEY_LENGTH);
     for private in [CK_TRUE, CK_FALSE] {
-        let key = base(session, &[bytes(CKA_PRIVATE, &[private])]);
+        let key = create_base_key(session, &[bytes(CKA_PRIVATE, &[private])]);
         let data = module
             .derive(session, mechanism(CKM_HKDF_DATA), key, std::slice::from_ref(&length))
             .expect("data");
@@ -130,11 +140,12 @@ fn derived_data_is_as_private_as_its_key() {
 
 /// HKDF gives the same result whether the salt is passed as bytes or as a key. A salt key needs CKA_DERIVE.
 #[test]
-fn keys_as_inputs() {
-    let (_, module, session) = at();
-    let (key, salt) = (base(session, &[]), [9u8; 20]);
-    let hkdf =
-        |params: CK_HKDF_PARAMS| module.derived_value(session, with(CKM_HKDF_DERIVE, params), key, LENGTH);
+fn keys_can_be_kdf_inputs() {
+    let (_, module, session) = open_session();
+    let (key, salt) = (create_base_key(session, &[]), [9u8; 20]);
+    let hkdf = |params: CK_HKDF_PARAMS| {
+        module.derived_value(session, with(CKM_HKDF_DERIVE, params), key, KEY_LENGTH)
+    };
     let by_bytes = CK_HKDF_PARAMS {
         ulSaltType: CKF_HKDF_SALT_DATA,
         pSalt: Box::leak(Box::new(salt)).as_mut_ptr(),
@@ -159,18 +170,18 @@ fn keys_as_inputs() {
     assert_eq!(hkdf(by_key(module.aes(session))), Err(CKR_KEY_TYPE_INCONSISTENT));
 
     let input = |handle: CK_OBJECT_HANDLE| {
-        let fields = [chain(), field(CK_SP800_108_KEY_HANDLE, handle)];
+        let fields = [iteration_variable(), field(CK_SP800_108_KEY_HANDLE, handle)];
         let with = sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_SHA256_HMAC, &fields, b"");
-        module.derived_value(session, with, key, LENGTH)
+        module.derived_value(session, with, key, KEY_LENGTH)
     };
-    let plain = [chain(), data(&salt)];
+    let plain = [iteration_variable(), data(&salt)];
     let with = sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_SHA256_HMAC, &plain, b"");
-    assert_eq!(input(salt_key(yes(CKA_DERIVE))), module.derived_value(session, with, key, LENGTH));
+    assert_eq!(input(salt_key(yes(CKA_DERIVE))), module.derived_value(session, with, key, KEY_LENGTH));
     assert_eq!(input(0xffff), Err(CKR_KEY_HANDLE_INVALID));
 }
 
 /// Derives a first key, and one more for each template in `more`, in counter mode. Their handles go into `handles`.
-fn several(
+fn derive_multiple_keys(
     session: CK_SESSION_HANDLE,
     first: &[Attribute],
     more: &[Vec<Attribute>],
@@ -194,10 +205,10 @@ fn several(
     };
     // The parameter is leaked, but the lists that it points to are valid only until this function returns.
     let with = with(CKM_SP800_108_COUNTER_KDF, params);
-    fixture().module.derive(session, with, base(session, &[]), first)
+    fixture().module.derive(session, with, create_base_key(session, &[]), first)
 }
 
-fn readable(length: CK_ULONG) -> Vec<Attribute> {
+fn readable_template(length: CK_ULONG) -> Vec<Attribute> {
     vec![number(CKA_VALUE_LEN, length), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]
 }
 
@@ -205,30 +216,31 @@ fn readable(length: CK_ULONG) -> Vec<Attribute> {
 /// template is invalid.
 #[test]
 fn several_keys_from_one_call() {
-    let (_, module, session) = at();
+    let (_, module, session) = open_session();
     let mut handles = [0; 2];
-    let more = [readable(16), readable(48)];
-    let first = several(session, &readable(48), &more, &mut handles).expect("three keys");
+    let more = [readable_template(16), readable_template(48)];
+    let first =
+        derive_multiple_keys(session, &readable_template(48), &more, &mut handles).expect("three keys");
     let value = |key| module.attribute(session, key, CKA_VALUE).expect("value");
     // The same key stream, derived in one piece. Its blocks are 32 bytes long.
     let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), data(b"label")];
     let with = sp800_108(CKM_SP800_108_COUNTER_KDF, CKM_SHA256_HMAC, &fields, b"");
-    let stream = module.derived_value(session, with, base(session, &[]), 160).expect("derive");
+    let stream = module.derived_value(session, with, create_base_key(session, &[]), 160).expect("derive");
     assert_eq!(value(first), stream[..48]);
     assert_eq!(value(handles[0]), stream[64..80]);
     assert_eq!(value(handles[1]), stream[96..144]);
 
     let named = bytes(CKA_LABEL, b"all or none");
-    let label = |wrong: Attribute| [readable(16), vec![wrong]].concat();
+    let label = |wrong: Attribute| [readable_template(16), vec![wrong]].concat();
     for (wrong, code) in [
         (label(yes(CKA_LOCAL)), CKR_ATTRIBUTE_READ_ONLY),
         (label(number(CKA_KEY_TYPE, CKK_RSA)), CKR_ATTRIBUTE_VALUE_INVALID),
         (vec![no(CKA_SENSITIVE)], CKR_TEMPLATE_INCOMPLETE),
-        ([readable(17), vec![number(CKA_KEY_TYPE, CKK_AES)]].concat(), CKR_ATTRIBUTE_VALUE_INVALID),
+        ([readable_template(17), vec![number(CKA_KEY_TYPE, CKK_AES)]].concat(), CKR_ATTRIBUTE_VALUE_INVALID),
     ] {
-        let first = [readable(48), vec![named.clone()]].concat();
+        let first = [readable_template(48), vec![named.clone()]].concat();
         let mut handles = [77, 77];
-        let made = several(session, &first, &[readable(16), wrong], &mut handles);
+        let made = derive_multiple_keys(session, &first, &[readable_template(16), wrong], &mut handles);
         assert_eq!((made, handles), (Err(code), [77, 0]), "{code:#x}");
     }
     assert_eq!(module.find(session, &[named]), Ok(vec![]));
@@ -236,11 +248,11 @@ fn several_keys_from_one_call() {
 
 /// Parameters with a missing, forbidden or invalid field are rejected.
 #[test]
-fn wrong_parameters() {
-    let (_, module, session) = at();
-    let key = base(session, &[]);
+fn invalid_parameters_are_rejected() {
+    let (_, module, session) = open_session();
+    let key = create_base_key(session, &[]);
     let refused = |with: CK_MECHANISM, why: &str| {
-        let made = module.derived_value(session, with, key, LENGTH);
+        let made = module.derived_value(session, with, key, KEY_LENGTH);
         assert_eq!(made, Err(CKR_MECHANISM_PARAM_INVALID), "{why}");
     };
     let iteration = || counter(CK_SP800_108_ITERATION_VARIABLE, 32);
@@ -249,7 +261,7 @@ fn wrong_parameters() {
     let sha = CKM_SHA256_HMAC;
     refused(counted(sha, &[data(b"x")]), "no iteration variable");
     refused(counted(sha, &[iteration(), iteration()]), "two of them");
-    refused(counted(sha, &[chain()]), "one without a format");
+    refused(counted(sha, &[iteration_variable()]), "one without a format");
     refused(counted(sha, &[iteration(), counter(CK_SP800_108_COUNTER, 8)]), "a second counter");
     refused(counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, 12)]), "half a byte");
     refused(counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, 0)]), "no byte");
@@ -269,7 +281,7 @@ fn wrong_parameters() {
     for kind in [CKM_SP800_108_FEEDBACK_KDF, CKM_SP800_108_DOUBLE_PIPELINE_KDF] {
         refused(sp800_108(kind, sha, &[iteration()], b""), "a counter for a chain");
         let two = counter(CK_SP800_108_COUNTER, 8);
-        refused(sp800_108(kind, sha, &[chain(), two, two], b""), "two counters");
+        refused(sp800_108(kind, sha, &[iteration_variable(), two, two], b""), "two counters");
     }
     // A counter or a length that does not fit its field, and the PRF of another kind of key.
     let derive = |with, length| module.derived_value(session, with, key, length);
@@ -293,11 +305,12 @@ fn wrong_parameters() {
 
 /// Both structures for PBKDF2 give the same key. The PRFs are those of RFC 8018 only.
 #[test]
-fn passwords() {
-    let (_, module, session) = at();
+fn pbkdf2_accepts_both_parameter_structures() {
+    let (_, module, session) = open_session();
     let make = |with| {
         let attributes = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), number(CKA_VALUE_LEN, 20)];
-        let key = module.generate_with(session, with, &[&attributes[..], &readable(20)[1..]].concat())?;
+        let key =
+            module.generate_with(session, with, &[&attributes[..], &readable_template(20)[1..]].concat())?;
         module.attribute(session, key, CKA_VALUE)
     };
     let newer = kdf(CKM_PKCS5_PBKD2, b"password");

@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 const NOBODY: u32 = 65534;
 const OK: &str = "0x0";
 
-fn code(answer: pkcs11_tests::Result<()>) -> String {
+fn format_result(answer: pkcs11_tests::Result<()>) -> String {
     format!("{:#x}", answer.err().unwrap_or(CKR_OK))
 }
 
-fn said(code: CK_RV) -> String {
+fn format_code(code: CK_RV) -> String {
     format!("{code:#x}")
 }
 
-fn make_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> pkcs11_tests::Result<()> {
+fn generate_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> pkcs11_tests::Result<()> {
     let uses = [CKA_TOKEN, CKA_PRIVATE, CKA_SIGN].map(yes);
     let named = [number(CKA_VALUE_LEN, 32), bytes(CKA_LABEL, label.as_bytes())];
     module.generate(session, CKM_AES_KEY_GEN, &[&uses[..], &named].concat()).map(drop)
@@ -44,13 +44,13 @@ fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> p
 fn role_client() {
     let module = Module::load();
     let (mut session, mut keys) = (0, HashMap::new());
-    role::play(|word, rest| match word {
+    role::serve_requests(|word, rest| match word {
         "as" => {
             let user = rest.parse().expect("a user's number");
             // SAFETY: plain system calls; no other thread of this process is doing any work.
-            said(unsafe { libc::setgid(user) | libc::setuid(user) } as CK_RV)
+            format_code(unsafe { libc::setgid(user) | libc::setuid(user) } as CK_RV)
         }
-        "login" => code((|| {
+        "login" => format_result((|| {
             if session == 0 {
                 let _ = call!(module, C_Initialize, null_mut());
                 session = module.session(RW)?;
@@ -58,7 +58,7 @@ fn role_client() {
             let _ = call!(module, C_Logout, session);
             module.login(session, CKU_USER, rest.as_bytes())
         })()),
-        "sign" => code((|| {
+        "sign" => format_result((|| {
             let label = bytes(CKA_LABEL, rest.as_bytes());
             let key = match keys.get(rest) {
                 Some(key) => *key,
@@ -67,17 +67,17 @@ fn role_client() {
             keys.insert(rest.to_owned(), key);
             sign(&module, session, key)
         })()),
-        "make" => code(make_key(&module, session, rest)),
+        "make" => format_result(generate_key(&module, session, rest)),
         other => panic!("{other}?"),
     });
 }
 
 /// Repeats the request until it returns `expected`. Fails if the client never sees the change.
-fn hears(client: &mut Role, words: &str, expected: CK_RV) {
+fn wait_for_code(client: &mut Role, words: &str, expected: CK_RV) {
     let began = Instant::now();
     loop {
-        let answer = client.ask(words);
-        if answer == said(expected) {
+        let answer = client.request(words);
+        if answer == format_code(expected) {
             return;
         }
         assert!(began.elapsed() < Duration::from_secs(20), "{words}: still {answer}");
@@ -86,25 +86,25 @@ fn hears(client: &mut Role, words: &str, expected: CK_RV) {
 }
 
 /// A closed token with a user and keys. The process has only one module, so only one fixture exists at a time.
-struct Place {
+struct DiskFixture {
     module: Module,
     folder: PathBuf,
     _turn: MutexGuard<'static, ()>,
 }
 
-impl Place {
-    fn new(folder: &Path, keys: &[&str]) -> Place {
+impl DiskFixture {
+    fn new(folder: &Path, keys: &[&str]) -> DiskFixture {
         let text = "[[slot]]\nid = 0\npath = \"token.db\"\nmax_failures = 4\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
         std::fs::write(folder.join("config.toml"), text).expect("configuration");
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = Place { module: Module::load(), folder: folder.to_owned(), _turn: turn };
-        place.module.initialize(&place.config()).expect("C_Initialize");
-        place.module.make_token();
-        let session = place.module.user();
-        keys.iter().for_each(|key| make_key(&place.module, session, key).expect("key"));
-        place.close();
-        place
+        let fixture = DiskFixture { module: Module::load(), folder: folder.to_owned(), _turn: turn };
+        fixture.module.initialize(&fixture.config()).expect("C_Initialize");
+        fixture.module.create_token();
+        let session = fixture.module.user();
+        keys.iter().for_each(|key| generate_key(&fixture.module, session, key).expect("key"));
+        fixture.close();
+        fixture
     }
 
     fn config(&self) -> PathBuf {
@@ -131,7 +131,7 @@ impl Place {
 
     /// Writes a configuration for the Unix user `nobody`, with a separate copy of the seal key and read access to the
     /// token.
-    fn for_nobody(&self) -> PathBuf {
+    fn read_only_user_config(&self) -> PathBuf {
         let theirs = self.folder.join("theirs");
         std::fs::create_dir(&theirs).expect("folder");
         let text = std::fs::read_to_string(self.config()).expect("configuration");
@@ -150,36 +150,36 @@ impl Place {
 }
 
 #[test]
-fn another_user_who_may_only_read_hears_of_every_change() {
+fn read_only_unix_user_sees_every_change() {
     let folder = tempfile::tempdir().expect("folder");
-    let place = Place::new(folder.path(), &["first", "second", "third", "last"]);
-    let mut reader = Role::start(&place.for_nobody(), "role_client");
-    assert_eq!(reader.ask(&format!("as {NOBODY}")), OK);
+    let fixture = DiskFixture::new(folder.path(), &["first", "second", "third", "last"]);
+    let mut reader = Role::start(&fixture.read_only_user_config(), "role_client");
+    assert_eq!(reader.request(&format!("as {NOBODY}")), OK);
     let pin = std::str::from_utf8(PIN).expect("text");
-    assert_eq!(reader.ask(&format!("login {pin}")), OK);
+    assert_eq!(reader.request(&format!("login {pin}")), OK);
     for key in ["first", "second", "third", "last"] {
-        assert_eq!(reader.ask(&format!("sign {key}")), OK, "{key}");
+        assert_eq!(reader.request(&format!("sign {key}")), OK, "{key}");
     }
     // Changes made by a process that opens the token, keeps it open, and then closes it.
-    let session = place.open();
-    place.destroy(session, "first");
-    hears(&mut reader, "sign first", CKR_KEY_HANDLE_INVALID);
-    place.destroy(session, "second");
-    hears(&mut reader, "sign second", CKR_KEY_HANDLE_INVALID);
-    place.module.set_pin(session, PIN, b"another-pin").expect("C_SetPIN");
-    assert_eq!(reader.ask(&format!("login {pin}")), said(CKR_PIN_INCORRECT));
-    assert_eq!(reader.ask("login another-pin"), OK);
-    assert_eq!(reader.ask("sign third"), OK);
-    place.module.set_pin(session, b"another-pin", PIN).expect("C_SetPIN");
-    place.close();
-    let session = place.open();
-    place.destroy(session, "third");
-    place.close();
-    hears(&mut reader, "sign third", CKR_KEY_HANDLE_INVALID);
-    assert_eq!(reader.ask(&format!("login {pin}")), OK);
-    assert_eq!(reader.ask("sign last"), OK);
-    assert_eq!(reader.ask("make new"), said(CKR_TOKEN_WRITE_PROTECTED));
-    reader.end();
+    let session = fixture.open();
+    fixture.destroy(session, "first");
+    wait_for_code(&mut reader, "sign first", CKR_KEY_HANDLE_INVALID);
+    fixture.destroy(session, "second");
+    wait_for_code(&mut reader, "sign second", CKR_KEY_HANDLE_INVALID);
+    fixture.module.set_pin(session, PIN, b"another-pin").expect("C_SetPIN");
+    assert_eq!(reader.request(&format!("login {pin}")), format_code(CKR_PIN_INCORRECT));
+    assert_eq!(reader.request("login another-pin"), OK);
+    assert_eq!(reader.request("sign third"), OK);
+    fixture.module.set_pin(session, b"another-pin", PIN).expect("C_SetPIN");
+    fixture.close();
+    let session = fixture.open();
+    fixture.destroy(session, "third");
+    fixture.close();
+    wait_for_code(&mut reader, "sign third", CKR_KEY_HANDLE_INVALID);
+    assert_eq!(reader.request(&format!("login {pin}")), OK);
+    assert_eq!(reader.request("sign last"), OK);
+    assert_eq!(reader.request("make new"), format_code(CKR_TOKEN_WRITE_PROTECTED));
+    reader.finish();
     for entry in std::fs::read_dir(folder.path()).expect("folder").flatten() {
         let theirs = entry.metadata().expect("entry").uid() == NOBODY;
         assert_eq!(theirs, entry.file_name() == "theirs", "{:?} is in the writers' way", entry.file_name());
@@ -187,29 +187,29 @@ fn another_user_who_may_only_read_hears_of_every_change() {
 }
 
 #[test]
-fn changes_that_a_user_may_not_read_close_the_token_to_them() {
+fn unreadable_wal_makes_the_token_unavailable() {
     let folder = tempfile::tempdir().expect("folder");
-    let place = Place::new(folder.path(), &["key"]);
+    let fixture = DiskFixture::new(folder.path(), &["key"]);
     // SQLite's WAL and WAL index are created with the token file's current mode.
-    let session = place.open();
-    make_key(&place.module, session, "another").expect("key");
-    let config = place.for_nobody();
+    let session = fixture.open();
+    generate_key(&fixture.module, session, "another").expect("key");
+    let config = fixture.read_only_user_config();
     let mut reader = Role::start(&config, "role_client");
-    assert_eq!(reader.ask(&format!("as {NOBODY}")), OK);
+    assert_eq!(reader.request(&format!("as {NOBODY}")), OK);
     let login = format!("login {}", std::str::from_utf8(PIN).expect("text"));
-    assert_eq!(reader.ask(&login), said(CKR_TOKEN_NOT_RECOGNIZED));
+    assert_eq!(reader.request(&login), format_code(CKR_TOKEN_NOT_RECOGNIZED));
     let log = std::fs::read_to_string(config.with_file_name("log")).expect("log");
     assert!(log.contains("token.db-wal: this user may not read it") && log.contains("chmod"), "{log}");
-    place.set_mode("token.db-wal", 0o644);
-    place.set_mode("token.db-shm", 0o644);
-    assert_eq!(reader.ask(&login), OK);
-    assert_eq!(reader.ask("sign another"), OK);
-    reader.end();
-    place.close();
+    fixture.set_mode("token.db-wal", 0o644);
+    fixture.set_mode("token.db-shm", 0o644);
+    assert_eq!(reader.request(&login), OK);
+    assert_eq!(reader.request("sign another"), OK);
+    reader.finish();
+    fixture.close();
 }
 
 /// Runs an ignored test of this file in a new mount namespace.
-fn among_own_mounts(name: &str) {
+fn run_in_mount_namespace(name: &str) {
     let ran = Command::new("unshare")
         .arg("--mount")
         .arg(std::env::current_exe().expect("this program"))
@@ -226,8 +226,8 @@ fn mount(arguments: &[&str], at: &Path) {
 }
 
 #[test]
-fn a_disk_may_become_writable_and_read_only_under_a_program() {
-    among_own_mounts("role_mounts");
+fn open_token_survives_read_only_and_writable_remounts() {
+    run_in_mount_namespace("role_mounts");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn role_mounts() {
     let folder = tempfile::tempdir().expect("folder");
     let (here, there) = (folder.path().join("here"), folder.path().join("there"));
     [&here, &there].iter().for_each(|folder| std::fs::create_dir(folder).expect("folder"));
-    let place = Place::new(&here, &["first", "second"]);
+    let fixture = DiskFixture::new(&here, &["first", "second"]);
     let show_read_only = || {
         mount(&["--bind", here.to_str().expect("path")], &there);
         mount(&["-o", "remount,bind,ro"], &there);
@@ -244,27 +244,27 @@ fn role_mounts() {
     show_read_only();
     let mut client = Role::start(&there.join("config.toml"), "role_client");
     let login = format!("login {}", std::str::from_utf8(PIN).expect("text"));
-    assert_eq!(client.ask(&login), OK);
-    assert_eq!(client.ask("sign first"), OK);
-    assert_eq!(client.ask("make new"), said(CKR_TOKEN_WRITE_PROTECTED));
-    let session = place.open();
-    place.destroy(session, "first");
-    hears(&mut client, "sign first", CKR_KEY_HANDLE_INVALID);
+    assert_eq!(client.request(&login), OK);
+    assert_eq!(client.request("sign first"), OK);
+    assert_eq!(client.request("make new"), format_code(CKR_TOKEN_WRITE_PROTECTED));
+    let session = fixture.open();
+    fixture.destroy(session, "first");
+    wait_for_code(&mut client, "sign first", CKR_KEY_HANDLE_INVALID);
     mount(&["-o", "remount,bind,rw"], &there);
-    assert_eq!(client.ask("make new"), OK);
-    assert_eq!(client.ask("sign new"), OK);
+    assert_eq!(client.request("make new"), OK);
+    assert_eq!(client.request("sign new"), OK);
     show_read_only();
-    assert_eq!(client.ask("make newer"), said(CKR_TOKEN_WRITE_PROTECTED));
-    assert_eq!(client.ask(&login), OK);
-    place.destroy(session, "new");
-    hears(&mut client, "sign new", CKR_KEY_HANDLE_INVALID);
-    assert_eq!(client.ask("sign second"), OK);
-    client.end();
-    place.close();
+    assert_eq!(client.request("make newer"), format_code(CKR_TOKEN_WRITE_PROTECTED));
+    assert_eq!(client.request(&login), OK);
+    fixture.destroy(session, "new");
+    wait_for_code(&mut client, "sign new", CKR_KEY_HANDLE_INVALID);
+    assert_eq!(client.request("sign second"), OK);
+    client.finish();
+    fixture.close();
 }
 
 /// Fills the disk to the last byte.
-fn fill(folder: &Path) {
+fn fill_disk(folder: &Path) {
     let mut file =
         std::fs::OpenOptions::new().append(true).create(true).open(folder.join("filler")).expect("file");
     for size in [1 << 20, 1 << 12, 1] {
@@ -273,8 +273,8 @@ fn fill(folder: &Path) {
 }
 
 #[test]
-fn a_full_disk_keeps_nobody_out_and_counts_wrong_passwords() {
-    among_own_mounts("role_full_disk");
+fn full_disk_allows_logins_and_counts_failures() {
+    run_in_mount_namespace("role_full_disk");
 }
 
 #[test]
@@ -282,16 +282,16 @@ fn a_full_disk_keeps_nobody_out_and_counts_wrong_passwords() {
 fn role_full_disk() {
     let disk = tempfile::tempdir().expect("folder");
     mount(&["-t", "tmpfs", "-o", "size=16m", "tmpfs"], disk.path());
-    let place = Place::new(disk.path(), &["key"]);
+    let fixture = DiskFixture::new(disk.path(), &["key"]);
     // Each login runs in a new process, after refilling any space that the previous one freed.
     let login = |pin: &[u8], more: &[(&str, CK_RV)]| {
-        fill(disk.path());
-        let mut client = Role::start(&place.config(), "role_client");
-        let answer = client.ask(&format!("login {}", std::str::from_utf8(pin).expect("text")));
+        fill_disk(disk.path());
+        let mut client = Role::start(&fixture.config(), "role_client");
+        let answer = client.request(&format!("login {}", std::str::from_utf8(pin).expect("text")));
         for (words, expected) in more {
-            assert_eq!(client.ask(words), said(*expected), "{words}");
+            assert_eq!(client.request(words), format_code(*expected), "{words}");
         }
-        client.end();
+        client.finish();
         answer
     };
     for _ in 0..3 {
@@ -299,25 +299,25 @@ fn role_full_disk() {
     }
     let mut doctor = Command::new(pkcs11_tests::tool_path());
     let ran =
-        doctor.arg("--config").arg(place.config()).args(["doctor", "--quick"]).output().expect("doctor");
+        doctor.arg("--config").arg(fixture.config()).args(["doctor", "--quick"]).output().expect("doctor");
     assert!(String::from_utf8_lossy(&ran.stdout).contains("it is full"), "{ran:?}");
     for guess in 0..4 {
-        assert_eq!(login(format!("wrong-{guess}").as_bytes(), &[]), said(CKR_PIN_INCORRECT));
+        assert_eq!(login(format!("wrong-{guess}").as_bytes(), &[]), format_code(CKR_PIN_INCORRECT));
     }
-    assert_eq!(login(PIN, &[]), said(CKR_PIN_LOCKED));
+    assert_eq!(login(PIN, &[]), format_code(CKR_PIN_LOCKED));
     // Once there is disk space again, an officer unlocks the user. This also recreates the reserve file used to count
     // failed logins.
     std::fs::remove_file(disk.path().join("filler")).expect("filler");
-    place.module.initialize(&place.config()).expect("C_Initialize");
-    let session = place.module.session(RW).expect("session");
-    place.module.login(session, CKU_SO, SO_PIN).expect("officer");
-    place.module.init_pin(session, PIN).expect("C_InitPIN");
-    place.close();
+    fixture.module.initialize(&fixture.config()).expect("C_Initialize");
+    let session = fixture.module.session(RW).expect("session");
+    fixture.module.login(session, CKU_SO, SO_PIN).expect("officer");
+    fixture.module.init_pin(session, PIN).expect("C_InitPIN");
+    fixture.close();
     // Without the reserve file, failed logins cannot be counted, so no password is checked at all.
     std::fs::remove_file(disk.path().join("token.db-reserve")).expect("reserve");
     let (right, wrong) = (login(PIN, &[]), login(b"a-wrong-one", &[]));
-    assert_eq!((right, wrong), (said(CKR_DEVICE_MEMORY), said(CKR_DEVICE_MEMORY)));
+    assert_eq!((right, wrong), (format_code(CKR_DEVICE_MEMORY), format_code(CKR_DEVICE_MEMORY)));
     std::fs::remove_file(disk.path().join("filler")).expect("filler");
-    place.open();
-    place.close();
+    fixture.open();
+    fixture.close();
 }

@@ -2,38 +2,38 @@
 
 mod vault;
 
-use pkcs11_tests::clock::under_clock;
+use pkcs11_tests::clock::shifted_clock_env;
 use serde_json::Value as Json;
-use vault::Vault;
+use vault::CliFixture;
 
 /// Runs a command with a shifted clock and returns its JSON output. The command may fail.
-fn at(vault: &Vault, shift: &str, words: &[&str]) -> Json {
+fn run_with_clock_shift(vault: &CliFixture, shift: &str, words: &[&str]) -> Json {
     let mut command = vault.command(&[words, &["--json"]].concat());
-    let output = command.envs(under_clock(shift)).output().expect("strongroom");
+    let output = command.envs(shifted_clock_env(shift)).output().expect("strongroom");
     let answer: Json = serde_json::from_slice(&output.stdout).expect("JSON");
     answer.get("shown").unwrap_or(&answer["data"]).clone()
 }
 
 /// Returns the state and the message of the named `doctor` check, or `None` if it is not reported.
-fn check(vault: &Vault, shift: &str, name: &str) -> Option<(String, String)> {
-    let all = at(vault, shift, &["doctor", "--quick"]);
+fn doctor_finding(vault: &CliFixture, shift: &str, name: &str) -> Option<(String, String)> {
+    let all = run_with_clock_shift(vault, shift, &["doctor", "--quick"]);
     let found = all["findings"].as_array().expect("findings").iter().find(|one| one["check"] == name)?;
     let text = |field: &str| found[field].as_str().expect("text").to_owned();
     Some((text("state"), text("found")))
 }
 
 #[test]
-fn a_certificate_that_ends_is_named() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "web"]);
-    vault.said(&["certificate", "self-sign", "web", "--days", "100", "--out", "web.pem"]);
-    vault.said(&["certificate", "import", "web.pem"]);
+fn expiring_certificate_is_reported() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "web"]);
+    vault.checked_output(&["certificate", "self-sign", "web", "--days", "100", "--out", "web.pem"]);
+    vault.checked_output(&["certificate", "import", "web.pem"]);
     for (shift, state) in
         [("+1d", "valid"), ("+80d", "expires soon"), ("+200d", "expired"), ("-2d", "not yet valid")]
     {
-        let listed = at(&vault, shift, &["certificate", "list"]);
+        let listed = run_with_clock_shift(&vault, shift, &["certificate", "list"]);
         assert_eq!(listed["certificates"][0]["state"], state, "{shift}");
-        let found = check(&vault, shift, "slot 0: certificates");
+        let found = doctor_finding(&vault, shift, "slot 0: certificates");
         let named = found.is_some_and(|(_, found)| found.starts_with(&format!("{state}: web (")));
         assert_eq!(named, state.starts_with("expire"), "{shift}");
     }
@@ -41,32 +41,38 @@ fn a_certificate_that_ends_is_named() {
 
 /// pkcs11-provider refuses to log in when only one attempt is left, so a server that restarts would stay down.
 #[test]
-fn a_last_try_is_named() {
-    let vault = Vault::new();
+fn final_login_attempt_is_reported() {
+    let vault = CliFixture::new();
     let guess = |number: u32| {
         let mut command = vault.command(&["key", "list", "--user", "alice"]);
         command.env("STRONGROOM_PASSWORD", format!("wrong-{number}")).output().expect("strongroom");
     };
     (0..3).for_each(guess);
-    assert_eq!(check(&vault, "+0d", "slot 0: passwords"), None);
+    assert_eq!(doctor_finding(&vault, "+0d", "slot 0: passwords"), None);
     guess(3);
-    let (state, found) = check(&vault, "+0d", "slot 0: passwords").expect("a finding");
+    let (state, found) = doctor_finding(&vault, "+0d", "slot 0: passwords").expect("a finding");
     assert!(state == "look" && found.contains("alice"), "{found}");
-    vault.said(&["key", "list", "--user", "alice"]);
-    assert_eq!(check(&vault, "+0d", "slot 0: passwords"), None);
+    vault.checked_output(&["key", "list", "--user", "alice"]);
+    assert_eq!(doctor_finding(&vault, "+0d", "slot 0: passwords"), None);
 }
 
 #[test]
-fn a_backup_of_the_future_hides_no_missing_one() {
-    let vault = Vault::new();
-    let key = vault.said(&["backup", "recovery-key", "generate", "--out", "recovery"]);
+fn future_dated_backup_does_not_hide_an_overdue_one() {
+    let vault = CliFixture::new();
+    let key = vault.checked_output(&["backup", "recovery-key", "generate", "--out", "recovery"]);
     let key = key.split_whitespace().find(|word| word.starts_with("strongroom-recovery-")).expect("a key");
-    vault.said(&["backup", "schedule", "--every", "24h", "--recipient", key]);
-    vault.said(&["backup", "create", "--scheduled"]);
-    assert_eq!(check(&vault, "+0d", "slot 0: backups").expect("a finding").0, "ok");
-    at(&vault, "+5000d", &["backup", "create", "--scheduled"]);
-    let (state, found) = check(&vault, "+0d", "slot 0: backups").expect("a finding");
+    vault.checked_output(&["backup", "schedule", "--every", "24h", "--recipient", key]);
+    vault.checked_output(&["backup", "create", "--scheduled"]);
+    assert_eq!(doctor_finding(&vault, "+0d", "slot 0: backups").expect("a finding").0, "ok");
+    run_with_clock_shift(&vault, "+5000d", &["backup", "create", "--scheduled"]);
+    let (state, found) = doctor_finding(&vault, "+0d", "slot 0: backups").expect("a finding");
     assert!(state == "look" && found.contains("the future"), "{found}");
-    assert_eq!(check(&vault, "+5d", "slot 0: backups").expect("a finding").0, "wrong");
-    assert_eq!(at(&vault, "+0d", &["backup", "list"])["backups"].as_array().expect("backups").len(), 2);
+    assert_eq!(doctor_finding(&vault, "+5d", "slot 0: backups").expect("a finding").0, "wrong");
+    assert_eq!(
+        run_with_clock_shift(&vault, "+0d", &["backup", "list"])["backups"]
+            .as_array()
+            .expect("backups")
+            .len(),
+        2
+    );
 }

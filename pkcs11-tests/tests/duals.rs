@@ -10,36 +10,36 @@ use std::ptr::null_mut;
 const DATA: &[u8] = &[0x5a; 80];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Dual {
+enum DualFunction {
     DigestEncrypt,
     DecryptDigest,
     SignEncrypt,
     DecryptVerify,
 }
 
-use Dual::*;
+use DualFunction::*;
 
 /// A separate session, with its keys, for each test.
-struct Run {
+struct DualSession {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
     aes: CK_OBJECT_HANDLE,
     secret: CK_OBJECT_HANDLE,
 }
 
-fn given(data: &[u8]) -> (*mut u8, CK_ULONG) {
+fn pointer_and_length(data: &[u8]) -> (*mut u8, CK_ULONG) {
     (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
 
-impl Run {
-    fn new() -> Run {
+impl DualSession {
+    fn new() -> DualSession {
         let at = fixture();
         let session = at.open();
-        Run { at, session, aes: at.module.aes(session), secret: at.module.secret(session) }
+        DualSession { at, session, aes: at.module.aes(session), secret: at.module.secret(session) }
     }
 
     /// Initialises both operations.
-    fn begin(&self, dual: Dual, mut cipher: CK_MECHANISM) {
+    fn begin(&self, dual: DualFunction, mut cipher: CK_MECHANISM) {
         let (module, session) = (&self.at.module, self.session);
         let (mut digest, mut mac) = (mechanism(CKM_SHA256), mechanism(CKM_SHA256_HMAC));
         let code = match dual {
@@ -55,7 +55,13 @@ impl Run {
         .expect("the other one");
     }
 
-    fn raw(&self, dual: Dual, data: (*mut u8, CK_ULONG), out: *mut u8, length: *mut CK_ULONG) -> CK_RV {
+    fn raw_update(
+        &self,
+        dual: DualFunction,
+        data: (*mut u8, CK_ULONG),
+        out: *mut u8,
+        length: *mut CK_ULONG,
+    ) -> CK_RV {
         let (module, session, (data, size)) = (&self.at.module, self.session, data);
         match dual {
             DigestEncrypt => call!(module, C_DigestEncryptUpdate, session, data, size, out, length),
@@ -65,15 +71,15 @@ impl Run {
         }
     }
 
-    fn update(&self, dual: Dual, data: &[u8]) -> Result<Vec<u8>> {
+    fn update(&self, dual: DualFunction, data: &[u8]) -> Result<Vec<u8>> {
         let (mut out, mut length) = (vec![0; 256], 256);
-        check(self.raw(dual, given(data), out.as_mut_ptr(), &mut length))?;
+        check(self.raw_update(dual, pointer_and_length(data), out.as_mut_ptr(), &mut length))?;
         out.truncate(length as usize);
         Ok(out)
     }
 
     /// Finalises the cipher and returns its remaining output.
-    fn end_cipher(&self, dual: Dual) -> Result<Vec<u8>> {
+    fn end_cipher(&self, dual: DualFunction) -> Result<Vec<u8>> {
         let (mut out, mut length) = (vec![0; 256], 256);
         check(match dual {
             DigestEncrypt | SignEncrypt => {
@@ -85,8 +91,8 @@ impl Run {
         Ok(out)
     }
 
-    fn encrypted(&self, mut by: CK_MECHANISM, data: &[u8]) -> Vec<u8> {
-        let (module, (data, size)) = (&self.at.module, given(data));
+    fn encrypt(&self, mut by: CK_MECHANISM, data: &[u8]) -> Vec<u8> {
+        let (module, (data, size)) = (&self.at.module, pointer_and_length(data));
         let (mut out, mut length) = (vec![0; 256], 256);
         check(call!(module, C_EncryptInit, self.session, &mut by, self.aes)).expect("C_EncryptInit");
         check(call!(module, C_Encrypt, self.session, data, size, out.as_mut_ptr(), &mut length))
@@ -96,9 +102,9 @@ impl Run {
     }
 
     /// Finalises the digest or MAC operation, and checks that its input was exactly `data`.
-    fn took(&self, dual: Dual, data: &[u8]) {
+    fn assert_input_was(&self, dual: DualFunction, data: &[u8]) {
         let (module, session, mut length) = (&self.at.module, self.session, 32);
-        let (mut out, mut alone, (data, size)) = ([0; 32], [0; 32], given(data));
+        let (mut out, mut alone, (data, size)) = ([0; 32], [0; 32], pointer_and_length(data));
         let (mut digest, mut mac) = (mechanism(CKM_SHA256), mechanism(CKM_SHA256_HMAC));
         match dual {
             DigestEncrypt | DecryptDigest => {
@@ -124,17 +130,17 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for DualSession {
     fn drop(&mut self) {
         call!(self.at.module, C_CloseSession, self.session);
     }
 }
 
 #[test]
-fn two_at_once_are_as_each_alone() {
-    let run = Run::new();
+fn dual_functions_match_separate_operations() {
+    let run = DualSession::new();
     for kind in [CKM_AES_CTR, CKM_AES_CBC, CKM_AES_ECB, CKM_AES_CBC_PAD, CKM_AES_GCM, CKM_AES_OFB] {
-        let sealed = run.encrypted(mechanism(kind), DATA);
+        let sealed = run.encrypt(mechanism(kind), DATA);
         for part in [1, 7, 16, 33, 80] {
             for dual in [DigestEncrypt, SignEncrypt] {
                 run.begin(dual, mechanism(kind));
@@ -142,7 +148,7 @@ fn two_at_once_are_as_each_alone() {
                     DATA.chunks(part).flat_map(|part| run.update(dual, part).expect("update")).collect();
                 made.extend(run.end_cipher(dual).expect("final"));
                 assert_eq!(made, sealed, "{kind:#x} {dual:?} in parts of {part}");
-                run.took(dual, DATA);
+                run.assert_input_was(dual, DATA);
             }
             for dual in [DecryptDigest, DecryptVerify] {
                 run.begin(dual, mechanism(kind));
@@ -155,7 +161,7 @@ fn two_at_once_are_as_each_alone() {
                 assert_eq!(plain, DATA, "{kind:#x} {dual:?} in parts of {part}");
                 let held_back = matches!(kind, CKM_AES_GCM | CKM_AES_CBC_PAD);
                 assert!(held_back || handed == DATA);
-                run.took(dual, &handed);
+                run.assert_input_was(dual, &handed);
             }
         }
     }
@@ -163,27 +169,27 @@ fn two_at_once_are_as_each_alone() {
 
 /// Single-function updates may be interleaved with dual-function updates.
 #[test]
-fn parts_for_one_between_parts_for_both() {
-    let run = Run::new();
+fn single_and_dual_updates_can_be_interleaved() {
+    let run = DualSession::new();
     let (module, session, mut length) = (&run.at.module, run.session, 16);
     run.begin(DigestEncrypt, mechanism(CKM_AES_CTR));
     let mut made = run.update(DigestEncrypt, b"both, ").expect("both");
-    let (data, size) = given(b"digest only, ");
+    let (data, size) = pointer_and_length(b"digest only, ");
     check(call!(module, C_DigestUpdate, session, data, size)).expect("C_DigestUpdate");
-    let ((data, size), mut out) = (given(b"cipher only, "), [0; 16]);
+    let ((data, size), mut out) = (pointer_and_length(b"cipher only, "), [0; 16]);
     check(call!(module, C_EncryptUpdate, session, data, size, out.as_mut_ptr(), &mut length))
         .expect("C_EncryptUpdate");
     made.extend_from_slice(&out[..length as usize]);
     made.extend(run.update(DigestEncrypt, b"both").expect("both"));
     assert_eq!(run.end_cipher(DigestEncrypt), Ok(vec![]));
-    run.took(DigestEncrypt, b"both, digest only, both");
-    assert_eq!(made, run.encrypted(mechanism(CKM_AES_CTR), b"both, cipher only, both"));
+    run.assert_input_was(DigestEncrypt, b"both, digest only, both");
+    assert_eq!(made, run.encrypt(mechanism(CKM_AES_CTR), b"both, cipher only, both"));
 }
 
 #[test]
-fn what_gives_nothing_changes_nothing() {
-    let run = Run::new();
-    let sealed = run.encrypted(mechanism(CKM_AES_CTR), DATA);
+fn length_query_and_short_buffer_consume_no_input() {
+    let run = DualSession::new();
+    let sealed = run.encrypt(mechanism(CKM_AES_CTR), DATA);
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
         let (input, output) = if matches!(dual, DigestEncrypt | SignEncrypt) {
             (DATA, &sealed[..])
@@ -193,26 +199,30 @@ fn what_gives_nothing_changes_nothing() {
         run.begin(dual, mechanism(CKM_AES_CTR));
         for _ in 0..3 {
             let mut length = CK_ULONG::MAX;
-            assert_eq!(run.raw(dual, given(input), null_mut(), &mut length), CKR_OK, "{dual:?}: a query");
+            assert_eq!(
+                run.raw_update(dual, pointer_and_length(input), null_mut(), &mut length),
+                CKR_OK,
+                "{dual:?}: a query"
+            );
             assert_eq!(length, 80);
             let mut small = [0xee; 79];
             length = 79;
-            let code = run.raw(dual, given(input), small.as_mut_ptr(), &mut length);
+            let code = run.raw_update(dual, pointer_and_length(input), small.as_mut_ptr(), &mut length);
             assert_eq!((code, length, small), (CKR_BUFFER_TOO_SMALL, 80, [0xee; 79]), "{dual:?}");
         }
         // In place: the output overwrites the input.
         let (mut buffer, mut length) = (input.to_vec(), 80);
         let place = buffer.as_mut_ptr();
-        assert_eq!(run.raw(dual, (place, 80), place, &mut length), CKR_OK);
+        assert_eq!(run.raw_update(dual, (place, 80), place, &mut length), CKR_OK);
         assert_eq!(buffer, output, "{dual:?}");
-        run.took(dual, DATA);
+        run.assert_input_was(dual, DATA);
         run.end_cipher(dual).expect("it still runs");
     }
 }
 
 #[test]
-fn wrong_states_and_arguments() {
-    let run = Run::new();
+fn invalid_states_and_arguments_are_rejected() {
+    let run = DualSession::new();
     let (module, session) = (&run.at.module, run.session);
     let (mut out, mut length) = ([0; 100], 100);
     let (place, absent) = (out.as_mut_ptr(), CKR_OPERATION_NOT_INITIALIZED);
@@ -222,23 +232,23 @@ fn wrong_states_and_arguments() {
         run.begin(dual, mechanism(CKM_AES_CTR));
         run.end_cipher(dual).expect("end the cipher");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: no cipher");
-        run.took(dual, b"");
+        run.assert_input_was(dual, b"");
         run.begin(dual, mechanism(CKM_AES_CTR));
-        run.took(dual, b"");
+        run.assert_input_was(dual, b"");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: a cipher alone");
         run.end_cipher(dual).expect("the cipher was not touched");
 
         run.begin(dual, mechanism(CKM_AES_CTR));
-        assert_eq!(run.raw(dual, given(DATA), place, null_mut()), CKR_ARGUMENTS_BAD);
+        assert_eq!(run.raw_update(dual, pointer_and_length(DATA), place, null_mut()), CKR_ARGUMENTS_BAD);
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: that ended both");
         run.begin(dual, mechanism(CKM_AES_CTR));
-        assert_eq!(run.raw(dual, (null_mut(), 5), place, &mut length), CKR_ARGUMENTS_BAD);
+        assert_eq!(run.raw_update(dual, (null_mut(), 5), place, &mut length), CKR_ARGUMENTS_BAD);
         run.begin(dual, mechanism(CKM_AES_CTR));
-        assert_eq!(run.raw(dual, (place, CK_ULONG::MAX), place, &mut length), CKR_ARGUMENTS_BAD);
+        assert_eq!(run.raw_update(dual, (place, CK_ULONG::MAX), place, &mut length), CKR_ARGUMENTS_BAD);
         run.begin(dual, mechanism(CKM_AES_CTR));
         // An empty update still starts a multi-part operation, so a single-part call is no longer allowed.
         assert_eq!(run.update(dual, b""), Ok(vec![]));
-        let (data, size) = given(DATA);
+        let (data, size) = pointer_and_length(DATA);
         let whole = match dual {
             DigestEncrypt | SignEncrypt => call!(module, C_Encrypt, session, data, size, place, &mut length),
             _ => call!(module, C_Decrypt, session, data, size, place, &mut length),
@@ -252,15 +262,15 @@ fn wrong_states_and_arguments() {
         assert_eq!(whole, CKR_OPERATION_ACTIVE, "{dual:?}");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: these two were errors");
     }
-    let closed = Run::new();
+    let closed = DualSession::new();
     assert_eq!(call!(module, C_CloseSession, closed.session), CKR_OK);
     assert_eq!(closed.update(DigestEncrypt, DATA), Err(CKR_SESSION_HANDLE_INVALID));
 }
 
 /// If the cipher fails, it ends, and the other operation gets none of the data.
 #[test]
-fn a_cipher_that_fails_leaves_the_other_as_it_was() {
-    let run = Run::new();
+fn cipher_error_leaves_the_other_operation_unchanged() {
+    let run = DualSession::new();
     // This counter is enough for two blocks only.
     let short = || with(CKM_AES_CTR, CK_AES_CTR_PARAMS { ulCounterBits: 1, cb: [0; 16] });
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
@@ -269,14 +279,14 @@ fn a_cipher_that_fails_leaves_the_other_as_it_was() {
         assert_eq!(run.update(dual, DATA), Err(CKR_DATA_LEN_RANGE), "{dual:?}");
         assert_eq!(run.end_cipher(dual), Err(CKR_OPERATION_NOT_INITIALIZED), "{dual:?}");
         let encrypts = matches!(dual, DigestEncrypt | SignEncrypt);
-        run.took(dual, if encrypts { &DATA[..32] } else { &made });
+        run.assert_input_was(dual, if encrypts { &DATA[..32] } else { &made });
     }
 }
 
 /// A key with CKA_ALWAYS_AUTHENTICATE needs a context-specific login before a dual-function call processes any data.
 #[test]
-fn a_key_asks_for_its_pin() {
-    let run = Run::new();
+fn always_authenticate_key_requires_login() {
+    let run = DualSession::new();
     let (module, session) = (&run.at.module, run.session);
     let private = [yes(CKA_ALWAYS_AUTHENTICATE), yes(CKA_SIGN)];
     let public = [number(CKA_MODULUS_BITS, 2048)];
@@ -295,11 +305,11 @@ fn a_key_asks_for_its_pin() {
     let made = run.update(SignEncrypt, DATA).expect("now it may");
     let everything = CKF_ENCRYPT | CKF_SIGN;
     check(call!(module, C_SessionCancel, session, everything)).expect("C_SessionCancel");
-    assert_eq!(made, run.encrypted(mechanism(CKM_AES_CTR), DATA));
+    assert_eq!(made, run.encrypt(mechanism(CKM_AES_CTR), DATA));
 }
 
 #[test]
-fn the_token_says_that_it_can() {
+fn token_info_advertises_dual_operations() {
     let mut info = CK_TOKEN_INFO::default();
     check(call!(fixture().module, C_GetTokenInfo, 0, &mut info)).expect("C_GetTokenInfo");
     assert_ne!(info.flags & CKF_DUAL_CRYPTO_OPERATIONS, 0);

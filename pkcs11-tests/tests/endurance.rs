@@ -4,13 +4,13 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check, resident};
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check, resident_bytes};
 use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// One round of a worker. Returns `false` if the library or the session was closed meanwhile.
-fn work(module: &Module) -> bool {
+fn run_round(module: &Module) -> bool {
     let gone = |code: CK_RV| {
         let away = [
             CKR_CRYPTOKI_NOT_INITIALIZED,
@@ -50,7 +50,7 @@ fn finalise_under_load(module: &Module, config: &Path) {
         for _ in 0..6 {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    rounds.fetch_add(usize::from(work(module)), Ordering::Relaxed);
+                    rounds.fetch_add(usize::from(run_round(module)), Ordering::Relaxed);
                 }
             });
         }
@@ -68,55 +68,55 @@ fn finalise_under_load(module: &Module, config: &Path) {
 }
 
 /// Returns the growth of resident memory, in bytes, over `times` repetitions, after as many warm-up repetitions.
-fn growth(times: usize, mut work: impl FnMut()) -> usize {
+fn memory_growth(times: usize, mut work: impl FnMut()) -> usize {
     (0..times).for_each(|_| work());
-    let before = resident();
+    let before = resident_bytes();
     (0..times).for_each(|_| work());
-    resident().saturating_sub(before)
+    resident_bytes().saturating_sub(before)
 }
 
-fn nothing_grows(module: &Module, config: &Path) {
-    const MOST: usize = 2 << 20;
+fn assert_no_memory_growth(module: &Module, config: &Path) {
+    const MAX_GROWTH_BYTES: usize = 2 << 20;
     let keeper = module.session(RW).expect("session");
     module.login(keeper, CKU_USER, PIN).expect("login");
-    let sessions = growth(20_000, || {
+    let sessions = memory_growth(20_000, || {
         let session = module.session(RW).expect("session");
         check(call!(module, C_CloseSession, session)).expect("close");
     });
-    assert!(sessions < MOST, "20,000 sessions leave {sessions} bytes");
+    assert!(sessions < MAX_GROWTH_BYTES, "20,000 sessions leave {sessions} bytes");
     let pair = module.ec(keeper, P256);
-    let operations = growth(5_000, || {
+    let operations = memory_growth(5_000, || {
         let (mut hash, mut out, mut length) = ([1u8; 32], [0u8; 64], 64);
         assert_eq!(call!(module, C_SignInit, keeper, &mut mechanism(CKM_ECDSA), pair.private), CKR_OK);
         let code = call!(module, C_Sign, keeper, hash.as_mut_ptr(), 32, out.as_mut_ptr(), &mut length);
         assert_eq!(code, CKR_OK);
     });
-    assert!(operations < MOST, "5,000 signatures leave {operations} bytes");
-    let objects = growth(5_000, || {
+    assert!(operations < MAX_GROWTH_BYTES, "5,000 signatures leave {operations} bytes");
+    let objects = memory_growth(5_000, || {
         let key = module.generate(keeper, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]).expect("key");
         module.destroy(keeper, key).expect("destroy");
     });
-    assert!(objects < MOST, "5,000 session keys leave {objects} bytes");
-    let token_objects = growth(300, || {
+    assert!(objects < MAX_GROWTH_BYTES, "5,000 session keys leave {objects} bytes");
+    let token_objects = memory_growth(300, || {
         let key = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)];
         let key = module.generate(keeper, CKM_AES_KEY_GEN, &key).expect("key");
         module.destroy(keeper, key).expect("destroy");
     });
-    assert!(token_objects < MOST, "300 token keys leave {token_objects} bytes");
-    let libraries = growth(300, || {
+    assert!(token_objects < MAX_GROWTH_BYTES, "300 token keys leave {token_objects} bytes");
+    let libraries = memory_growth(300, || {
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
         module.initialize(config).expect("C_Initialize");
         module.session(RW).expect("session");
     });
-    assert!(libraries < MOST, "300 initialisations leave {libraries} bytes");
+    assert!(libraries < MAX_GROWTH_BYTES, "300 initialisations leave {libraries} bytes");
 }
 
 #[test]
-fn a_long_life() {
+fn long_running_process_neither_crashes_nor_leaks() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     finalise_under_load(&module, &config);
-    nothing_grows(&module, &config);
+    assert_no_memory_growth(&module, &config);
 }

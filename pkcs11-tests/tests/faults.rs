@@ -11,43 +11,43 @@ use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The process has only one module, so one test runs at a time.
-fn alone() -> MutexGuard<'static, ()> {
+fn lock_module() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The module, and a token directory that also holds the module's log file.
-struct Place {
+struct FaultFixture {
     module: Module,
     folder: tempfile::TempDir,
     config: PathBuf,
 }
 
-const NOTES: usize = 12;
+const NOTE_COUNT: usize = 12;
 const PASSPHRASE: &str = "correct horse battery staple\n";
 
 fn note_text(number: usize) -> Vec<u8> {
     format!("text of note {number} ").repeat(30).into_bytes()
 }
 
-impl Place {
+impl FaultFixture {
     /// Creates a token with a user and `NOTE_COUNT` private data objects ("notes"), and finalises the library.
-    fn new(extra: &str) -> Place {
+    fn new(extra: &str) -> FaultFixture {
         let (folder, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
         std::fs::write(&config, format!("log = {:?}\n{text}{extra}", folder.path().join("log")))
             .expect("configuration");
         std::fs::write(folder.path().join("words"), PASSPHRASE).expect("passphrase");
-        let place = Place { module: Module::load(), folder, config };
-        let module = &place.module;
-        module.initialize(&place.config).expect("C_Initialize");
-        module.make_token();
+        let fixture = FaultFixture { module: Module::load(), folder, config };
+        let module = &fixture.module;
+        module.initialize(&fixture.config).expect("C_Initialize");
+        module.create_token();
         let session = module.user();
-        for number in 0..NOTES {
-            module.create(session, &note(number)).expect("note");
+        for number in 0..NOTE_COUNT {
+            module.create(session, &note_template(number)).expect("note");
         }
-        place.finalize();
-        place
+        fixture.finalize();
+        fixture
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -68,16 +68,16 @@ impl Place {
     }
 
     /// Checks that all the notes are there and unchanged.
-    fn whole(&self, what: &str) {
+    fn assert_intact(&self, what: &str) {
         self.initialize();
         let session = self.module.session(RW).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
         self.module.login(session, CKU_USER, PIN).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
-        assert_eq!(notes(&self.module, session).len(), NOTES, "{what}");
+        assert_eq!(readable_notes(&self.module, session).len(), NOTE_COUNT, "{what}");
         self.finalize();
     }
 
     /// Returns what was logged since the last call.
-    fn log(&self) -> String {
+    fn take_log(&self) -> String {
         let text = std::fs::read_to_string(self.path("log")).unwrap_or_default();
         let _ = std::fs::File::create(self.path("log"));
         text
@@ -92,7 +92,7 @@ impl Place {
     }
 }
 
-fn note(at: usize) -> Vec<pkcs11_tests::keys::Attribute> {
+fn note_template(at: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     vec![
         number(CKA_CLASS, CKO_DATA),
         yes(CKA_TOKEN),
@@ -103,9 +103,9 @@ fn note(at: usize) -> Vec<pkcs11_tests::keys::Attribute> {
 }
 
 /// The numbers of the notes that the module returns. Fails if one of them is altered.
-fn notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
+fn readable_notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
     let mut served = Vec::new();
-    for at in 0..NOTES {
+    for at in 0..NOTE_COUNT {
         let label = format!("note {at}");
         let Ok(found) = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]) else { continue };
         for object in found {
@@ -120,32 +120,32 @@ fn notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
 
 /// Checks an unusable token file: every call returns the same code, the slot still reports a token, and C_InitToken
 /// destroys nothing.
-fn unusable(place: &Place, what: &str, word: &str) {
-    let before = std::fs::read(place.path("token.db")).expect("token file");
-    place.log();
-    place.initialize();
+fn assert_unusable(fixture: &FaultFixture, what: &str, word: &str) {
+    let before = std::fs::read(fixture.path("token.db")).expect("token file");
+    fixture.take_log();
+    fixture.initialize();
     let mut slot = CK_SLOT_INFO::default();
-    assert_eq!(call!(place.module, C_GetSlotInfo, 0, &mut slot), CKR_OK, "{what}");
+    assert_eq!(call!(fixture.module, C_GetSlotInfo, 0, &mut slot), CKR_OK, "{what}");
     assert_ne!(slot.flags & CKF_TOKEN_PRESENT, 0, "{what}");
-    assert_eq!(place.token_info().0, CKR_TOKEN_NOT_RECOGNIZED, "{what}");
-    assert_eq!(place.module.session(RW), Err(CKR_TOKEN_NOT_RECOGNIZED), "{what}");
-    assert_eq!(place.module.init_token(SO_PIN), Err(CKR_TOKEN_NOT_RECOGNIZED), "{what}");
-    place.finalize();
+    assert_eq!(fixture.token_info().0, CKR_TOKEN_NOT_RECOGNIZED, "{what}");
+    assert_eq!(fixture.module.session(RW), Err(CKR_TOKEN_NOT_RECOGNIZED), "{what}");
+    assert_eq!(fixture.module.init_token(SO_PIN), Err(CKR_TOKEN_NOT_RECOGNIZED), "{what}");
+    fixture.finalize();
     assert!(
-        std::fs::read(place.path("token.db")).expect("token file") == before,
+        std::fs::read(fixture.path("token.db")).expect("token file") == before,
         "{what}: the file was touched"
     );
-    let log = place.log();
+    let log = fixture.take_log();
     assert!(log.contains(word), "{what}: the log does not say {word:?}: {log}");
-    let (fine, words) = place.verify();
+    let (fine, words) = fixture.verify();
     assert!(!fine && words.contains(word), "{what}: strongroom verify says {words}");
 }
 
 #[test]
-fn seal_keys_missing_wrong_and_open_to_others() {
-    let _alone = alone();
-    let place = Place::new("");
-    let seal = place.path("token.seal");
+fn missing_wrong_or_world_readable_seal_key_is_rejected() {
+    let _alone = lock_module();
+    let fixture = FaultFixture::new("");
+    let seal = fixture.path("token.seal");
     let good = std::fs::read(&seal).expect("seal key");
     let put = |content: &[u8], mode: u32| {
         let _ = std::fs::remove_file(&seal);
@@ -153,55 +153,55 @@ fn seal_keys_missing_wrong_and_open_to_others() {
         std::fs::set_permissions(&seal, PermissionsExt::from_mode(mode)).expect("mode");
     };
     std::fs::remove_file(&seal).expect("remove");
-    unusable(&place, "no seal key", "token.seal: No such file");
+    assert_unusable(&fixture, "no seal key", "token.seal: No such file");
     assert!(!seal.exists(), "no new key is made for an old file");
     put(&good, 0o644);
-    unusable(&place, "a seal key for all to read", "chmod 600");
+    assert_unusable(&fixture, "a seal key for all to read", "chmod 600");
     let mut other = good.clone();
     let last = other.len() - 2;
     other[last] = if other[last] == b'0' { b'1' } else { b'0' };
     put(&other, 0o600);
-    unusable(&place, "another seal key", "does not open");
+    assert_unusable(&fixture, "another seal key", "does not open");
     put(b"short\n", 0o600);
-    unusable(&place, "half a seal key", "not 64 hex digits");
+    assert_unusable(&fixture, "half a seal key", "not 64 hex digits");
     put(b"", 0o600);
-    unusable(&place, "an empty seal key", "not 64 hex digits");
+    assert_unusable(&fixture, "an empty seal key", "not 64 hex digits");
     std::fs::remove_file(&seal).expect("remove");
     std::fs::create_dir(&seal).expect("folder");
     std::fs::set_permissions(&seal, PermissionsExt::from_mode(0o700)).expect("mode");
-    unusable(&place, "a folder for a seal key", "token.seal");
+    assert_unusable(&fixture, "a folder for a seal key", "token.seal");
     std::fs::remove_dir(&seal).expect("remove");
     put(&good, 0o600);
-    place.whole("the seal key is back");
+    fixture.assert_intact("the seal key is back");
 }
 
 #[test]
-fn passphrases() {
-    let _alone = alone();
-    let place = Place::new("[slot.seal]\npassphrase_file = \"words\"\n");
-    let words = place.path("words");
-    assert!(!place.path("token.seal").exists(), "no key file beside a passphrase");
-    place.whole("sealed by a passphrase");
+fn missing_or_wrong_seal_passphrase_is_rejected() {
+    let _alone = lock_module();
+    let fixture = FaultFixture::new("[slot.seal]\npassphrase_file = \"words\"\n");
+    let words = fixture.path("words");
+    assert!(!fixture.path("token.seal").exists(), "no key file beside a passphrase");
+    fixture.assert_intact("sealed by a passphrase");
     std::fs::write(&words, "wrong horse\n").expect("passphrase");
-    unusable(&place, "a wrong passphrase", "does not open");
+    assert_unusable(&fixture, "a wrong passphrase", "does not open");
     std::fs::write(&words, "\n").expect("passphrase");
-    unusable(&place, "an empty passphrase", "empty");
+    assert_unusable(&fixture, "an empty passphrase", "empty");
     std::fs::remove_file(&words).expect("remove");
-    unusable(&place, "no passphrase", "words: No such file");
-    let config = std::fs::read_to_string(&place.config).expect("configuration");
-    std::fs::write(&place.config, config.replace("passphrase_file = \"words\"", "key_file = \"words\""))
+    assert_unusable(&fixture, "no passphrase", "words: No such file");
+    let config = std::fs::read_to_string(&fixture.config).expect("configuration");
+    std::fs::write(&fixture.config, config.replace("passphrase_file = \"words\"", "key_file = \"words\""))
         .expect("write");
-    unusable(&place, "a key file for a passphrase's token", "sealed by a passphrase");
-    std::fs::write(&place.config, config).expect("write");
+    assert_unusable(&fixture, "a key file for a passphrase's token", "sealed by a passphrase");
+    std::fs::write(&fixture.config, config).expect("write");
     std::fs::write(&words, PASSPHRASE).expect("passphrase");
-    place.whole("the passphrase is back");
+    fixture.assert_intact("the passphrase is back");
 }
 
 #[test]
-fn other_formats_and_other_files() {
-    let _alone = alone();
-    let place = Place::new("");
-    let file = place.path("token.db");
+fn unsupported_formats_and_foreign_files_are_rejected() {
+    let _alone = lock_module();
+    let fixture = FaultFixture::new("");
+    let file = fixture.path("token.db");
     let good = std::fs::read(&file).expect("token file");
     // SQLite's header: user_version at 60, application_id at 68.
     for (offset, value, word) in [
@@ -216,16 +216,16 @@ fn other_formats_and_other_files() {
         let mut other = good.clone();
         other[offset] = value;
         std::fs::write(&file, &other).expect("write");
-        unusable(&place, &format!("header byte {offset} is {value}"), word);
+        assert_unusable(&fixture, &format!("header byte {offset} is {value}"), word);
     }
     std::fs::write(
         &file,
         b"a text file, and long enough to be taken for one of SQLite's by its size alone ....".repeat(9),
     )
     .expect("write");
-    unusable(&place, "a text file", "not a token file");
+    assert_unusable(&fixture, "a text file", "not a token file");
     std::fs::write(&file, &good).expect("write");
-    place.whole("the file is back");
+    fixture.assert_intact("the file is back");
 }
 
 /// Child process without write access to the token. It first drops root privileges, if it has them.
@@ -247,8 +247,8 @@ fn role_reader() {
     let session = module.session(RW).expect("session");
     assert_eq!(module.login(session, CKU_USER, b"wrong-pin"), Err(CKR_PIN_INCORRECT));
     module.login(session, CKU_USER, PIN).expect("login");
-    let served = notes(&module, session);
-    assert_eq!(served.len(), NOTES, "{served:?}");
+    let served = readable_notes(&module, session);
+    assert_eq!(served.len(), NOTE_COUNT, "{served:?}");
     let object = module.find(session, &[bytes(CKA_LABEL, b"note 1")]).expect("find")[0];
     let mut label = bytes(CKA_LABEL, b"x");
     let mut list =
@@ -256,7 +256,7 @@ fn role_reader() {
     let mut copy = 0;
     let (pin, length) = (PIN.as_ptr().cast_mut(), PIN.len() as CK_ULONG);
     let refused: [Result<()>; 5] = [
-        module.create(session, &note(99)).map(drop),
+        module.create(session, &note_template(99)).map(drop),
         module.destroy(session, object),
         check(call!(module, C_SetAttributeValue, session, object, list.as_mut_ptr(), 1)),
         check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut copy)),
@@ -266,17 +266,17 @@ fn role_reader() {
     module
         .generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)])
         .expect("a session key needs no disk");
-    assert_eq!(notes(&module, session).len(), NOTES);
+    assert_eq!(readable_notes(&module, session).len(), NOTE_COUNT);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }
 
-fn read_only(place: &Place, what: &str, files: u32, folder: u32) {
+fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, folder: u32) {
     let mode = |path: &Path, mode: u32| {
         std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("mode");
     };
     // SAFETY: only reads the user's id.
     let root = unsafe { libc::geteuid() } == 0;
-    for entry in std::fs::read_dir(place.folder.path()).expect("folder") {
+    for entry in std::fs::read_dir(fixture.folder.path()).expect("folder") {
         let path = entry.expect("entry").path();
         mode(&path, if path.ends_with("token.seal") { 0o400 } else { files });
         if root {
@@ -284,65 +284,66 @@ fn read_only(place: &Place, what: &str, files: u32, folder: u32) {
         }
     }
     if root {
-        chown(place.folder.path(), Some(65534), Some(65534)).expect("chown");
+        chown(fixture.folder.path(), Some(65534), Some(65534)).expect("chown");
     }
-    mode(place.folder.path(), folder);
+    mode(fixture.folder.path(), folder);
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", "role_reader", "--ignored", "--nocapture", "--test-threads=1"]);
-    let ran = command.env("STRONGROOM_CONFIG", &place.config).output().expect("run");
-    mode(place.folder.path(), 0o700);
+    let ran = command.env("STRONGROOM_CONFIG", &fixture.config).output().expect("run");
+    mode(fixture.folder.path(), 0o700);
     let words = String::from_utf8_lossy(&ran.stderr);
     assert!(ran.status.success(), "{what}: {words}");
 }
 
 #[test]
-fn files_and_folders_that_take_no_writes() {
-    let _alone = alone();
-    let place = Place::new("");
-    std::fs::remove_file(place.path("log")).expect("no log");
-    let config = std::fs::read_to_string(&place.config).expect("configuration");
-    std::fs::write(&place.config, config.split_once('\n').expect("lines").1).expect("configuration");
+fn read_only_token_is_usable_but_write_protected() {
+    let _alone = lock_module();
+    let fixture = FaultFixture::new("");
+    std::fs::remove_file(fixture.path("log")).expect("no log");
+    let config = std::fs::read_to_string(&fixture.config).expect("configuration");
+    std::fs::write(&fixture.config, config.split_once('\n').expect("lines").1).expect("configuration");
     for (what, files, folder) in [
         ("a read-only file in a read-only folder", 0o400, 0o500),
         ("a read-only file in a folder that can be written", 0o400, 0o700),
     ] {
-        read_only(&place, what, files, folder);
+        check_read_only_access(&fixture, what, files, folder);
     }
     // A read-only copy of a token that was in use: its WAL holds the latest commits.
-    std::fs::set_permissions(place.path("token.db"), PermissionsExt::from_mode(0o600)).expect("mode");
-    place.initialize();
-    let session = place.module.session(RW).expect("session");
-    place.module.login(session, CKU_USER, PIN).expect("login");
-    let one = place.module.find(session, &[bytes(CKA_LABEL, b"note 3")]).expect("find")[0];
-    place.module.destroy(session, one).expect("destroy");
-    place.module.create(session, &note(3)).expect("note");
+    std::fs::set_permissions(fixture.path("token.db"), PermissionsExt::from_mode(0o600)).expect("mode");
+    fixture.initialize();
+    let session = fixture.module.session(RW).expect("session");
+    fixture.module.login(session, CKU_USER, PIN).expect("login");
+    let one = fixture.module.find(session, &[bytes(CKA_LABEL, b"note 3")]).expect("find")[0];
+    fixture.module.destroy(session, one).expect("destroy");
+    fixture.module.create(session, &note_template(3)).expect("note");
     let copies = ["token.db", "token.db-wal", "token.seal", "config.toml"];
-    let taken: Vec<_> = copies.map(|name| std::fs::read(place.path(name)).expect(name)).into_iter().collect();
+    let taken: Vec<_> =
+        copies.map(|name| std::fs::read(fixture.path(name)).expect(name)).into_iter().collect();
     assert!(!taken[1].is_empty(), "nothing in the log");
-    place.finalize();
-    let copy = Place {
+    fixture.finalize();
+    let copy = FaultFixture {
         module: Module::load(),
         folder: tempfile::tempdir().expect("folder"),
         config: PathBuf::new(),
     };
-    let copy = Place { config: copy.path("config.toml"), ..copy };
+    let copy = FaultFixture { config: copy.path("config.toml"), ..copy };
     for (name, content) in copies.iter().zip(taken) {
         std::fs::write(copy.path(name), content).expect("write");
     }
-    read_only(&copy, "a copy with its log", 0o400, 0o500);
+    check_read_only_access(&copy, "a copy with its log", 0o400, 0o500);
 }
 
 /// Flips one bit in every `stride` bytes of a file, one at a time. Each flip is either harmless or detected by
 /// `strongroom verify`; the module never returns a corrupt note or crashes. Returns the number of flips, and how many
 /// were detected.
-fn flips(place: &Place, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
+fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
     let keep: Vec<_> = [&[file], others]
         .concat()
         .iter()
-        .map(|name| (place.path(name), std::fs::read(place.path(name)).ok()))
+        .map(|name| (fixture.path(name), std::fs::read(fixture.path(name)).ok()))
         .collect();
     let clean = keep[0].1.clone().expect("the file");
-    let (mut struck, mut noticed) = (0, 0);
+    let (mut flipped, mut noticed) = (0, 0);
     for offset in (0..clean.len()).step_by(stride) {
         for (path, content) in &keep {
             match content {
@@ -354,15 +355,18 @@ fn flips(place: &Place, file: &str, stride: usize, others: &[&str]) -> (usize, u
         altered[offset] ^= 1 << (offset / stride % 8);
         std::fs::write(&keep[0].0, &altered).expect("write");
         let what = format!("a bit of byte {offset} of {file}");
-        let (fine, words) = place.verify();
-        place.initialize();
-        let served = match place.module.session(RW) {
+        let (fine, words) = fixture.verify();
+        fixture.initialize();
+        let served = match fixture.module.session(RW) {
             Err(code) => Err(code),
-            Ok(session) => place.module.login(session, CKU_USER, PIN).map(|()| notes(&place.module, session)),
+            Ok(session) => fixture
+                .module
+                .login(session, CKU_USER, PIN)
+                .map(|()| readable_notes(&fixture.module, session)),
         };
-        place.finalize();
+        fixture.finalize();
         match served {
-            Ok(served) if served.len() == NOTES => {}
+            Ok(served) if served.len() == NOTE_COUNT => {}
             Ok(served) => assert!(!fine, "{what}: {served:?} are served, and verify says {words}"),
             Err(code) => {
                 let known = [
@@ -375,7 +379,7 @@ fn flips(place: &Place, file: &str, stride: usize, others: &[&str]) -> (usize, u
                 assert!(!fine, "{what}: {code:#x}, and verify says {words}");
             }
         }
-        (struck, noticed) = (struck + 1, noticed + usize::from(!fine));
+        (flipped, noticed) = (flipped + 1, noticed + usize::from(!fine));
     }
     for (path, content) in keep {
         match content {
@@ -383,48 +387,48 @@ fn flips(place: &Place, file: &str, stride: usize, others: &[&str]) -> (usize, u
             None => drop(std::fs::remove_file(path)),
         }
     }
-    (struck, noticed)
+    (flipped, noticed)
 }
 
 #[test]
-fn a_flipped_bit_anywhere() {
-    let _alone = alone();
-    let place = Place::new("");
-    let (struck, noticed) = flips(&place, "token.db", 149, &["token.db-wal", "token.db-shm"]);
-    assert!(struck > 300 && noticed > struck / 5, "{noticed} of {struck} noticed");
-    place.whole("put back");
+fn bit_flips_are_detected_or_harmless() {
+    let _alone = lock_module();
+    let fixture = FaultFixture::new("");
+    let (flipped, noticed) = flip_bits(&fixture, "token.db", 149, &["token.db-wal", "token.db-shm"]);
+    assert!(flipped > 300 && noticed > flipped / 5, "{noticed} of {flipped} noticed");
+    fixture.assert_intact("put back");
 }
 
 /// SQLite itself would keep writing to a moved or deleted file without reporting an error.
 #[test]
-fn a_file_taken_away_takes_no_writes() {
-    let _alone = alone();
-    let place = Place::new("");
-    place.initialize();
-    let (module, session) = (&place.module, place.module.user());
+fn moved_or_replaced_token_file_rejects_writes() {
+    let _alone = lock_module();
+    let fixture = FaultFixture::new("");
+    fixture.initialize();
+    let (module, session) = (&fixture.module, fixture.module.user());
     let third = module.find(session, &[bytes(CKA_LABEL, b"note 3")]).expect("find")[0];
     let names = ["token.db", "token.db-wal", "token.db-shm"];
     let refused = |word: &str| {
-        place.log();
-        assert_eq!(module.create(session, &note(0)), Err(CKR_DEVICE_REMOVED), "{word}: create");
+        fixture.take_log();
+        assert_eq!(module.create(session, &note_template(0)), Err(CKR_DEVICE_REMOVED), "{word}: create");
         assert_eq!(module.destroy(session, third), Err(CKR_DEVICE_REMOVED), "{word}: destroy");
-        assert!(place.log().contains(word), "the log does not say {word:?}");
-        let mut fleeting = note(0);
+        assert!(fixture.take_log().contains(word), "the log does not say {word:?}");
+        let mut fleeting = note_template(0);
         fleeting.remove(1);
         module.create(session, &fleeting).expect("an object of the session needs no file");
     };
-    std::fs::create_dir(place.path("away")).expect("folder");
+    std::fs::create_dir(fixture.path("away")).expect("folder");
     for name in names {
-        std::fs::rename(place.path(name), place.path("away").join(name)).expect(name);
+        std::fs::rename(fixture.path(name), fixture.path("away").join(name)).expect(name);
     }
     refused("was removed");
-    std::fs::copy(place.path("away").join(names[0]), place.path(names[0])).expect("copy");
+    std::fs::copy(fixture.path("away").join(names[0]), fixture.path(names[0])).expect("copy");
     refused("another file");
     for name in names {
-        std::fs::rename(place.path("away").join(name), place.path(name)).expect(name);
+        std::fs::rename(fixture.path("away").join(name), fixture.path(name)).expect(name);
     }
     module.destroy(session, third).expect("destroy");
-    module.create(session, &note(3)).expect("create");
-    place.finalize();
-    place.whole("back again");
+    module.create(session, &note_template(3)).expect("create");
+    fixture.finalize();
+    fixture.assert_intact("back again");
 }

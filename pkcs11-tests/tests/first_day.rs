@@ -8,14 +8,14 @@ mod vault;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use vault::Vault;
+use vault::CliFixture;
 
-fn words(ran: &Output) -> String {
+fn output_text(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
 /// Runs a shell command line with a clean environment and the given home directory.
-fn fresh(home: &Path, line: &str) -> Output {
+fn run_shell(home: &Path, line: &str) -> Output {
     let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new("bash");
@@ -26,33 +26,33 @@ fn fresh(home: &Path, line: &str) -> Output {
 }
 
 #[test]
-fn a_token_in_one_step_and_the_commands_it_names() {
+fn init_creates_a_token_and_suggests_working_commands() {
     let home = tempfile::tempdir().expect("folder");
-    let made = fresh(home.path(), "strongroom init");
-    assert!(made.status.success(), "{}", words(&made));
-    let said = words(&made);
+    let made = run_shell(home.path(), "strongroom init");
+    assert!(made.status.success(), "{}", output_text(&made));
+    let said = output_text(&made);
     let next: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("  strongroom ")).collect();
     assert_eq!(next.len(), 3, "{said}");
     for line in next {
-        let ran = fresh(home.path(), &format!("strongroom {line}"));
-        assert!(ran.status.success(), "{line}: {}", words(&ran));
+        let ran = run_shell(home.path(), &format!("strongroom {line}"));
+        assert!(ran.status.success(), "{line}: {}", output_text(&ran));
     }
-    let again = fresh(home.path(), "strongroom init");
-    assert!(words(&again).contains("is active already"), "{}", words(&again));
+    let again = run_shell(home.path(), "strongroom init");
+    assert!(output_text(&again).contains("is active already"), "{}", output_text(&again));
     // A password that is too short leaves nothing behind.
     let other = tempfile::tempdir().expect("folder");
-    let short = fresh(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
+    let short = run_shell(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
     assert_eq!(short.status.code(), Some(1));
-    assert!(fresh(other.path(), "strongroom init").status.success());
+    assert!(run_shell(other.path(), "strongroom init").status.success());
 }
 
 #[test]
-fn who_acts_where_nobody_is_named() {
+fn default_user_is_chosen_without_user_option() {
     let home = tempfile::tempdir().expect("folder");
     let done = |line: &str| {
-        let ran = fresh(home.path(), line);
-        assert!(ran.status.success(), "{line}: {}", words(&ran));
-        words(&ran)
+        let ran = run_shell(home.path(), line);
+        assert!(ran.status.success(), "{line}: {}", output_text(&ran));
+        output_text(&ran)
     };
     done("strongroom cluster activate && strongroom user create alice");
     done("strongroom key create signing");
@@ -60,15 +60,15 @@ fn who_acts_where_nobody_is_named() {
     done("STRONGROOM_PIN=12345678 strongroom key info signing");
     // The default user takes precedence. Someone who forgets `--user` gets a hint.
     done("strongroom user create user");
-    let wrong = words(&fresh(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
+    let wrong = output_text(&run_shell(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
     assert!(wrong.contains("The password of user is wrong") && wrong.contains("--user NAME"), "{wrong}");
 }
 
 /// Each row is a command line and a text that its output must contain.
 #[test]
-fn advice_that_leads_on() {
+fn messages_suggest_the_next_step() {
     let home = tempfile::tempdir().expect("folder");
-    let said = |line: &str| words(&fresh(home.path(), line));
+    let said = |line: &str| output_text(&run_shell(home.path(), line));
     said("strongroom init && strongroom user create bob && strongroom key create signing");
     let lines = [
         ("strongroom crypto sign signing --data hello --signature-format der --out s", "s"),
@@ -102,46 +102,47 @@ fn advice_that_leads_on() {
 }
 
 #[test]
-fn paths_and_configurations_as_people_write_them() {
+fn config_expands_home_paths_and_detects_encodings() {
     let home = tempfile::tempdir().expect("folder");
     let home = home.path();
     let state = |text: &[u8]| {
         std::fs::write(home.join("c.toml"), text).expect("file");
-        fresh(home, "strongroom --config c.toml status")
+        run_shell(home, "strongroom --config c.toml status")
     };
     for path in ["~/tokens/token.db", "$HOME/tokens/token.db", "${HOME}/tokens/token.db"] {
-        let said = words(&state(format!("[[slot]]\npath = \"{path}\"\n").as_bytes()));
+        let said = output_text(&state(format!("[[slot]]\npath = \"{path}\"\n").as_bytes()));
         assert!(said.contains(&format!("no token yet at {}/tokens/token.db", home.display())), "{said}");
     }
     let text = "[[slot]]\npath = \"here.db\"\n";
     let wide: Vec<u8> =
         [0xff, 0xfe].into_iter().chain(text.encode_utf16().flat_map(u16::to_le_bytes)).collect();
-    assert!(words(&state(&wide)).contains("here.db"));
-    assert!(words(&state(b"# M\xfcnchen\n")).contains("line 1 is not valid UTF-8"));
+    assert!(output_text(&state(&wide)).contains("here.db"));
+    assert!(output_text(&state(b"# M\xfcnchen\n")).contains("line 1 is not valid UTF-8"));
     let empty = state(b"\n");
-    assert!(empty.status.success() && empty.stderr.is_empty(), "{}", words(&empty));
+    assert!(empty.status.success() && empty.stderr.is_empty(), "{}", output_text(&empty));
     // If an earlier version created a directory literally named `~`, the token stays there.
     std::fs::create_dir_all(home.join("~/old")).expect("folder");
     std::fs::write(home.join("~/old/token.db"), "").expect("file");
     assert!(
-        words(&state(b"[[slot]]\npath = \"~/old/token.db\"\n")).contains("no token yet at ~/old/token.db")
+        output_text(&state(b"[[slot]]\npath = \"~/old/token.db\"\n"))
+            .contains("no token yet at ~/old/token.db")
     );
 }
 
 #[test]
-fn a_log_that_cannot_be_written() {
+fn unwritable_log_falls_back_to_stderr() {
     let home = tempfile::tempdir().expect("folder");
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
-    let doctor = fresh(home.path(), "strongroom --config c.toml doctor --quick");
+    let doctor = run_shell(home.path(), "strongroom --config c.toml doctor --quick");
     assert_eq!(doctor.status.code(), Some(1));
-    assert!(words(&doctor).contains("its lines go to standard error"), "{}", words(&doctor));
-    assert!(fresh(home.path(), "strongroom init").status.success());
+    assert!(output_text(&doctor).contains("its lines go to standard error"), "{}", output_text(&doctor));
+    assert!(run_shell(home.path(), "strongroom init").status.success());
     let module = pkcs11_tests::module_path().canonicalize().expect("the module: build it first");
     let line = format!(
         "STRONGROOM_CONFIG=c.toml pkcs11-tool --module {} --login --pin 0000 --list-objects",
         module.display()
     );
-    let tool = words(&fresh(home.path(), &line));
+    let tool = output_text(&run_shell(home.path(), &line));
     assert!(
         tool.contains("its lines go to standard error") && tool.contains("WARN CKR_PIN_INCORRECT"),
         "{tool}"
@@ -149,26 +150,26 @@ fn a_log_that_cannot_be_written() {
 }
 
 #[test]
-fn messages_say_what_happened() {
-    let vault = Vault::new();
+fn everyday_commands_give_informative_output() {
+    let vault = CliFixture::new();
     vault.write("words", "a long passphrase");
-    vault.said(&["backup", "create", "--passphrase-file", "words"]);
+    vault.checked_output(&["backup", "create", "--passphrase-file", "words"]);
     let listed = vault.json(&["backup", "list"]);
     let name = listed["backups"][0]["file"].as_str().expect("name").to_owned();
-    vault.said(&["backup", "verify", &name, "--passphrase-file", "words"]);
-    vault.said(&["audit", "list", "--since", "2026-12-21"]);
+    vault.checked_output(&["backup", "verify", &name, "--passphrase-file", "words"]);
+    vault.checked_output(&["audit", "list", "--since", "2026-12-21"]);
     for guess in ["a", "b", "c", "d", "e"] {
         let wrong =
             vault.command(&["key", "list", "--user", "alice"]).env("STRONGROOM_PASSWORD", guess).output();
         assert_eq!(wrong.expect("strongroom").status.code(), Some(1));
     }
-    assert_eq!(vault.said(&["user", "unlock", "alice"]), "alice is unlocked.");
+    assert_eq!(vault.checked_output(&["user", "unlock", "alice"]), "alice is unlocked.");
     let rules = vault.json(&["explain", "rv = CKR_KEY_FUNCTION_NOT_PERMITTED (0x68)"]);
     assert_eq!(rules["rules"][0]["loosened_by"], "wrap_and_decrypt");
-    vault.said(&["key", "create", "web site", "--id", "ab01"]);
+    vault.checked_output(&["key", "create", "web site", "--id", "ab01"]);
     let info = vault.json(&["key", "info", "web site"]);
     assert_eq!(info["uri"], "pkcs11:token=strongroom;id=%AB%01;object=web%20site;type=private");
-    vault.said(&[
+    vault.checked_output(&[
         "key",
         "generate-asymmetric-pair",
         "ec",
@@ -206,7 +207,7 @@ fn as_root_a_group_shares_a_token() {
     };
     let done = |user, words: &[&str]| {
         let ran = run(user, group, words);
-        assert!(ran.status.success(), "{user} {words:?}: {}", self::words(&ran));
+        assert!(ran.status.success(), "{user} {words:?}: {}", self::output_text(&ran));
     };
     done(0, &["init"]);
     done(0, &["slot", "share", &group.to_string()]);
@@ -215,7 +216,7 @@ fn as_root_a_group_shares_a_token() {
         done(user, &["key", "create", label]);
         done(user, &["crypto", "sign", "--key-label", "one", "--data", "text"]);
         done(user, &["backup", "create", "--passphrase-file", "words"]);
-        std::fs::write(at("key.pem"), vault_key()).expect("file");
+        std::fs::write(at("key.pem"), generate_pem_key()).expect("file");
         done(user, &["key", "import", "key.pem", "--label", &format!("{label} too")]);
         done(user, &["doctor", "--quick"]);
     }
@@ -225,7 +226,7 @@ fn as_root_a_group_shares_a_token() {
     std::fs::create_dir_all(at(".local/share/strongroom")).expect("folder");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
-        let stranger = words(&run(64003, 64003, command));
+        let stranger = output_text(&run(64003, 64003, command));
         for expected in ["may not read the token", "strongroom slot share", "Your own token is intact"] {
             assert!(stranger.contains(expected), "{command:?}: {stranger}");
         }
@@ -252,7 +253,7 @@ fn as_root_a_group_shares_a_token() {
     is_shared(&at("hsm"));
     // The same rule as PostgreSQL's for its keys: the group may read the file only if root owns it.
     chown(at("hsm/token.seal"), Some(first), None).expect("chown");
-    assert!(words(&run(first, group, &["key", "list"])).contains("may be read by others"));
+    assert!(output_text(&run(first, group, &["key", "list"])).contains("may be read by others"));
 }
 
 /// Files that root creates for a token belong to the token's owner, who can keep using them.
@@ -266,7 +267,7 @@ fn as_root_the_owner_keeps_everything() {
     pkcs11_tests::copy_tool(&at("strongroom"));
     std::fs::copy(pkcs11_tests::module_path(), at("libstrongroom.so")).expect("the module");
     std::fs::write(at("words"), "a long passphrase").expect("file");
-    std::fs::write(at("key.pem"), vault_key()).expect("file");
+    std::fs::write(at("key.pem"), generate_pem_key()).expect("file");
     let config = "log = \"log\"\ntrace = \"trace\"\n[[slot]]\npath = \"token.db\"\n";
     std::fs::write(at("config.toml"), config).expect("file");
     let done = |user: u32, line: &str| {
@@ -276,7 +277,7 @@ fn as_root_the_owner_keeps_everything() {
         command.env("STRONGROOM_CONFIG", at("config.toml")).env("HOME", place.path());
         command.env("STRONGROOM_OFFICER_PASSWORD", "87654321").env("STRONGROOM_PASSWORD", "12345678");
         let ran = command.stdin(Stdio::null()).output().expect("setpriv");
-        assert!(ran.status.success(), "{user} {line}: {}", words(&ran));
+        assert!(ran.status.success(), "{user} {line}: {}", output_text(&ran));
     };
     done(OWNER, "./strongroom init");
     std::fs::remove_file(at("token.db-reserve")).expect("reserve");
@@ -309,7 +310,7 @@ fn as_root_the_owner_keeps_everything() {
 }
 
 /// A new Ed25519 key.
-fn vault_key() -> Vec<u8> {
+fn generate_pem_key() -> Vec<u8> {
     let made = Command::new("openssl").args(["genpkey", "-algorithm", "ed25519"]).output();
     made.expect("openssl must be installed").stdout
 }

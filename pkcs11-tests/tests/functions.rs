@@ -9,7 +9,7 @@ mod messages;
 mod work;
 
 use cryptoki_sys::*;
-use life::Life;
+use life::CallRecorder;
 use pkcs11_tests::cheap_config;
 
 /// In the order of the function tables.
@@ -35,7 +35,7 @@ const FUNCTIONS: &str = "
 ";
 
 /// Functions whose correct result is not CKR_OK: tokens are never inserted or removed, and all calls are synchronous.
-const OTHERWISE: [(&str, CK_RV); 6] = [
+const NON_OK_RESULTS: [(&str, CK_RV); 6] = [
     ("C_GetFunctionStatus", CKR_FUNCTION_NOT_PARALLEL),
     ("C_CancelFunction", CKR_FUNCTION_NOT_PARALLEL),
     ("C_WaitForSlotEvent", CKR_NO_EVENT),
@@ -45,27 +45,28 @@ const OTHERWISE: [(&str, CK_RV); 6] = [
 ];
 
 #[test]
-fn every_function_answers() {
-    let life = Life::new(cheap_config());
+fn every_function_returns_the_expected_code() {
+    let life = CallRecorder::new(cheap_config());
     life.begin();
-    work::objects(&life);
-    let keys = work::keys(&life);
-    work::ciphers(&life, &keys);
-    work::digests(&life, &keys);
-    work::signatures(&life, &keys);
-    work::recovery(&life, &keys);
-    work::duals(&life, &keys);
-    messages::ciphers(&life, &keys);
-    messages::signatures(&life, &keys);
+    work::call_object_functions(&life);
+    let keys = work::call_key_functions(&life);
+    work::call_cipher_functions(&life, &keys);
+    work::call_digest_functions(&life, &keys);
+    work::call_signature_functions(&life, &keys);
+    work::call_recover_functions(&life, &keys);
+    work::call_dual_functions(&life, &keys);
+    messages::call_cipher_functions(&life, &keys);
+    messages::call_signature_functions(&life, &keys);
     life.end();
-    let answers = life.answers();
+    let answers = life.return_codes();
     assert_eq!(
         answers.len(),
         FUNCTIONS.split_whitespace().count(),
         "a function that was called is not in the list"
     );
     for function in FUNCTIONS.split_whitespace() {
-        let expected = OTHERWISE.iter().find(|(name, _)| *name == function).map_or(CKR_OK, |(_, code)| *code);
+        let expected =
+            NON_OK_RESULTS.iter().find(|(name, _)| *name == function).map_or(CKR_OK, |(_, code)| *code);
         assert_eq!(answers.get(function), Some(&expected), "{function}");
     }
 }

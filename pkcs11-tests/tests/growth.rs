@@ -20,21 +20,21 @@ use std::time::{Duration, Instant};
 
 /// The maximum slowdown for a token of ten times the size. Linear work takes 10 times as long, quadratic work 100
 /// times.
-const MOST: u32 = 16;
+const MAX_SLOWDOWN: u32 = 16;
 /// The maximum slowdown for a service. Its time includes no fixed start-up cost, and is only about 20 ms for the
 /// smaller token.
-const MOST_AT_SERVICE: u32 = 32;
+const MAX_SERVICE_SLOWDOWN: u32 = 32;
 /// The maximum CPU time of a release build for each key, user or audit entry listed.
-const EACH: Duration = Duration::from_micros(100);
+const MAX_TIME_PER_ITEM: Duration = Duration::from_micros(100);
 
 /// The number of keys whose CKA_ID is [`SHARED_ID`], whatever the size of the token.
-const FEW: usize = 40;
+const SHARED_ID_KEY_COUNT: usize = 40;
 const SHARED_ID: &[u8] = b"few";
 
 /// Instruction limits of a release build for the searches of [`role_search`], among 1,000 and among 10,000 keys. They
 /// are the counts at commit 639b18e. The first search for all handles gets 5% more, because it also scans the records
 /// of this token's 600 users.
-const CEILINGS: [(&str, [u64; 2]); 4] = [
+const MAX_INSTRUCTIONS: [(&str, [u64; 2]); 4] = [
     ("40 keys, first search", [4_800_000; 2]),
     ("40 keys, second search", [193_000; 2]),
     ("all handles, first search", [2_140_000, 19_300_000]),
@@ -42,7 +42,7 @@ const CEILINGS: [(&str, [u64; 2]); 4] = [
 ];
 
 /// Generates AES token keys in several threads, so that their disk waits overlap.
-fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
+fn generate_keys(module: &Module, numbers: std::ops::Range<usize>) {
     let threads = 8;
     std::thread::scope(|scope| {
         for first in 0..threads {
@@ -53,7 +53,7 @@ fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
                     let label = format!("key-{key}");
                     let mut template =
                         vec![yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), bytes(CKA_LABEL, label.as_bytes())];
-                    template.extend((key < FEW).then(|| bytes(CKA_ID, SHARED_ID)));
+                    template.extend((key < SHARED_ID_KEY_COUNT).then(|| bytes(CKA_ID, SHARED_ID)));
                     module.generate(session, CKM_AES_KEY_GEN, &template).expect("a key");
                 }
             });
@@ -62,7 +62,7 @@ fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
 }
 
 /// Creates users, all within one officer login.
-fn make_users(config: &Path, numbers: std::ops::Range<usize>) {
+fn create_users(config: &Path, numbers: std::ops::Range<usize>) {
     let lines: String = numbers.map(|user| format!("user create user-{user}\n")).collect();
     let script = config.with_file_name("users");
     std::fs::write(&script, lines).expect("a script");
@@ -84,7 +84,7 @@ fn command(config: &Path, words: &[&str]) -> Command {
 /// Runs a command. Returns its CPU time and the number of lines that it printed.
 // wait4 waits for the child, and clippy looks for Child::wait.
 #[allow(clippy::zombie_processes)]
-fn run(config: &Path, words: &[&str]) -> (Duration, usize) {
+fn measure_command(config: &Path, words: &[&str]) -> (Duration, usize) {
     let mut child = command(config, words).stdout(Stdio::piped()).spawn().expect("strongroom");
     let mut said = String::new();
     child.stdout.take().expect("output").read_to_string(&mut said).expect("text");
@@ -100,7 +100,7 @@ fn run(config: &Path, words: &[&str]) -> (Duration, usize) {
 
 /// Creates a tenth of the keys and users, and then the rest. Returns the CPU time of each listing at both sizes.
 /// `at_each_size` is called, while no session is open, with the token's configuration and its number of keys.
-fn lists(
+fn measure_listings(
     keys: usize,
     users: usize,
     at_each_size: &mut dyn FnMut(&Module, &Path, usize),
@@ -108,33 +108,34 @@ fn lists(
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     module.user();
-    let lists = [&["key", "list"][..], &["key", "list", "--json"], &["user", "list"], &["audit", "list"]];
-    let mut times = lists.map(|words| (words.join(" "), [Duration::ZERO; 2]));
-    let (mut there, mut people) = (0, 0);
+    let measure_listings =
+        [&["key", "list"][..], &["key", "list", "--json"], &["user", "list"], &["audit", "list"]];
+    let mut times = measure_listings.map(|words| (words.join(" "), [Duration::ZERO; 2]));
+    let (mut key_count, mut user_count) = (0, 0);
     for (size, part) in [10, 1].into_iter().enumerate() {
-        make_keys(&module, there..keys / part);
-        make_users(&config, people..users / part);
-        (there, people) = (keys / part, users / part);
-        for (words, (_, times)) in lists.iter().zip(&mut times) {
-            let (time, lines) = run(&config, words);
+        generate_keys(&module, key_count..keys / part);
+        create_users(&config, user_count..users / part);
+        (key_count, user_count) = (keys / part, users / part);
+        for (words, (_, times)) in measure_listings.iter().zip(&mut times) {
+            let (time, lines) = measure_command(&config, words);
             times[size] = time;
-            let least = if words[0] == "user" { people } else { there };
+            let least = if words[0] == "user" { user_count } else { key_count };
             assert!(lines > least || words.contains(&"--json"), "{words:?}: {lines} lines");
         }
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-        at_each_size(&module, &config, there);
+        at_each_size(&module, &config, key_count);
         module.initialize(&config).expect("C_Initialize");
         module.user();
     }
-    make_keys(&module, keys..keys + 1);
-    a_terminal_shows_a_page(&config, keys + 1);
+    generate_keys(&module, keys..keys + 1);
+    assert_terminal_list_is_truncated(&config, keys + 1);
     times.into()
 }
 
 /// Checks that on a terminal (provided by `script`), `key list` decrypts only the first part of a very long list.
-fn a_terminal_shows_a_page(config: &Path, keys: usize) {
+fn assert_terminal_list_is_truncated(config: &Path, keys: usize) {
     let words = format!("{} key list --config {}", tool_path().display(), config.display());
     let mut script = Command::new("script");
     script.args(["--quiet", "--return", "--command", &words, "/dev/null"]).stdin(Stdio::null());
@@ -157,8 +158,8 @@ fn search(
 ) -> usize {
     let (length, mut count) = (attributes.len() as CK_ULONG, 0);
     assert_eq!(call!(module, C_FindObjectsInit, session, attributes.as_mut_ptr(), length), CKR_OK);
-    let most = found.len() as CK_ULONG;
-    assert_eq!(call!(module, C_FindObjects, session, found.as_mut_ptr(), most, &mut count), CKR_OK);
+    let limit = found.len() as CK_ULONG;
+    assert_eq!(call!(module, C_FindObjects, session, found.as_mut_ptr(), limit, &mut count), CKR_OK);
     assert_eq!(call!(module, C_FindObjectsFinal, session), CKR_OK);
     count as usize
 }
@@ -168,7 +169,7 @@ fn processor_time(service: &Service) -> Duration {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both pointers refer to locals, and the process is a child that has not been reaped.
     unsafe {
-        assert_eq!(libc::clock_getcpuclockid(service.process() as i32, &mut clock), 0);
+        assert_eq!(libc::clock_getcpuclockid(service.pid() as i32, &mut clock), 0);
         assert_eq!(libc::clock_gettime(clock, &mut time), 0);
     }
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -176,14 +177,14 @@ fn processor_time(service: &Service) -> Duration {
 
 /// Searches for and lists all keys through a service's socket. Returns the service's CPU time for the searches and for
 /// the listing.
-fn through_a_service(module: &Module, config: &Path, keys: usize) -> [Duration; 2] {
+fn measure_through_service(module: &Module, config: &Path, keys: usize) -> [Duration; 2] {
     let service = Service::start(config);
     module.initialize(&service.client).expect("C_Initialize");
     let session = module.user();
     let find = |name: &str, attributes: &[Attribute]| {
         let (mut found, start) = (vec![0; keys + 100], Instant::now());
         let count = search(module, session, &mut template(attributes), &mut found);
-        let (time, mib) = (start.elapsed(), service.resident() >> 20);
+        let (time, mib) = (start.elapsed(), service.resident_bytes() >> 20);
         println!("at a service, {name}: {count} results in {time:?}; the service has {mib} MiB");
         found.truncate(count);
         found
@@ -197,10 +198,10 @@ fn through_a_service(module: &Module, config: &Path, keys: usize) -> [Duration; 
     let (stored, built_in) = all.split_at(keys);
     assert!(HashSet::<&CK_OBJECT_HANDLE>::from_iter(stored) == HashSet::from_iter(&by_class));
     assert_eq!(built_in[0], find("profiles", &[number(CKA_CLASS, CKO_PROFILE)])[0]);
-    assert_eq!(find("by id", &[bytes(CKA_ID, SHARED_ID)]).len(), FEW);
+    assert_eq!(find("by id", &[bytes(CKA_ID, SHARED_ID)]).len(), SHARED_ID_KEY_COUNT);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let (before_list, list_start) = (processor_time(&service), Instant::now());
-    let (_, lines) = run(&service.client, &["key", "list"]);
+    let (_, lines) = measure_command(&service.client, &["key", "list"]);
     println!("at a service, key list: {lines} lines in {:?}", list_start.elapsed());
     assert!(lines > keys, "{lines} lines");
     [searched - start, processor_time(&service) - before_list]
@@ -217,7 +218,10 @@ fn role_search() {
     for attributes in [&few[..], &few, &[], &[]] {
         let (mut attributes, mut count) = (template(attributes), 0);
         while_counting(&mut || count = search(&module, session, &mut attributes, &mut found));
-        assert!(if attributes.is_empty() { count > 1000 } else { count == FEW }, "{count} results");
+        assert!(
+            if attributes.is_empty() { count > 1000 } else { count == SHARED_ID_KEY_COUNT },
+            "{count} results"
+        );
     }
 }
 
@@ -250,31 +254,31 @@ fn count_instructions(config: &Path) -> [u64; 4] {
 fn check_instructions(counts: [[u64; 4]; 2]) {
     let is_release_build = module_path().to_string_lossy().contains("/release/");
     println!("instructions of searches: {counts:?}");
-    for (place, (name, ceilings)) in CEILINGS.into_iter().enumerate() {
-        let [tenth, all] = counts.map(|counts| counts[place]);
+    for (index, (name, ceilings)) in MAX_INSTRUCTIONS.into_iter().enumerate() {
+        let [tenth, all] = counts.map(|counts| counts[index]);
         // A few results cost a little more in a large token, because its B-trees are deeper and its buckets fuller.
-        let most = if ceilings[0] == ceilings[1] { tenth * 3 / 2 } else { tenth * 11 };
-        assert!(all <= most, "{name}: {tenth} instructions among 1,000 keys, {all} among 10,000");
+        let limit = if ceilings[0] == ceilings[1] { tenth * 3 / 2 } else { tenth * 11 };
+        assert!(all <= limit, "{name}: {tenth} instructions among 1,000 keys, {all} among 10,000");
         let is_below = tenth <= ceilings[0] && all <= ceilings[1];
         assert!(is_below || !is_release_build, "{name}: {tenth} and {all}, above {ceilings:?}");
     }
 }
 
 #[test]
-fn lists_and_searches_grow_with_their_results() {
+fn listings_and_searches_scale_linearly() {
     let (mut at_service, mut instructions) = (Vec::new(), Vec::new());
-    let times = lists(10_000, 600, &mut |module, config, keys| {
+    let times = measure_listings(10_000, 600, &mut |module, config, keys| {
         instructions.push(count_instructions(config));
-        at_service.push(through_a_service(module, config, keys));
+        at_service.push(measure_through_service(module, config, keys));
     });
     check_instructions([instructions[0], instructions[1]]);
-    let check = |name: &str, [tenth, all]: [Duration; 2], most: u32| {
+    let check = |name: &str, [tenth, all]: [Duration; 2], limit: u32| {
         println!("{name}: {tenth:?}, then {all:?}");
-        assert!(all < tenth * most, "{name}: {tenth:?} for a tenth, {all:?} for all");
+        assert!(all < tenth * limit, "{name}: {tenth:?} for a tenth, {all:?} for all");
     };
-    times.into_iter().for_each(|(name, times)| check(&name, times, MOST));
-    for (place, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {
-        check(name, [at_service[0][place], at_service[1][place]], MOST_AT_SERVICE);
+    times.into_iter().for_each(|(name, times)| check(&name, times, MAX_SLOWDOWN));
+    for (index, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {
+        check(name, [at_service[0][index], at_service[1][index]], MAX_SERVICE_SLOWDOWN);
     }
 }
 
@@ -285,13 +289,13 @@ fn searches_of_a_very_large_token_at_a_service() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     module.user();
     let start = Instant::now();
-    make_keys(&module, 0..keys);
+    generate_keys(&module, 0..keys);
     println!("created {keys} keys in {:?}", start.elapsed());
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let [searches, list] = through_a_service(&module, &config, keys);
+    let [searches, list] = measure_through_service(&module, &config, keys);
     println!("processor time of the service: {searches:?} for both large searches, {list:?} for key list");
 }
 
@@ -301,9 +305,9 @@ fn daily_lists_of_a_very_large_token() {
     let sizes = std::env::var("GROWTH").expect("GROWTH=KEYS,USERS");
     let (keys, users) = sizes.split_once(',').expect("GROWTH=KEYS,USERS");
     let (keys, users) = (keys.parse().expect("keys"), users.parse().expect("users"));
-    for (name, [_, all]) in lists(keys, users, &mut |_, _, _| ()) {
+    for (name, [_, all]) in measure_listings(keys, users, &mut |_, _, _| ()) {
         println!("{name}: {all:?} of processor time");
         let shown = if name.starts_with("user") { users } else { keys };
-        assert!(all < EACH * shown as u32, "{name} takes {all:?}");
+        assert!(all < MAX_TIME_PER_ITEM * shown as u32, "{name} takes {all:?}");
     }
 }

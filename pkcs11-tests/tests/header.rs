@@ -8,17 +8,17 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn include() -> PathBuf {
+fn include_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../include")
 }
 
-fn header() -> String {
-    std::fs::read_to_string(include().join("pkcs11.h")).expect("include/pkcs11.h")
+fn read_header() -> String {
+    std::fs::read_to_string(include_directory().join("pkcs11.h")).expect("include/pkcs11.h")
 }
 
 /// The functions that the header declares.
-fn declared() -> BTreeSet<String> {
-    let text = header();
+fn declared_functions() -> BTreeSet<String> {
+    let text = read_header();
     let name = |line: &str| line.strip_prefix("CK_RV ").and_then(|l| l.split('(').next()).map(str::to_owned);
     text.lines().filter_map(name).collect()
 }
@@ -31,7 +31,7 @@ fn only_the_standards_functions_are_exported() {
         .lines()
         .filter_map(|line| line.split_whitespace().last().map(str::to_owned))
         .collect();
-    assert_eq!(exported, declared());
+    assert_eq!(exported, declared_functions());
     assert_eq!(exported.len(), 104, "the functions of PKCS#11 3.2");
 }
 
@@ -40,7 +40,7 @@ macro_rules! sizes {
 }
 
 #[test]
-fn structures_have_the_size_of_their_types() {
+fn c_structures_match_rust_size_and_alignment() {
     let sizes = sizes! {
         CK_AES_CBC_ENCRYPT_DATA_PARAMS CK_AES_CCM_PARAMS CK_AES_CTR_PARAMS CK_AES_GCM_PARAMS
         CK_ARIA_CBC_ENCRYPT_DATA_PARAMS CK_ASYNC_DATA CK_ATTRIBUTE CK_CAMELLIA_CBC_ENCRYPT_DATA_PARAMS
@@ -68,7 +68,7 @@ fn structures_have_the_size_of_their_types() {
         CK_X3DH_RESPOND_PARAMS CK_X9_42_DH1_DERIVE_PARAMS CK_X9_42_DH2_DERIVE_PARAMS CK_X9_42_MQV_DERIVE_PARAMS
         CK_XEDDSA_PARAMS
     };
-    let text = header();
+    let text = read_header();
     let defined = text.lines().filter(|line| line.starts_with("struct CK_")).count();
     assert_eq!(defined, sizes.len(), "a structure of the header is not in this list, or the other way");
     let mut source = String::from("#include \"pkcs11.h\"\n#include \"strongroom.h\"\n#include <stddef.h>\n");
@@ -91,7 +91,7 @@ fn structures_have_the_size_of_their_types() {
     for standard in ["-std=c11", "-std=c17"] {
         let built = Command::new("cc")
             .args([standard, "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-fsyntax-only", "-I"])
-            .arg(include())
+            .arg(include_directory())
             .arg(&file)
             .status()
             .expect("a C compiler");
@@ -108,7 +108,7 @@ fn structures_have_the_size_of_their_types() {
         std::fs::write(&file, plain).expect("source");
         let built = Command::new(compiler)
             .args([standard, "-Wall", "-Wextra", "-pedantic-errors", "-Werror", "-fsyntax-only", "-I"])
-            .arg(include())
+            .arg(include_directory())
             .arg(&file)
             .status()
             .expect("a compiler");
@@ -119,7 +119,7 @@ fn structures_have_the_size_of_their_types() {
 /// The library has no finalisers and is never unloaded. Its symbols bind to its own definitions first, and it depends
 /// only on the C runtime libraries.
 #[test]
-fn the_library_stays_and_needs_nobody() {
+fn library_is_never_unloaded_and_needs_only_the_c_runtime() {
     let ran = Command::new("readelf").args(["-dW"]).arg(module_path()).output().expect("readelf");
     let text = String::from_utf8_lossy(&ran.stdout).into_owned();
     assert!(text.contains("INIT_ARRAY"), "readelf says nothing: {text}");

@@ -5,13 +5,16 @@
 mod enrolment;
 
 use cryptoki_sys::*;
-use pkcs11_tests::clock::under_clock;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::clock::shifted_clock_env;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{SUSPENDED, bytes, number, set, sign, yes};
-use pkcs11_tests::network::{Host, Tap, address, answer, enroll, invite, program, refusal, soon, strongroom};
+use pkcs11_tests::network::{
+    Host, RecordingProxy, address, enroll, invite, load_client_module, run_expecting_failure, run_for_json,
+    strongroom, wait_until,
+};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::{Service, command};
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, make_user};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, create_crypto_user};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -20,19 +23,19 @@ use std::process::{Command, Stdio};
 use std::ptr::null_mut;
 
 /// A token with the user's key `site`, and its hosts.
-struct Site {
+struct Deployment {
     hosts: Vec<Host>,
     config: PathBuf,
     folder: tempfile::TempDir,
 }
 
-impl Site {
-    fn new(hosts: usize) -> Site {
+impl Deployment {
+    fn new(hosts: usize) -> Deployment {
         let (folder, config) = cheap_config();
-        answer(&config, &["cluster", "activate"]);
-        make_user(&config, "user", PIN);
-        answer(&config, &["key", "create", "site"]);
-        Site { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, folder }
+        run_for_json(&config, &["cluster", "activate"]);
+        create_crypto_user(&config, "user", PIN);
+        run_for_json(&config, &["key", "create", "site"]);
+        Deployment { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, folder }
     }
 
     fn enroll(&self, name: &str, more: &[&str]) -> PathBuf {
@@ -44,12 +47,12 @@ impl Site {
     }
 
     /// Returns the configuration path for a machine that has not been configured yet.
-    fn machine(&self, name: &str) -> PathBuf {
+    fn machine_config(&self, name: &str) -> PathBuf {
         self.folder.path().join(name).join("config.toml")
     }
 
     /// Returns the index of the only host that has served calls.
-    fn in_use(&self) -> usize {
+    fn active_host(&self) -> usize {
         let used = |host: &usize| self.hosts[*host].service.is_some() && self.hosts[*host].calls() > 0;
         let used: Vec<usize> = (0..self.hosts.len()).filter(used).collect();
         assert_eq!(used.len(), 1, "one thread needs one host");
@@ -58,94 +61,101 @@ impl Site {
 }
 
 /// Loads the module as a client and logs in. Returns the module, the session and the signing key.
-fn signer(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) {
-    let module = program(client);
+fn login_signer(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) {
+    let module = load_client_module(client);
     let session = module.user();
     let found = module.find(session, &[bytes(CKA_LABEL, b"site"), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
     (module, session, found.expect("a search")[0])
 }
 
-fn identity(client: &Path) -> PathBuf {
+fn identity_path(client: &Path) -> PathBuf {
     client.with_file_name("client-0.pem")
 }
 
-fn has(text: &str, wanted: &str) {
+fn assert_contains(text: &str, wanted: &str) {
     assert!(text.contains(wanted), "no {wanted:?} in: {text}");
 }
 
 #[test]
-fn one_line_makes_a_client_whose_programs_and_commands_work() {
-    let site = Site::new(1);
+fn enrolled_client_can_use_module_and_cli() {
+    let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(identity(&client)).expect("its key"));
+    let mode =
+        std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(identity_path(&client)).expect("its key"));
     assert_eq!(mode & 0o777, 0o600);
-    let (module, session, key) = signer(&client);
+    let (module, session, key) = login_signer(&client);
     assert_eq!(sign(&module, session, key), CKR_OK);
     assert_eq!(site.hosts[0].connections()[0]["account"], "client web1");
-    answer(&client, &["key", "create", "second"]);
-    assert_eq!(answer(&client, &["key", "list"]), answer(&site.config, &["key", "list"]));
-    let host = &answer(&client, &["serve", "status"])["hosts"][0];
+    run_for_json(&client, &["key", "create", "second"]);
+    assert_eq!(run_for_json(&client, &["key", "list"]), run_for_json(&site.config, &["key", "list"]));
+    let host = &run_for_json(&client, &["serve", "status"])["hosts"][0];
     assert!(host["state"] == "answers" && host["milliseconds"].as_f64() > Some(0.0), "{host}");
-    has(&answer(&client, &["doctor", "--quick"]).to_string(), "answers in ");
-    assert_eq!(answer(&site.config, &["serve", "clients"])["clients"][0]["state"], "enrolled");
+    assert_contains(&run_for_json(&client, &["doctor", "--quick"]).to_string(), "answers in ");
+    assert_eq!(run_for_json(&site.config, &["serve", "clients"])["clients"][0]["state"], "enrolled");
     let log = strongroom(&site.config, &["audit", "list"]).output().expect("the log").stdout;
     let log = String::from_utf8_lossy(&log);
-    has(log.lines().find(|line| line.contains("client-enrolled")).expect("an entry"), " 127.");
-    ["client-invited", "client-enrolled", "web1[127."].iter().for_each(|entry| has(&log, entry));
-    answer(&site.config, &["verify"]);
+    assert_contains(log.lines().find(|line| line.contains("client-enrolled")).expect("an entry"), " 127.");
+    ["client-invited", "client-enrolled", "web1[127."].iter().for_each(|entry| assert_contains(&log, entry));
+    run_for_json(&site.config, &["verify"]);
 }
 
 #[test]
-fn a_machine_keeps_the_token_that_it_has() {
-    let site = Site::new(1);
-    let machine = site.machine("laptop");
+fn enrolment_keeps_the_existing_local_token() {
+    let site = Deployment::new(1);
+    let machine = site.machine_config("laptop");
     std::fs::create_dir(site.folder.path().join("laptop")).expect("a folder");
     std::fs::write(&machine, "# Nothing yet.").expect("a configuration");
-    let own = answer(&machine, &["cluster", "activate"])["serial"].take();
+    let own = run_for_json(&machine, &["cluster", "activate"])["serial"].take();
     assert_eq!(
-        answer(&machine, &["enroll", &format!("strongroom enroll {}", site.invite("laptop"))])["slot"],
+        run_for_json(&machine, &["enroll", &format!("strongroom enroll {}", site.invite("laptop"))])["slot"],
         1
     );
-    assert_eq!(answer(&machine, &["status"])["serial"], own);
+    assert_eq!(run_for_json(&machine, &["status"])["serial"], own);
     assert_eq!(
-        answer(&machine, &["status", "--slot", "1"])["serial"],
-        answer(&site.config, &["status"])["serial"]
+        run_for_json(&machine, &["status", "--slot", "1"])["serial"],
+        run_for_json(&site.config, &["status"])["serial"]
     );
 }
 
 /// Threat model, "Clients on other machines": the line that `serve enroll` printed
 #[test]
-fn a_line_works_once_and_for_an_hour() {
-    let mut site = Site::new(1);
+fn invitation_is_single_use_and_expires_after_an_hour() {
+    let mut site = Deployment::new(1);
     let (replaced, line, old) = (site.invite("web1"), site.invite("web1"), site.invite("web2"));
-    let (first, second) = (site.machine("first"), site.machine("second"));
-    has(&refusal(&first, &["enroll", &replaced]), "replaced by a newer one");
-    has(&refusal(&first, &["enroll", &line[..line.len() - 1]]), "it was truncated");
-    has(&refusal(Path::new("/proc/none/config.toml"), &["enroll", &line]), "cannot be written");
-    answer(&first, &["enroll", &line]);
-    has(&refusal(&second, &["enroll", &line]), "used already");
-    has(
-        &refusal(&site.config, &["serve", "enroll", "web1", "--hosts", "a:1"]),
+    let (first, second) = (site.machine_config("first"), site.machine_config("second"));
+    assert_contains(&run_expecting_failure(&first, &["enroll", &replaced]), "replaced by a newer one");
+    assert_contains(&run_expecting_failure(&first, &["enroll", &line[..line.len() - 1]]), "it was truncated");
+    assert_contains(
+        &run_expecting_failure(Path::new("/proc/none/config.toml"), &["enroll", &line]),
+        "cannot be written",
+    );
+    run_for_json(&first, &["enroll", &line]);
+    assert_contains(&run_expecting_failure(&second, &["enroll", &line]), "used already");
+    assert_contains(
+        &run_expecting_failure(&site.config, &["serve", "enroll", "web1", "--hosts", "a:1"]),
         "There is a client web1 already",
     );
-    has(&refusal(&site.config, &["serve", "enroll", "web3", "--hosts", "a:1", "--users", "x"]), "no user x");
-    site.hosts[0].restart(&under_clock("+61m"));
-    has(&refusal(&second, &["enroll", &old]), "has expired");
-    assert!(!second.exists() && !identity(&second).exists());
-    answer(&first, &["key", "list"]);
+    assert_contains(
+        &run_expecting_failure(&site.config, &["serve", "enroll", "web3", "--hosts", "a:1", "--users", "x"]),
+        "no user x",
+    );
+    site.hosts[0].restart(&shifted_clock_env("+61m"));
+    assert_contains(&run_expecting_failure(&second, &["enroll", &old]), "has expired");
+    assert!(!second.exists() && !identity_path(&second).exists());
+    run_for_json(&first, &["key", "list"]);
 }
 
 /// Threat model, "Clients on other machines": a client's key
 #[test]
-fn a_client_reaches_its_own_users_and_slot_only() {
-    let site = Site::new(0);
+fn client_is_limited_to_its_users_and_slot() {
+    let site = Deployment::new(0);
     let text = std::fs::read_to_string(&site.config).expect("configuration");
     std::fs::write(&site.config, text + "[[slot]]\npath = \"other.db\"\n").expect("configuration");
-    answer(&site.config, &["cluster", "activate", "--slot", "1"]);
-    make_user(&site.config, "web", b"of-the-web");
+    run_for_json(&site.config, &["cluster", "activate", "--slot", "1"]);
+    create_crypto_user(&site.config, "web", b"of-the-web");
     let host = Host::start(&site.config);
     let client = enroll(&[&host], "web1", &["--users", "web"]);
-    let module = program(&client);
+    let module = load_client_module(&client);
     let session = module.session(RW).expect("a session");
     for _ in 0..6 {
         assert_eq!(module.login_user(session, CKU_USER, b"user", b"a guess"), Err(CKR_ACTION_PROHIBITED));
@@ -154,28 +164,28 @@ fn a_client_reaches_its_own_users_and_slot_only() {
     assert_eq!(module.login(session, CKU_USER, b"of-the-web"), Ok(()));
     assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
     assert!(module.init_token(SO_PIN).is_err());
-    answer(&site.config, &["key", "list"]);
+    run_for_json(&site.config, &["key", "list"]);
     // The CLI's request to open slot 1, sent after a TLS handshake for slot 0.
     let open = [&[0x82, 17, 0, 0, 0, 0xa2][..], b"\x64call\x64open\x64slot\x01"].concat();
-    let refused = by_openssl(&host, &identity(&client), &open, 12);
+    let refused = send_with_openssl(&host, &identity_path(&client), &open, 12);
     assert!(refused.windows(5).any(|word| word == b"error"), "{refused:?}");
     // Deleting the user does not empty the client's list of allowed users, and a new user of the same name is not on
     // it.
-    answer(&site.config, &["user", "delete", "web"]);
-    make_user(&site.config, "web", b"of-the-web");
+    run_for_json(&site.config, &["user", "delete", "web"]);
+    create_crypto_user(&site.config, "web", b"of-the-web");
     let session = module.session(RW).expect("a session");
-    soon("also for a program that was connected", || {
+    wait_until("also for a program that was connected", || {
         let _ = call!(module, C_Logout, session);
         module.login_user(session, CKU_USER, b"web", b"of-the-web") == Err(CKR_ACTION_PROHIBITED)
     });
-    let module = program(&client);
+    let module = load_client_module(&client);
     let session = module.session(RW).expect("a session");
     assert!([&b"web:of-the-web"[..], PIN].iter().all(|pin| module.login(session, CKU_USER, pin).is_err()));
 }
 
 /// Sends `sent` through `openssl s_client`, with the key and certificate in the file `identity`. Returns at most
 /// `limit` bytes of the response.
-fn by_openssl(host: &Host, identity: &Path, sent: &[u8], most: u64) -> Vec<u8> {
+fn send_with_openssl(host: &Host, identity: &Path, sent: &[u8], limit: u64) -> Vec<u8> {
     let mut openssl = Command::new("openssl");
     openssl
         .args(["s_client", "-quiet", "-servername", "slot-0", "-connect", &host.address, "-cert"])
@@ -183,72 +193,73 @@ fn by_openssl(host: &Host, identity: &Path, sent: &[u8], most: u64) -> Vec<u8> {
     let mut openssl =
         openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("openssl");
     let (mut answer, _) = (Vec::new(), openssl.stdin.as_mut().expect("its input").write_all(sent));
-    openssl.stdout.take().expect("its output").take(most).read_to_end(&mut answer).expect("an answer");
+    openssl.stdout.take().expect("its output").take(limit).read_to_end(&mut answer).expect("an answer");
     openssl.kill().and_then(|()| openssl.wait()).expect("its end");
     answer
 }
 
 #[test]
-fn only_the_certificate_that_the_token_has_counts() {
-    let (site, other) = (Site::new(1), Site::new(1));
+fn only_the_pinned_client_certificate_is_accepted() {
+    let (site, other) = (Deployment::new(1), Deployment::new(1));
     let (web1, web2, stranger) =
         (site.enroll("web1", &[]), site.enroll("web2", &[]), other.enroll("web1", &[]));
     let greets = |identity: &Path, version: u8| {
-        by_openssl(&site.hosts[0], identity, &[&[version][..], &[0; 24]].concat(), 1)
+        send_with_openssl(&site.hosts[0], identity, &[&[version][..], &[0; 24]].concat(), 1)
     };
-    assert_eq!(greets(&identity(&web1), 0x81), [0x81]);
-    assert_eq!(greets(&identity(&web1), 0x83), [0x81], "a client of the next release");
-    assert_eq!(greets(&identity(&web1), 0), [0; 0], "p11-kit's protocol is for the socket");
-    assert_eq!(greets(&identity(&stranger), 0x81), [0; 0], "a client of another token");
+    assert_eq!(greets(&identity_path(&web1), 0x81), [0x81]);
+    assert_eq!(greets(&identity_path(&web1), 0x83), [0x81], "a client of the next release");
+    assert_eq!(greets(&identity_path(&web1), 0), [0; 0], "p11-kit's protocol is for the socket");
+    assert_eq!(greets(&identity_path(&stranger), 0x81), [0; 0], "a client of another token");
     let forged = site.folder.path().join("forged.pem");
     let mut openssl = Command::new("openssl");
-    let made = openssl.args(["req", "-x509", "-subj", "/CN=web1", "-key"]).arg(identity(&web2)).output();
-    let text = [made.expect("openssl").stdout, std::fs::read(identity(&web2)).expect("its key")].concat();
+    let made = openssl.args(["req", "-x509", "-subj", "/CN=web1", "-key"]).arg(identity_path(&web2)).output();
+    let text =
+        [made.expect("openssl").stdout, std::fs::read(identity_path(&web2)).expect("its key")].concat();
     assert!(text.starts_with(b"-----BEGIN CERTIFICATE"));
     std::fs::write(&forged, text).expect("a file");
     assert_eq!(greets(&forged, 0x81), [0; 0], "its own key, with the name of another");
     // The certificate of another client, without its key.
     let [own, others] =
-        [&web2, &web1].map(|client| std::fs::read_to_string(identity(client)).expect("a file"));
+        [&web2, &web1].map(|client| std::fs::read_to_string(identity_path(client)).expect("a file"));
     let from_certificate = |text: &str| text.find("-----BEGIN CERTIFICATE").expect("a certificate");
     let mixed = [&own[..from_certificate(&own)], &others[from_certificate(&others)..]].concat();
-    std::fs::write(identity(&web2), mixed).expect("a file");
-    has(&refusal(&web2, &["status"]), "cannot be reached");
+    std::fs::write(identity_path(&web2), mixed).expect("a file");
+    assert_contains(&run_expecting_failure(&web2, &["status"]), "cannot be reached");
 }
 
 #[test]
-fn a_certificate_that_has_expired_counts_no_more() {
-    let mut site = Site::new(1);
+fn expired_client_certificate_is_rejected() {
+    let mut site = Deployment::new(1);
     let client = site.enroll("build", &["--for", "30d"]);
-    answer(&client, &["key", "list"]);
-    site.hosts[0].restart(&under_clock("+31d"));
-    has(&refusal(&client, &["key", "list"]), "certificate has expired");
+    run_for_json(&client, &["key", "list"]);
+    site.hosts[0].restart(&shifted_clock_env("+31d"));
+    assert_contains(&run_expecting_failure(&client, &["key", "list"]), "certificate has expired");
 }
 
 #[test]
-fn a_revoked_client_is_hung_up_on_and_no_backup_brings_it_back() {
-    let site = Site::new(2);
+fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
+    let site = Deployment::new(2);
     let (revoked, stays) = (site.enroll("web1", &[]), site.enroll("web2", &[]));
     let (backup, passphrase) = (site.folder.path().join("backup"), site.folder.path().join("passphrase"));
     std::fs::write(&passphrase, "a long passphrase for the backup").expect("a file");
     let [backup, passphrase] = [&backup, &passphrase].map(|path| path.to_str().expect("text"));
-    answer(&site.config, &["backup", "create", "--out", backup, "--passphrase-file", passphrase]);
-    let (module, session, key) = signer(&revoked);
+    run_for_json(&site.config, &["backup", "create", "--out", backup, "--passphrase-file", passphrase]);
+    let (module, session, key) = login_signer(&revoked);
     assert_eq!(sign(&module, session, key), CKR_OK);
-    answer(&site.config, &["serve", "revoke", "web1"]);
-    soon("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
-    has(&refusal(&revoked, &["key", "list"]), "this client was revoked");
+    run_for_json(&site.config, &["serve", "revoke", "web1"]);
+    wait_until("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
+    assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "this client was revoked");
     let later = site.enroll("web3", &[]);
-    answer(&site.config, &["backup", "restore", backup, "--passphrase-file", passphrase]);
-    has(&refusal(&revoked, &["key", "list"]), "this client was revoked");
-    [stays, later].iter().for_each(|client| drop(answer(client, &["key", "list"])));
+    run_for_json(&site.config, &["backup", "restore", backup, "--passphrase-file", passphrase]);
+    assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "this client was revoked");
+    [stays, later].iter().for_each(|client| drop(run_for_json(client, &["key", "list"])));
     let (_folder, elsewhere) = cheap_config();
-    answer(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);
-    assert_eq!(answer(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
-    [&site.config, &elsewhere].iter().for_each(|config| drop(answer(config, &["verify"])));
+    run_for_json(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);
+    assert_eq!(run_for_json(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
+    [&site.config, &elsewhere].iter().for_each(|config| drop(run_for_json(config, &["verify"])));
     // A new invitation re-enrols the machine, and its application has to log in again.
     let before = std::fs::read(&revoked).expect("its configuration");
-    answer(&revoked, &["enroll", &site.invite("web1")]);
+    run_for_json(&revoked, &["enroll", &site.invite("web1")]);
     assert_eq!(std::fs::read(&revoked).expect("its configuration"), before);
     assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
@@ -257,14 +268,14 @@ fn a_revoked_client_is_hung_up_on_and_no_backup_brings_it_back() {
 
 /// Threat model, "Clients on other machines": the network between clients and hosts
 #[test]
-fn the_network_learns_nothing_and_cannot_pose_as_a_host() {
-    let (site, other) = (Site::new(1), Site::new(1));
-    let tap = Tap::before(&site.hosts[0]);
-    let client = site.machine("web1");
-    answer(&client, &["enroll", &invite(&site.config, "web1", &[&tap.address], &[])]);
-    let (module, session, key) = signer(&client);
+fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
+    let (site, other) = (Deployment::new(1), Deployment::new(1));
+    let tap = RecordingProxy::in_front_of(&site.hosts[0]);
+    let client = site.machine_config("web1");
+    run_for_json(&client, &["enroll", &invite(&site.config, "web1", &[&tap.address], &[])]);
+    let (module, session, key) = login_signer(&client);
     assert_eq!(sign(&module, session, key), CKR_OK);
-    let heard = tap.heard();
+    let heard = tap.captured();
     assert!(heard.len() > 2000);
     assert!([PIN, b"C_Sign", b"web1"].iter().all(|word| memchr::memmem::find(&heard, word).is_none()));
     for nonsense in
@@ -276,26 +287,32 @@ fn the_network_learns_nothing_and_cannot_pose_as_a_host() {
     }
     assert_eq!((sign(&module, session, key), site.hosts[0].connections().len()), (CKR_OK, 1));
     let line = site.invite("web2").replace(&site.hosts[0].address, &other.hosts[0].address);
-    has(&refusal(&site.machine("web2"), &["enroll", &line]), "not one of the hosts that this client trusts");
+    assert_contains(
+        &run_expecting_failure(&site.machine_config("web2"), &["enroll", &line]),
+        "not one of the hosts that this client trusts",
+    );
     let text = std::fs::read_to_string(&client).expect("its configuration");
     std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("its configuration");
-    has(&refusal(&client, &["key", "list"]), "not one of the hosts that this client trusts");
-    assert_eq!(program(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
+    assert_contains(
+        &run_expecting_failure(&client, &["key", "list"]),
+        "not one of the hosts that this client trusts",
+    );
+    assert_eq!(load_client_module(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
 }
 
 /// With a thread and a buffer of 64 KiB for each of these connections, the service would need twice its limit.
 #[test]
 fn unauthenticated_connections_stay_within_a_memory_limit() {
-    let mut site = Site::new(0);
+    let mut site = Deployment::new(0);
     let (address, socket, log) =
         (address(), site.folder.path().join("socket"), site.folder.path().join("log"));
     let mut limited = Command::new("sh");
     limited.args(["-c", r#"exec prlimit --data=100663296 "$@" 2>"$0""#]).arg(&log).arg(command());
-    let service = Some(Service::start_by(limited, &site.config, &socket, &["--listen", &address]));
-    soon("it listens", || TcpStream::connect(&address).is_ok());
+    let service = Some(Service::start_with_command(limited, &site.config, &socket, &["--listen", &address]));
+    wait_until("it listens", || TcpStream::connect(&address).is_ok());
     site.hosts.push(Host { config: site.config.clone(), address: address.clone(), service });
     let client = site.enroll("web1", &[]);
-    let (module, session, key) = signer(&client);
+    let (module, session, key) = login_signer(&client);
     // Records of 16 KiB with the beginning of a ClientHello of 65,000 bytes.
     let mut hello = [&[0x16, 3, 1, 0x40, 0][..], &[0; 0x4000]].concat().repeat(3);
     hello[5..9].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
@@ -315,71 +332,79 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
     let _at_socket: Vec<_> = (0..250).map(|_| UnixStream::connect(&socket).expect("the socket")).collect();
     assert_eq!(sign(&module, session, key), CKR_OK);
     for config in [&client, &site.enroll("web2", &[]), &site.hosts[0].service().client] {
-        let (module, session, key) = signer(config);
+        let (module, session, key) = login_signer(config);
         assert_eq!(sign(&module, session, key), CKR_OK);
     }
     let log = std::fs::read_to_string(log).expect("its log");
-    has(&log, "are not authenticated");
+    assert_contains(&log, "are not authenticated");
     assert!(log.lines().count() < 150 && !log.contains("no thread"), "{log}");
 }
 
 #[test]
-fn after_a_renewal_a_copy_of_the_token_is_no_host_and_tickets_have_ended() {
-    let (mut site, stranger) = (Site::new(1), Site::new(0));
+fn host_key_renewal_invalidates_token_copies_and_tickets() {
+    let (mut site, stranger) = (Deployment::new(1), Deployment::new(0));
     let (client, invitation) = (site.enroll("web1", &[]), site.invite("web2"));
-    let (module, session, key) = signer(&client);
+    let (module, session, key) = login_signer(&client);
     site.hosts[0].kill();
-    let copy = site.machine("copy");
+    let copy = site.machine_config("copy");
     std::fs::create_dir(site.folder.path().join("copy")).expect("a folder");
     std::fs::copy(&site.config, &copy).expect("a copy");
     for name in ["token.db", "token.db-wal", "token.seal"] {
         std::fs::copy(site.folder.path().join(name), copy.with_file_name(name)).expect(name);
     }
     let mut thief = Host { config: copy, address: site.hosts[0].address.clone(), service: None };
-    let before = answer(&site.config, &["serve", "host-key"]);
-    let renewed = answer(&site.config, &["serve", "host-key", "--renew"]);
+    let before = run_for_json(&site.config, &["serve", "host-key"]);
+    let renewed = run_for_json(&site.config, &["serve", "host-key", "--renew"]);
     assert_ne!(before["line"], renewed["line"]);
     assert_eq!(renewed["clients"], serde_json::json!(["web1"]));
     let line = renewed["line"].as_str().expect("a line");
     let log = strongroom(&site.config, &["audit", "list", "--event", "appliance-made"]).output();
     let log = String::from_utf8(log.expect("the log").stdout).expect("text");
-    [&before, &renewed].iter().for_each(|key| has(&log, key["fingerprint"].as_str().expect("text")));
+    [&before, &renewed]
+        .iter()
+        .for_each(|key| assert_contains(&log, key["fingerprint"].as_str().expect("text")));
 
     // Occupying the host's address does not let the thief keep the client once that trusts the new key.
     thief.restart(&[]);
-    answer(&client, &["key", "list"]);
-    has(&refusal(&client, &["enroll", "--trust", line]), "--force");
-    answer(&client, &["enroll", "--trust", line, "--force"]);
+    run_for_json(&client, &["key", "list"]);
+    assert_contains(&run_expecting_failure(&client, &["enroll", "--trust", line]), "--force");
+    run_for_json(&client, &["enroll", "--trust", line, "--force"]);
     for words in [&["key", "list"][..], &["enroll", "--update"]] {
-        assert!(!refusal(&client, words).is_empty());
+        assert!(!run_expecting_failure(&client, words).is_empty());
     }
     thief.kill();
 
     site.hosts[0].restart(&[]);
-    let foreign = answer(&stranger.config, &["serve", "host-key"]);
-    has(
-        &refusal(&client, &["enroll", "--trust", foreign["line"].as_str().expect("a line")]),
+    let foreign = run_for_json(&stranger.config, &["serve", "host-key"]);
+    assert_contains(
+        &run_expecting_failure(&client, &["enroll", "--trust", foreign["line"].as_str().expect("a line")]),
         "Nothing was changed",
     );
-    has(&refusal(&client, &["enroll", "--trust", &line[..line.len() - 1]]), "it was truncated");
-    assert_eq!(answer(&client, &["enroll", "--trust", line])["hosts"], 1);
+    assert_contains(
+        &run_expecting_failure(&client, &["enroll", "--trust", &line[..line.len() - 1]]),
+        "it was truncated",
+    );
+    assert_eq!(run_for_json(&client, &["enroll", "--trust", line])["hosts"], 1);
     assert_ne!(sign(&module, session, key), CKR_OK, "its ticket has ended");
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(sign(&module, session, key), CKR_OK);
-    has(&refusal(&site.machine("web2"), &["enroll", &invitation]), "not one of the hosts");
-    answer(&site.config, &["verify"]);
+    assert_contains(
+        &run_expecting_failure(&site.machine_config("web2"), &["enroll", &invitation]),
+        "not one of the hosts",
+    );
+    run_for_json(&site.config, &["verify"]);
 }
 
 #[test]
-fn one_host_alone_is_outlived_and_found_late() {
-    let mut site = Site::new(1);
+fn client_reconnects_when_its_only_host_restarts() {
+    let mut site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let (module, session, key) = signer(&client);
+    let (module, session, key) = login_signer(&client);
     site.hosts[0].kill();
-    let late = program(&client);
+    let late = load_client_module(&client);
     let mut slot = CK_SLOT_INFO::default();
     assert_eq!((call!(late, C_GetSlotInfo, 0, &mut slot), slot.flags & CKF_TOKEN_PRESENT), (CKR_OK, 0));
-    has(&refusal(&client, &["serve", "status"]), "no answer");
+    assert_contains(&run_expecting_failure(&client, &["serve", "status"]), "no answer");
     site.hosts[0].restart(&[]);
     assert_eq!(sign(&module, session, key), CKR_OK);
     assert_eq!((call!(late, C_GetSlotInfo, 0, &mut slot), slot.flags & CKF_TOKEN_PRESENT), (CKR_OK, 1));
@@ -388,52 +413,55 @@ fn one_host_alone_is_outlived_and_found_late() {
 
 /// nginx starts as root, and libp11 calls C_Initialize again in each worker.
 #[test]
-fn a_worker_that_cannot_read_the_clients_key_has_its_parents() {
-    let site = Site::new(1);
+fn forked_worker_inherits_the_client_key() {
+    let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let (module, _, key) = signer(&client);
-    std::fs::remove_file(identity(&client)).expect("the key's end");
+    let (module, _, key) = login_signer(&client);
+    std::fs::remove_file(identity_path(&client)).expect("the key's end");
     let starts_anew =
         || call!(module, C_Initialize, null_mut()) == CKR_OK && sign(&module, module.user(), key) == CKR_OK;
-    assert!(Child::start(starts_anew).ends_well());
+    assert!(ForkedChild::start(starts_anew).wait_for_success());
 }
 
 #[test]
-fn a_program_goes_on_at_the_next_host_when_one_dies_or_hangs() {
-    let mut site = Site::new(3);
+fn client_fails_over_when_a_host_dies_or_hangs() {
+    let mut site = Deployment::new(3);
     let client = site.enroll("web1", &[]);
-    let (module, session, key) = signer(&client);
+    let (module, session, key) = login_signer(&client);
     let open =
         module.create(session, &[number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"open")]).expect("an object");
     let secret = module.aes(session);
     let (mut part, mut signature, mut length) = ([7; 100], [0; 64], 64);
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key), CKR_OK);
     assert_eq!(call!(module, C_SignUpdate, session, part.as_mut_ptr(), 100), CKR_OK);
-    let first = site.in_use();
+    let first = site.active_host();
     site.hosts[first].kill();
     assert_eq!(call!(module, C_SignFinal, session, signature.as_mut_ptr(), &mut length), CKR_OK);
     assert_eq!(module.attribute(session, open, CKA_VALUE).as_deref(), Ok(&b"open"[..]));
     assert_eq!(module.attribute(session, secret, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
-    let second = site.in_use();
-    site.hosts[second].service().hang();
+    let second = site.active_host();
+    site.hosts[second].service().freeze();
     assert_eq!(sign(&module, session, key), CKR_OK);
-    assert!(Child::start(|| sign(&module, session, key) == CKR_OK).ends_well(), "a child has the login");
-    let states = refusal(&client, &["serve", "status"]);
+    assert!(
+        ForkedChild::start(|| sign(&module, session, key) == CKR_OK).wait_for_success(),
+        "a child has the login"
+    );
+    let states = run_expecting_failure(&client, &["serve", "status"]);
     assert_eq!(
         (states.matches("no answer").count(), states.matches(" answers ").count()),
         (2, 1),
         "{states}"
     );
-    answer(&client, &["key", "list"]);
+    run_for_json(&client, &["key", "list"]);
     site.hosts[first].restart(&[]);
-    soon("it goes back to the host that it prefers", || {
+    wait_until("it goes back to the host that it prefers", || {
         sign(&module, session, key) == CKR_OK && site.hosts[first].calls() > 0
     });
 }
 
 /// Runs `work` in several threads, each with its own session, until every host has a login.
-fn at_all_hosts(site: &Site, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {
-    soon("all hosts work", || {
+fn run_on_all_hosts(site: &Deployment, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {
+    wait_until("all hosts work", || {
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 let (session, work) = (module.session(RW).expect("a session"), &work);
@@ -445,12 +473,12 @@ fn at_all_hosts(site: &Site, module: &Module, work: impl Fn(CK_SESSION_HANDLE) +
 }
 
 #[test]
-fn threads_are_spread_and_all_see_the_session_objects() {
-    let site = Site::new(3);
-    let (module, first, key) = signer(&site.enroll("web1", &[]));
+fn threads_are_load_balanced_and_share_session_objects() {
+    let site = Deployment::new(3);
+    let (module, first, key) = login_signer(&site.enroll("web1", &[]));
     let made = [number(CKA_VALUE_LEN, 32), yes(CKA_SIGN), bytes(CKA_LABEL, b"in memory")];
     let in_memory = module.generate(first, CKM_AES_KEY_GEN, &made).expect("a session key");
-    at_all_hosts(&site, &module, |session| {
+    run_on_all_hosts(&site, &module, |session| {
         assert_eq!(sign(&module, session, key), CKR_OK);
         // A search in the middle of an operation.
         let (mut data, mut result, mut length) = ([7; 32], [0; 64], 64);
@@ -467,18 +495,18 @@ fn threads_are_spread_and_all_see_the_session_objects() {
     assert_eq!(call!(module, C_Logout, first), CKR_OK);
     assert!(!site.hosts.iter().any(Host::has_login), "a logout is for all hosts");
     assert_eq!(module.login(first, CKU_USER, PIN), Ok(()));
-    at_all_hosts(&site, &module, |session| assert_eq!(sign(&module, session, key), CKR_OK));
+    run_on_all_hosts(&site, &module, |session| assert_eq!(sign(&module, session, key), CKR_OK));
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
-    soon("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
+    wait_until("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
 }
 
 /// The change may go to any host, but the key is used on the host that holds the session key.
 #[test]
-fn what_a_call_changed_at_one_host_the_next_call_sees_at_another() {
-    let site = Site::new(2);
-    let (module, first, _) = signer(&site.enroll("web1", &[]));
-    let in_memory = module.aes_for(first, &[CKA_ENCRYPT]);
-    at_all_hosts(&site, &module, |session| {
+fn client_reads_its_own_writes_across_hosts() {
+    let site = Deployment::new(2);
+    let (module, first, _) = login_signer(&site.enroll("web1", &[]));
+    let in_memory = module.aes_with_usages(first, &[CKA_ENCRYPT]);
+    run_on_all_hosts(&site, &module, |session| {
         let made = [yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), yes(CKA_WRAP)];
         let key = module.generate(session, CKM_AES_KEY_GEN, &made).expect("a key");
         let wrap = || module.wrap(session, mechanism(CKM_AES_KEY_WRAP_KWP), key, in_memory).err();
@@ -491,12 +519,12 @@ fn what_a_call_changed_at_one_host_the_next_call_sees_at_another() {
 }
 
 #[test]
-fn a_login_that_is_ended_at_one_host_ends_at_all() {
-    let mut site = Site::new(2);
-    let (module, session, key) = signer(&site.enroll("web1", &[]));
-    let used = site.in_use();
+fn forced_logout_on_one_host_applies_to_all_hosts() {
+    let mut site = Deployment::new(2);
+    let (module, session, key) = login_signer(&site.enroll("web1", &[]));
+    let used = site.active_host();
     assert_eq!(site.hosts[1 - used].serve(&["logout", "user"])["logins"], 0);
-    soon("it ends", || sign(&module, session, key) == CKR_USER_NOT_LOGGED_IN);
+    wait_until("it ends", || sign(&module, session, key) == CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     site.hosts[used].kill();
     assert_eq!(sign(&module, session, key), CKR_OK, "the new login goes on");
@@ -512,18 +540,18 @@ fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
 }
 
 #[test]
-fn a_session_test_shows_that_the_login_has_ended() {
-    let mut site = Site::new(1);
+fn session_info_reflects_a_forced_logout() {
+    let mut site = Deployment::new(1);
     for client in [site.enroll("web1", &[]), site.hosts[0].service().client.clone()] {
-        let (module, session, key) = signer(&client);
+        let (module, session, key) = login_signer(&client);
         assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
         site.hosts[0].serve(&["logout", "user"]);
         assert_eq!(session_state(&module, session), CKS_RW_PUBLIC_SESSION);
 
         // A host that hangs or is down ends no login, and a late response is not taken for the next call's.
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
-        site.hosts[0].service().hang();
-        soon("a check is abandoned", || {
+        site.hosts[0].service().freeze();
+        wait_until("a check is abandoned", || {
             let begun = std::time::Instant::now();
             assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
             begun.elapsed().as_millis() >= 500
@@ -534,24 +562,27 @@ fn a_session_test_shows_that_the_login_has_ended() {
         assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
         site.hosts[0].restart(&[]);
         site.hosts[0].serve(&["logout", "user"]);
-        soon("it shows after a restart", || session_state(&module, session) == CKS_RW_PUBLIC_SESSION);
+        wait_until("it shows after a restart", || session_state(&module, session) == CKS_RW_PUBLIC_SESSION);
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     }
 }
 
 #[test]
 fn an_unreadable_key_is_not_reported_as_a_missing_service() {
-    let site = Site::new(1);
+    let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
     let (log, text) = (client.with_file_name("log"), std::fs::read_to_string(&client).expect("text"));
     std::fs::write(&client, format!("log = {log:?}\n{text}")).expect("its configuration");
     // Use a directory, because root could read a file of any mode.
-    std::fs::remove_file(identity(&client))
-        .and_then(|()| std::fs::create_dir(identity(&client)))
+    std::fs::remove_file(identity_path(&client))
+        .and_then(|()| std::fs::create_dir(identity_path(&client)))
         .expect("a folder");
-    let module = program(&client);
+    let module = load_client_module(&client);
     (0..3).for_each(|_| assert_eq!(module.session(RW), Err(CKR_TOKEN_NOT_PRESENT)));
     let log = std::fs::read_to_string(log).expect("the log");
-    has(&log, &format!("cannot read the client's key for slot 0: {}", identity(&client).display()));
+    assert_contains(
+        &log,
+        &format!("cannot read the client's key for slot 0: {}", identity_path(&client).display()),
+    );
     assert!(!log.contains("no service answers"), "{log}");
 }

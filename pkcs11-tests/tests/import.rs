@@ -8,23 +8,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Command;
-use vault::Vault;
+use vault::CliFixture;
 
 /// Makes a key pair with openssl: NAME.pem and NAME.pub.
-fn make(vault: &Vault, name: &str, algorithm: &str) {
+fn generate_key_pair(vault: &CliFixture, name: &str, algorithm: &str) {
     vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
     vault.openssl(&format!("pkey -in {name}.pem -pubout -out {name}.pub"));
 }
 
-const EC: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
+const EC_P256: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
 
-fn labels(vault: &Vault) -> Vec<String> {
+fn labels(vault: &CliFixture) -> Vec<String> {
     vault.keys().iter().map(|key| key["label"].as_str().expect("label").to_owned()).collect()
 }
 
 #[test]
-fn every_form_of_a_private_key() {
-    let vault = Vault::new();
+fn private_keys_import_in_every_format() {
+    let vault = CliFixture::new();
     let rsa = "RSA -pkeyopt rsa_keygen_bits:2048";
     let forms: [(&str, &str, &str, &str); 10] = [
         ("rsa", rsa, "sha256-rsa-pkcs", "pkey"),
@@ -36,18 +36,18 @@ fn every_form_of_a_private_key() {
             "sha256-rsa-pkcs",
             "pkcs8 -topk8 -v2 des3 -v2prf hmacWithSHA1 -passout pass:secret",
         ),
-        ("ec", EC, "ecdsa-sha256", "ec"),
+        ("ec", EC_P256, "ecdsa-sha256", "ec"),
         ("ec-8", "EC -pkeyopt ec_paramgen_curve:P-521", "ecdsa-sha256", "pkey"),
         ("ec-k", "EC -pkeyopt ec_paramgen_curve:secp256k1", "ecdsa-sha256", "ec -outform DER"),
-        ("ec-aes", EC, "ecdsa-sha256", "pkcs8 -topk8 -v2 aes-256-cbc -passout pass:secret"),
-        ("ec-scrypt", EC, "ecdsa-sha256", "pkcs8 -topk8 -scrypt -outform DER -passout pass:secret"),
+        ("ec-aes", EC_P256, "ecdsa-sha256", "pkcs8 -topk8 -v2 aes-256-cbc -passout pass:secret"),
+        ("ec-scrypt", EC_P256, "ecdsa-sha256", "pkcs8 -topk8 -scrypt -outform DER -passout pass:secret"),
         ("ed", "ED25519", "eddsa", "pkey"),
     ];
     for (name, algorithm, mechanism, form) in forms {
-        make(&vault, name, algorithm);
+        generate_key_pair(&vault, name, algorithm);
         vault.openssl(&format!("{form} -in {name}.pem -out {name}.key"));
-        vault.said(&["key", "import", "pem", &format!("{name}.key")]);
-        vault.signs(name, mechanism, &format!("{name}.pub"));
+        vault.checked_output(&["key", "import", "pem", &format!("{name}.key")]);
+        vault.assert_signature_verifies(name, mechanism, &format!("{name}.pub"));
         let info = vault.json(&["key", "info", name]);
         for attribute in ["local", "always_sensitive", "never_extractable", "extractable"] {
             assert_eq!(info[attribute], false, "{name} {attribute}");
@@ -55,12 +55,12 @@ fn every_form_of_a_private_key() {
         let both = vault.keys().iter().filter(|key| key["label"] == name).count();
         assert_eq!(both, 2, "{name}: the private and the public half");
     }
-    let created = vault.events("create");
+    let created = vault.audit_events("create");
     assert_eq!(created.len(), forms.len());
     assert!(
         created.iter().all(|event| event["objects"].as_array().is_some_and(|objects| objects.len() == 2))
     );
-    assert!(vault.events("generate-pair").is_empty());
+    assert!(vault.audit_events("generate-pair").is_empty());
     let wrong = vault
         .command(&["key", "import", "pem", "ec-aes.key"])
         .env("STRONGROOM_KEY_PASSWORD", "other")
@@ -71,28 +71,28 @@ fn every_form_of_a_private_key() {
 }
 
 #[test]
-fn what_is_there_already_is_named_as_it_is_called_there() {
-    let vault = Vault::new();
-    make(&vault, "tr", EC);
+fn duplicate_import_reports_the_existing_label() {
+    let vault = CliFixture::new();
+    generate_key_pair(&vault, "tr", EC_P256);
     vault.openssl("req -x509 -new -key tr.pem -subj /CN=root -days 30 -out tr.crt");
     for file in ["tr.pub", "tr.crt"] {
-        vault.said(&["key", "import", "pem", file, "--label", "tr"]);
+        vault.checked_output(&["key", "import", "pem", file, "--label", "tr"]);
         let again = ["key", "import", "pem", file, "--label", "other"];
-        assert!(vault.refused(1, &again).contains("It is there already, as tr."), "{file}");
+        assert!(vault.expect_failure(1, &again).contains("It is there already, as tr."), "{file}");
     }
 }
 
 #[test]
-fn keys_with_their_certificates() {
-    let vault = Vault::new();
-    make(&vault, "root", EC);
+fn pkcs12_imports_keys_with_their_certificates() {
+    let vault = CliFixture::new();
+    generate_key_pair(&vault, "root", EC_P256);
     vault.openssl("req -x509 -new -key root.pem -subj /CN=root -days 30 -out root.crt");
     for (name, algorithm, export) in [
-        ("modern", EC, "-passout pass:secret"),
+        ("modern", EC_P256, "-passout pass:secret"),
         ("legacy", "RSA -pkeyopt rsa_keygen_bits:2048", "-legacy -passout pass:secret"),
         ("sha512", "ED25519", "-macalg sha512 -keypbe AES-128-CBC -certpbe AES-192-CBC -passout pass:secret"),
     ] {
-        make(&vault, name, algorithm);
+        generate_key_pair(&vault, name, algorithm);
         vault.openssl(&format!("req -new -key {name}.pem -subj /CN={name}.example -out csr"));
         vault.openssl(&format!(
             "x509 -req -in csr -CA root.crt -CAkey root.pem -CAcreateserial -days 20 -out {name}.crt"
@@ -113,14 +113,14 @@ fn keys_with_their_certificates() {
         assert_eq!((&row["outcome"], &row["label"]), (&"imported".into(), &format!("{name}-key").into()));
         let mechanism = if name == "modern" { "ecdsa-sha256" } else { "sha256-rsa-pkcs" };
         let mechanism = if name == "sha512" { "eddsa" } else { mechanism };
-        vault.signs(&format!("{name}-key"), mechanism, &format!("{name}.pub"));
+        vault.assert_signature_verifies(&format!("{name}-key"), mechanism, &format!("{name}.pub"));
         // The certificate has its key's CKA_ID, which is the key identifier that certificates use.
         let certificates = vault.json(&["certificate", "list"]);
         let certificates = certificates["certificates"].as_array().expect("rows");
         let own = certificates.iter().find(|row| row["label"] == format!("{name}-key")).expect("the leaf");
         assert_eq!(own["key_id"], vault.json(&["key", "info", &format!("{name}-key")])["key_id"]);
         assert!(own["subject"].as_str().is_some_and(|subject| subject.contains(&format!("{name}.example"))));
-        let exported = vault.said(&["certificate", "export", &format!("{name}-key")]);
+        let exported = vault.checked_output(&["certificate", "export", &format!("{name}-key")]);
         vault.write("back.crt", exported);
         vault.openssl("verify -CAfile root.crt back.crt");
     }
@@ -136,23 +136,23 @@ fn keys_with_their_certificates() {
         .collect();
     assert_eq!(roots.len(), 1, "the root of three files is there once");
     assert_eq!(roots[0]["key_id"], root.to_lowercase());
-    vault.said(&["certificate", "delete", "root"]);
-    assert!(vault.refused(1, &["certificate", "import", "modern.pem"]).contains("it contains keys"));
-    vault.said(&["certificate", "import", "root.crt", "--label", "trust anchor"]);
-    vault.said(&["certificate", "export", "trust anchor"]);
-    let stranger = vault.refused(1, &["certificate", "delete", "trust anchor", "--user", "bob"]);
+    vault.checked_output(&["certificate", "delete", "root"]);
+    assert!(vault.expect_failure(1, &["certificate", "import", "modern.pem"]).contains("it contains keys"));
+    vault.checked_output(&["certificate", "import", "root.crt", "--label", "trust anchor"]);
+    vault.checked_output(&["certificate", "export", "trust anchor"]);
+    let stranger = vault.expect_failure(1, &["certificate", "delete", "trust anchor", "--user", "bob"]);
     assert!(stranger.contains("Only the user who imported it"), "{stranger}");
 }
 
 #[test]
-fn containers_that_are_refused() {
-    let vault = Vault::new();
-    make(&vault, "key", EC);
+fn invalid_pkcs12_files_are_rejected() {
+    let vault = CliFixture::new();
+    generate_key_pair(&vault, "key", EC_P256);
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -days 30 -out own.crt");
     let export = "pkcs12 -export -inkey key.pem -in own.crt -passout pass:secret";
     let before = labels(&vault);
     let refused = |name: &str, what: &str| {
-        let said = vault.refused(1, &["key", "import", "pkcs12", name]);
+        let said = vault.expect_failure(1, &["key", "import", "pkcs12", name]);
         assert!(said.contains(what), "{name}: {said}");
         assert_eq!(labels(&vault), before, "{name}");
     };
@@ -160,7 +160,7 @@ fn containers_that_are_refused() {
     refused("nomac.p12", "it has no MAC");
     vault.openssl(&format!("{export} -legacy -certpbe PBE-SHA1-RC4-128 -out rc4.p12"));
     refused("rc4.p12", "protected in a way that is not supported");
-    make(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
+    generate_key_pair(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
     vault.openssl("pkcs12 -export -inkey curve.pem -nocerts -passout pass:secret -out curve.p12");
     refused("curve.p12", "the curve brainpoolP256t1");
     vault.openssl(&format!("{export} -out good.p12"));
@@ -177,45 +177,45 @@ fn containers_that_are_refused() {
     }
     vault.write("more.p12", [&good[..], b"x"].concat());
     refused("more.p12", "1 more byte(s) follow");
-    vault.said(&["key", "import", "pkcs12", "good.p12"]);
+    vault.checked_output(&["key", "import", "pkcs12", "good.p12"]);
 }
 
 /// The same file with the first occurrence of some bytes replaced.
-fn replaced(whole: &[u8], what: &[u8], with: &[u8]) -> Vec<u8> {
+fn replace_first(whole: &[u8], what: &[u8], with: &[u8]) -> Vec<u8> {
     let at = whole.windows(what.len()).position(|window| window == what).expect("the bytes");
     [&whole[..at], with, &whole[at + what.len()..]].concat()
 }
 
 #[test]
-fn keys_that_are_not_sound() {
-    let vault = Vault::new();
+fn keys_that_fail_validation_are_rejected() {
+    let vault = CliFixture::new();
     let refused = |name: &str, what: &str| {
-        let said = vault.refused(1, &["key", "import", "pem", name]);
+        let said = vault.expect_failure(1, &["key", "import", "pem", name]);
         assert!(said.contains(what), "{name}: {said}");
         assert!(labels(&vault).is_empty(), "{name}");
     };
-    make(&vault, "one", EC);
-    make(&vault, "two", EC);
+    generate_key_pair(&vault, "one", EC_P256);
+    generate_key_pair(&vault, "two", EC_P256);
     let der = |name: &str| vault.openssl(&format!("ec -in {name}.pem -outform DER"));
     let point = |name: &str| vault.openssl(&format!("ec -in {name}.pem -pubout -outform DER"))[26..].to_vec();
-    vault.write("mixed.key", replaced(&der("one"), &point("one"), &point("two")));
+    vault.write("mixed.key", replace_first(&der("one"), &point("one"), &point("two")));
     refused("mixed.key", "do not belong together");
     let mut off = point("one");
     off[64] ^= 1;
     let public = vault.openssl("pkey -in one.pem -pubout -outform DER");
-    vault.write("off.der", replaced(&public, &point("one"), &off));
+    vault.write("off.der", replace_first(&public, &point("one"), &off));
     refused("off.der", "not on the curve");
-    vault.write("off.key", replaced(&der("one"), &point("one"), &off));
+    vault.write("off.key", replace_first(&der("one"), &point("one"), &off));
     refused("off.key", "do not belong together");
-    make(&vault, "small", "RSA -pkeyopt rsa_keygen_bits:768");
+    generate_key_pair(&vault, "small", "RSA -pkeyopt rsa_keygen_bits:768");
     refused("small.pem", "this one has 768");
-    make(&vault, "rsa", "RSA -pkeyopt rsa_keygen_bits:2048");
+    generate_key_pair(&vault, "rsa", "RSA -pkeyopt rsa_keygen_bits:2048");
     let whole = vault.openssl("rsa -in rsa.pem -traditional -outform DER");
     let mut wrong = whole.clone();
     wrong[700] ^= 2;
     vault.write("parts.key", wrong);
     refused("parts.key", "do not belong together");
-    make(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
+    generate_key_pair(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
     refused("curve.pem", "the curve brainpoolP256t1");
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit -out explicit.pem");
     refused("explicit.pem", "explicit curve parameters instead of a named curve");
@@ -223,33 +223,33 @@ fn keys_that_are_not_sound() {
 
 #[test]
 fn small_rsa_exponents_follow_the_tokens_option() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     for (name, exponent) in [("e3", 3), ("e35", 35), ("e37", 37)] {
-        make(
+        generate_key_pair(
             &vault,
             name,
             &format!("RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:{exponent}"),
         );
         let file = format!("{name}.pem");
         vault.configure("");
-        let said = vault.refused(1, &["key", "import", &file]);
+        let said = vault.expect_failure(1, &["key", "import", &file]);
         assert!(said.contains(&format!("{file}: Its RSA key is weak")), "{said}");
         assert!(said.contains("set `weak_rsa_keys = true`"), "{said}");
         vault.configure("allow = { weak_rsa_keys = true }");
-        vault.said(&["key", "import", &file]);
-        vault.signs(name, "sha256-rsa-pkcs", &format!("{name}.pub"));
+        vault.checked_output(&["key", "import", &file]);
+        vault.assert_signature_verifies(name, "sha256-rsa-pkcs", &format!("{name}.pub"));
     }
     // The token accepts a weak public key if it can only verify.
     vault.configure("");
-    make(&vault, "old", "RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:35");
-    let said = vault.refused(1, &["key", "import", "old.pub", "--attributes", "wrap=true"]);
+    generate_key_pair(&vault, "old", "RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:35");
+    let said = vault.expect_failure(1, &["key", "import", "old.pub", "--attributes", "wrap=true"]);
     assert!(said.contains("weak_rsa_keys"), "{said}");
-    vault.said(&["key", "import", "old.pub"]);
+    vault.checked_output(&["key", "import", "old.pub"]);
 }
 
 #[test]
-fn a_different_secret_key_with_the_same_label_is_not_there_already() {
-    let vault = Vault::new();
+fn different_secret_key_with_same_label_is_not_a_duplicate() {
+    let vault = CliFixture::new();
     vault.write("one.bin", [1; 32]);
     vault.write("other.bin", [2; 32]);
     let import = |file, kind| {
@@ -260,12 +260,12 @@ fn a_different_secret_key_with_the_same_label_is_not_there_already() {
     assert_eq!(outcome(&import("one.bin", "aes")), "there already");
     for different in [import("other.bin", "aes"), import("one.bin", "generic-secret")] {
         for words in [&different[..], &different[..8]] {
-            let said = vault.refused(1, words);
+            let said = vault.expect_failure(1, words);
             assert!(said.contains("A different key is called data"), "{said}");
         }
     }
     assert_eq!(labels(&vault), ["data"]);
-    vault.said(&["key", "rotate", "data"]);
+    vault.checked_output(&["key", "rotate", "data"]);
     assert_eq!(outcome(&import("one.bin", "aes")), "there already", "as an earlier version");
     // Programs tell keys of one label apart by their CKA_ID.
     let with_id = [&import("other.bin", "aes")[..], &["--id", "02"]].concat();
@@ -273,17 +273,17 @@ fn a_different_secret_key_with_the_same_label_is_not_there_already() {
 }
 
 #[test]
-fn a_file_is_reported_by_what_is_new_in_it() {
-    let vault = Vault::new();
+fn import_report_describes_only_new_objects() {
+    let vault = CliFixture::new();
     for (name, days) in [("a", 30), ("b", 60)] {
-        make(&vault, name, EC);
+        generate_key_pair(&vault, name, EC_P256);
         vault.openssl(&format!(
             "req -x509 -new -key {name}.pem -subj /CN={name} -days {days} -out {name}.crt"
         ));
     }
     for (kind, label) in [("crt", "b"), ("pem", "both")] {
         let (a, b, both) = (format!("a.{kind}"), format!("b.{kind}"), format!("both.{kind}"));
-        vault.said(&["key", "import", &a]);
+        vault.checked_output(&["key", "import", &a]);
         vault.write(&both, [vault.read(&a), vault.read(&b)].concat());
         let new = vault.json(&["key", "import", &both])["files"][0].clone();
         let alone = vault.json(&["key", "import", &b, "--skip-existing"])["files"][0].clone();
@@ -293,11 +293,11 @@ fn a_file_is_reported_by_what_is_new_in_it() {
 }
 
 #[test]
-fn files_that_are_no_keys() {
-    let vault = Vault::new();
-    make(&vault, "ec", EC);
+fn malformed_key_files_are_rejected() {
+    let vault = CliFixture::new();
+    generate_key_pair(&vault, "ec", EC_P256);
     let refused = |name: &str, what: &str| {
-        let said = vault.refused(1, &["key", "import", "pem", name]);
+        let said = vault.expect_failure(1, &["key", "import", "pem", name]);
         assert!(said.contains(what), "{name}: {said}");
         assert!(labels(&vault).is_empty(), "{name}");
     };
@@ -313,7 +313,9 @@ fn files_that_are_no_keys() {
         refused("cut", "it is truncated");
     }
     assert!(
-        vault.refused(2, &["key", "import", "pem", "ec.pem", "--attributes", "token=false"]).contains("gone")
+        vault
+            .expect_failure(2, &["key", "import", "pem", "ec.pem", "--attributes", "token=false"])
+            .contains("gone")
     );
     // If the second block is cut, the first is not imported either.
     vault.write("half", [&pem[..], &pem[..pem.len() - 40]].concat());
@@ -329,13 +331,13 @@ fn files_that_are_no_keys() {
         let words = ["key", "import", words[0], words[1]];
         let words =
             if words[2] == "secret" { [&words[..], &["--key-type", "aes"]].concat() } else { words.to_vec() };
-        assert!(vault.refused(1, &words).contains("larger than 4 MiB"));
+        assert!(vault.expect_failure(1, &words).contains("larger than 4 MiB"));
     }
     // The same key twice in a file is imported once.
     vault.write("twice.pem", [&pem[..], &pem].concat());
-    vault.said(&["key", "import", "pem", "twice.pem"]);
+    vault.checked_output(&["key", "import", "pem", "twice.pem"]);
     assert_eq!(labels(&vault), ["twice", "twice"], "the halves of one pair");
-    make(&vault, "other", EC);
+    generate_key_pair(&vault, "other", EC_P256);
     let pem = vault.read("other.pem");
     // A file whose name is not valid UTF-8 is imported like any other.
     let odd = PathBuf::from(OsStr::from_bytes(b"odd-\xff.pem"));
@@ -347,10 +349,19 @@ fn files_that_are_no_keys() {
 }
 
 #[test]
-fn secrets_and_who_may_do_what() {
-    let vault = Vault::new();
+fn secret_key_import_checks_encoding_and_permissions() {
+    let vault = CliFixture::new();
     vault.openssl("rand -out wide.bin 32");
-    vault.said(&["key", "import", "secret", "wide.bin", "--key-type", "aes", "--share-with", "bob"]);
+    vault.checked_output(&[
+        "key",
+        "import",
+        "secret",
+        "wide.bin",
+        "--key-type",
+        "aes",
+        "--share-with",
+        "bob",
+    ]);
     let info = vault.json(&["key", "info", "wide"]);
     assert_eq!(
         (&info["size"], &info["local"], &info["extractable"]),
@@ -359,37 +370,48 @@ fn secrets_and_who_may_do_what() {
     let key: String = vault.read("wide.bin").iter().map(|byte| format!("{byte:02x}")).collect();
     vault.write("wide.hex", format!("{key}\n"));
     let hex = ["key", "import", "secret", "wide.hex", "--key-type", "aes"];
-    assert!(vault.refused(1, &hex).contains("--encoding hex"));
+    assert!(vault.expect_failure(1, &hex).contains("--encoding hex"));
     let hex = [&hex[..], &["--encoding", "hex"]].concat();
-    assert!(vault.refused(1, &hex).contains("It is there already, as wide"));
+    assert!(vault.expect_failure(1, &hex).contains("It is there already, as wide"));
     assert_eq!(
         vault.json(&[&hex[..], &["--skip-existing"]].concat())["files"][0]["outcome"],
         "there already"
     );
-    vault.said(&[&hex[..], &["--label", "other"]].concat());
+    vault.checked_output(&[&hex[..], &["--label", "other"]].concat());
     let mac = ["crypto", "sign", "-m", "sha256-hmac", "--data", "text", "--key-label", "mac"];
-    vault.said(&["key", "import", "raw", "wide.bin", "--key-type", "generic-secret", "--label", "mac"]);
-    let text = vault.said(&mac);
+    vault.checked_output(&[
+        "key",
+        "import",
+        "raw",
+        "wide.bin",
+        "--key-type",
+        "generic-secret",
+        "--label",
+        "mac",
+    ]);
+    let text = vault.checked_output(&mac);
     vault.write("text", "text");
     let said = vault.openssl(&format!("dgst -sha256 -mac HMAC -macopt hexkey:{key} -binary text"));
     vault.write("mac", said);
     vault.write("mac.b64", vault.openssl("base64 -A -in mac"));
     assert_eq!(text.as_bytes(), vault.read("mac.b64"));
     // An officer cannot import keys, a key cannot be shared with an unknown user, and a user cannot set CKA_TRUSTED.
-    let officer = vault.refused(1, &[&hex[..], &["--user", "so", "--label", "x"]].concat());
+    let officer = vault.expect_failure(1, &[&hex[..], &["--user", "so", "--label", "x"]].concat());
     assert!(officer.contains("this needs a crypto user"), "{officer}");
-    let nobody = vault.refused(1, &[&hex[..], &["--label", "x", "--share-with", "nobody"]].concat());
+    let nobody = vault.expect_failure(1, &[&hex[..], &["--label", "x", "--share-with", "nobody"]].concat());
     assert!(nobody.contains("nobody"), "{nobody}");
-    let trusted = vault.refused(1, &[&hex[..], &["--label", "x", "--attributes", "trusted=true"]].concat());
+    let trusted =
+        vault.expect_failure(1, &[&hex[..], &["--label", "x", "--attributes", "trusted=true"]].concat());
     assert!(trusted.contains("CKR_ATTRIBUTE_READ_ONLY"), "{trusted}");
-    let local = vault.refused(1, &[&hex[..], &["--label", "x", "--attributes", "local=true"]].concat());
+    let local =
+        vault.expect_failure(1, &[&hex[..], &["--label", "x", "--attributes", "local=true"]].concat());
     assert!(local.contains("CKR_ATTRIBUTE_READ_ONLY"), "{local}");
     assert_eq!(labels(&vault).len(), 3);
-    assert_eq!(vault.events("create").len(), 3);
+    assert_eq!(vault.audit_events("create").len(), 3);
 }
 
 /// Generates `count` key files in the directory `many`, and returns their names.
-fn many(vault: &Vault, count: usize) -> Vec<String> {
+fn generate_key_files(vault: &CliFixture, count: usize) -> Vec<String> {
     std::fs::create_dir(vault.path("many")).expect("folder");
     let names: Vec<_> = (0..count).map(|number| format!("key-{number:03}")).collect();
     for name in &names {
@@ -399,12 +421,12 @@ fn many(vault: &Vault, count: usize) -> Vec<String> {
 }
 
 #[test]
-fn a_folder_with_a_bad_file() {
-    let vault = Vault::new();
-    let names = many(&vault, 5);
+fn directory_import_continues_past_a_bad_file() {
+    let vault = CliFixture::new();
+    let names = generate_key_files(&vault, 5);
     vault.write("many/key-002.pem", "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n");
     vault.write("many/notes.txt", "not a key, and not looked at");
-    let said = vault.refused(1, &["key", "import", "pem", "many"]);
+    let said = vault.expect_failure(1, &["key", "import", "pem", "many"]);
     assert!(said.contains("1 of 5 files were not imported") && said.contains("many/key-002.pem"), "{said}");
     assert_eq!(labels(&vault).len(), 8);
     let ran = vault.run(&["--json", "key", "import", "pem", "many", "--skip-existing"]);
@@ -415,18 +437,18 @@ fn a_folder_with_a_bad_file() {
     let outcomes: Vec<_> = rows.iter().map(|row| row["outcome"].as_str().expect("text")).collect();
     assert_eq!(outcomes, ["there already", "there already", "failed", "there already", "there already"]);
     vault.openssl("genpkey -algorithm ED25519 -out many/key-002.pem");
-    let again = vault.refused(1, &["key", "import", "pem", "many"]);
+    let again = vault.expect_failure(1, &["key", "import", "pem", "many"]);
     assert!(again.contains("4 of 5 files were not imported"), "{again}");
-    vault.said(&["key", "import", "pem", "many", "--skip-existing"]);
+    vault.checked_output(&["key", "import", "pem", "many", "--skip-existing"]);
     let mut found = labels(&vault);
     found.sort();
     found.dedup();
     assert_eq!(found, names);
-    vault.refused(2, &["key", "import", "pem", "many", "--label", "all"]);
+    vault.expect_failure(2, &["key", "import", "pem", "many", "--label", "all"]);
 }
 
 /// Builds `c/steps.c`.
-fn steps(vault: &Vault) -> PathBuf {
+fn build_fault_injector(vault: &CliFixture) -> PathBuf {
     let (source, built) =
         (PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("c/steps.c"), vault.path("steps.so"));
     let done = Command::new("cc")
@@ -439,10 +461,10 @@ fn steps(vault: &Vault) -> PathBuf {
 }
 
 #[test]
-fn a_full_disk_and_kill_9_leave_whole_keys() {
+fn full_disk_or_kill_leaves_no_partial_key_pair() {
     for mode in ["full", "kill"] {
-        let vault = Vault::new();
-        let (names, steps) = (many(&vault, 12), steps(&vault));
+        let vault = CliFixture::new();
+        let (names, steps) = (generate_key_files(&vault, 12), build_fault_injector(&vault));
         let mut cut = 0;
         // These I/O steps fall within the login, the first keys and the last keys.
         for at in [3, 15, 25, 35, 45] {
@@ -459,7 +481,7 @@ fn a_full_disk_and_kill_9_leave_whole_keys() {
             assert!(mode == "full" || killed || ran.status.success(), "{mode} {at}: {said}");
             cut += usize::from(!ran.status.success());
             // Each imported pair has both its private and its public key, and the token file passes verification.
-            vault.said(&["verify"]);
+            vault.checked_output(&["verify"]);
             let rows = vault.keys();
             for name in &names {
                 let halves = rows.iter().filter(|row| row["label"] == **name).count();
@@ -479,8 +501,8 @@ fn a_full_disk_and_kill_9_leave_whole_keys() {
             }
         }
         assert!(cut >= 3, "{mode}: only {cut} runs were cut short");
-        vault.said(&["key", "import", "pem", "many", "--skip-existing"]);
+        vault.checked_output(&["key", "import", "pem", "many", "--skip-existing"]);
         assert_eq!(labels(&vault).len(), 2 * names.len());
-        vault.said(&["audit", "verify"]);
+        vault.checked_output(&["audit", "verify"]);
     }
 }

@@ -3,16 +3,16 @@
 
 mod vault;
 
-use vault::Vault;
+use vault::CliFixture;
 
-fn ssh_keygen(vault: &Vault, name: &str, words: &str) {
+fn ssh_keygen(vault: &CliFixture, name: &str, words: &str) {
     let words = [&["-q", "-C", "me@here", "-f", name][..], &words.split(' ').collect::<Vec<_>>()].concat();
     vault.ran("ssh-keygen", &words);
 }
 
 #[test]
-fn keys_of_openssh() {
-    let vault = Vault::new();
+fn openssh_keys_are_imported() {
+    let vault = CliFixture::new();
     let kinds = [
         ("ed", "-t ed25519 -N secret", "eddsa"),
         ("rsa", "-t rsa -b 2048 -N secret", "sha256-rsa-pkcs"),
@@ -25,19 +25,19 @@ fn keys_of_openssh() {
         let wrong = vault.command(&["key", "import", name]).env("STRONGROOM_KEY_PASSWORD", "other").output();
         let wrong = String::from_utf8(wrong.expect("strongroom").stderr).expect("text");
         assert!(wrong.contains("the password is wrong"), "{name}: {wrong}");
-        vault.said(&["key", "import", name]);
-        let public = vault.said(&["key", "generate-file", name]);
+        vault.checked_output(&["key", "import", name]);
+        let public = vault.checked_output(&["key", "generate-file", name]);
         vault.write("public.pem", public + "\n");
-        vault.signs(name, mechanism, "public.pem");
+        vault.assert_signature_verifies(name, mechanism, "public.pem");
         // Importing OpenSSH's public key shows that it is the same key.
-        let there = vault.refused(1, &["key", "import", &format!("{name}.pub"), "--label", "other"]);
+        let there = vault.expect_failure(1, &["key", "import", &format!("{name}.pub"), "--label", "other"]);
         assert!(there.contains(&format!("It is there already, as {name}.")), "{there}");
     }
     ssh_keygen(&vault, "plain", "-t ed25519 -N ");
-    vault.said(&["key", "import", "plain"]);
+    vault.checked_output(&["key", "import", "plain"]);
     ssh_keygen(&vault, "other", "-t ecdsa -b 521 -N ");
     vault.write("rfc4716", vault.ran("ssh-keygen", &["-e", "-f", "other.pub"]));
-    vault.said(&["key", "import", "rfc4716"]);
+    vault.checked_output(&["key", "import", "rfc4716"]);
 }
 
 /// A text in UTF-16, with a byte-order mark or without.
@@ -46,12 +46,12 @@ fn utf16(text: &str, mark: &[u8], bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 /// Writes a PEM text in another form.
-type Form = fn(&str) -> Vec<u8>;
+type PemEncoder = fn(&str) -> Vec<u8>;
 
 #[test]
-fn pem_as_people_save_it() {
-    let vault = Vault::new();
-    let forms: [(&str, Form); 10] = [
+fn pem_is_read_in_any_encoding_and_layout() {
+    let vault = CliFixture::new();
+    let forms: [(&str, PemEncoder); 10] = [
         ("bom", |pem| [b"\xef\xbb\xbf", pem.as_bytes()].concat()),
         ("powershell", |pem| utf16(&pem.replace('\n', "\r\n"), b"\xff\xfe", u16::to_le_bytes)),
         ("big-endian", |pem| utf16(pem, b"\xfe\xff", u16::to_be_bytes)),
@@ -66,14 +66,14 @@ fn pem_as_people_save_it() {
     for (name, form) in forms {
         let pem = vault.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048");
         vault.write(name, form(std::str::from_utf8(&pem).expect("text")));
-        vault.said(&["key", "import", name]);
+        vault.checked_output(&["key", "import", name]);
     }
     assert_eq!(vault.keys().len(), 2 * forms.len());
 }
 
 #[test]
-fn the_file_says_what_it_is() {
-    let vault = Vault::new();
+fn file_format_is_detected_from_content() {
+    let vault = CliFixture::new();
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out key.pem");
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -days 30 -out own.crt");
     vault.openssl("pkcs12 -export -inkey key.pem -in own.crt -passout pass:secret -name own -out own.p12");
@@ -83,33 +83,42 @@ fn the_file_says_what_it_is() {
     vault.openssl("crl2pkcs7 -nocrl -certfile own.crt -outform DER -out own.p7c");
     vault.openssl("x509 -in own.crt -trustout -addtrust serverAuth -out trusted.crt");
     for name in ["own.crt", "own.p7b", "own.p7c", "trusted.crt", "key.pem"] {
-        let there = vault.refused(1, &["key", "import", name]);
+        let there = vault.expect_failure(1, &["key", "import", name]);
         assert!(there.contains("It is there already, as own."), "{name}: {there}");
     }
     // `key import pem` still works, and the word `pem` is no longer an error for a file of another kind.
-    vault.said(&["key", "import", "pem", "own.p12", "--skip-existing"]);
+    vault.checked_output(&["key", "import", "pem", "own.p12", "--skip-existing"]);
     vault.openssl("genpkey -algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048 -out pss.pem");
-    vault.said(&["key", "import", "pss.pem"]);
+    vault.checked_output(&["key", "import", "pss.pem"]);
     vault.write("message", "to be signed");
-    vault.said(&["crypto", "sign", "--key-label", "pss", "--data-path", "message", "--out", "signature"]);
+    vault.checked_output(&[
+        "crypto",
+        "sign",
+        "--key-label",
+        "pss",
+        "--data-path",
+        "message",
+        "--out",
+        "signature",
+    ]);
     vault.openssl("pkey -in pss.pem -pubout -out pss.pub");
     vault.openssl("dgst -sha256 -sigopt rsa_padding_mode:pss -verify pss.pub -signature signature message");
     let other = ["crypto", "sign", "-m", "sha256-rsa-pkcs", "--key-label", "pss", "--data", "text"];
-    vault.refused(1, &other);
-    vault.said(&["certificate", "request", "pss", "--out", "pss.csr"]);
+    vault.expect_failure(1, &other);
+    vault.checked_output(&["certificate", "request", "pss", "--out", "pss.csr"]);
     let shown = vault.openssl("req -in pss.csr -verify -noout -text");
     assert!(String::from_utf8_lossy(&shown).contains("Signature Algorithm: rsassaPss"));
 }
 
 /// Extracts the command that a message suggests between backticks.
-fn advised(said: &str) -> String {
+fn suggested_command(said: &str) -> String {
     let command = said.split('`').nth(1).unwrap_or_else(|| panic!("no command: {said}"));
     command.to_owned()
 }
 
 #[test]
-fn what_is_not_read_names_the_command_that_converts_it() {
-    let vault = Vault::new();
+fn unsupported_format_suggests_a_conversion_command() {
+    let vault = CliFixture::new();
     let explicit = "-pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit";
     vault.openssl(&format!("genpkey -algorithm EC {explicit} -out explicit.pem"));
     vault.openssl("ec -in explicit.pem -out sec1.pem");
@@ -139,8 +148,8 @@ fn what_is_not_read_names_the_command_that_converts_it() {
         "own.jceks",
     ];
     for name in names {
-        let said = vault.refused(1, &["key", "import", name]);
-        let command = advised(&said);
+        let said = vault.expect_failure(1, &["key", "import", name]);
+        let command = suggested_command(&said);
         // These options supply the passwords that the command would prompt for.
         let words = match command.split_once(' ') {
             Some(("keytool", _)) => " -srcstorepass secretsecret -deststorepass secretsecret",
@@ -158,14 +167,14 @@ fn what_is_not_read_names_the_command_that_converts_it() {
         std::fs::remove_file(vault.path(new)).expect("file");
     }
     vault.openssl("req -new -key key.pem -subj /CN=own -out request.pem");
-    assert!(vault.refused(1, &["key", "import", "request.pem"]).contains("a certificate request"));
-    assert!(vault.refused(1, &["key", "import", "strongroom.toml"]).contains("neither PEM nor DER"));
+    assert!(vault.expect_failure(1, &["key", "import", "request.pem"]).contains("a certificate request"));
+    assert!(vault.expect_failure(1, &["key", "import", "strongroom.toml"]).contains("neither PEM nor DER"));
 }
 
 /// Importing the hex characters as raw bytes would give a different, weaker key.
 #[test]
-fn a_secret_key_as_text_is_asked_about() {
-    let vault = Vault::new();
+fn textual_secret_key_requires_an_explicit_encoding() {
+    let vault = CliFixture::new();
     let import = |file: &str, more: &[&str]| {
         let words = ["key", "import", "secret", file, "--key-type", "aes"];
         vault.run(&[&words[..], more].concat()).status.success()
@@ -185,23 +194,27 @@ fn a_secret_key_as_text_is_asked_about() {
 }
 
 #[test]
-fn two_keys_of_one_file_get_two_names() {
-    let vault = Vault::new();
+fn keys_from_one_file_get_distinct_labels() {
+    let vault = CliFixture::new();
     vault.openssl("genpkey -algorithm ED25519 -out one.pem");
     vault.openssl("genpkey -algorithm ED25519 -out other.pem");
     vault.write("both.pem", [vault.read("one.pem"), vault.read("other.pem")].concat());
-    vault.said(&["key", "import", "both.pem"]);
+    vault.checked_output(&["key", "import", "both.pem"]);
     for (label, file) in [("both", "one.pem"), ("both-2", "other.pem")] {
         let public = vault.openssl(&format!("pkey -in {file} -pubout"));
-        assert_eq!(vault.said(&["key", "export", label]).as_bytes(), public.trim_ascii_end(), "{label}");
+        assert_eq!(
+            vault.checked_output(&["key", "export", label]).as_bytes(),
+            public.trim_ascii_end(),
+            "{label}"
+        );
     }
 }
 
 const P256: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256";
 
 /// Asserts that the token has the key in this file already, under this label.
-fn is_there_as(vault: &Vault, file: &str, label: &str) {
-    let said = vault.refused(1, &["key", "import", file]);
+fn assert_already_imported_as(vault: &CliFixture, file: &str, label: &str) {
+    let said = vault.expect_failure(1, &["key", "import", file]);
     assert!(said.contains(&format!("It is there already, as {label}.")), "{file}: {said}");
 }
 
@@ -211,7 +224,7 @@ fn crlf(bytes: &[u8]) -> Vec<u8> {
 
 #[test]
 fn legacy_encrypted_pem_is_read() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.openssl(&format!("{P256} -out ec.pem"));
     vault.openssl("genrsa -out rsa.pem 1024");
     for (kind, mechanism) in [("ec", "ecdsa-sha256"), ("rsa", "sha256-rsa-pkcs")] {
@@ -219,31 +232,31 @@ fn legacy_encrypted_pem_is_read() {
             "pkey -provider legacy -provider default -traditional -in {kind}.pem -passout pass:secret"
         );
         vault.write("first", vault.openssl(&format!("{encrypt} -aes128")));
-        vault.said(&["key", "import", "first", "--label", kind]);
+        vault.checked_output(&["key", "import", "first", "--label", kind]);
         vault.openssl(&format!("pkey -in {kind}.pem -pubout -out public.pem"));
-        vault.signs(kind, mechanism, "public.pem");
+        vault.assert_signature_verifies(kind, mechanism, "public.pem");
         for cipher in ["aes192", "aes256", "des3", "des-ede-cbc", "des"] {
             vault.write(cipher, vault.openssl(&format!("{encrypt} -{cipher}")));
-            is_there_as(&vault, cipher, kind);
+            assert_already_imported_as(&vault, cipher, kind);
         }
     }
     let pem = String::from_utf8(vault.read("aes256")).expect("text");
     for (from, to) in [("\n", "\r\n"), ("\n", "\n\n"), ("\n\n", "\n"), ("\n", "\n  ")] {
         vault.write("saved", pem.replace(from, to));
-        is_there_as(&vault, "saved", "rsa");
+        assert_already_imported_as(&vault, "saved", "rsa");
     }
     // The password file is decoded like all others; this one is UTF-16, as PowerShell writes it.
     let import = ["key", "import", "aes256", "--skip-existing", "--key-password-file", "password"];
     vault.write("password", utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
-    vault.said(&import);
+    vault.checked_output(&import);
     vault.write("password", "other");
-    let said = vault.refused(1, &import);
+    let said = vault.expect_failure(1, &import);
     assert!(said.contains("the password is wrong") && !said.contains("damaged"), "{said}");
 }
 
 #[test]
 fn rsa_pss_public_keys_match_their_private_keys() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.write("message", "to be signed");
     let parameters = " -pkeyopt rsa_pss_keygen_md:sha256 -pkeyopt rsa_pss_keygen_mgf1_md:sha256 -pkeyopt rsa_pss_keygen_saltlen:32";
     for (name, parameters) in [("plain", ""), ("restricted", parameters)] {
@@ -253,9 +266,9 @@ fn rsa_pss_public_keys_match_their_private_keys() {
         vault.openssl("pkey -in key.pem -pubout -out public.pem");
         vault.openssl("pkey -in key.pem -pubout -outform DER -out public.der");
         let public = vault.json(&["key", "import", "public.der", "--label", name])["files"][0].clone();
-        is_there_as(&vault, "public.pem", name);
+        assert_already_imported_as(&vault, "public.pem", name);
         vault.openssl("dgst -sha256 -sigopt rsa_pss_saltlen:32 -sign key.pem -out signature message");
-        vault.said(&["crypto", "verify", name, "message", "signature"]);
+        vault.checked_output(&["crypto", "verify", name, "message", "signature"]);
         let private = vault.json(&["key", "import", "key.pem", "--label", name])["files"][0].clone();
         assert_eq!(private["objects"], serde_json::json!(["private RSA-1024"]));
         assert_eq!(private["key_id"], public["key_id"]);
@@ -264,7 +277,7 @@ fn rsa_pss_public_keys_match_their_private_keys() {
 
 #[test]
 fn pkcs7_in_ber_is_read() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.openssl(&format!("{P256} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
     // A key in the signed content is not imported.
@@ -282,13 +295,13 @@ fn pkcs7_in_ber_is_read() {
     let der = vault.openssl("crl2pkcs7 -nocrl -certfile own.crt -outform DER");
     vault.write("long.der", [&[0x30, 0x84, 0, 0], &der[2..]].concat());
     for file in ["own.crt", "cms.pem", "pkcs7.pem", "long.der"] {
-        is_there_as(&vault, file, "own");
+        assert_already_imported_as(&vault, file, "own");
     }
 }
 
 #[test]
-fn well_formed_files_are_named_and_not_called_damaged() {
-    let vault = Vault::new();
+fn unsupported_files_are_identified_not_reported_as_damaged() {
+    let vault = CliFixture::new();
     vault.openssl(&format!("{P256} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
     vault.openssl("dsaparam -out dsa-parameters.pem 1024");
@@ -297,7 +310,7 @@ fn well_formed_files_are_named_and_not_called_damaged() {
     vault.openssl("genpkey -algorithm DHX -pkeyopt dh_rfc5114:2 -out dhx.pem");
     let names = |bytes: Vec<u8>, what: &str| {
         vault.write("file", bytes);
-        let said = vault.refused(1, &["key", "import", "file"]);
+        let said = vault.expect_failure(1, &["key", "import", "file"]);
         assert!(said.contains(what) && !said.contains("damaged"), "{what}: {said}");
     };
     for (command, what) in [
@@ -336,7 +349,7 @@ fn well_formed_files_are_named_and_not_called_damaged() {
 
 #[test]
 fn truncated_files_are_called_truncated() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.openssl(&format!("{P256} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
     ssh_keygen(&vault, "ssh", "-t ed25519 -N ");
@@ -359,7 +372,7 @@ fn truncated_files_are_called_truncated() {
             vault.write(&format!("cut/{count}.key"), &whole[..length]);
         }
     }
-    let said = vault.refused(1, &["key", "import", "cut"]);
+    let said = vault.expect_failure(1, &["key", "import", "cut"]);
     let reasons: Vec<_> = said.lines().filter(|line| line.contains(".key: ")).collect();
     assert_eq!(reasons.len(), count, "{said}");
     reasons.iter().for_each(|reason| assert!(reason.contains("it is truncated"), "{reason}"));
@@ -368,6 +381,6 @@ fn truncated_files_are_called_truncated() {
         "text.der",
         crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),
     );
-    let said = vault.refused(1, &["key", "import", "text.der"]);
+    let said = vault.expect_failure(1, &["key", "import", "text.der"]);
     assert!(said.contains("Windows line ends"), "{said}");
 }

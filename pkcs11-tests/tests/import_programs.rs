@@ -6,29 +6,29 @@ mod vault;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde_json::json;
-use vault::Vault;
+use vault::CliFixture;
 
 /// Writes `NAME.pem` with a new private key, and `NAME.crt`.
-fn make(vault: &Vault, name: &str, algorithm: &str) {
+fn generate_key_and_certificate(vault: &CliFixture, name: &str, algorithm: &str) {
     vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
     vault.openssl(&format!("req -x509 -new -key {name}.pem -subj /CN={name} -days 30 -out {name}.crt"));
 }
 
-const EC: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
-const RSA: &str = "RSA -pkeyopt rsa_keygen_bits:2048";
+const EC_P256: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
+const RSA_2048: &str = "RSA -pkeyopt rsa_keygen_bits:2048";
 
 /// Imports `file`, and checks that importing the same key from `pem` is then reported as a duplicate.
-fn imported(vault: &Vault, file: &str, pem: &str) {
-    vault.said(&["key", "import", file]);
-    let there = vault.refused(1, &["key", "import", pem]);
+fn assert_imports_same_key(vault: &CliFixture, file: &str, pem: &str) {
+    vault.checked_output(&["key", "import", file]);
+    let there = vault.expect_failure(1, &["key", "import", pem]);
     assert!(there.contains("It is there already"), "{file}: {there}");
 }
 
 /// Checks that a truncated file and a wrong password both fail and import nothing.
-fn guarded(vault: &Vault, file: &str) {
+fn assert_bad_input_is_rejected(vault: &CliFixture, file: &str) {
     let (whole, before) = (vault.read(file), vault.keys());
     vault.write("half", &whole[..whole.len() / 2]);
-    vault.refused(1, &["key", "import", "half"]);
+    vault.expect_failure(1, &["key", "import", "half"]);
     let wrong = vault.command(&["key", "import", file]).env("STRONGROOM_KEY_PASSWORD", "other").output();
     let wrong = String::from_utf8(wrong.expect("strongroom").stderr).expect("text");
     assert!(wrong.contains("the password is wrong"), "{file}: {wrong}");
@@ -37,10 +37,11 @@ fn guarded(vault: &Vault, file: &str) {
 
 #[test]
 fn keys_and_certificates_of_nss() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.ran("certutil", &["-N", "-d", "sql:.", "--empty-password"]);
-    for (name, algorithm, ciphers) in [("new", EC, ""), ("old", RSA, "-c DES-EDE3-CBC -C RC2-CBC")] {
-        make(&vault, name, algorithm);
+    for (name, algorithm, ciphers) in [("new", EC_P256, ""), ("old", RSA_2048, "-c DES-EDE3-CBC -C RC2-CBC")]
+    {
+        generate_key_and_certificate(&vault, name, algorithm);
         let export =
             format!("pkcs12 -export -inkey {name}.pem -in {name}.crt -name {name} -passout pass:secret");
         vault.openssl(&format!("{export} -out own.p12"));
@@ -48,11 +49,13 @@ fn keys_and_certificates_of_nss() {
         let file = format!("{name}.p12");
         let words = ["-d", "sql:.", "-o", &file, "-n", name, "-W", "secret"];
         vault.ran("pk12util", &[&words[..], &ciphers.split_terminator(' ').collect::<Vec<_>>()].concat());
-        guarded(&vault, &file);
-        imported(&vault, &file, &format!("{name}.pem"));
-        assert!(vault.refused(1, &["key", "import", &format!("{name}.crt")]).contains("there already"));
+        assert_bad_input_is_rejected(&vault, &file);
+        assert_imports_same_key(&vault, &file, &format!("{name}.pem"));
+        assert!(
+            vault.expect_failure(1, &["key", "import", &format!("{name}.crt")]).contains("there already")
+        );
     }
-    make(&vault, "signer", EC);
+    generate_key_and_certificate(&vault, "signer", EC_P256);
     vault.openssl(
         "pkcs12 -export -inkey signer.pem -in signer.crt -name signer -passout pass:secret -out own.p12",
     );
@@ -60,13 +63,13 @@ fn keys_and_certificates_of_nss() {
     vault.ran("certutil", &["-M", "-d", "sql:.", "-n", "signer", "-t", "C,C,C"]);
     vault.write("message", "signed by NSS");
     vault.ran("cmsutil", &["-S", "-d", "sql:.", "-N", "signer", "-i", "message", "-o", "signed.p7"]);
-    vault.said(&["key", "import", "signed.p7"]);
+    vault.checked_output(&["key", "import", "signed.p7"]);
     assert_eq!(vault.json(&["certificate", "list"])["certificates"].as_array().map(Vec::len), Some(3));
 }
 
 #[test]
 fn keys_of_putty() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.write("password", "secret");
     vault.write("none", "");
     let kinds = [
@@ -88,11 +91,11 @@ fn keys_of_putty() {
             let text = String::from_utf8(vault.read(&file)).expect("text").replace("\r\n", "\n");
             vault.write(&file, if kind == "rsa" { text.replace('\n', "\r\n") } else { text });
             if password == "password" {
-                guarded(&vault, &file);
+                assert_bad_input_is_rejected(&vault, &file);
             }
             let public = format!("{name}.pub");
             vault.ran("puttygen", &[&*file, "-O", "public-openssh", "-o", &public]);
-            imported(&vault, &file, &public);
+            assert_imports_same_key(&vault, &file, &public);
             assert!(vault.keys().iter().any(|key| key["label"] == *name), "{name}");
         }
     }
@@ -100,11 +103,11 @@ fn keys_of_putty() {
         "puttygen",
         &["-q", "-t", "ed448", "-O", "private", "-o", "448.ppk", "--new-passphrase", "none"],
     );
-    assert!(vault.refused(1, &["key", "import", "448.ppk"]).contains("a key for ssh-ed448"));
+    assert!(vault.expect_failure(1, &["key", "import", "448.ppk"]).contains("a key for ssh-ed448"));
 }
 
 /// Returns the component that `openssl pkey -text` prints under `name`, in base64url.
-fn shown(text: &str, name: &str) -> String {
+fn key_component(text: &str, name: &str) -> String {
     let lines = text.lines().skip_while(|line| !line.starts_with(name)).skip(1);
     let digits: String = lines.take_while(|line| line.starts_with(' ')).map(str::trim).collect();
     let bytes = digits.split(':').filter(|digits| !digits.is_empty());
@@ -114,11 +117,11 @@ fn shown(text: &str, name: &str) -> String {
 
 #[test]
 fn json_web_keys() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     let mut set = Vec::new();
     for (name, algorithm) in [
-        ("rsa", RSA),
-        ("ec", EC),
+        ("rsa", RSA_2048),
+        ("ec", EC_P256),
         ("wide", "EC -pkeyopt ec_paramgen_curve:P-521"),
         ("ed", "ED25519"),
         ("x", "X25519"),
@@ -126,10 +129,10 @@ fn json_web_keys() {
         vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
         let text =
             String::from_utf8(vault.openssl(&format!("pkey -in {name}.pem -noout -text"))).expect("text");
-        let (public, private) = (shown(&text, "pub:"), shown(&text, "priv:"));
+        let (public, private) = (key_component(&text, "pub:"), key_component(&text, "priv:"));
         let key = match name {
             "rsa" => {
-                let (n, d) = (shown(&text, "modulus:"), shown(&text, "privateExponent:"));
+                let (n, d) = (key_component(&text, "modulus:"), key_component(&text, "privateExponent:"));
                 json!({ "kty": "RSA", "n": n, "e": "AQAB", "d": d, "kid": name })
             }
             "ec" | "wide" => {
@@ -147,25 +150,29 @@ fn json_web_keys() {
         set.push(key);
     }
     vault.write("one.json", set[0].to_string());
-    imported(&vault, "one.json", "rsa.pem");
+    assert_imports_same_key(&vault, "one.json", "rsa.pem");
     vault.write("set.jwk", json!({ "keys": set }).to_string());
-    imported(&vault, "set.jwk", "ec.pem");
+    assert_imports_same_key(&vault, "set.jwk", "ec.pem");
     for name in ["rsa", "wide", "ed", "x"] {
-        let there = vault.refused(1, &["key", "import", &format!("{name}.pem")]);
+        let there = vault.expect_failure(1, &["key", "import", &format!("{name}.pem")]);
         assert!(there.contains(&format!("It is there already, as {name}.")), "{there}");
     }
     vault.write(
         "secret.json",
         json!({ "kty": "oct", "alg": "A256GCM", "k": STANDARD.encode([7; 30]) }).to_string(),
     );
-    assert!(vault.refused(1, &["key", "import", "secret.json"]).contains("30 bytes is not a valid length for that key type"));
+    assert!(
+        vault
+            .expect_failure(1, &["key", "import", "secret.json"])
+            .contains("30 bytes is not a valid length for that key type")
+    );
 }
 
 #[test]
-fn keys_of_kubernetes() {
-    let vault = Vault::new();
+fn kubernetes_secrets_are_imported() {
+    let vault = CliFixture::new();
     let data = |name: &str| {
-        make(&vault, name, EC);
+        generate_key_and_certificate(&vault, name, EC_P256);
         ["crt", "pem"].map(|kind| STANDARD.encode(vault.read(&format!("{name}.{kind}"))))
     };
     let [crt, key] = data("yaml");
@@ -183,19 +190,19 @@ fn keys_of_kubernetes() {
     for (file, pem) in
         [("secret.yaml", "yaml.pem"), ("secret.json", "json.pem"), ("kubeconfig", "config.pem")]
     {
-        imported(&vault, file, pem);
+        assert_imports_same_key(&vault, file, pem);
     }
     assert_eq!(vault.json(&["certificate", "list"])["certificates"].as_array().map(Vec::len), Some(3));
     let [_, key] = data("bare");
     vault.write("bare", key);
-    imported(&vault, "bare", "bare.pem");
+    assert_imports_same_key(&vault, "bare", "bare.pem");
 }
 
 #[test]
-fn a_certificate_comes_in_after_its_key() {
-    let vault = Vault::new();
-    make(&vault, "server", EC);
-    vault.said(&["key", "import", "server.pem"]);
+fn certificate_is_imported_for_an_existing_key() {
+    let vault = CliFixture::new();
+    generate_key_and_certificate(&vault, "server", EC_P256);
+    vault.checked_output(&["key", "import", "server.pem"]);
     vault.openssl(
         "pkcs12 -export -inkey server.pem -in server.crt -name own -passout pass:secret -out all.p12",
     );
@@ -203,23 +210,25 @@ fn a_certificate_comes_in_after_its_key() {
     assert!(String::from_utf8_lossy(&made.stderr).contains("The key was there already, as server"));
     assert!(made.status.success());
     assert_eq!(vault.json(&["certificate", "list"])["certificates"][0]["label"], "server");
-    assert!(vault.refused(1, &["key", "import", "all.p12"]).contains("It is there already, as server"));
+    assert!(
+        vault.expect_failure(1, &["key", "import", "all.p12"]).contains("It is there already, as server")
+    );
 }
 
 /// A line may start with options, as sshd allows.
 #[test]
 fn authorized_keys() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.ran("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-C", "me at home", "-f", "own"]);
     let key = String::from_utf8(vault.read("own.pub")).expect("text");
     vault.write("authorized_keys", format!("# mine\ncommand=\"ls -l\",no-pty {key}\n"));
-    imported(&vault, "authorized_keys", "own.pub");
+    assert_imports_same_key(&vault, "authorized_keys", "own.pub");
 }
 
 #[test]
-fn other_forms_have_their_names() {
-    let vault = Vault::new();
-    make(&vault, "own", RSA);
+fn unsupported_formats_are_identified_by_name() {
+    let vault = CliFixture::new();
+    generate_key_and_certificate(&vault, "own", RSA_2048);
     vault.openssl("req -new -key own.pem -subj /CN=own -outform DER -out request.der");
     vault
         .write("ca.conf", "[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=9\n");
@@ -290,7 +299,7 @@ fn other_forms_have_their_names() {
         ("nebula", "Nebula"),
         ("aes", "`strongroom key import secret aes --key-type aes`"),
     ] {
-        let said = vault.refused(1, &["key", "import", file]);
+        let said = vault.expect_failure(1, &["key", "import", file]);
         assert!(said.contains(what) && !said.contains("damaged"), "{file}: {said}");
     }
 }

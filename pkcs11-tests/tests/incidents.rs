@@ -4,25 +4,27 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, sign};
-use pkcs11_tests::network::{Host, answer, enroll, program, refusal, soon, strongroom};
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, make_user};
+use pkcs11_tests::network::{
+    Host, enroll, load_client_module, run_expecting_failure, run_for_json, strongroom, wait_until,
+};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, create_crypto_user};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
 /// A token with the user's key `site`, and its service.
-struct Site {
+struct Deployment {
     host: Host,
     config: PathBuf,
     folder: tempfile::TempDir,
 }
 
-impl Site {
-    fn new() -> Site {
+impl Deployment {
+    fn new() -> Deployment {
         let (folder, config) = cheap_config();
-        answer(&config, &["cluster", "activate"]);
-        make_user(&config, "user", PIN);
-        answer(&config, &["key", "create", "site"]);
-        Site { host: Host::start(&config), config, folder }
+        run_for_json(&config, &["cluster", "activate"]);
+        create_crypto_user(&config, "user", PIN);
+        run_for_json(&config, &["key", "create", "site"]);
+        Deployment { host: Host::start(&config), config, folder }
     }
 
     fn socket_client(&self) -> PathBuf {
@@ -34,7 +36,7 @@ impl Site {
     }
 
     fn run(&self, words: &[&str]) -> Value {
-        answer(&self.config, words)
+        run_for_json(&self.config, words)
     }
 
     fn file(&self, name: &str, content: &[u8]) -> String {
@@ -54,7 +56,7 @@ impl Site {
             .clone()
     }
 
-    fn audit(&self, event: &str) -> Vec<Value> {
+    fn audit_entries(&self, event: &str) -> Vec<Value> {
         let output = strongroom(&self.config, &["audit", "list", "--json", "--event", event]).output();
         let lines = String::from_utf8(output.expect("the log").stdout).expect("text");
         lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
@@ -69,7 +71,7 @@ struct Signer {
 
 impl Signer {
     fn new(config: &Path) -> Signer {
-        let module = program(config);
+        let module = load_client_module(config);
         let session = module.user();
         let found = module.find(session, &[bytes(CKA_LABEL, b"site"), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
         let signer = Signer { key: found.expect("a search")[0], module, session };
@@ -88,13 +90,13 @@ fn stderr(config: &Path, words: &[&str]) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn has(text: &str, wanted: &str) {
+fn assert_contains(text: &str, wanted: &str) {
     assert!(text.contains(wanted), "no {wanted:?} in: {text}");
 }
 
 #[test]
-fn an_idle_program_is_logged_out_for_good() {
-    let mut site = Site::new();
+fn idle_application_is_logged_out_permanently() {
+    let mut site = Deployment::new();
     let configs = [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])];
     let (passphrase, backup) =
         (site.file("passphrase", b"a-long-passphrase"), site.folder.path().join("backup"));
@@ -137,7 +139,7 @@ fn an_idle_program_is_logged_out_for_good() {
 
 #[test]
 fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
-    let site = Site::new();
+    let site = Deployment::new();
     let passphrase = site.file("passphrase", b"a-long-passphrase");
     let backup = site.folder.path().join("backup").display().to_string();
     site.run(&["backup", "create", "--out", &backup, "--passphrase-file", &passphrase]);
@@ -152,7 +154,7 @@ fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
                 "user",
                 "{response:?} {part:?}"
             );
-            has(&refusal(&site.config, &["key", "list"]), "is locked");
+            assert_contains(&run_expecting_failure(&site.config, &["key", "list"]), "is locked");
             site.run(&["user", "unlock", "user"]);
         }
     }
@@ -161,7 +163,7 @@ fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
 
 #[test]
 fn a_restore_succeeds_while_a_program_fills_the_audit_log() {
-    let site = Site::new();
+    let site = Deployment::new();
     site.run(&["key", "set-attribute", "site", "--name", "strongroom-audit-use", "--value", "true"]);
     let passphrase = site.file("passphrase", b"a-long-passphrase");
     let backup = site.folder.path().join("backup").display().to_string();
@@ -179,23 +181,25 @@ fn a_restore_succeeds_while_a_program_fills_the_audit_log() {
 
 #[test]
 fn a_program_can_log_in_again_with_its_first_call_after_a_lock() {
-    let site = Site::new();
+    let site = Deployment::new();
     let configs = [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])];
     let signers = configs.each_ref().map(|config| Signer::new(config));
     site.run(&["user", "lock", "user"]);
     site.run(&["user", "unlock", "user"]);
     for signer in signers {
-        soon("the earlier login has ended", || signer.module.login(signer.session, CKU_USER, PIN).is_ok());
+        wait_until("the earlier login has ended", || {
+            signer.module.login(signer.session, CKU_USER, PIN).is_ok()
+        });
         assert_eq!(signer.sign(), CKR_OK);
     }
 }
 
 #[test]
-fn a_stale_or_empty_pin_locks_nobody_and_leaves_few_entries() {
-    let site = Site::new();
+fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
+    let site = Deployment::new();
     for config in [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])] {
-        let before = site.audit("login-failed").len();
-        let module = program(&config);
+        let before = site.audit_entries("login-failed").len();
+        let module = load_client_module(&config);
         let session = module.session(RW).expect("a session");
         for _ in 0..200 {
             for pin in [&b"last-year"[..], b"user:last-year", b"", b"user:", b"gone:password"] {
@@ -204,30 +208,38 @@ fn a_stale_or_empty_pin_locks_nobody_and_leaves_few_entries() {
             assert!(module.login(session, CKU_SO, b"user:x").is_err());
         }
         assert_eq!(site.user("user")["failures"], 1);
-        let entries = site.audit("login-failed").len() - before;
+        let entries = site.audit_entries("login-failed").len() - before;
         assert!((1..=15).contains(&entries), "{entries} entries for {}", config.display());
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         assert_eq!(site.user("user")["failures"], 0);
     }
     // A correctly configured application keeps resetting the failure count.
-    let (module, before) =
-        (program(&site.socket_client()), site.audit("login-failed").len() + site.audit("login").len());
+    let (module, before) = (
+        load_client_module(&site.socket_client()),
+        site.audit_entries("login-failed").len() + site.audit_entries("login").len(),
+    );
     let session = module.session(RW).expect("a session");
     for _ in 0..50 {
         assert_eq!(module.login(session, CKU_USER, b"last-month"), Err(CKR_PIN_INCORRECT));
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         assert_eq!(call!(module, C_Logout, session), CKR_OK);
     }
-    assert!(site.audit("login-failed").len() + site.audit("login").len() < before + 12);
+    assert!(site.audit_entries("login-failed").len() + site.audit_entries("login").len() < before + 12);
     // Each command is a new process, as the workers of a forking server are.
-    let (stale, before) = (site.file("stale", b"last-year \n"), site.audit("login-failed").len());
+    let (stale, before) = (site.file("stale", b"last-year \n"), site.audit_entries("login-failed").len());
     for _ in 0..8 {
-        has(&refusal(&site.config, &["key", "list", "--password-file", &stale]), "ends with white space");
+        assert_contains(
+            &run_expecting_failure(&site.config, &["key", "list", "--password-file", &stale]),
+            "ends with white space",
+        );
     }
-    assert_eq!(site.audit("login-failed").len(), before + 2);
+    assert_eq!(site.audit_entries("login-failed").len(), before + 2);
     for content in [&b""[..], b"\n", b"\xef\xbb\xbf\r\n"] {
         let empty = site.file("empty", content);
-        has(&refusal(&site.config, &["key", "list", "--password-file", &empty]), "empty is empty");
+        assert_contains(
+            &run_expecting_failure(&site.config, &["key", "list", "--password-file", &empty]),
+            "empty is empty",
+        );
     }
     assert_eq!(site.user("user")["failures"], 1);
 }
@@ -254,11 +266,11 @@ fn guess_officer_pin(module: &Module) -> CK_SESSION_HANDLE {
 
 /// Threat model, "Clients on other machines": a client's key
 #[test]
-fn a_caller_that_does_not_name_the_officer_shuts_out_only_itself() {
-    let mut site = Site::new();
-    let other = program(&site.enroll("other", &[]));
+fn guessing_the_unnamed_officer_pin_locks_out_only_the_caller() {
+    let mut site = Deployment::new();
+    let other = load_client_module(&site.enroll("other", &[]));
     for config in [site.socket_client(), site.enroll("any", &[])] {
-        let module = program(&config);
+        let module = load_client_module(&config);
         let session = guess_officer_pin(&module);
         site.host.restart(&[]);
         assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED), "a restart changes nothing");
@@ -266,59 +278,59 @@ fn a_caller_that_does_not_name_the_officer_shuts_out_only_itself() {
         site.run(&["user", "unlock", "so"]);
         assert_eq!(module.login(session, CKU_SO, SO_PIN), Ok(()));
     }
-    assert_eq!(site.audit("locked")[1]["process"]["client"], "any");
+    assert_eq!(site.audit_entries("locked")[1]["process"]["client"], "any");
     site.run(&["serve", "revoke", "any"]);
 }
 
 #[test]
 fn the_advice_for_a_locked_only_officer_works() {
-    let site = Site::new();
-    guess_officer_pin(&program(&site.enroll("admin", &["--users", "so"])));
-    let advice = refusal(&site.config, &["serve", "revoke", "admin"]);
-    has(&advice, "max_failures = 6");
-    has(&advice, "user unlock so");
+    let site = Deployment::new();
+    guess_officer_pin(&load_client_module(&site.enroll("admin", &["--users", "so"])));
+    let advice = run_expecting_failure(&site.config, &["serve", "revoke", "admin"]);
+    assert_contains(&advice, "max_failures = 6");
+    assert_contains(&advice, "user unlock so");
     let usual = std::fs::read_to_string(&site.config).expect("configuration");
     let raised =
         site.file("raised.toml", usual.replace("[slot.kdf]", "max_failures = 6\n[slot.kdf]").as_bytes());
-    answer(Path::new(&raised), &["user", "unlock", "so"]);
+    run_for_json(Path::new(&raised), &["user", "unlock", "so"]);
     site.run(&["serve", "revoke", "admin"]);
 }
 
 #[test]
 fn a_client_without_users_gets_a_warning() {
-    let site = Site::new();
+    let site = Deployment::new();
     let invite = ["serve", "enroll", "any", "--hosts", "a:1"];
     assert_eq!(stderr(&site.config, &[&invite[..], &["--users", "user"]].concat()), "");
     let doctor = || site.run(&["doctor", "--quick"]).to_string();
     assert!(!doctor().contains("any user"));
-    has(&stderr(&site.config, &invite), "--users");
-    has(&doctor(), "lock any crypto user: any");
+    assert_contains(&stderr(&site.config, &invite), "--users");
+    assert_contains(&doctor(), "lock any crypto user: any");
 }
 
 #[test]
-fn the_audit_log_has_each_machines_login_at_once() {
-    let mut site = Site::new();
+fn each_client_login_is_audited_immediately() {
+    let mut site = Deployment::new();
     let clients = ["one", "two"].map(|name| site.enroll(name, &["--users", "user"]));
     let signers = [&clients[0], &clients[1], &clients[1]].map(|client| Signer::new(client));
     site.host.restart(&[]);
-    soon("it signs again", || signers[1].sign() == CKR_OK);
-    let session = program(&clients[0]);
+    wait_until("it signs again", || signers[1].sign() == CKR_OK);
+    let session = load_client_module(&clients[0]);
     let refused = session.login_user(session.session(RW).expect("a session"), CKU_SO, b"so", SO_PIN);
     assert_eq!(refused, Err(CKR_ACTION_PROHIBITED));
     site.host.serve(&["logout", "user"]);
     let socket = site.config.with_file_name(&site.host.address).display().to_string();
     let typo = strongroom(&site.config, &["serve", "logout", "usre", "--socket", &socket]).output();
-    has(&String::from_utf8_lossy(&typo.expect("strongroom").stdout), "There is no user usre");
+    assert_contains(&String::from_utf8_lossy(&typo.expect("strongroom").stdout), "There is no user usre");
     site.host.kill();
 
     let summary = |entry: &Value| {
         Some((entry["process"]["client"].as_str()?.to_owned(), entry["details"]["via"].as_str().is_some()))
     };
-    let logins: Vec<_> = site.audit("login").iter().filter_map(summary).collect();
+    let logins: Vec<_> = site.audit_entries("login").iter().filter_map(summary).collect();
     assert_eq!(logins, [("one".into(), false), ("two".into(), false), ("two".into(), true)]);
-    let failed = &site.audit("login-failed")[0];
+    let failed = &site.audit_entries("login-failed")[0];
     assert!(failed["user"]["name"] == "so" && failed["process"]["client"] == "one", "{failed}");
-    let logouts = site.audit("logout");
+    let logouts = site.audit_entries("logout");
     assert!(
         logouts.iter().any(|entry| entry["details"]["logins"] == "all" && entry["user"]["name"] == "user")
     );
@@ -332,10 +344,10 @@ fn a_seal_passphrase_is_the_same_in_each_encoding() {
                 [slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
     std::fs::write(&config, text).expect("configuration");
     std::fs::write(&file, b"\xef\xbb\xbfa long passphrase\r\n").expect("a file");
-    answer(&config, &["cluster", "activate"]);
+    run_for_json(&config, &["cluster", "activate"]);
     let utf_16: Vec<u8> = "\u{feff}a long passphrase\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for content in [&b"a long passphrase"[..], &utf_16] {
         std::fs::write(&file, content).expect("a file");
-        answer(&config, &["user", "list"]);
+        run_for_json(&config, &["user", "list"]);
     }
 }

@@ -17,7 +17,7 @@ const RETRIES: usize = 2;
 /// are the first to use a key, poll the token file if some time has passed, so they cost more on a busy machine. Their
 /// ceilings are 20% above the highest measurement. If you make a call cheaper, lower its ceiling; if you have to raise
 /// one, say why in the commit.
-const CEILINGS: &[(&str, u64)] = &[
+const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_SignInit", 32_100),
     ("C_Sign", 205_087),
     ("C_EncryptInit", 25_400),
@@ -56,14 +56,14 @@ fn work() {
         number(CKA_KEY_TYPE, CKK_GENERIC_SECRET),
         bytes(CKA_VALUE, &[7; 32]),
     ];
-    let wrapping = module.aes_to_wrap(session);
+    let wrapping = module.aes_wrapping_key(session);
     let inner = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let inner = module.generate(session, CKM_AES_KEY_GEN, &inner).expect("a key to wrap");
     let wrapped = module.wrap(session, mechanism(CKM_AES_KEY_WRAP), wrapping, inner).expect("wrapped");
     let new_aes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
     let new_aes_32 = [&new_aes[..], &[number(CKA_VALUE_LEN, 32)]].concat();
-    let base = module.root(session);
-    let kem = module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
+    let base = module.derivation_key(session);
+    let kem = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
     let (mut plain, mut sealed) = ([5u8; 64], [0u8; 80]);
     while_counting(&mut || {
         assert_eq!(sign(module, session, pair.private), CKR_OK);
@@ -105,7 +105,7 @@ fn while_counting(round: &mut dyn FnMut()) {
 }
 
 /// Returns the inclusive instruction count of one call, from the output of `callgrind_annotate`.
-fn counted(list: &str, function: &str) -> u64 {
+fn instructions_per_call(list: &str, function: &str) -> u64 {
     let ours = format!(":{function} [");
     let line = list.lines().find(|line| line.contains(&ours)).unwrap_or_else(|| panic!("no {function}"));
     let number: String = line.trim_start().chars().take_while(|c| *c != ' ').filter(|c| *c != ',').collect();
@@ -129,14 +129,14 @@ fn measure() -> Vec<u64> {
     run("valgrind", &[&["--tool=callgrind", counts, &to, this.to_str().expect("path")][..], &role].concat());
     let list =
         run("callgrind_annotate", &["--inclusive=yes", "--threshold=100", out.to_str().expect("path")]);
-    CEILINGS.iter().map(|(name, _)| counted(&list, name)).collect()
+    INSTRUCTION_CEILINGS.iter().map(|(name, _)| instructions_per_call(&list, name)).collect()
 }
 
 #[test]
 fn no_call_takes_more_instructions_than_before() {
     let is_debug_build = module_path().to_string_lossy().contains("/debug/");
     let exceeds = |counts: &[u64]| {
-        is_debug_build && counts.iter().zip(CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
+        is_debug_build && counts.iter().zip(INSTRUCTION_CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
     };
     let mut lowest = measure();
     // Load on the machine only adds instructions, in whichever call checks the file next. A regression is in every run.
@@ -145,7 +145,7 @@ fn no_call_takes_more_instructions_than_before() {
             lowest = lowest.into_iter().zip(measure()).map(|(old, new)| old.min(new)).collect();
         }
     }
-    for (count, (name, ceiling)) in lowest.iter().zip(CEILINGS) {
+    for (count, (name, ceiling)) in lowest.iter().zip(INSTRUCTION_CEILINGS) {
         println!("{name}: {count} of {ceiling}");
     }
     assert!(!exceeds(&lowest), "a call takes more instructions than its ceiling");

@@ -3,13 +3,13 @@
 //! once per key.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{number, template};
 use pkcs11_tests::{Module, Result, call, check};
 use std::ptr::null_mut;
 
 /// One-shot AES-GCM with this IV. `old` selects the structure from before ulIvBits was added.
-fn run(
+fn aes_gcm(
     module: &Module,
     session: CK_SESSION_HANDLE,
     encrypt: bool,
@@ -46,62 +46,62 @@ fn run(
 }
 
 /// Makes a token with `token_ivs` on or off, and logs in the user.
-fn start(at: &Alone, asked: bool) -> CK_SESSION_HANDLE {
+fn start(at: &ExclusiveFixture, token_ivs: bool) -> CK_SESSION_HANDLE {
     let text = std::fs::read_to_string(&at.config).expect("configuration");
-    let text = text.replace("[slot.kdf]", &format!("token_ivs = {asked}\n[slot.kdf]"));
+    let text = text.replace("[slot.kdf]", &format!("token_ivs = {token_ivs}\n[slot.kdf]"));
     std::fs::write(&at.config, text).expect("configuration");
     at.module.initialize(&at.config).expect("C_Initialize");
-    at.module.make_token();
+    at.module.create_token();
     at.module.user()
 }
 
 #[test]
-fn an_iv_in_place_of_zeros() {
-    let at = Alone::new();
+fn zero_iv_is_replaced_by_a_generated_one() {
+    let at = ExclusiveFixture::new();
     let (session, module) = (start(&at, true), &at.module);
     let key = module.aes(session);
     let mut made = Vec::new();
     for old in [false, true, false] {
         let mut iv = [0; 12];
-        let sealed = run(module, session, true, (key, old), &mut iv, b"data").expect("encrypt");
+        let sealed = aes_gcm(module, session, true, (key, old), &mut iv, b"data").expect("encrypt");
         assert_ne!(iv, [0; 12]);
-        assert_eq!(run(module, session, false, (key, old), &mut iv, &sealed), Ok(b"data".to_vec()));
+        assert_eq!(aes_gcm(module, session, false, (key, old), &mut iv, &sealed), Ok(b"data".to_vec()));
         made.push(iv);
     }
     assert!(made[0] != made[1] && made[1] != made[2]);
     // An IV that the caller chose stays.
     let mut own = [1; 12];
-    run(module, session, true, (key, false), &mut own, b"data").expect("encrypt");
+    aes_gcm(module, session, true, (key, false), &mut own, b"data").expect("encrypt");
     assert_eq!(own, [1; 12]);
 }
 
 /// Without the setting, an all-zero IV is used as given. A caller that passes it twice evidently expects the token to
 /// generate one, so the second use is rejected.
 #[test]
-fn zeros_are_an_iv_once() {
-    let at = Alone::new();
+fn zero_iv_is_accepted_once_per_key_by_default() {
+    let at = ExclusiveFixture::new();
     let (session, module) = (start(&at, false), &at.module);
     let (key, another) = (module.aes(session), module.aes(session));
     let (mut iv, data) = ([0; 12], b"data".to_vec());
     for key in [key, another] {
-        let sealed = run(module, session, true, (key, false), &mut iv, &data).expect("encrypt");
+        let sealed = aes_gcm(module, session, true, (key, false), &mut iv, &data).expect("encrypt");
         assert_eq!(iv, [0; 12]);
-        let again = run(module, session, true, (key, false), &mut iv, &data);
+        let again = aes_gcm(module, session, true, (key, false), &mut iv, &data);
         assert_eq!(again, Err(CKR_MECHANISM_PARAM_INVALID));
         for _ in 0..2 {
-            assert_eq!(run(module, session, false, (key, false), &mut iv, &sealed), Ok(data.clone()));
+            assert_eq!(aes_gcm(module, session, false, (key, false), &mut iv, &sealed), Ok(data.clone()));
         }
-        run(module, session, true, (key, false), &mut [1; 12], &data).expect("another IV");
+        aes_gcm(module, session, true, (key, false), &mut [1; 12], &data).expect("another IV");
     }
 }
 
 /// C_WrapKey also generates an IV, with or without the setting. The length query and the actual call pass the same
 /// zeroed buffer.
 #[test]
-fn keys_wrapped_under_made_ivs() {
-    let at = Alone::new();
+fn key_wrapping_generates_ivs() {
+    let at = ExclusiveFixture::new();
     let (session, module) = (start(&at, true), &at.module);
-    let wrapping = module.aes_to_wrap(session);
+    let wrapping = module.aes_wrapping_key(session);
     let mut made = Vec::new();
     for _ in 0..2 {
         let (key, mut iv, mut length) = (module.aes(session), [0; 12], 0);

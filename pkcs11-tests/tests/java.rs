@@ -2,25 +2,25 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::HKDF;
-use pkcs11_tests::keys::{P256, Pair, bytes, no, number, yes};
+use pkcs11_tests::keys::{KeyPairHandles, P256, bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture, tool_path};
 
 const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
 
 /// A key pair, and a signature over a digest.
-struct Signed {
+struct SignedDigest {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
-    pair: Pair,
+    pair: KeyPairHandles,
     digest: [u8; 32],
     signature: Vec<u8>,
 }
 
-impl Signed {
+impl SignedDigest {
     /// Signs many digests until a signature `fits`. One digest is not enough: in a build that signs deterministically,
     /// its signature is always the same.
-    fn new(params: &[u8], fits: fn(&[u8]) -> bool) -> Signed {
+    fn new(params: &[u8], fits: fn(&[u8]) -> bool) -> SignedDigest {
         let at = fixture();
         let session = at.open();
         let pair = at.module.ec(session, params);
@@ -41,7 +41,7 @@ impl Signed {
             .expect("C_Sign");
             signature.truncate(length as usize);
             if fits(&signature) {
-                return Signed { at, session, pair, digest, signature };
+                return SignedDigest { at, session, pair, digest, signature };
             }
         }
         panic!("none of 1,000 signatures fits");
@@ -55,7 +55,7 @@ impl Signed {
     }
 
     /// r and s, each without its first `cut` bytes.
-    fn shorter(&self, cut: usize) -> Vec<u8> {
+    fn strip_leading_bytes(&self, cut: usize) -> Vec<u8> {
         let (r, s) = self.signature.split_at(self.signature.len() / 2);
         [&r[cut..], &s[cut..]].concat()
     }
@@ -65,16 +65,16 @@ impl Signed {
 #[test]
 fn jdk_short_ecdsa_signatures() {
     // One in four signatures with P-521 can be shortened.
-    let signed = Signed::new(P521, |s| s[0] == 0 && s[66] == 0 && s[1] != 0);
+    let signed = SignedDigest::new(P521, |s| s[0] == 0 && s[66] == 0 && s[1] != 0);
     assert_eq!(signed.verify(&signed.signature), Ok(()));
-    assert_eq!(signed.verify(&signed.shorter(1)), Ok(()));
-    let mut changed = signed.shorter(1);
+    assert_eq!(signed.verify(&signed.strip_leading_bytes(1)), Ok(()));
+    let mut changed = signed.strip_leading_bytes(1);
     changed[70] ^= 1;
     assert_eq!(signed.verify(&changed), Err(CKR_SIGNATURE_INVALID));
     // Missing leading bytes are read as zeros, so dropping non-zero bytes invalidates the signature.
-    assert_eq!(signed.verify(&signed.shorter(2)), Err(CKR_SIGNATURE_INVALID));
-    let signed = Signed::new(P256, |s| s[0] != 0 && s[32] != 0);
-    assert_eq!(signed.verify(&signed.shorter(1)), Err(CKR_SIGNATURE_INVALID));
+    assert_eq!(signed.verify(&signed.strip_leading_bytes(2)), Err(CKR_SIGNATURE_INVALID));
+    let signed = SignedDigest::new(P256, |s| s[0] != 0 && s[32] != 0);
+    assert_eq!(signed.verify(&signed.strip_leading_bytes(1)), Err(CKR_SIGNATURE_INVALID));
     let whole = &signed.signature;
     for wrong in [&whole[..63], &whole[1..], &[&whole[..], &[0, 0]].concat(), &[]] {
         assert_eq!(signed.verify(wrong), Err(CKR_SIGNATURE_LEN_RANGE), "{}", wrong.len());
@@ -117,14 +117,14 @@ fn decrypt(
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
     sealed: &[u8],
-    room: usize,
+    capacity: usize,
 ) -> Result<Vec<u8>> {
-    let (mut cbc, mut out) = (mechanism(CKM_AES_CBC_PAD), vec![0; room + 1]);
+    let (mut cbc, mut out) = (mechanism(CKM_AES_CBC_PAD), vec![0; capacity + 1]);
     check(call!(at.module, C_DecryptInit, session, &mut cbc, key)).expect("C_DecryptInit");
     let (data, size) = (sealed.as_ptr().cast_mut(), sealed.len() as CK_ULONG);
-    let mut first = room as CK_ULONG;
+    let mut first = capacity as CK_ULONG;
     check(call!(at.module, C_DecryptUpdate, session, data, size, out.as_mut_ptr(), &mut first))?;
-    let mut last = room as CK_ULONG - first;
+    let mut last = capacity as CK_ULONG - first;
     let end = out.as_mut_ptr().wrapping_add(first as usize);
     let answer = call!(at.module, C_DecryptFinal, session, end, &mut last);
     if answer == CKR_BUFFER_TOO_SMALL {
@@ -141,7 +141,7 @@ fn decrypt(
 /// `Cipher.doFinal` passes an array exactly as long as the plaintext. For an incomplete block, Java expects
 /// CKR_ENCRYPTED_DATA_LEN_RANGE, however small the buffer is.
 #[test]
-fn jdk_padded_decryption_into_exact_room() {
+fn jdk_padded_decryption_into_exact_size_buffer() {
     let at = fixture();
     let session = at.open();
     let key = at.module.aes(session);
@@ -184,7 +184,7 @@ fn key_command(at: &Fixture, words: &[&str]) -> String {
 
 /// Java's keys have a CKA_ID and no label. The certificate beside the key has the label.
 #[test]
-fn the_command_names_keys_without_a_label() {
+fn cli_shows_a_name_for_unlabelled_java_keys() {
     let at = fixture();
     let (module, session) = (&at.module, at.open());
     let beside = [yes(CKA_TOKEN), bytes(CKA_ID, b"an-alias")];

@@ -4,16 +4,24 @@
 mod keystore;
 
 use keystore::{KeyStore, REGION};
-use pkcs11_tests::kms::{Caller, Certificates, Connection, Request, Store, base64, bytes, integrity, soon};
+use pkcs11_tests::kms::{
+    Certificates, Connection, ExternalKeyStore, KmsConnector, Request, base64, bytes, integrity,
+    poll_until_some,
+};
 use pkcs11_tests::vectors::hex;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::process::Command;
 
 /// Encrypts, checks the response against the specification, checks that it decrypts, and returns it.
-fn round_trip(kms: &mut Connection, store: &Store, plaintext: &[u8], additional: Option<&[u8]>) -> Value {
+fn round_trip(
+    kms: &mut Connection,
+    store: &ExternalKeyStore,
+    plaintext: &[u8],
+    additional: Option<&[u8]>,
+) -> Value {
     let what = format!("{} bytes with {:?}", plaintext.len(), additional.map(<[u8]>::len));
-    let encrypted = kms.ask(&store.encrypt("orders", plaintext, additional)).fine();
+    let encrypted = kms.request(&store.encrypt("orders", plaintext, additional)).expect_ok();
     let [ciphertext, iv, tag, metadata, value] = [
         "ciphertext",
         "initializationVector",
@@ -27,13 +35,13 @@ fn round_trip(kms: &mut Connection, store: &Store, plaintext: &[u8], additional:
     let expected = integrity(additional.unwrap_or_default(), &metadata, &iv, &ciphertext, &tag);
     assert_eq!(value, expected, "{what}");
     assert!(encrypted.as_object().expect("fields").values().all(Value::is_string), "{what}: {encrypted}");
-    let decrypted = kms.ask(&store.decrypt("orders", &encrypted, additional)).fine();
+    let decrypted = kms.request(&store.decrypt("orders", &encrypted, additional)).expect_ok();
     assert_eq!(bytes(&decrypted["plaintext"]), plaintext, "{what}");
     encrypted
 }
 
 #[test]
-fn the_published_integrity_value() {
+fn integrity_value_matches_the_published_example() {
     let value = integrity(
         b"project=nile,department=marketing",
         b"key_version=1",
@@ -45,7 +53,7 @@ fn the_published_integrity_value() {
 }
 
 #[test]
-fn what_is_encrypted_opens_again() {
+fn encrypt_and_decrypt_round_trip() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -71,7 +79,8 @@ fn optional_fields_may_be_absent_and_unknown_ones_present() {
     let without = |name: &'static str| {
         move |body: &mut Value| drop(body.as_object_mut().expect("fields").remove(name).expect(name))
     };
-    let encrypted = kms.ask(&bare.clone().with(without("ciphertextDataIntegrityValueAlgorithm"))).fine();
+    let encrypted =
+        kms.request(&bare.clone().with(without("ciphertextDataIntegrityValueAlgorithm"))).expect_ok();
     assert_eq!(encrypted.get("ciphertextDataIntegrityValue"), None);
     let changes: [fn(&mut Value); 5] = [
         |body| drop(body["requestMetadata"].as_object_mut().expect("fields").remove("kmsViaService")),
@@ -81,11 +90,11 @@ fn optional_fields_may_be_absent_and_unknown_ones_present() {
         |body| body["fieldOfTheFuture"] = json!({"deep": [1, 2.5, null]}),
     ];
     for change in changes {
-        kms.ask(&bare.clone().with(change)).fine();
+        kms.request(&bare.clone().with(change)).expect_ok();
     }
     let long = format!("arn:aws:iam::123456789012:user/{}", "a".repeat(2017));
     let long = bare.with(|body| body["requestMetadata"]["awsPrincipalArn"] = long.into());
-    kms.ask(&long).fine();
+    kms.request(&long).expect_ok();
 }
 
 #[test]
@@ -96,7 +105,7 @@ fn health_and_metadata_have_all_fields() {
     for operation in
         ["KmsHealthCheck", "CreateCustomKeyStore", "ConnectCustomKeyStore", "UpdateCustomKeyStore"]
     {
-        let health = kms.ask(&house.pay.request("health", operation, json!({}))).fine();
+        let health = kms.request(&house.pay.request("health", operation, json!({}))).expect_ok();
         assert!(health["xksProxyFleetSize"].as_u64().is_some_and(|size| size > 0), "{health}");
         for name in ["xksProxyVendor", "xksProxyModel", "ekmVendor"] {
             assert!(health[name].as_str().is_some_and(|text| !text.is_empty()), "{name}: {health}");
@@ -108,7 +117,7 @@ fn health_and_metadata_have_all_fields() {
             assert_eq!(one["healthStatus"], "ACTIVE");
         }
     }
-    let metadata = kms.ask(&house.pay.metadata("orders")).fine();
+    let metadata = kms.request(&house.pay.metadata("orders")).expect_ok();
     assert_eq!((&metadata["keySpec"], &metadata["keyStatus"]), (&"AES_256".into(), &"ENABLED".into()));
     let usage = metadata["keyUsage"].as_array().expect("usage");
     assert!(["ENCRYPT", "DECRYPT"].iter().all(|wanted| usage.contains(&(*wanted).into())), "{metadata}");
@@ -120,20 +129,20 @@ fn a_load_balancer_needs_no_signature() {
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let unsigned = house.pay.ping();
-    assert_eq!(kms.ask(&unsigned).status, 200);
+    assert_eq!(kms.request(&unsigned).status, 200);
     for path in ["health", "keys/orders/metadata", "keys/orders/encrypt", "keys/orders/decrypt"] {
         let path = format!("{}/{path}", house.pay.path);
-        assert_eq!(kms.ask(&Request { path, ..unsigned.clone() }).status, 405);
+        assert_eq!(kms.request(&Request { path, ..unsigned.clone() }).status, 405);
     }
-    kms.ask(&house.pay.health()).fine();
+    kms.request(&house.pay.health()).expect_ok();
 }
 
 #[test]
-fn each_version_of_tls_and_each_list_of_signed_headers() {
+fn all_tls_versions_and_signed_header_lists_are_accepted() {
     let house = KeyStore::new();
     let proxy = house.serve();
     for version in rustls::ALL_VERSIONS {
-        let caller = Caller::new(proxy.address, &house.certificates, None, &[*version]);
+        let caller = KmsConnector::new(proxy.address, &house.certificates, None, &[*version]);
         let mut kms = caller.connect().unwrap_or_else(|error| panic!("{version:?}: {error}"));
         let suite = format!("{:?}", kms.stream.conn.negotiated_cipher_suite().expect("a suite").suite());
         // These are the only cipher suites that KMS offers.
@@ -147,7 +156,7 @@ fn each_version_of_tls_and_each_list_of_signed_headers() {
         let mut request = house.pay.encrypt("orders", b"a data key", None);
         request.headers.push(("x-more".into(), "and more".into()));
         request.signed = list.iter().map(|&name| name.into()).collect();
-        kms.ask(&request).fine();
+        kms.request(&request).expect_ok();
     }
 }
 
@@ -173,10 +182,10 @@ fn curl_signs_and_is_served() {
 
 /// Threat model, "AWS KMS": a key store's credentials: the file for KMS's console
 #[test]
-fn key_stores_of_two_users_are_apart() {
+fn key_stores_of_different_users_are_isolated() {
     let house = KeyStore::new();
     let vault = &house.vault;
-    vault.said(&[
+    vault.checked_output(&[
         "kms",
         "create-store",
         "mail",
@@ -187,8 +196,8 @@ fn key_stores_of_two_users_are_apart() {
         "--user",
         "alice",
     ]);
-    vault.said(&["kms", "add-key", "mail", "letters", "--user", "alice"]);
-    let mail = Store::read(&vault.path("mail.json"), REGION);
+    vault.checked_output(&["kms", "add-key", "mail", "letters", "--user", "alice"]);
+    let mail = ExternalKeyStore::read(&vault.path("mail.json"), REGION);
     assert_eq!(mail.path, "/of/alice/kms/xks/v1");
     vault.write("password", "battery-staple");
     std::fs::set_permissions(vault.path("password"), std::os::unix::fs::PermissionsExt::from_mode(0o600))
@@ -197,24 +206,26 @@ fn key_stores_of_two_users_are_apart() {
     house.configure(&[user("user"), user("alice")].concat());
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    kms.ask(&house.pay.metadata("orders")).fine();
-    kms.ask(&mail.metadata("letters")).fine();
+    kms.request(&house.pay.metadata("orders")).expect_ok();
+    kms.request(&mail.metadata("letters")).expect_ok();
     for (store, key) in [(&house.pay, "letters"), (&mail, "orders")] {
-        let refused = kms.ask(&store.encrypt(key, b"a data key", None)).error();
+        let refused = kms.request(&store.encrypt(key, b"a data key", None)).error();
         assert_eq!(refused, (404, "KeyNotFoundException".into()));
     }
     let foreign = Request { path: house.pay.health().path, ..mail.health() };
-    assert_eq!(kms.ask(&foreign).error(), (401, "AuthenticationFailedException".into()));
+    assert_eq!(kms.request(&foreign).error(), (401, "AuthenticationFailedException".into()));
 }
 
 #[test]
-fn each_request_leaves_a_line_without_secrets() {
+fn each_request_is_logged_without_secrets() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let plaintext = b"This is a data key, and secret.";
-    let encrypted = kms.ask(&keystore::called(house.pay.encrypt("orders", plaintext, None), "one")).fine();
-    let line = proxy.line_of("one");
+    let encrypted = kms
+        .request(&keystore::with_request_id(house.pay.encrypt("orders", plaintext, None), "one"))
+        .expect_ok();
+    let line = proxy.log_line_for("one");
     for (name, expected) in [
         ("store", json!("pay")),
         ("key", json!("orders")),
@@ -229,11 +240,11 @@ fn each_request_leaves_a_line_without_secrets() {
         line["time"].is_string() && line["microseconds"].is_u64() && line.get("error").is_none(),
         "{line}"
     );
-    kms.ask(&keystore::called(house.pay.decrypt("orders", &encrypted, None), "two")).fine();
-    kms.ask(&keystore::called(house.pay.metadata("other"), "three")).error();
-    let line = proxy.line_of("three");
+    kms.request(&keystore::with_request_id(house.pay.decrypt("orders", &encrypted, None), "two")).expect_ok();
+    kms.request(&keystore::with_request_id(house.pay.metadata("other"), "three")).error();
+    let line = proxy.log_line_for("three");
     assert_eq!((&line["status"], &line["error"]), (&json!(404), &json!("KeyNotFoundException")));
-    soon("three lines", || (proxy.lines().len() >= 3).then_some(()));
+    poll_until_some("three lines", || (proxy.lines().len() >= 3).then_some(()));
     let all = format!("{:?}", proxy.lines());
     for secret in [&base64(plaintext)[..20], &house.pay.secret, "This is a data key"] {
         assert!(!all.contains(secret), "{all}");

@@ -3,22 +3,22 @@
 mod keystore;
 
 use keystore::{KeyStore, REGION};
-use pkcs11_tests::kms::{Connection, Request, Store, bytes, soon};
+use pkcs11_tests::kms::{Connection, ExternalKeyStore, Request, bytes, poll_until_some};
 use serde_json::Value;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// Repeats the request until the response has this status, and returns the name of the error. Panics on timeout.
-fn until(kms: &mut Connection, request: &Request, status: u16) -> String {
-    let answer = soon(&format!("{status} for {}", request.path), || {
-        let answer = kms.ask(request);
+fn wait_for_status(kms: &mut Connection, request: &Request, status: u16) -> String {
+    let answer = poll_until_some(&format!("{status} for {}", request.path), || {
+        let answer = kms.request(request);
         (answer.status == status).then_some(answer)
     });
     answer.json()["errorName"].as_str().unwrap_or_default().to_owned()
 }
 
-fn opens(kms: &mut Connection, store: &Store, encrypted: &Value) {
-    let decrypted = kms.ask(&store.decrypt("orders", encrypted, None)).fine();
+fn assert_decrypts(kms: &mut Connection, store: &ExternalKeyStore, encrypted: &Value) {
+    let decrypted = kms.request(&store.decrypt("orders", encrypted, None)).expect_ok();
     assert_eq!(bytes(&decrypted["plaintext"]), b"a data key");
 }
 
@@ -28,144 +28,149 @@ fn two_pairs_of_credentials_are_valid() {
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let rotated = |name: &str| {
-        house.vault.said(&["kms", "rotate-credentials", "pay", "--out", name]);
-        Store::read(&house.vault.path(name), REGION)
+        house.vault.checked_output(&["kms", "rotate-credentials", "pay", "--out", name]);
+        ExternalKeyStore::read(&house.vault.path(name), REGION)
     };
     let (first, second) = (&house.pay, rotated("second.json"));
     assert!(first.access_key_id != second.access_key_id && first.secret != second.secret);
-    until(&mut kms, &second.health(), 200);
-    kms.ask(&first.health()).fine();
+    wait_for_status(&mut kms, &second.health(), 200);
+    kms.request(&first.health()).expect_ok();
     let third = rotated("third.json");
-    until(&mut kms, &third.health(), 200);
-    kms.ask(&second.health()).fine();
-    assert_eq!(until(&mut kms, &first.health(), 401), "AuthenticationFailedException");
-    house.vault.said(&["kms", "rotate-credentials", "pay", "--end-old"]);
-    until(&mut kms, &second.health(), 401);
-    kms.ask(&third.health()).fine();
+    wait_for_status(&mut kms, &third.health(), 200);
+    kms.request(&second.health()).expect_ok();
+    assert_eq!(wait_for_status(&mut kms, &first.health(), 401), "AuthenticationFailedException");
+    house.vault.checked_output(&["kms", "rotate-credentials", "pay", "--end-old"]);
+    wait_for_status(&mut kms, &second.health(), 401);
+    kms.request(&third.health()).expect_ok();
 }
 
 #[test]
-fn keys_come_and_go() {
+fn added_and_removed_keys_take_effect_without_restart() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let (vault, store) = (&house.vault, &house.pay);
     let later = store.encrypt("later", b"a data key", None);
-    assert_eq!(until(&mut kms, &later, 404), "KeyNotFoundException");
-    vault.said(&["kms", "add-key", "pay", "later"]);
-    until(&mut kms, &later, 200);
-    vault.said(&["kms", "remove-key", "pay", "later"]);
-    assert_eq!(until(&mut kms, &later, 404), "KeyNotFoundException");
-    vault.said(&["kms", "add-key", "pay", "again", "--key", "later"]);
-    until(&mut kms, &store.encrypt("again", b"a data key", None), 200);
-    vault.said(&["key", "delete", "later", "--yes"]);
-    assert_eq!(until(&mut kms, &store.metadata("again"), 404), "KeyNotFoundException");
-    vault.said(&["kms", "delete-store", "pay"]);
-    assert_eq!(until(&mut kms, &store.health(), 404), "InvalidUriPathException");
+    assert_eq!(wait_for_status(&mut kms, &later, 404), "KeyNotFoundException");
+    vault.checked_output(&["kms", "add-key", "pay", "later"]);
+    wait_for_status(&mut kms, &later, 200);
+    vault.checked_output(&["kms", "remove-key", "pay", "later"]);
+    assert_eq!(wait_for_status(&mut kms, &later, 404), "KeyNotFoundException");
+    vault.checked_output(&["kms", "add-key", "pay", "again", "--key", "later"]);
+    wait_for_status(&mut kms, &store.encrypt("again", b"a data key", None), 200);
+    vault.checked_output(&["key", "delete", "later", "--yes"]);
+    assert_eq!(wait_for_status(&mut kms, &store.metadata("again"), 404), "KeyNotFoundException");
+    vault.checked_output(&["kms", "delete-store", "pay"]);
+    assert_eq!(wait_for_status(&mut kms, &store.health(), 404), "InvalidUriPathException");
     assert!(vault.keys().iter().any(|key| key["label"] == "orders"), "its keys stay");
-    vault.said(&["kms", "create-store", "new", "--region", REGION]);
-    until(&mut kms, &Store::read(&vault.path("new.json"), REGION).health(), 200);
+    vault.checked_output(&["kms", "create-store", "new", "--region", REGION]);
+    wait_for_status(&mut kms, &ExternalKeyStore::read(&vault.path("new.json"), REGION).health(), 200);
 }
 
 /// Threat model, "AWS KMS": the KMS key, in AWS
 #[test]
-fn suspended_keys_do_nothing() {
+fn suspended_key_rejects_all_operations() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let store = &house.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
-    let encrypted = kms.ask(&encryption).fine();
-    house.vault.said(&["key", "suspend", "orders"]);
-    assert_eq!(until(&mut kms, &encryption, 400), "InvalidStateException");
-    let refused = kms.ask(&store.decrypt("orders", &encrypted, None)).error();
+    let encrypted = kms.request(&encryption).expect_ok();
+    house.vault.checked_output(&["key", "suspend", "orders"]);
+    assert_eq!(wait_for_status(&mut kms, &encryption, 400), "InvalidStateException");
+    let refused = kms.request(&store.decrypt("orders", &encrypted, None)).error();
     assert_eq!(refused, (400, "InvalidStateException".into()));
-    assert_eq!(kms.ask(&store.metadata("orders")).fine()["keyStatus"], "DISABLED");
-    house.vault.said(&["key", "resume", "orders"]);
-    until(&mut kms, &encryption, 200);
-    opens(&mut kms, store, &encrypted);
-    assert_eq!(kms.ask(&store.metadata("orders")).fine()["keyStatus"], "ENABLED");
+    assert_eq!(kms.request(&store.metadata("orders")).expect_ok()["keyStatus"], "DISABLED");
+    house.vault.checked_output(&["key", "resume", "orders"]);
+    wait_for_status(&mut kms, &encryption, 200);
+    assert_decrypts(&mut kms, store, &encrypted);
+    assert_eq!(kms.request(&store.metadata("orders")).expect_ok()["keyStatus"], "ENABLED");
 }
 
 #[test]
-fn dates_of_keys_hold() {
+fn key_validity_dates_are_enforced() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let store = &house.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
-    let encrypted = kms.ask(&encryption).fine();
+    let encrypted = kms.request(&encryption).expect_ok();
     // Two days, so that midnight makes no difference.
     let two_days = Duration::from_secs(2 * 86_400);
     let day = |time| humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned();
     let (before, after) = (day(SystemTime::now() - two_days), day(SystemTime::now() + two_days));
     let valid = |from: &str, until: &str| {
-        house.vault.said(&["key", "set-validity", "orders", "--from", from, "--until", until]);
+        house.vault.checked_output(&["key", "set-validity", "orders", "--from", from, "--until", until]);
     };
     valid("none", &before);
-    assert_eq!(until(&mut kms, &encryption, 400), "InvalidStateException");
-    opens(&mut kms, store, &encrypted);
-    assert_eq!(kms.ask(&store.metadata("orders")).fine()["keyStatus"], "DISABLED");
+    assert_eq!(wait_for_status(&mut kms, &encryption, 400), "InvalidStateException");
+    assert_decrypts(&mut kms, store, &encrypted);
+    assert_eq!(kms.request(&store.metadata("orders")).expect_ok()["keyStatus"], "DISABLED");
     valid(&after, "none");
-    assert_eq!(until(&mut kms, &store.decrypt("orders", &encrypted, None), 400), "InvalidStateException");
-    assert_eq!(kms.ask(&encryption).error(), (400, "InvalidStateException".into()));
+    assert_eq!(
+        wait_for_status(&mut kms, &store.decrypt("orders", &encrypted, None), 400),
+        "InvalidStateException"
+    );
+    assert_eq!(kms.request(&encryption).error(), (400, "InvalidStateException".into()));
     valid(&before, &after);
-    until(&mut kms, &encryption, 200);
-    opens(&mut kms, store, &encrypted);
+    wait_for_status(&mut kms, &encryption, 200);
+    assert_decrypts(&mut kms, store, &encrypted);
 }
 
 #[test]
-fn rotated_keys_open_what_they_encrypted() {
+fn rotated_keys_decrypt_earlier_ciphertexts() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let store = &house.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
-    let mut versions = vec![kms.ask(&encryption).fine()];
+    let mut versions = vec![kms.request(&encryption).expect_ok()];
     assert_eq!(versions[0].get("ciphertextMetadata"), None, "the first version has none");
     for version in 2..=3_u32 {
-        house.vault.said(&["key", "rotate", "orders"]);
-        let encrypted = soon("the new version", || {
-            let encrypted = kms.ask(&encryption).fine();
+        house.vault.checked_output(&["key", "rotate", "orders"]);
+        let encrypted = poll_until_some("the new version", || {
+            let encrypted = kms.request(&encryption).expect_ok();
             (bytes(&encrypted["ciphertextMetadata"]) == version.to_be_bytes()).then_some(encrypted)
         });
         versions.push(encrypted);
-        versions.iter().for_each(|encrypted| opens(&mut kms, store, encrypted));
+        versions.iter().for_each(|encrypted| assert_decrypts(&mut kms, store, encrypted));
     }
     // A newly started service also knows all versions.
     drop(proxy);
     let proxy = house.serve();
-    versions.iter().for_each(|encrypted| opens(&mut proxy.connect(), store, encrypted));
+    versions.iter().for_each(|encrypted| assert_decrypts(&mut proxy.connect(), store, encrypted));
 }
 
 /// Bob's rotation leaves a pending version, because he cannot see the key store that lists his key.
 #[test]
 fn a_pending_version_encrypts_nothing() {
     let house = KeyStore::new();
-    let bob = |line: &str| house.vault.said(&line.split(' ').chain(["--user", "bob"]).collect::<Vec<_>>());
+    let bob = |line: &str| {
+        house.vault.checked_output(&line.split(' ').chain(["--user", "bob"]).collect::<Vec<_>>())
+    };
     bob("key create bobs --type AES-256 --share-with user");
-    house.vault.said(&["kms", "remove-key", "pay", "orders"]);
+    house.vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
     bob("key rotate bobs");
     // Only the active version decides whether KMS can use the key.
     bob("key suspend bobs.next");
-    house.vault.said(&["kms", "add-key", "pay", "orders", "--key", "bobs"]);
+    house.vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "bobs"]);
     bob("key resume bobs.next");
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let encryption = house.pay.encrypt("orders", b"a data key", None);
-    let encrypted = kms.ask(&encryption).fine();
+    let encrypted = kms.request(&encryption).expect_ok();
     assert_eq!(encrypted.get("ciphertextMetadata"), None, "version 1");
     bob("key unshare bobs user --only");
-    assert_eq!(until(&mut kms, &encryption, 400), "InvalidStateException");
-    assert_eq!(kms.ask(&house.pay.metadata("orders")).fine()["keyStatus"], "DISABLED");
+    assert_eq!(wait_for_status(&mut kms, &encryption, 400), "InvalidStateException");
+    assert_eq!(kms.request(&house.pay.metadata("orders")).expect_ok()["keyStatus"], "DISABLED");
     bob("key share bobs user");
     bob("key delete bobs.next --yes");
-    until(&mut kms, &encryption, 200);
-    opens(&mut kms, &house.pay, &encrypted);
+    wait_for_status(&mut kms, &encryption, 200);
+    assert_decrypts(&mut kms, &house.pay, &encrypted);
     bob("key rotate bobs");
     bob("key rotate bobs --finish");
-    soon("version 2", || kms.ask(&encryption).fine().get("ciphertextMetadata").map(drop));
-    opens(&mut kms, &house.pay, &encrypted);
+    poll_until_some("version 2", || kms.request(&encryption).expect_ok().get("ciphertextMetadata").map(drop));
+    assert_decrypts(&mut kms, &house.pay, &encrypted);
 }
 
 /// Earlier builds encrypted under the newest version, even a pending one.
@@ -173,20 +178,20 @@ fn a_pending_version_encrypts_nothing() {
 fn a_pending_version_decrypts() {
     let house = KeyStore::new();
     let vault = &house.vault;
-    vault.said(&["kms", "remove-key", "pay", "orders"]);
-    vault.said(&["key", "rotate", "orders"]);
-    vault.said(&["kms", "add-key", "pay", "orders", "--key", "orders"]);
+    vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
+    vault.checked_output(&["key", "rotate", "orders"]);
+    vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "orders"]);
     // Version 2 encrypts while it is active, and then the token's files go back to when it was pending.
-    vault.plays("mkdir pending && cp token.db* pending");
-    vault.said(&["key", "rotate", "orders", "--finish"]);
+    vault.run_shell("mkdir pending && cp token.db* pending");
+    vault.checked_output(&["key", "rotate", "orders", "--finish"]);
     let proxy = house.serve();
-    let encrypted = proxy.connect().ask(&house.pay.encrypt("orders", b"a data key", None)).fine();
+    let encrypted = proxy.connect().request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
     assert_eq!(bytes(&encrypted["ciphertextMetadata"]), 2_u32.to_be_bytes());
-    proxy.end();
-    vault.plays("rm token.db* && cp pending/* .");
+    proxy.terminate();
+    vault.run_shell("rm token.db* && cp pending/* .");
     assert_eq!(vault.json(&["key", "info", "orders.next"])["state"], "waits");
     let proxy = house.serve();
-    opens(&mut proxy.connect(), &house.pay, &encrypted);
+    assert_decrypts(&mut proxy.connect(), &house.pay, &encrypted);
 }
 
 /// The backup predates the first rotation, when the key had no version information.
@@ -202,16 +207,16 @@ fn a_first_version_from_a_backup_decrypts() {
     passphrase(&["backup", "create", "--out", "early"]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let encrypted = kms.ask(&house.pay.encrypt("orders", b"a data key", None)).fine();
-    vault.said(&["key", "rotate", "orders"]);
-    vault.said(&["key", "delete", "orders.v1", "--yes"]);
+    let encrypted = kms.request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
+    vault.checked_output(&["key", "rotate", "orders"]);
+    vault.checked_output(&["key", "delete", "orders.v1", "--yes"]);
     let decryption = house.pay.decrypt("orders", &encrypted, None);
-    assert_eq!(until(&mut kms, &decryption, 400), "InvalidCiphertextException");
+    assert_eq!(wait_for_status(&mut kms, &decryption, 400), "InvalidCiphertextException");
     passphrase(&["backup", "restore", "early", "--only-key", &id]);
-    until(&mut kms, &decryption, 200);
-    opens(&mut kms, &house.pay, &encrypted);
+    wait_for_status(&mut kms, &decryption, 200);
+    assert_decrypts(&mut kms, &house.pay, &encrypted);
     // The newest version still encrypts.
-    let newer = kms.ask(&house.pay.encrypt("orders", b"a data key", None)).fine();
+    let newer = kms.request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
     assert_eq!(bytes(&newer["ciphertextMetadata"]), 2_u32.to_be_bytes());
 }
 
@@ -224,17 +229,17 @@ fn a_rotation_interrupts_no_service() {
     let encryption = house.pay.encrypt("orders", b"a data key", None);
     for _ in 0..3 {
         // Both services have just used the key, and may have cached its versions.
-        services.iter_mut().for_each(|kms| drop(kms.ask(&encryption).fine()));
-        house.vault.said(&["key", "rotate", "orders"]);
-        let encrypted = services[0].ask(&encryption).fine();
-        opens(&mut services[1], &house.pay, &encrypted);
-        let encrypted = services[1].ask(&encryption).fine();
-        opens(&mut services[0], &house.pay, &encrypted);
+        services.iter_mut().for_each(|kms| drop(kms.request(&encryption).expect_ok()));
+        house.vault.checked_output(&["key", "rotate", "orders"]);
+        let encrypted = services[0].request(&encryption).expect_ok();
+        assert_decrypts(&mut services[1], &house.pay, &encrypted);
+        let encrypted = services[1].request(&encryption).expect_ok();
+        assert_decrypts(&mut services[0], &house.pay, &encrypted);
     }
 }
 
 #[test]
-fn many_connections_go_on_through_changes() {
+fn concurrent_requests_succeed_during_changes() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let is_over = AtomicBool::new(false);
@@ -242,18 +247,20 @@ fn many_connections_go_on_through_changes() {
         let mut kms = proxy.connect();
         while !is_over.load(Ordering::Relaxed) {
             let plaintext = [number; 32];
-            let encrypted = kms.ask(&house.pay.encrypt("orders", &plaintext, Some(&plaintext))).fine();
-            let decrypted = kms.ask(&house.pay.decrypt("orders", &encrypted, Some(&plaintext))).fine();
+            let encrypted =
+                kms.request(&house.pay.encrypt("orders", &plaintext, Some(&plaintext))).expect_ok();
+            let decrypted =
+                kms.request(&house.pay.decrypt("orders", &encrypted, Some(&plaintext))).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext);
         }
     };
     let change = || {
         for number in 0..5 {
-            house.vault.said(&["key", "rotate", "orders"]);
-            house.vault.said(&["kms", "add-key", "pay", &format!("new-{number}")]);
+            house.vault.checked_output(&["key", "rotate", "orders"]);
+            house.vault.checked_output(&["kms", "add-key", "pay", &format!("new-{number}")]);
         }
         // Rotate only once, so that the previous credentials stay valid.
-        house.vault.said(&["kms", "rotate-credentials", "pay"]);
+        house.vault.checked_output(&["kms", "rotate-credentials", "pay"]);
     };
     std::thread::scope(|scope| {
         let go_on = &go_on;
@@ -265,7 +272,7 @@ fn many_connections_go_on_through_changes() {
 }
 
 #[test]
-fn a_renewed_certificate_is_taken_up() {
+fn renewed_certificate_is_reloaded() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let certificate = || {
@@ -274,8 +281,8 @@ fn a_renewed_certificate_is_taken_up() {
     };
     let (mut open, first) = (proxy.connect(), certificate());
     house.certificates.issue("proxy", pkcs11_tests::kms::Certificates::HOST, "ca");
-    soon("the new certificate", || (certificate() != first).then_some(()));
-    open.ask(&house.pay.health()).fine();
+    poll_until_some("the new certificate", || (certificate() != first).then_some(()));
+    open.request(&house.pay.health()).expect_ok();
     // A corrupt file causes no outage: the previous certificate stays in use.
     let second = certificate();
     house.vault.write("proxy.pem", "half of a certificate");

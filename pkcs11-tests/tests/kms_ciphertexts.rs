@@ -4,9 +4,9 @@
 mod keystore;
 
 use cryptoki_sys::*;
-use keystore::{KeyStore, make_store};
+use keystore::{KeyStore, create_store};
 use pkcs11_tests::keys::{bytes as value, number};
-use pkcs11_tests::kms::{Store, authenticated, base64, bytes};
+use pkcs11_tests::kms::{ExternalKeyStore, base64, bytes, gcm_aad};
 use pkcs11_tests::params::with;
 use pkcs11_tests::{Module, RW, call, check};
 use serde_json::{Value, json};
@@ -14,21 +14,21 @@ use serde_json::{Value, json};
 const IV: &[u8; 12] = b"a fresh one.";
 
 /// A PKCS#11 application that is logged in as the owner of the key store's keys.
-struct Program {
+struct Pkcs11Client {
     module: Module,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
 }
 
-impl Program {
-    fn new(house: &KeyStore) -> Program {
+impl Pkcs11Client {
+    fn new(house: &KeyStore) -> Pkcs11Client {
         let module = Module::load();
         module.initialize(&house.vault.path("strongroom.toml")).expect("C_Initialize");
         let session = module.session(RW).expect("C_OpenSession");
         module.login(session, CKU_USER, b"battery-staple").expect("C_Login");
         let wanted = [number(CKA_CLASS, CKO_SECRET_KEY), value(CKA_LABEL, b"orders")];
         let key = module.find(session, &wanted).expect("C_FindObjects")[0];
-        Program { module, session, key }
+        Pkcs11Client { module, session, key }
     }
 
     fn gcm(iv: &[u8], additional: &[u8]) -> CK_MECHANISM {
@@ -50,7 +50,7 @@ impl Program {
     /// Ciphertext and tag.
     fn encrypt(&self, plaintext: &[u8], iv: &[u8], additional: &[u8]) -> Vec<u8> {
         let (mut out, mut length) = (vec![0; plaintext.len() + 16], plaintext.len() as CK_ULONG + 16);
-        let (mut mechanism, from) = (Program::gcm(iv, additional), plaintext.as_ptr().cast_mut());
+        let (mut mechanism, from) = (Pkcs11Client::gcm(iv, additional), plaintext.as_ptr().cast_mut());
         check(call!(self.module, C_EncryptInit, self.session, &mut mechanism, self.key))
             .expect("C_EncryptInit");
         let size = plaintext.len() as CK_ULONG;
@@ -61,7 +61,7 @@ impl Program {
 
     fn decrypt(&self, encrypted: &[u8], iv: &[u8], additional: &[u8]) -> Result<Vec<u8>, CK_RV> {
         let (mut out, mut length) = (vec![0; encrypted.len()], encrypted.len() as CK_ULONG);
-        let (mut mechanism, from) = (Program::gcm(iv, additional), encrypted.as_ptr().cast_mut());
+        let (mut mechanism, from) = (Pkcs11Client::gcm(iv, additional), encrypted.as_ptr().cast_mut());
         check(call!(self.module, C_DecryptInit, self.session, &mut mechanism, self.key))?;
         let size = encrypted.len() as CK_ULONG;
         check(call!(self.module, C_Decrypt, self.session, from, size, out.as_mut_ptr(), &mut length))?;
@@ -71,59 +71,59 @@ impl Program {
 }
 
 /// Builds the encrypt response that another proxy would have returned for this ciphertext.
-fn answer(encrypted: &[u8], metadata: &[u8]) -> Value {
+fn encrypt_response(encrypted: &[u8], metadata: &[u8]) -> Value {
     let (ciphertext, tag) = encrypted.split_at(encrypted.len() - 16);
-    let mut answer = json!({"ciphertext": base64(ciphertext), "authenticationTag": base64(tag),
+    let mut encrypt_response = json!({"ciphertext": base64(ciphertext), "authenticationTag": base64(tag),
         "initializationVector": base64(IV)});
     if !metadata.is_empty() {
-        answer["ciphertextMetadata"] = base64(metadata).into();
+        encrypt_response["ciphertextMetadata"] = base64(metadata).into();
     }
-    answer
+    encrypt_response
 }
 
 #[test]
-fn programs_and_the_sample_proxy_understand_each_other() {
+fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
     let house = KeyStore::new();
     let vault = &house.vault;
-    let migrated: Store = make_store(vault, "migrated", &["--opens-sample-proxy"]);
-    vault.said(&["kms", "add-key", "migrated", "orders", "--key", "orders"]);
-    let program = Program::new(&house);
+    let migrated: ExternalKeyStore = create_store(vault, "migrated", &["--opens-sample-proxy"]);
+    vault.checked_output(&["kms", "add-key", "migrated", "orders", "--key", "orders"]);
+    let program = Pkcs11Client::new(&house);
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let long = vec![7; 8192];
     for additional in [None, Some(&b""[..]), Some(b"project=nile"), Some(&long)] {
         let what = additional.map(<[u8]>::len);
         for store in [&house.pay, &migrated] {
-            let encrypted = kms.ask(&store.encrypt("orders", b"a data key", additional)).fine();
+            let encrypted = kms.request(&store.encrypt("orders", b"a data key", additional)).expect_ok();
             let whole = [bytes(&encrypted["ciphertext"]), bytes(&encrypted["authenticationTag"])].concat();
             let iv = bytes(&encrypted["initializationVector"]);
-            let opened = program.decrypt(&whole, &iv, &authenticated(additional, b"", false));
+            let opened = program.decrypt(&whole, &iv, &gcm_aad(additional, b"", false));
             assert_eq!(opened.as_deref(), Ok(&b"a data key"[..]), "{what:?}");
-            kms.ask(&store.decrypt("orders", &encrypted, additional)).fine();
+            kms.request(&store.decrypt("orders", &encrypted, additional)).expect_ok();
         }
-        let ours = answer(&program.encrypt(b"one", IV, &authenticated(additional, b"", false)), b"");
-        let theirs = answer(&program.encrypt(b"two", IV, &authenticated(additional, b"", true)), b"");
+        let ours = encrypt_response(&program.encrypt(b"one", IV, &gcm_aad(additional, b"", false)), b"");
+        let theirs = encrypt_response(&program.encrypt(b"two", IV, &gcm_aad(additional, b"", true)), b"");
         for (store, encrypted, plaintext) in
             [(&house.pay, &ours, &b"one"[..]), (&migrated, &ours, b"one"), (&migrated, &theirs, b"two")]
         {
-            let decrypted = kms.ask(&store.decrypt("orders", encrypted, additional)).fine();
+            let decrypted = kms.request(&store.decrypt("orders", encrypted, additional)).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext, "{what:?}");
         }
         // Metadata that the sample proxy may be configured to add. The four-byte values look like version numbers.
         let marked = [&b"v0.0.1"[..], b"\0\0\0\x01", b"\0\0\0\x09", &[7; 20]].map(|metadata| {
-            answer(&program.encrypt(b"two", IV, &authenticated(additional, metadata, true)), metadata)
+            encrypt_response(&program.encrypt(b"two", IV, &gcm_aad(additional, metadata, true)), metadata)
         });
         for encrypted in &marked {
-            let decrypted = kms.ask(&migrated.decrypt("orders", encrypted, additional)).fine();
+            let decrypted = kms.request(&migrated.decrypt("orders", encrypted, additional)).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), b"two", "{what:?}: {encrypted}");
             let mut altered = encrypted.clone();
             altered["ciphertextMetadata"] = base64(b"v0.0.2").into();
-            let refused = kms.ask(&migrated.decrypt("orders", &altered, additional)).error();
+            let refused = kms.request(&migrated.decrypt("orders", &altered, additional)).error();
             assert_eq!(refused, (400, "InvalidCiphertextException".into()), "{what:?}");
         }
         if additional.is_some() {
             for encrypted in marked.iter().chain([&theirs]) {
-                let refused = kms.ask(&house.pay.decrypt("orders", encrypted, additional)).error();
+                let refused = kms.request(&house.pay.decrypt("orders", encrypted, additional)).error();
                 assert_eq!(refused, (400, "InvalidCiphertextException".into()), "{what:?}");
             }
         }

@@ -4,44 +4,44 @@
 mod keystore;
 
 use cryptoki_sys::*;
-use keystore::vault::Vault;
-use keystore::{KeyStore, REGION, called, make_store};
+use keystore::vault::CliFixture;
+use keystore::{KeyStore, REGION, create_store, with_request_id};
 use pkcs11_tests::keys::{bytes, no, number, yes};
-use pkcs11_tests::kms::Store;
+use pkcs11_tests::kms::ExternalKeyStore;
 use pkcs11_tests::{Module, RW};
 
 /// The longest `XksProxyUriPath` that KMS takes.
-const LONGEST_PATH: usize = 128;
+const MAX_URI_PATH_LENGTH: usize = 128;
 
 #[test]
 fn the_longest_names_work() {
     let house = KeyStore::new();
     let vault = &house.vault;
-    let prefix = "a-b/c_".repeat(20)[..LONGEST_PATH - "//kms/xks/v1".len()].to_owned();
-    let long = make_store(vault, "long", &["--prefix", &prefix]);
-    assert_eq!(long.path.len(), LONGEST_PATH);
+    let prefix = "a-b/c_".repeat(20)[..MAX_URI_PATH_LENGTH - "//kms/xks/v1".len()].to_owned();
+    let long = create_store(vault, "long", &["--prefix", &prefix]);
+    assert_eq!(long.path.len(), MAX_URI_PATH_LENGTH);
     let key = "K.e-y_".repeat(22)[..128].to_owned();
-    vault.said(&["kms", "add-key", "long", &key]);
+    vault.checked_output(&["kms", "add-key", "long", &key]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    kms.ask(&called(long.encrypt(&key, b"a data key", None), "long")).fine();
-    assert_eq!(proxy.line_of("long")["key"], key.as_str());
+    kms.request(&with_request_id(long.encrypt(&key, b"a data key", None), "long")).expect_ok();
+    assert_eq!(proxy.log_line_for("long")["key"], key.as_str());
 }
 
 #[test]
-fn names_that_kms_does_not_take_are_refused() {
-    let vault = Vault::new();
+fn names_invalid_in_kms_are_rejected() {
+    let vault = CliFixture::new();
     let create = ["kms", "create-store", "pay", "--region", REGION];
-    let too_long = "p".repeat(LONGEST_PATH - "//kms/xks/v1".len() + 1);
+    let too_long = "p".repeat(MAX_URI_PATH_LENGTH - "//kms/xks/v1".len() + 1);
     for prefix in [&too_long[..], "a b", "a.b", "ä", "a?b", "a%2fb", "a//b"] {
         let ran = vault.run(&[&create[..], &["--prefix", prefix]].concat());
         assert!(!ran.status.success(), "{prefix}");
     }
     for region in ["US East", "EU-CENTRAL-1", "europe", ""] {
-        vault.refused(2, &["kms", "create-store", "pay", "--region", region]);
+        vault.expect_failure(2, &["kms", "create-store", "pay", "--region", region]);
     }
     assert!(!vault.path("pay.json").exists());
-    make_store(&vault, "pay", &[]);
+    create_store(&vault, "pay", &[]);
     let before = vault.keys();
     for key in ["", ".", "..", "a/b", "a b", "ä", "a?b", &"k".repeat(129)] {
         assert!(!vault.run(&["kms", "add-key", "pay", key]).status.success(), "{key}");
@@ -50,25 +50,25 @@ fn names_that_kms_does_not_take_are_refused() {
 }
 
 #[test]
-fn keys_that_do_not_fit_are_refused() {
+fn unsuitable_keys_are_rejected() {
     let house = KeyStore::new();
     let vault = &house.vault;
     let make = |label: &str, length: &str, attributes: &[&str]| {
         let words = ["key", "generate-symmetric", "aes", "--label", label, "--key-length-bytes", length];
-        vault.said(&[&words[..], attributes].concat());
+        vault.checked_output(&[&words[..], attributes].concat());
     };
     make("short", "16", &[]);
     make("leaves", "32", &["--attributes", "extractable=true"]);
     make("encrypts", "32", &["--attributes", "decrypt=false"]);
     make("fits", "32", &[]);
-    vault.said(&["key", "create", "pair"]);
+    vault.checked_output(&["key", "create", "pair"]);
     make("cbc", "32", &["--attributes", "allowed-mechanisms=aes-cbc"]);
     for label in ["suspended", "later", "over"] {
         make(label, "32", &[]);
     }
-    vault.said(&["key", "suspend", "suspended"]);
-    vault.said(&["key", "set-validity", "later", "--from", "2999-01-01"]);
-    vault.said(&["key", "set-validity", "over", "--until", "2001-01-01"]);
+    vault.checked_output(&["key", "suspend", "suspended"]);
+    vault.checked_output(&["key", "set-validity", "later", "--from", "2999-01-01"]);
+    vault.checked_output(&["key", "set-validity", "over", "--until", "2001-01-01"]);
     for (label, why) in [
         ("short", "AES-256"),
         ("leaves", "CKA_EXTRACTABLE"),
@@ -80,49 +80,49 @@ fn keys_that_do_not_fit_are_refused() {
         ("pair", "no secret key"),
         ("nothing", "no secret key"),
     ] {
-        let said = vault.refused(1, &["kms", "add-key", "pay", "new", "--key", label]);
+        let said = vault.expect_failure(1, &["kms", "add-key", "pay", "new", "--key", label]);
         assert!(said.contains(why), "{label}: {said}");
     }
     // The key store already has a key named `orders`.
-    vault.refused(1, &["kms", "add-key", "pay", "orders", "--key", "fits"]);
-    vault.said(&["kms", "add-key", "pay", "new", "--key", "fits"]);
+    vault.expect_failure(1, &["kms", "add-key", "pay", "orders", "--key", "fits"]);
+    vault.checked_output(&["kms", "add-key", "pay", "new", "--key", "fits"]);
     let proxy = house.serve();
-    proxy.connect().ask(&house.pay.encrypt("new", b"a data key", None)).fine();
+    proxy.connect().request(&house.pay.encrypt("new", b"a data key", None)).expect_ok();
 }
 
 /// Otherwise a script that rotates all keys would lock KMS out.
 #[test]
-fn credentials_have_a_rotation_of_their_own() {
+fn key_rotate_rejects_kms_credentials() {
     let house = KeyStore::new();
     let label = format!("AWS KMS pay {}", house.pay.access_key_id);
-    let said = house.vault.refused(1, &["key", "rotate", &label]);
+    let said = house.vault.expect_failure(1, &["key", "rotate", &label]);
     assert!(said.contains("strongroom kms rotate-credentials pay"), "{said}");
-    house.serve().connect().ask(&house.pay.health()).fine();
+    house.serve().connect().request(&house.pay.health()).expect_ok();
     // A key that merely has such a label is treated like any other.
-    house.vault.said(&["key", "create", "AWS KMS pay MINE", "--type", "AES-256"]);
-    house.vault.said(&["key", "rotate", "AWS KMS pay MINE"]);
+    house.vault.checked_output(&["key", "create", "AWS KMS pay MINE", "--type", "AES-256"]);
+    house.vault.checked_output(&["key", "rotate", "AWS KMS pay MINE"]);
 }
 
 #[test]
-fn a_store_that_is_made_again_has_new_credentials() {
+fn recreated_store_has_new_credentials() {
     let house = KeyStore::new();
     let vault = &house.vault;
-    vault.said(&["kms", "delete-store", "pay"]);
+    vault.checked_output(&["kms", "delete-store", "pay"]);
     std::fs::remove_file(vault.path("pay.json")).expect("a file");
-    let again: Store = make_store(vault, "pay", &[]);
+    let again: ExternalKeyStore = create_store(vault, "pay", &[]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    kms.ask(&again.health()).fine();
-    assert_eq!(kms.ask(&house.pay.health()).error(), (401, "AuthenticationFailedException".into()));
+    kms.request(&again.health()).expect_ok();
+    assert_eq!(kms.request(&house.pay.health()).error(), (401, "AuthenticationFailedException".into()));
     // The deleted store's key list was deleted with it.
-    assert_eq!(kms.ask(&again.metadata("orders")).error(), (404, "KeyNotFoundException".into()));
+    assert_eq!(kms.request(&again.metadata("orders")).error(), (404, "KeyNotFoundException".into()));
 }
 
 /// Another user creates objects that imitate a key store's, both public and private, and transfers them to the stores'
 /// owner.
 /// Threat model, "AWS KMS": a user's login to the token, and not that of the stores' owner
 #[test]
-fn what_others_made_is_no_key_store() {
+fn objects_forged_by_another_user_are_ignored() {
     const OWNER: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0002;
     let house = KeyStore::new();
     let stores = || house.vault.json(&["kms", "list"]);
@@ -130,7 +130,7 @@ fn what_others_made_is_no_key_store() {
     // Two keys that are in no key store, and that bob's objects claim for one.
     let rotated = ["letters", "AWS KMS a ABCDEFGHIJKLMNOPQRST"];
     for label in rotated {
-        house.vault.said(&["key", "create", label, "--type", "AES-256"]);
+        house.vault.checked_output(&["key", "create", label, "--type", "AES-256"]);
     }
     let letters = house.vault.json(&["key", "info", "letters"])["id"].as_str().expect("an id").to_owned();
     let module = Module::load();
@@ -168,8 +168,8 @@ fn what_others_made_is_no_key_store() {
     }
     assert_eq!(stores(), before);
     let proxy = house.serve();
-    let answer = proxy.connect().ask(&encrypted).fine();
-    proxy.connect().ask(&house.pay.decrypt("orders", &answer, None)).fine();
+    let answer = proxy.connect().request(&encrypted).expect_ok();
+    proxy.connect().request(&house.pay.decrypt("orders", &answer, None)).expect_ok();
     assert_eq!(house.vault.json(&["kms", "list"]), before);
     for label in rotated {
         assert_eq!(house.vault.json(&["key", "rotate", label])["waits"], true, "{label}");

@@ -2,49 +2,49 @@
 
 mod keystore;
 
-use keystore::{KeyStore, make_store};
-use pkcs11_tests::kms::{Connection, Request, Store, base64, bytes};
+use keystore::{KeyStore, create_store};
+use pkcs11_tests::kms::{Connection, ExternalKeyStore, Request, base64, bytes};
 use serde_json::{Value, json};
 use std::time::{Duration, SystemTime};
 
-const AUTHENTICATION: (u16, &str) = (401, "AuthenticationFailedException");
-const VALIDATION: (u16, &str) = (400, "ValidationException");
-const CIPHERTEXT: (u16, &str) = (400, "InvalidCiphertextException");
-const USAGE: (u16, &str) = (400, "InvalidKeyUsageException");
-const NO_KEY: (u16, &str) = (404, "KeyNotFoundException");
-const NO_PATH: (u16, &str) = (404, "InvalidUriPathException");
+const AUTHENTICATION_FAILED: (u16, &str) = (401, "AuthenticationFailedException");
+const VALIDATION_ERROR: (u16, &str) = (400, "ValidationException");
+const INVALID_CIPHERTEXT: (u16, &str) = (400, "InvalidCiphertextException");
+const INVALID_KEY_USAGE: (u16, &str) = (400, "InvalidKeyUsageException");
+const KEY_NOT_FOUND: (u16, &str) = (404, "KeyNotFoundException");
+const INVALID_URI_PATH: (u16, &str) = (404, "InvalidUriPathException");
 const UNSUPPORTED: (u16, &str) = (501, "UnsupportedOperationException");
 
-fn refused(kms: &mut Connection, what: &str, request: &Request, expected: (u16, &str)) {
-    let answer = kms.ask(request);
+fn assert_rejected(kms: &mut Connection, what: &str, request: &Request, expected: (u16, &str)) {
+    let answer = kms.request(request);
     assert_eq!(answer.status, expected.0, "{what}");
     assert_eq!(answer.error().1, expected.1, "{what}");
 }
 
 /// Returns a valid encrypt request, for tests to corrupt.
-fn encryption(store: &Store) -> Request {
+fn encrypt_request(store: &ExternalKeyStore) -> Request {
     store.encrypt("orders", b"a data key", Some(b"context"))
 }
 
 /// Puts a value into the body, at a field or at `requestMetadata/FIELD`. `None` removes the field.
-fn put(request: Request, place: &str, value: Option<Value>) -> Request {
+fn set_field(request: Request, field_path: &str, value: Option<Value>) -> Request {
     request.with(|body| {
-        let (parent, name) = place.rsplit_once('/').unwrap_or(("", place));
+        let (parent, name) = field_path.rsplit_once('/').unwrap_or(("", field_path));
         let parent = if parent.is_empty() { body } else { &mut body[parent] };
         let fields = parent.as_object_mut().expect("fields");
         match value {
             Some(value) => fields.insert(name.into(), value),
-            None => Some(fields.remove(name).unwrap_or_else(|| panic!("no {place} to remove"))),
+            None => Some(fields.remove(name).unwrap_or_else(|| panic!("no {field_path} to remove"))),
         };
     })
 }
 
 #[test]
-fn signatures_that_do_not_fit() {
+fn invalid_signatures_are_rejected() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let (good, other) = (encryption(&house.pay), make_store(&house.vault, "other", &[]));
+    let (good, other) = (encrypt_request(&house.pay), create_store(&house.vault, "other", &[]));
     let (now, minutes) = (SystemTime::now(), |number: u64| Duration::from_secs(60 * number));
     let names = |list: &[&str]| list.iter().map(|&name| name.into()).collect();
     let authorization = |text: &str| Some(text.into());
@@ -57,7 +57,7 @@ fn signatures_that_do_not_fit() {
         ),
         ("secret", Request { secret: other.secret.clone(), ..good.clone() }),
         ("access key id", Request { access_key_id: "A".repeat(20), ..good.clone() }),
-        ("another store's", Request { path: good.path.clone(), ..encryption(&other) }),
+        ("another store's", Request { path: good.path.clone(), ..encrypt_request(&other) }),
         ("region", Request { region: "us-east-1".into(), ..good.clone() }),
         ("service", Request { service: "kms".into(), ..good.clone() }),
         ("6 minutes late", Request { time: Some(now - minutes(6)), ..good.clone() }),
@@ -70,20 +70,20 @@ fn signatures_that_do_not_fit() {
         ),
     ];
     for (what, request) in wrong {
-        refused(&mut kms, what, &request, AUTHENTICATION);
+        assert_rejected(&mut kms, what, &request, AUTHENTICATION_FAILED);
     }
     for time in [now - minutes(4), now + minutes(4)] {
-        kms.ask(&Request { time: Some(time), ..good.clone() }).fine();
+        kms.request(&Request { time: Some(time), ..good.clone() }).expect_ok();
     }
 }
 
 #[test]
-fn requests_that_changed_on_their_way() {
+fn tampered_requests_are_rejected() {
     let house = KeyStore::new();
-    house.vault.said(&["kms", "add-key", "pay", "others"]);
+    house.vault.checked_output(&["kms", "add-key", "pay", "others"]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let sent = String::from_utf8(encryption(&house.pay).bytes(&kms.host)).expect("text");
+    let sent = String::from_utf8(encrypt_request(&house.pay).bytes(&kms.host)).expect("text");
     let changes = [
         ("/keys/orders/", "/keys/others/"),
         ("kmsRequestId", "kmsrequestid"),
@@ -93,15 +93,15 @@ fn requests_that_changed_on_their_way() {
     for (from, to) in changes.map(|(from, to)| (from.to_owned(), to.to_owned())) {
         assert!(sent.contains(&from));
         kms.send(sent.replacen(&from, &to, 1).as_bytes()).expect("to send");
-        let (status, name) = kms.answer().expect("an answer").error();
-        assert_eq!((status, &*name), AUTHENTICATION, "{from} became {to}");
+        let (status, name) = kms.read_response().expect("an answer").error();
+        assert_eq!((status, &*name), AUTHENTICATION_FAILED, "{from} became {to}");
     }
     kms.send(sent.as_bytes()).expect("to send");
-    kms.answer().expect("an answer").fine();
+    kms.read_response().expect("an answer").expect_ok();
 }
 
 #[test]
-fn paths_that_are_not_there() {
+fn unknown_paths_are_rejected() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -121,9 +121,14 @@ fn paths_that_are_not_there() {
         "/PAY/kms/xks/v1/health",
     ] {
         let request = Request { path: path.into(), ..house.pay.health() };
-        refused(&mut kms, path, &request, NO_PATH);
+        assert_rejected(&mut kms, path, &request, INVALID_URI_PATH);
         // The path is checked before the signature.
-        refused(&mut kms, path, &Request { authorization: Some(String::new()), ..request }, NO_PATH);
+        assert_rejected(
+            &mut kms,
+            path,
+            &Request { authorization: Some(String::new()), ..request },
+            INVALID_URI_PATH,
+        );
     }
 }
 
@@ -133,7 +138,7 @@ fn fields_that_are_missing_or_wrong() {
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let store = &house.pay;
-    let encrypted = kms.ask(&encryption(store)).fine();
+    let encrypted = kms.request(&encrypt_request(store)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, Some(b"context"));
     let id = ["requestMetadata", "requestMetadata/kmsRequestId", "requestMetadata/kmsOperation"];
     let principal = [&id[..], &["requestMetadata/awsPrincipalArn"]].concat();
@@ -141,14 +146,19 @@ fn fields_that_are_missing_or_wrong() {
     for (request, fields) in [
         (store.health(), id.to_vec()),
         (store.metadata("orders"), principal),
-        (encryption(store), [&key[..], &["plaintext"]].concat()),
+        (encrypt_request(store), [&key[..], &["plaintext"]].concat()),
         (decryption, [&key[..], &["ciphertext", "initializationVector", "authenticationTag"]].concat()),
     ] {
         for field in fields {
             let what = format!("{} without {field}", request.path);
-            refused(&mut kms, &what, &put(request.clone(), field, None), VALIDATION);
+            assert_rejected(&mut kms, &what, &set_field(request.clone(), field, None), VALIDATION_ERROR);
             let what = format!("{} with a number as {field}", request.path);
-            refused(&mut kms, &what, &put(request.clone(), field, Some(json!(7))), VALIDATION);
+            assert_rejected(
+                &mut kms,
+                &what,
+                &set_field(request.clone(), field, Some(json!(7))),
+                VALIDATION_ERROR,
+            );
         }
     }
     for (field, value) in [
@@ -159,13 +169,13 @@ fn fields_that_are_missing_or_wrong() {
         ("plaintext", "_-8="),
         ("additionalAuthenticatedData", "YQ="),
     ] {
-        let request = put(encryption(store), field, Some(value.into()));
-        refused(&mut kms, &format!("{field}: {value}"), &request, VALIDATION);
+        let request = set_field(encrypt_request(store), field, Some(value.into()));
+        assert_rejected(&mut kms, &format!("{field}: {value}"), &request, VALIDATION_ERROR);
     }
 }
 
 #[test]
-fn bodies_that_are_no_json() {
+fn malformed_json_bodies_are_rejected() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -174,22 +184,32 @@ fn bodies_that_are_no_json() {
     let deep = vec![b'['; 100_000];
     for body in [&b""[..], b"[]", b"null", b"\"\"", b"{", b"{}", b"\xff\xfe", b"{} {}", &half, &deep] {
         let request = Request { body: body.to_vec(), ..good.clone() };
-        refused(&mut kms, &String::from_utf8_lossy(&body[..body.len().min(20)]), &request, VALIDATION);
+        assert_rejected(
+            &mut kms,
+            &String::from_utf8_lossy(&body[..body.len().min(20)]),
+            &request,
+            VALIDATION_ERROR,
+        );
     }
     let header = |value: &str| vec![("content-type".to_owned(), value.to_owned())];
-    refused(&mut kms, "text", &Request { headers: header("text/plain"), ..good.clone() }, VALIDATION);
-    refused(&mut kms, "no type", &Request { headers: Vec::new(), ..good.clone() }, VALIDATION);
-    kms.ask(&Request { headers: header("application/json; charset=utf-8"), ..good }).fine();
+    assert_rejected(
+        &mut kms,
+        "text",
+        &Request { headers: header("text/plain"), ..good.clone() },
+        VALIDATION_ERROR,
+    );
+    assert_rejected(&mut kms, "no type", &Request { headers: Vec::new(), ..good.clone() }, VALIDATION_ERROR);
+    kms.request(&Request { headers: header("application/json; charset=utf-8"), ..good }).expect_ok();
 }
 
 #[test]
-fn ciphertexts_that_do_not_open() {
+fn invalid_ciphertexts_are_rejected() {
     let house = KeyStore::new();
-    house.vault.said(&["kms", "add-key", "pay", "others"]);
+    house.vault.checked_output(&["kms", "add-key", "pay", "others"]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let store = &house.pay;
-    let encrypted = kms.ask(&encryption(store)).fine();
+    let encrypted = kms.request(&encrypt_request(store)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, Some(b"context"));
     for field in ["ciphertext", "initializationVector", "authenticationTag", "additionalAuthenticatedData"] {
         let request = decryption.clone().with(|body| {
@@ -197,41 +217,56 @@ fn ciphertexts_that_do_not_open() {
             value[0] ^= 1;
             body[field] = base64(&value).into();
         });
-        refused(&mut kms, field, &request, CIPHERTEXT);
+        assert_rejected(&mut kms, field, &request, INVALID_CIPHERTEXT);
     }
-    refused(&mut kms, "no context", &store.decrypt("orders", &encrypted, None), CIPHERTEXT);
-    refused(&mut kms, "another key", &store.decrypt("others", &encrypted, Some(b"context")), CIPHERTEXT);
-    let metadata = |bytes: &[u8]| put(decryption.clone(), "ciphertextMetadata", Some(base64(bytes).into()));
-    refused(&mut kms, "metadata of somebody else", &metadata(b"key_version=1"), CIPHERTEXT);
-    refused(&mut kms, "a version that is not there", &metadata(&[0, 0, 0, 9]), CIPHERTEXT);
-    refused(&mut kms, "21 bytes of metadata", &metadata(&[1; 21]), VALIDATION);
+    assert_rejected(&mut kms, "no context", &store.decrypt("orders", &encrypted, None), INVALID_CIPHERTEXT);
+    assert_rejected(
+        &mut kms,
+        "another key",
+        &store.decrypt("others", &encrypted, Some(b"context")),
+        INVALID_CIPHERTEXT,
+    );
+    let metadata =
+        |bytes: &[u8]| set_field(decryption.clone(), "ciphertextMetadata", Some(base64(bytes).into()));
+    assert_rejected(&mut kms, "metadata of somebody else", &metadata(b"key_version=1"), INVALID_CIPHERTEXT);
+    assert_rejected(&mut kms, "a version that is not there", &metadata(&[0, 0, 0, 9]), INVALID_CIPHERTEXT);
+    assert_rejected(&mut kms, "21 bytes of metadata", &metadata(&[1; 21]), VALIDATION_ERROR);
     // The specification does not say which of the two errors a wrong length causes.
     for (field, length) in
         [("initializationVector", 11), ("initializationVector", 0), ("authenticationTag", 15)]
     {
-        let answer = kms.ask(&put(decryption.clone(), field, Some(base64(&vec![1; length]).into())));
+        let answer =
+            kms.request(&set_field(decryption.clone(), field, Some(base64(&vec![1; length]).into())));
         let (status, name) = answer.error();
-        assert!([VALIDATION, CIPHERTEXT].contains(&(status, &*name)), "{field} of {length}: {status} {name}");
+        assert!(
+            [VALIDATION_ERROR, INVALID_CIPHERTEXT].contains(&(status, &*name)),
+            "{field} of {length}: {status} {name}"
+        );
     }
-    assert_eq!(bytes(&kms.ask(&decryption).fine()["plaintext"]), b"a data key");
+    assert_eq!(bytes(&kms.request(&decryption).expect_ok()["plaintext"]), b"a data key");
 }
 
 #[test]
-fn what_is_too_long_is_not_supported() {
+fn oversized_requests_are_unsupported() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let store = &house.pay;
-    refused(&mut kms, "plaintext", &store.encrypt("orders", &[7; 65_537], None), UNSUPPORTED);
-    refused(&mut kms, "additional data", &store.encrypt("orders", b"", Some(&[7; 32_769])), UNSUPPORTED);
+    assert_rejected(&mut kms, "plaintext", &store.encrypt("orders", &[7; 65_537], None), UNSUPPORTED);
+    assert_rejected(
+        &mut kms,
+        "additional data",
+        &store.encrypt("orders", b"", Some(&[7; 32_769])),
+        UNSUPPORTED,
+    );
     // The service does not read this body to its end, so it closes the connection.
-    refused(&mut kms, "body", &store.encrypt("orders", &[7; 100_000], None), UNSUPPORTED);
-    assert!(kms.try_ask(&store.health()).is_err());
-    proxy.connect().ask(&store.health()).fine();
+    assert_rejected(&mut kms, "body", &store.encrypt("orders", &[7; 100_000], None), UNSUPPORTED);
+    assert!(kms.try_request(&store.health()).is_err());
+    proxy.connect().request(&store.health()).expect_ok();
 }
 
 #[test]
-fn the_first_mistake_is_the_one_that_is_named() {
+fn errors_are_reported_in_order_of_precedence() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -239,31 +274,37 @@ fn the_first_mistake_is_the_one_that_is_named() {
     let unknown = store.encrypt("unknown", b"a data key", None);
     let unsigned = Request { authorization: Some(String::new()), ..unknown.clone() };
     let spoiled = |request: &Request| Request { body: b"{".to_vec(), ..request.clone() };
-    refused(&mut kms, "signature before JSON", &spoiled(&unsigned), AUTHENTICATION);
-    refused(&mut kms, "JSON before the key", &spoiled(&unknown), VALIDATION);
-    let request = put(unknown.clone(), "plaintext", Some("no base64!".into()));
-    refused(&mut kms, "the key before base64", &request, NO_KEY);
-    refused(&mut kms, "an unknown key", &store.metadata("unknown"), NO_KEY);
+    assert_rejected(&mut kms, "signature before JSON", &spoiled(&unsigned), AUTHENTICATION_FAILED);
+    assert_rejected(&mut kms, "JSON before the key", &spoiled(&unknown), VALIDATION_ERROR);
+    let request = set_field(unknown.clone(), "plaintext", Some("no base64!".into()));
+    assert_rejected(&mut kms, "the key before base64", &request, KEY_NOT_FOUND);
+    assert_rejected(&mut kms, "an unknown key", &store.metadata("unknown"), KEY_NOT_FOUND);
 }
 
 /// The integrity value is checked by decrypting what was encrypted, so a key that only encrypts cannot have one.
 #[test]
-fn a_key_that_only_encrypts() {
+fn encrypt_only_key_cannot_decrypt_or_give_an_integrity_value() {
     let house = KeyStore::new();
-    house.vault.said(&["key", "set-attribute", "orders", "--name", "decrypt", "--value", "false"]);
+    house.vault.checked_output(&["key", "set-attribute", "orders", "--name", "decrypt", "--value", "false"]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let asks_for_value = encryption(&house.pay);
-    refused(&mut kms, "with an integrity value", &asks_for_value, USAGE);
-    let encrypted = kms.ask(&put(asks_for_value, "ciphertextDataIntegrityValueAlgorithm", None)).fine();
-    refused(&mut kms, "to decrypt", &house.pay.decrypt("orders", &encrypted, Some(b"context")), USAGE);
-    let usage = kms.ask(&house.pay.metadata("orders")).fine()["keyUsage"].clone();
+    let asks_for_value = encrypt_request(&house.pay);
+    assert_rejected(&mut kms, "with an integrity value", &asks_for_value, INVALID_KEY_USAGE);
+    let encrypted =
+        kms.request(&set_field(asks_for_value, "ciphertextDataIntegrityValueAlgorithm", None)).expect_ok();
+    assert_rejected(
+        &mut kms,
+        "to decrypt",
+        &house.pay.decrypt("orders", &encrypted, Some(b"context")),
+        INVALID_KEY_USAGE,
+    );
+    let usage = kms.request(&house.pay.metadata("orders")).expect_ok()["keyUsage"].clone();
     let usage = usage.as_array().expect("usage");
     assert!(usage.contains(&"ENCRYPT".into()) && !usage.contains(&"DECRYPT".into()), "{usage:?}");
 }
 
 #[test]
-fn a_caller_whom_the_configuration_does_not_name() {
+fn unlisted_principal_is_denied() {
     const DENIED: (u16, &str) = (403, "AccessDeniedException");
     let house = KeyStore::new();
     house.configure(
@@ -271,12 +312,13 @@ fn a_caller_whom_the_configuration_does_not_name() {
     );
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let by = |request: Request, who: &str| put(request, "requestMetadata/awsPrincipalArn", Some(who.into()));
+    let by =
+        |request: Request, who: &str| set_field(request, "requestMetadata/awsPrincipalArn", Some(who.into()));
     let (one, other) = ("arn:aws:iam::1:role/orders", "arn:aws:iam::1:user/eve");
-    let sealed = kms.ask(&by(encryption(&house.pay), one)).fine();
-    refused(&mut kms, "to encrypt", &by(encryption(&house.pay), other), DENIED);
+    let sealed = kms.request(&by(encrypt_request(&house.pay), one)).expect_ok();
+    assert_rejected(&mut kms, "to encrypt", &by(encrypt_request(&house.pay), other), DENIED);
     let decryption = house.pay.decrypt("orders", &sealed, Some(b"context"));
-    refused(&mut kms, "to decrypt", &by(decryption.clone(), other), DENIED);
-    kms.ask(&by(decryption, one)).fine();
-    refused(&mut kms, "to describe", &by(house.pay.metadata("orders"), other), DENIED);
+    assert_rejected(&mut kms, "to decrypt", &by(decryption.clone(), other), DENIED);
+    kms.request(&by(decryption, one)).expect_ok();
+    assert_rejected(&mut kms, "to describe", &by(house.pay.metadata("orders"), other), DENIED);
 }

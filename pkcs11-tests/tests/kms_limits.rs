@@ -10,13 +10,13 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// Checks that the request succeeds, both on an existing connection and on a new one.
-fn serves(proxy: &Proxy, kms: &mut Connection, request: &Request) {
-    kms.ask(request).fine();
-    proxy.connect().ask(request).fine();
+fn assert_serves(proxy: &Proxy, kms: &mut Connection, request: &Request) {
+    kms.request(request).expect_ok();
+    proxy.connect().request(request).expect_ok();
 }
 
 /// Waits until the service closes a connection, which it does 10 seconds after the last protocol step.
-fn is_closed(stream: &mut TcpStream) {
+fn wait_until_closed(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
     let end = std::io::copy(stream, &mut std::io::sink());
     let is_over = end.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |_| true);
@@ -24,7 +24,7 @@ fn is_closed(stream: &mut TcpStream) {
 }
 
 /// Raises the limit on open files, for this process and the service: each end of a connection needs a descriptor.
-fn allow_many_files() {
+fn raise_open_file_limit() {
     let limit = libc::rlimit { rlim_cur: 16_384, rlim_max: 16_384 };
     // SAFETY: only sets a resource limit of this process, which its children inherit.
     let raised = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) };
@@ -34,14 +34,14 @@ fn allow_many_files() {
 /// An eighth of `memory_mib` allows 128 unauthenticated connections. Further ones evict the oldest.
 /// Threat model, "AWS KMS": a way to the port, and nothing else
 #[test]
-fn connections_without_a_signed_request_leave_room() {
+fn unauthenticated_connections_are_capped() {
     let house = KeyStore::new();
     house.configure("[service]\nmemory_mib = 256\n");
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    kms.ask(&house.pay.health()).fine();
+    kms.request(&house.pay.health()).expect_ok();
     let idle: Vec<_> = (0..400).map(|_| TcpStream::connect(proxy.address).expect("a connection")).collect();
-    serves(&proxy, &mut kms, &house.pay.health());
+    assert_serves(&proxy, &mut kms, &house.pay.health());
     let is_open = |stream: &&TcpStream| {
         let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
         peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
@@ -58,29 +58,29 @@ fn the_proxy_is_not_dumpable() {
     command.args(usual.get_args()).current_dir(house.vault.folder());
     command.envs(usual.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let proxy = Proxy::start(command, &house.certificates);
-    proxy.connect().ask(&house.pay.health()).fine();
-    assert!(!is_memory_readable(proxy.process()));
+    proxy.connect().request(&house.pay.health()).expect_ok();
+    assert!(!is_memory_readable(proxy.pid()));
 }
 
 #[test]
-fn a_thousand_connections_are_idle() {
-    allow_many_files();
+fn a_thousand_idle_connections_do_not_block_requests() {
+    raise_open_file_limit();
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let (caller, request) = (proxy.caller(), house.pay.encrypt("orders", b"a data key", None));
+    let (caller, request) = (proxy.connector(), house.pay.encrypt("orders", b"a data key", None));
     let used = || {
         let mut kms = caller.connect().expect("a connection");
-        kms.ask(&house.pay.ping());
+        kms.request(&house.pay.ping());
         kms
     };
     let mut idle: Vec<_> = (0..1000).map(|_| used()).collect();
-    serves(&proxy, &mut kms, &request);
-    idle.iter_mut().step_by(100).for_each(|kms| drop(kms.ask(&request).fine()));
+    assert_serves(&proxy, &mut kms, &request);
+    idle.iter_mut().step_by(100).for_each(|kms| drop(kms.request(&request).expect_ok()));
 }
 
 #[test]
-fn slow_and_endless_requests() {
+fn slow_and_endless_requests_are_disconnected() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -93,7 +93,7 @@ fn slow_and_endless_requests() {
     let chunked = String::from_utf8_lossy(&bytes[..head])
         .replace("content-length: ", "transfer-encoding: chunked\r\nx-length: ");
     let (mut idle, mut slow) = (proxy.connect(), Vec::new());
-    idle.ask(&request).fine();
+    idle.request(&request).expect_ok();
     for begin in [&bytes[..0], &bytes[..10], &bytes[..head], &bytes[..bytes.len() - 1]] {
         let mut stream = proxy.connect();
         stream.send(begin).expect("to send");
@@ -108,17 +108,17 @@ fn slow_and_endless_requests() {
         // The service may reject the request at any chunk, but must do so within 64 MiB.
         let end = (0..4096).find_map(|at| stream.send(if at == 0 { begin } else { piece }).err());
         assert!(end.is_some(), "it takes everything: {}", String::from_utf8_lossy(&begin[..40]));
-        serves(&proxy, &mut kms, &request);
+        assert_serves(&proxy, &mut kms, &request);
     }
     for mut stream in slow {
-        is_closed(&mut stream.stream.sock);
+        wait_until_closed(&mut stream.stream.sock);
     }
     // KMS reuses its connections, so an idle one has a longer timeout.
-    idle.ask(&house.pay.health()).fine();
+    idle.request(&house.pay.health()).expect_ok();
 }
 
 #[test]
-fn noise_in_place_of_tls() {
+fn non_tls_traffic_is_disconnected() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -136,8 +136,8 @@ fn noise_in_place_of_tls() {
         assert!(!answer[..length].starts_with(b"HTTP/1.1 200"));
         stream.set_nonblocking(false).expect("a socket");
         waiting.push(stream);
-        serves(&proxy, &mut kms, &request);
+        assert_serves(&proxy, &mut kms, &request);
     }
-    waiting.iter_mut().for_each(is_closed);
-    serves(&proxy, &mut kms, &request);
+    waiting.iter_mut().for_each(wait_until_closed);
+    assert_serves(&proxy, &mut kms, &request);
 }

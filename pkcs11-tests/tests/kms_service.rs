@@ -2,9 +2,9 @@
 
 mod keystore;
 
-use keystore::{KeyStore, called};
-use pkcs11_tests::clock::under_clock;
-use pkcs11_tests::kms::{Caller, Certificates, Proxy, Request, bytes, soon};
+use keystore::{KeyStore, with_request_id};
+use pkcs11_tests::clock::shifted_clock_env;
+use pkcs11_tests::kms::{Certificates, KmsConnector, Proxy, Request, bytes, poll_until_some};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -25,7 +25,7 @@ fn command_without_password(house: &KeyStore) -> Command {
 }
 
 #[test]
-fn the_console_gets_a_file_that_only_its_owner_reads() {
+fn credentials_file_is_readable_only_by_its_owner() {
     let house = KeyStore::new();
     let vault = &house.vault;
     let file: Value = serde_json::from_slice(&vault.read("pay.json")).expect("JSON");
@@ -47,15 +47,18 @@ fn the_console_gets_a_file_that_only_its_owner_reads() {
     assert_eq!(mode & 0o777, 0o600);
     // An existing file is never overwritten, and the failed command changes nothing.
     let before = vault.read("pay.json");
-    vault.refused(1, &["kms", "rotate-credentials", "pay", "--out", "pay.json"]);
-    vault.refused(1, &["kms", "create-store", "other", "--region", "eu-central-1", "--out", "pay.json"]);
+    vault.expect_failure(1, &["kms", "rotate-credentials", "pay", "--out", "pay.json"]);
+    vault.expect_failure(
+        1,
+        &["kms", "create-store", "other", "--region", "eu-central-1", "--out", "pay.json"],
+    );
     assert_eq!(vault.read("pay.json"), before);
-    house.serve().connect().ask(&house.pay.health()).fine();
-    assert!(!vault.said(&["kms", "list"]).contains("other"));
+    house.serve().connect().request(&house.pay.health()).expect_ok();
+    assert!(!vault.checked_output(&["kms", "list"]).contains("other"));
 }
 
 #[test]
-fn the_password_is_in_a_file_of_the_services_own() {
+fn password_file_must_be_private() {
     let house = KeyStore::new();
     house.configure("[[kms.user]]\nname = \"user\"\npassword_file = \"password\"\n");
     house.vault.write("password", "battery-staple");
@@ -66,7 +69,7 @@ fn the_password_is_in_a_file_of_the_services_own() {
     }
     set_mode(&house, "password", 0o600);
     let proxy = Proxy::start(command_without_password(&house), &house.certificates);
-    proxy.connect().ask(&house.pay.metadata("orders")).fine();
+    proxy.connect().request(&house.pay.metadata("orders")).expect_ok();
 }
 
 #[test]
@@ -85,15 +88,15 @@ fn the_password_is_a_credential_of_systemd() {
     // The mode that systemd gives to credentials.
     set_mode(&house, "credentials/kms-user", 0o400);
     let proxy = Proxy::start(command(), &house.certificates);
-    proxy.connect().ask(&house.pay.metadata("orders")).fine();
+    proxy.connect().request(&house.pay.metadata("orders")).expect_ok();
 }
 
 /// Otherwise the order of the configuration would decide whose keys are used.
 #[test]
 fn a_prefix_that_two_users_have_is_served_for_neither() {
     let house = KeyStore::new();
-    let his = keystore::make_store(&house.vault, "his", &["--prefix", "pay", "--user", "bob"]);
-    let other = keystore::make_store(&house.vault, "other", &["--user", "bob"]);
+    let his = keystore::create_store(&house.vault, "his", &["--prefix", "pay", "--user", "bob"]);
+    let other = keystore::create_store(&house.vault, "other", &["--user", "bob"]);
     house.vault.write("password", "battery-staple");
     set_mode(&house, "password", 0o600);
     for name in ["bob", "user"] {
@@ -101,9 +104,9 @@ fn a_prefix_that_two_users_have_is_served_for_neither() {
     }
     let proxy = Proxy::start(command_without_password(&house), &house.certificates);
     for store in [&house.pay, &his] {
-        assert_eq!(proxy.connect().ask(&store.health()).error(), (404, "InvalidUriPathException".into()));
+        assert_eq!(proxy.connect().request(&store.health()).error(), (404, "InvalidUriPathException".into()));
     }
-    proxy.connect().ask(&other.health()).fine();
+    proxy.connect().request(&other.health()).expect_ok();
 }
 
 #[test]
@@ -112,7 +115,7 @@ fn a_wrong_password_is_tried_once() {
     let mut command = house.command(&[]);
     command.env("STRONGROOM_PASSWORD", "no-staple");
     Proxy::try_start(command, &house.certificates).err().expect("a wrong password");
-    house.serve().connect().ask(&house.pay.health()).fine();
+    house.serve().connect().request(&house.pay.health()).expect_ok();
 }
 
 /// A password change ends all of the user's logins. The service reads the new password from its file, and meanwhile
@@ -126,21 +129,21 @@ fn a_new_password_is_taken_from_its_file() {
     let proxy = Proxy::start(command_without_password(&house), &house.certificates);
     let mut kms = proxy.connect();
     let request = house.pay.encrypt("orders", b"a data key", None);
-    kms.ask(&request).fine();
+    kms.request(&request).expect_ok();
     let mut change = house.vault.command(&["user", "change-password"]);
     let changed = change.env("STRONGROOM_NEW_PASSWORD", "new-staple").output().expect("strongroom");
     assert!(changed.status.success());
-    soon("the end of the login", || (kms.ask(&request).status != 200).then_some(()));
+    poll_until_some("the end of the login", || (kms.request(&request).status != 200).then_some(()));
     for _ in 0..50 {
-        assert_eq!(kms.ask(&request).error(), (500, "InternalException".into()));
+        assert_eq!(kms.request(&request).error(), (500, "InternalException".into()));
     }
     house.vault.write("password", "new-staple");
-    soon("a new login", || (kms.ask(&request).status == 200).then_some(()));
+    poll_until_some("a new login", || (kms.request(&request).status == 200).then_some(()));
 }
 
 /// A deleted user must not be reported as a missing key store or key, which could lead to the loss of a KMS key.
 #[test]
-fn a_user_who_is_gone_is_no_missing_key_store() {
+fn deleted_user_is_not_reported_as_missing_key_store() {
     let house = KeyStore::new();
     let vault = &house.vault;
     let backup = |words: &[&str]| {
@@ -151,11 +154,11 @@ fn a_user_who_is_gone_is_no_missing_key_store() {
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let requests = [house.pay.health(), house.pay.encrypt("orders", b"a data key", None)];
-    requests.iter().for_each(|request| drop(kms.ask(request).fine()));
-    vault.said(&["user", "delete", "user", "--destroy-objects"]);
-    let messages = soon("a complaint in the log", || {
+    requests.iter().for_each(|request| drop(kms.request(request).expect_ok()));
+    vault.checked_output(&["user", "delete", "user", "--destroy-objects"]);
+    let messages = poll_until_some("a complaint in the log", || {
         for request in &requests {
-            let answer = kms.ask(request);
+            let answer = kms.request(request);
             // The health response has status 200, and reports the problem in its body.
             let (status, name) = if answer.status == 200 { (200, String::new()) } else { answer.error() };
             assert!(status == 200 || (status, &*name) == (500, "InternalException"), "{status} {name}");
@@ -166,7 +169,7 @@ fn a_user_who_is_gone_is_no_missing_key_store() {
     assert!(messages.contains("--only-user user"), "{messages}");
     // The remedy that the log suggests works without a restart.
     backup(&["backup", "restore", "copy", "--only-user", "user"]);
-    soon("the user's return", || (kms.ask(&requests[1]).status == 200).then_some(()));
+    poll_until_some("the user's return", || (kms.request(&requests[1]).status == 200).then_some(()));
 }
 
 #[test]
@@ -182,9 +185,10 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
     let names = ["--client-name", Certificates::KMS, "--client-name", "cks.kms.us-east-1.amazonaws.com"];
     let words = [&["--client-ca", "amazon.pem"][..], &names].concat();
     let proxy = Proxy::start(house.command(&words), certificates);
-    let served = |caller: Caller| caller.connect().and_then(|mut kms| kms.try_ask(&house.pay.health()));
+    let served =
+        |caller: KmsConnector| caller.connect().and_then(|mut kms| kms.try_request(&house.pay.health()));
     for version in rustls::ALL_VERSIONS {
-        let caller = |name| Caller::new(proxy.address, certificates, name, &[*version]);
+        let caller = |name| KmsConnector::new(proxy.address, certificates, name, &[*version]);
         for region in ["kms", "second"] {
             assert_eq!(served(caller(Some(region))).expect("KMS").status, 200, "{version:?}: {region}");
         }
@@ -194,40 +198,41 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
         // Load balancers have no certificate.
         let refused = served(caller(None)).expect("an answer");
         assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()), "{version:?}");
-        caller(None).connect().expect("a connection").ask(&house.pay.ping()).fine();
+        caller(None).connect().expect("a connection").request(&house.pay.ping()).expect_ok();
     }
 }
 
 #[test]
-fn a_request_cannot_be_sent_again_later() {
+fn expired_request_is_rejected() {
     let house = KeyStore::new();
     let request = house.pay.encrypt("orders", b"a data key", None);
     let answer_by = |shift: &str| {
         let mut command = house.command(&[]);
-        command.envs(under_clock(shift));
+        command.envs(shifted_clock_env(shift));
         let proxy = Proxy::start(command, &house.certificates);
-        proxy.connect().ask(&request)
+        proxy.connect().request(&request)
     };
-    answer_by("+4m").fine();
+    answer_by("+4m").expect_ok();
     assert_eq!(answer_by("+6m").error(), (401, "AuthenticationFailedException".into()));
 }
 
 /// Two legitimate requests can be byte-identical, because their timestamps have a resolution of one second.
 /// Threat model, "AWS KMS": the server's private key, and the network between
 #[test]
-fn a_request_counts_again_only_at_once() {
+fn duplicate_request_is_accepted_only_briefly() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let seen = Request {
         time: Some(SystemTime::now()),
-        ..called(house.pay.encrypt("orders", b"a data key", None), "seen")
+        ..with_request_id(house.pay.encrypt("orders", b"a data key", None), "seen")
     };
-    (0..3).for_each(|_| drop(kms.ask(&seen).fine()));
-    let refused = soon("a refusal", || Some(kms.ask(&seen)).filter(|answer| answer.status != 200));
+    (0..3).for_each(|_| drop(kms.request(&seen).expect_ok()));
+    let refused =
+        poll_until_some("a refusal", || Some(kms.request(&seen)).filter(|answer| answer.status != 200));
     assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()));
-    kms.ask(&Request { time: None, ..seen }).fine();
-    let line = soon("a line", || proxy.lines().into_iter().find(|line| line["status"] == 401));
+    kms.request(&Request { time: None, ..seen }).expect_ok();
+    let line = poll_until_some("a line", || proxy.lines().into_iter().find(|line| line["status"] == 401));
     assert_eq!(line["reason"], "the request was accepted before");
 }
 
@@ -237,26 +242,27 @@ fn unsigned_requests_cannot_flood_the_log_or_hide_signed_ones() {
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let stale = Request { time: Some(SystemTime::UNIX_EPOCH), ..house.pay.health() };
-    (0..200).for_each(|_| assert_eq!(kms.ask(&stale).status, 401));
+    (0..200).for_each(|_| assert_eq!(kms.request(&stale).status, 401));
     let id = "x\u{9b}\u{202e}";
-    kms.ask(&called(house.pay.encrypt("orders", b"a data key", None), id)).fine();
-    proxy.line_of(id);
+    kms.request(&with_request_id(house.pay.encrypt("orders", b"a data key", None), id)).expect_ok();
+    proxy.log_line_for(id);
     let refusals = proxy.lines().iter().filter(|line| line["status"] == 401).count();
     assert!((1..100).contains(&refusals), "{refusals}");
 }
 
 #[test]
-fn the_audit_log_names_who_asked_for_a_key() {
+fn audit_log_records_the_kms_principal() {
     let house = KeyStore::new();
     let attribute = ["--name", "strongroom-audit-use", "--value", "true"];
-    house.vault.said(&[&["key", "set-attribute", "orders"][..], &attribute].concat());
-    house.vault.said(&["kms", "add-key", "pay", "quiet"]);
+    house.vault.checked_output(&[&["key", "set-attribute", "orders"][..], &attribute].concat());
+    house.vault.checked_output(&["kms", "add-key", "pay", "quiet"]);
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    kms.ask(&house.pay.encrypt("quiet", b"a data key", None)).fine();
-    let encrypted = kms.ask(&called(house.pay.encrypt("orders", b"a data key", None), "first")).fine();
-    kms.ask(&called(house.pay.decrypt("orders", &encrypted, None), "second")).fine();
-    let uses = house.vault.events("use");
+    kms.request(&house.pay.encrypt("quiet", b"a data key", None)).expect_ok();
+    let encrypted =
+        kms.request(&with_request_id(house.pay.encrypt("orders", b"a data key", None), "first")).expect_ok();
+    kms.request(&with_request_id(house.pay.decrypt("orders", &encrypted, None), "second")).expect_ok();
+    let uses = house.vault.audit_events("use");
     let requests: Vec<&Value> = uses.iter().map(|entry| &entry["details"]["kms_request"]).collect();
     // An encryption with an integrity value may count its own check as a second use.
     assert!(requests.contains(&&"first".into()) && requests.contains(&&"second".into()), "{uses:?}");
@@ -268,7 +274,7 @@ fn the_audit_log_names_who_asked_for_a_key() {
 
 /// An unavailable token must not be reported as a missing key, which could lead to the loss of a KMS key.
 #[test]
-fn a_token_that_is_away_is_no_missing_key() {
+fn unavailable_token_is_not_reported_as_missing_key() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
@@ -284,43 +290,44 @@ fn a_token_that_is_away_is_no_missing_key() {
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(3) {
         for request in [store.metadata("orders"), store.encrypt("orders", b"a data key", None)] {
-            let answer = kms.ask(&request);
+            let answer = kms.request(&request);
             assert!([200, 500, 503].contains(&answer.status), "{:?}", answer.error());
         }
     }
     move_token(&away, house.vault.folder());
-    soon("a healthy service", || (kms.ask(&store.ping()).status == 200).then_some(()));
-    kms.ask(&store.encrypt("orders", b"a data key", None)).fine();
+    poll_until_some("a healthy service", || (kms.request(&store.ping()).status == 200).then_some(()));
+    kms.request(&store.encrypt("orders", b"a data key", None)).expect_ok();
 }
 
 #[test]
-fn sigterm_ends_it_and_a_new_one_goes_on() {
+fn ciphertexts_decrypt_after_sigterm_and_restart() {
     let house = KeyStore::new();
     let proxy = house.serve();
     let mut kms = proxy.connect();
-    let encrypted = kms.ask(&house.pay.encrypt("orders", b"a data key", None)).fine();
+    let encrypted = kms.request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
     let idle: Vec<_> = (0..10).map(|_| proxy.connect()).collect();
-    assert!(proxy.end().success());
+    assert!(proxy.terminate().success());
     drop(idle);
-    assert!(kms.try_ask(&house.pay.health()).is_err());
-    let decrypted = house.serve().connect().ask(&house.pay.decrypt("orders", &encrypted, None)).fine();
+    assert!(kms.try_request(&house.pay.health()).is_err());
+    let decrypted =
+        house.serve().connect().request(&house.pay.decrypt("orders", &encrypted, None)).expect_ok();
     assert_eq!(bytes(&decrypted["plaintext"]), b"a data key");
 }
 
 /// KMS retries when a connection closes, but treats an error response as final.
 #[test]
-fn a_stop_under_load_answers_well_or_hangs_up() {
+fn shutdown_under_load_returns_no_error_responses() {
     let house = KeyStore::new();
     let proxy = house.serve();
-    let caller = proxy.caller();
+    let caller = proxy.connector();
     let load = |thread: usize| {
         let mut answers = 0;
         while let Ok(mut kms) = caller.connect() {
             while let Ok(answer) = {
                 let request = house.pay.encrypt("orders", b"a data key", None);
-                kms.try_ask(&called(request, &format!("{thread} {answers}")))
+                kms.try_request(&with_request_id(request, &format!("{thread} {answers}")))
             } {
-                answer.fine();
+                answer.expect_ok();
                 answers += 1;
             }
         }
@@ -329,16 +336,16 @@ fn a_stop_under_load_answers_well_or_hangs_up() {
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8).map(|thread| scope.spawn(move || load(thread))).collect();
         std::thread::sleep(Duration::from_millis(300));
-        assert!(proxy.end().success());
+        assert!(proxy.terminate().success());
         assert!(threads.into_iter().all(|thread| thread.join().expect("good answers") > 0));
     });
 }
 
 #[test]
-fn the_unit_starts_what_the_configuration_says() {
+fn systemd_unit_matches_the_configuration() {
     let house = KeyStore::new();
     house.configure("[[kms.user]]\nname = \"user\"\n");
-    let unit = house.vault.said(&["kms", "serve", "--print-unit"]);
+    let unit = house.vault.checked_output(&["kms", "serve", "--print-unit"]);
     for expected in ["[Service]", "kms serve", "kms-user", "Restart=", "[Install]"] {
         assert!(unit.contains(expected), "{expected}: {unit}");
     }

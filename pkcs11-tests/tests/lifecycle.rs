@@ -5,7 +5,9 @@ use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, ED25519, P256, bytes, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{Module, PIN, RW, Result, call, cheap_config, check, make_user, steps, tool_path};
+use pkcs11_tests::{
+    Module, PIN, RW, Result, call, cheap_config, check, create_crypto_user, steps, tool_path,
+};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::ptr::null_mut;
@@ -15,7 +17,7 @@ const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 const BOB: &[u8] = b"bob:bob-9876";
 const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
-struct House {
+struct LifecycleFixture {
     module: Module,
     session: CK_SESSION_HANDLE,
     config: PathBuf,
@@ -23,21 +25,21 @@ struct House {
 }
 
 /// A token where the owner is logged in, and bob is another user.
-fn house() -> &'static House {
-    static HOUSE: OnceLock<House> = OnceLock::new();
-    HOUSE.get_or_init(|| {
+fn shared_fixture() -> &'static LifecycleFixture {
+    static FIXTURE: OnceLock<LifecycleFixture> = OnceLock::new();
+    FIXTURE.get_or_init(|| {
         let (folder, config) = cheap_config();
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
-        module.make_token();
-        make_user(&config, "bob", b"bob-9876");
-        House { session: module.user(), module, config, _folder: folder }
+        module.create_token();
+        create_crypto_user(&config, "bob", b"bob-9876");
+        LifecycleFixture { session: module.user(), module, config, _folder: folder }
     })
 }
 
 /// Opens a separate session for one test.
-fn ours() -> (&'static Module, CK_SESSION_HANDLE) {
-    (&house().module, house().module.session(RW).expect("session"))
+fn open_session() -> (&'static Module, CK_SESSION_HANDLE) {
+    (&shared_fixture().module, shared_fixture().module.session(RW).expect("session"))
 }
 
 fn command(config: &Path, arguments: &[&str]) -> Command {
@@ -47,18 +49,18 @@ fn command(config: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-fn done(config: &Path, arguments: &[&str]) -> serde_json::Value {
+fn run_json(config: &Path, arguments: &[&str]) -> serde_json::Value {
     let output = command(config, arguments).arg("--json").output().expect("strongroom");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{arguments:?}: {said}");
     serde_json::from_str::<serde_json::Value>(&said).expect("JSON")["data"].clone()
 }
 
-type Begin = unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV;
-type Work =
+type InitFunction = unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV;
+type SinglePartFunction =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
-fn functions(module: &Module, name: &str) -> (Option<Begin>, Option<Work>) {
+fn operation_functions(module: &Module, name: &str) -> (Option<InitFunction>, Option<SinglePartFunction>) {
     // SAFETY: the table is the module's.
     let list = unsafe { &*module.list };
     match name {
@@ -70,14 +72,14 @@ fn functions(module: &Module, name: &str) -> (Option<Begin>, Option<Work>) {
 }
 
 /// Runs a single-part sign, encrypt or decrypt operation, and returns its output.
-fn give(
+fn run_operation(
     (module, session): (&Module, CK_SESSION_HANDLE),
     what: &str,
     kind: CK_MECHANISM_TYPE,
     key: CK_OBJECT_HANDLE,
     data: &[u8],
 ) -> Result<Vec<u8>> {
-    let (begin, work) = functions(module, what);
+    let (begin, work) = operation_functions(module, what);
     let (mut out, mut length) = (vec![0; 5000], 5000);
     let (at, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
     // SAFETY: the functions are the module's, the buffers are as long as they say.
@@ -104,8 +106,8 @@ fn verify(
 
 const DATA: [u8; 32] = [5; 32];
 
-fn set(kind: CK_ATTRIBUTE_TYPE, value: &[u8], key: CK_OBJECT_HANDLE) -> CK_RV {
-    let (at, given) = (house(), [bytes(kind, value)]);
+fn set_attribute(kind: CK_ATTRIBUTE_TYPE, value: &[u8], key: CK_OBJECT_HANDLE) -> CK_RV {
+    let (at, given) = (shared_fixture(), [bytes(kind, value)]);
     call!(at.module, C_SetAttributeValue, at.session, key, template(&given).as_mut_ptr(), 1)
 }
 
@@ -128,14 +130,14 @@ fn role_bob() {
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, BOB).expect("bob");
     let (mut signed, mut held) = (0, 0);
-    role::play(|word, rest| match word {
+    role::serve_requests(|word, rest| match word {
         "by-label" => {
             let (end, mut refused) = (format!("{rest}-end"), 0);
             signed = 0;
             while find((&module, session), &end, CKO_SECRET_KEY).is_empty() {
                 let found = find((&module, session), rest, CKO_PRIVATE_KEY);
                 let [key] = found[..] else { return format!("found-{}", found.len()) };
-                match give((&module, session), "sign", CKM_ECDSA, key, &DATA) {
+                match run_operation((&module, session), "sign", CKM_ECDSA, key, &DATA) {
                     Ok(_) => signed += 1,
                     Err(NOT_PERMITTED) => refused += 1,
                     Err(other) => return format!("{other:#x}"),
@@ -149,14 +151,14 @@ fn role_bob() {
             held.to_string()
         }
         "sign" => {
-            let answer = give((&module, session), "sign", CKM_ECDSA, held, &DATA);
+            let answer = run_operation((&module, session), "sign", CKM_ECDSA, held, &DATA);
             answer.err().unwrap_or(CKR_OK).to_string()
         }
         other => panic!("{other:?}"),
     });
 }
 
-fn pair(
+fn generate_pair(
     label: &str,
     public: &[Attribute],
     private: &[Attribute],
@@ -164,34 +166,38 @@ fn pair(
 ) -> CK_OBJECT_HANDLE {
     let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes()), bytes(CKA_ID, b"\x07")];
     let (public, private) = ([&own[..], public].concat(), [&own[..], private].concat());
-    house().module.generate_pair(house().session, kind, &public, &private).expect("pair").private
+    shared_fixture()
+        .module
+        .generate_pair(shared_fixture().session, kind, &public, &private)
+        .expect("pair")
+        .private
 }
 
-fn ec(label: &str, private: &[Attribute]) -> CK_OBJECT_HANDLE {
-    pair(label, &[bytes(CKA_EC_PARAMS, P256)], private, CKM_EC_KEY_PAIR_GEN)
+fn generate_ec_key(label: &str, private: &[Attribute]) -> CK_OBJECT_HANDLE {
+    generate_pair(label, &[bytes(CKA_EC_PARAMS, P256)], private, CKM_EC_KEY_PAIR_GEN)
 }
 
 /// Rotates a key while another process signs by label. That process always finds exactly one key. If the rotation falls
 /// between its search and its C_SignInit, it may get CKR_KEY_FUNCTION_NOT_PERMITTED, as documented, but no other error.
 #[test]
-fn rotation_under_use() {
-    let at = house();
-    let (ours, label) = (ours(), "under-use");
-    let first = ec(label, &[bytes(SHARED_WITH, b"bob")]);
-    let old = give(ours, "sign", CKM_ECDSA, first, &DATA).expect("sign");
+fn rotation_is_atomic_for_a_concurrent_signer() {
+    let at = shared_fixture();
+    let (ours, label) = (open_session(), "under-use");
+    let first = generate_ec_key(label, &[bytes(SHARED_WITH, b"bob")]);
+    let old = run_operation(ours, "sign", CKM_ECDSA, first, &DATA).expect("sign");
     let mut bob = Role::start(&at.config, "role_bob");
-    bob.begin("by-label under-use");
+    bob.send("by-label under-use");
     for version in 2..8 {
-        assert_eq!(done(&at.config, &["key", "rotate", label, "--retire-now"])["version"], version);
+        assert_eq!(run_json(&at.config, &["key", "rotate", label, "--retire-now"])["version"], version);
     }
     let end = bytes(CKA_LABEL, b"under-use-end");
     let end = [yes(CKA_TOKEN), end, number(CKA_VALUE_LEN, 32), bytes(SHARED_WITH, b"bob")];
     at.module.generate(at.session, CKM_AES_KEY_GEN, &end).expect("the end");
-    let refused = bob.answer();
-    println!("refused {refused} times, signed {} times", bob.ask("signed now"));
+    let refused = bob.read_response();
+    println!("refused {refused} times, signed {} times", bob.request("signed now"));
     assert!(refused.parse::<u32>().is_ok(), "{refused}");
-    assert!(bob.number("signed now") > 0);
-    let versions = done(&at.config, &["key", "versions", label])["versions"].clone();
+    assert!(bob.request_number("signed now") > 0);
+    let versions = run_json(&at.config, &["key", "versions", label])["versions"].clone();
     let told: Vec<_> =
         versions.as_array().expect("list").iter().map(|row| (&row["version"], &row["state"])).collect();
     assert_eq!(told.len(), 7);
@@ -202,28 +208,28 @@ fn rotation_under_use() {
     // The first version still verifies, but no process can sign with it.
     let public = find(ours, "under-use.v1", CKO_PUBLIC_KEY);
     assert_eq!(verify(ours, CKM_ECDSA, public[0], &old), CKR_OK);
-    assert_eq!(give(ours, "sign", CKM_ECDSA, first, &DATA), Err(NOT_PERMITTED));
-    bob.ask("hold under-use.v3");
-    assert_eq!(bob.number("sign now"), NOT_PERMITTED);
+    assert_eq!(run_operation(ours, "sign", CKM_ECDSA, first, &DATA), Err(NOT_PERMITTED));
+    bob.request("hold under-use.v3");
+    assert_eq!(bob.request_number("sign now"), NOT_PERMITTED);
     let newest = find(ours, label, CKO_PUBLIC_KEY);
     let private = find(ours, label, CKO_PRIVATE_KEY);
-    let new = give(ours, "sign", CKM_ECDSA, private[0], &DATA).expect("sign");
+    let new = run_operation(ours, "sign", CKM_ECDSA, private[0], &DATA).expect("sign");
     assert_eq!(verify(ours, CKM_ECDSA, newest[0], &new), CKR_OK);
     assert_eq!(verify(ours, CKM_ECDSA, public[0], &new), CKR_SIGNATURE_INVALID);
-    bob.end();
+    bob.finish();
 }
 
 #[test]
 fn keys_of_every_type_get_new_versions() {
-    let (at, ours) = (house(), ours());
+    let (at, ours) = (shared_fixture(), open_session());
     let secret = |label: &str, kind, more: &[Attribute]| {
         let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         at.module.generate(at.session, kind, &[&own[..], more].concat()).expect("secret")
     };
     let rsa = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, &[1, 0, 1])];
-    pair("t-rsa", &rsa, &[], CKM_RSA_PKCS_KEY_PAIR_GEN);
-    pair("t-ed", &[bytes(CKA_EC_PARAMS, ED25519)], &[], CKM_EC_EDWARDS_KEY_PAIR_GEN);
-    pair("t-ml-dsa", &[number(CKA_PARAMETER_SET, CKP_ML_DSA_65)], &[], CKM_ML_DSA_KEY_PAIR_GEN);
+    generate_pair("t-rsa", &rsa, &[], CKM_RSA_PKCS_KEY_PAIR_GEN);
+    generate_pair("t-ed", &[bytes(CKA_EC_PARAMS, ED25519)], &[], CKM_EC_EDWARDS_KEY_PAIR_GEN);
+    generate_pair("t-ml-dsa", &[number(CKA_PARAMETER_SET, CKP_ML_DSA_65)], &[], CKM_ML_DSA_KEY_PAIR_GEN);
     secret("t-generic", CKM_GENERIC_SECRET_KEY_GEN, &[number(CKA_VALUE_LEN, 48)]);
     secret("t-hmac", CKM_SHA256_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]);
     let imported = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), yes(CKA_TOKEN)];
@@ -241,19 +247,19 @@ fn keys_of_every_type_get_new_versions() {
     ] {
         let old = find(ours, label, class)[0];
         let signature =
-            give(ours, "sign", kind, old, &DATA).unwrap_or_else(|code| panic!("{label}: {code:#x}"));
-        done(&at.config, &["key", "rotate", label, "--retire-now"]);
+            run_operation(ours, "sign", kind, old, &DATA).unwrap_or_else(|code| panic!("{label}: {code:#x}"));
+        run_json(&at.config, &["key", "rotate", label, "--retire-now"]);
         let new = find(ours, label, class);
         assert!(new.len() == 1 && new[0] != old, "{label}");
-        assert_eq!(give(ours, "sign", kind, old, &DATA), Err(NOT_PERMITTED), "{label}");
+        assert_eq!(run_operation(ours, "sign", kind, old, &DATA), Err(NOT_PERMITTED), "{label}");
         let public =
             if class == CKO_SECRET_KEY { old } else { find(ours, &format!("{label}.v1"), CKO_PUBLIC_KEY)[0] };
         assert_eq!(verify(ours, kind, public, &signature), CKR_OK, "{label}");
-        let next =
-            give(ours, "sign", kind, new[0], &DATA).unwrap_or_else(|code| panic!("{label}: {code:#x}"));
+        let next = run_operation(ours, "sign", kind, new[0], &DATA)
+            .unwrap_or_else(|code| panic!("{label}: {code:#x}"));
         assert_eq!(verify(ours, kind, public, &next), CKR_SIGNATURE_INVALID, "{label}");
         for back in [CKA_SIGN, CKA_ENCRYPT, CKA_WRAP] {
-            let refused = set(back, &[1], old);
+            let refused = set_attribute(back, &[1], old);
             assert!(
                 [CKR_ATTRIBUTE_READ_ONLY, CKR_ATTRIBUTE_TYPE_INVALID].contains(&refused),
                 "{label}: {back:#x}"
@@ -270,25 +276,25 @@ fn keys_of_every_type_get_new_versions() {
     }
     // Data that was encrypted before can still be decrypted, but the old version encrypts nothing new.
     let old = secret("t-aes", CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]);
-    let sealed = give(ours, "encrypt", CKM_AES_ECB, old, &DATA).expect("encrypt");
+    let sealed = run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA).expect("encrypt");
     // Applications that decrypt by label keep working until the owner finishes the rotation.
-    assert_eq!(done(&at.config, &["key", "rotate", "t-aes"])["key"], "t-aes.next");
+    assert_eq!(run_json(&at.config, &["key", "rotate", "t-aes"])["key"], "t-aes.next");
     assert_eq!(find(ours, "t-aes", CKO_SECRET_KEY), [old]);
-    assert_eq!(give(ours, "encrypt", CKM_AES_ECB, old, &DATA), Ok(sealed.clone()));
-    done(&at.config, &["key", "rotate", "t-aes", "--finish"]);
+    assert_eq!(run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA), Ok(sealed.clone()));
+    run_json(&at.config, &["key", "rotate", "t-aes", "--finish"]);
     // A search re-reads the token file. Without one, this process may not see the rotation for 50 ms.
     let new = find(ours, "t-aes", CKO_SECRET_KEY)[0];
-    assert_eq!(give(ours, "decrypt", CKM_AES_ECB, old, &sealed), Ok(DATA.to_vec()));
+    assert_eq!(run_operation(ours, "decrypt", CKM_AES_ECB, old, &sealed), Ok(DATA.to_vec()));
     assert_eq!(
-        give(ours, "encrypt", CKM_AES_ECB, old, &DATA),
+        run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA),
         Ok(sealed.clone()),
         "until the end of tomorrow"
     );
-    assert_ne!(give(ours, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
+    assert_ne!(run_operation(ours, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
 }
 
 /// Runs `strongroom` with `c/steps.c` preloaded. Returns whether it succeeded, and its I/O steps.
-fn under_steps(
+fn run_with_fault_injection(
     config: &Path,
     preloaded: &Path,
     words: &[&str],
@@ -309,22 +315,22 @@ fn under_steps(
 /// If a rotation is killed at any step, it has happened completely or not at all.
 #[test]
 fn a_killed_rotation_leaves_one_key() {
-    let (at, label) = (house(), "killed");
-    ec(label, &[]);
+    let (at, label) = (shared_fixture(), "killed");
+    generate_ec_key(label, &[]);
     let folder = tempfile::tempdir().expect("folder");
     let preloaded = steps::build(folder.path());
     let words = ["key", "rotate", label, "--retire-now"];
-    let (whole, names) = under_steps(&at.config, &preloaded, &words, "count", 0);
+    let (whole, names) = run_with_fault_injection(&at.config, &preloaded, &words, "count", 0);
     assert!(whole, "{names:?}");
     let writes = |name: &String| name.starts_with("write") || name.starts_with("sync");
     let writing: Vec<_> = (1..=names.len()).filter(|step| writes(&names[step - 1])).collect();
     let (mut rotated, mut killed) = (2, 0);
-    for step in steps::chosen(writing) {
+    for step in steps::select_faults(writing) {
         // If others write meanwhile, the rotation may take fewer steps and survive.
-        killed += u32::from(!under_steps(&at.config, &preloaded, &words, "kill", step).0);
-        let found = [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY].map(|class| find(ours(), label, class).len());
+        killed += u32::from(!run_with_fault_injection(&at.config, &preloaded, &words, "kill", step).0);
+        let found = [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY].map(|class| find(open_session(), label, class).len());
         assert_eq!(found, [1, 1], "step {step}: {}", names[step - 1]);
-        let versions = done(&at.config, &["key", "versions", label])["versions"].clone();
+        let versions = run_json(&at.config, &["key", "versions", label])["versions"].clone();
         let versions = versions.as_array().expect("list");
         assert!([rotated, rotated + 1].contains(&versions.len()), "step {step}");
         rotated = versions.len();

@@ -4,16 +4,20 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, RW, Result, call, cheap_config, check, resident};
+use pkcs11_tests::{Module, RW, Result, call, cheap_config, check, resident_bytes};
 use std::path::Path;
 use std::process::Command;
 use std::ptr::null_mut;
 
-const MANY: usize = 1_000_000;
+const MILLION: usize = 1_000_000;
 const MIB: usize = 1 << 20;
 
 /// Generates an AES key: a token key if it has a label, otherwise a session key.
-fn aes(module: &Module, session: CK_SESSION_HANDLE, label: Option<&str>) -> Result<CK_OBJECT_HANDLE> {
+fn generate_aes(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    label: Option<&str>,
+) -> Result<CK_OBJECT_HANDLE> {
     let mut attributes = vec![number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
     attributes
         .extend(label.into_iter().flat_map(|label| [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())]));
@@ -21,13 +25,13 @@ fn aes(module: &Module, session: CK_SESSION_HANDLE, label: Option<&str>) -> Resu
 }
 
 /// Repeats `work` until it fails, at most a million times. Returns how often it succeeded, and the code.
-fn until_refused(mut work: impl FnMut() -> Result<()>) -> (usize, CK_RV) {
-    for done in 0..MANY {
+fn repeat_until_error(mut work: impl FnMut() -> Result<()>) -> (usize, CK_RV) {
+    for done in 0..MILLION {
         if let Err(code) = work() {
             return (done, code);
         }
     }
-    (MANY, CKR_OK)
+    (MILLION, CKR_OK)
 }
 
 fn start(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
@@ -35,69 +39,69 @@ fn start(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
     module.user()
 }
 
-fn little_for_keys(module: &Module, config: &Path, before: usize) {
+fn check_memory_per_key(module: &Module, config: &Path, before: usize) {
     module.initialize(config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     let session = module.user();
     let pair = module.ec(session, P256);
     assert_eq!(sign(module, session, pair.private), CKR_OK);
-    let base = resident() - before;
+    let base = resident_bytes() - before;
     println!("the module, logged in, one key used: {} KiB", base >> 10);
     assert!(base < 20 * MIB, "{base} bytes");
     const KEYS: usize = 1_000;
     let labels: Vec<String> = (0..KEYS).map(|number| format!("key {number}")).collect();
     for label in &labels {
-        aes(module, session, Some(label)).expect("a key");
+        generate_aes(module, session, Some(label)).expect("a key");
     }
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     let session = start(module, config);
-    let before = resident();
+    let before = resident_bytes();
     for label in &labels {
         let key = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("a search")[0];
         check(call!(module, C_EncryptInit, session, &mut mechanism(CKM_AES_ECB), key)).expect("a use");
         check(call!(module, C_EncryptInit, session, null_mut(), 0)).expect("its end");
     }
-    let each = (resident() - before) / KEYS;
+    let each = (resident_bytes() - before) / KEYS;
     println!("a key of the token, once it was used: {each} bytes");
     assert!(each < 4096, "{each} bytes");
 }
 
-fn a_million_sessions(module: &Module) {
-    let before = resident();
-    let opened = until_refused(|| module.session(RW).map(drop));
-    assert_eq!(opened, (MANY, CKR_OK));
-    let each = (resident() - before) / MANY;
+fn check_million_sessions(module: &Module) {
+    let before = resident_bytes();
+    let opened = repeat_until_error(|| module.session(RW).map(drop));
+    assert_eq!(opened, (MILLION, CKR_OK));
+    let each = (resident_bytes() - before) / MILLION;
     println!("a session: {each} bytes");
     assert!(each < 1024, "{each} bytes");
-    let more = until_refused(|| module.session(RW).map(drop));
+    let more = repeat_until_error(|| module.session(RW).map(drop));
     assert_eq!(more.1, CKR_SESSION_COUNT, "after {} more", more.0);
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
-    let full = resident();
-    assert_eq!(until_refused(|| module.session(RW).map(drop)), (MANY, CKR_OK), "again");
-    assert!(resident() < full + 16 * MIB, "sessions take the places of closed ones");
+    let full = resident_bytes();
+    assert_eq!(repeat_until_error(|| module.session(RW).map(drop)), (MILLION, CKR_OK), "again");
+    assert!(resident_bytes() < full + 16 * MIB, "sessions take the places of closed ones");
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
 }
 
-fn a_million_objects(module: &Module) {
+fn check_million_objects(module: &Module) {
     let keeper = module.user();
     let search = || module.find(keeper, &[number(CKA_CLASS, CKO_SECRET_KEY)]).expect("a search").len();
     // Load the token's keys first. Allocated among the session keys, they would pin pages that would otherwise be
     // freed.
     search();
-    let before = resident();
+    let before = resident_bytes();
     let session = module.session(RW).expect("a session");
-    assert_eq!(until_refused(|| aes(module, session, None).map(drop)), (MANY, CKR_OK));
-    println!("a session key: {} bytes", (resident() - before) / MANY);
+    assert_eq!(repeat_until_error(|| generate_aes(module, session, None).map(drop)), (MILLION, CKR_OK));
+    println!("a session key: {} bytes", (resident_bytes() - before) / MILLION);
     let some = search();
-    assert!(some >= MANY, "{some} found");
+    assert!(some >= MILLION, "{some} found");
     check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
-    let left = resident().saturating_sub(before) / MIB;
+    let left = resident_bytes().saturating_sub(before) / MIB;
     println!("left after their session's end: {left} MiB");
     assert!(left < 100, "{left} MiB of what a million keys took are still there");
 }
 
 /// Limits the process's address space to its current size plus `more` bytes.
-fn limit(more: usize) {
+fn limit_address_space(more: usize) {
     let pages = std::fs::read_to_string("/proc/self/statm").expect("statm");
     let used =
         pages.split(' ').next().and_then(|pages| pages.parse::<usize>().ok()).expect("a number") * 4096;
@@ -113,18 +117,18 @@ fn role_of_a_small_process() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     let session = module.user();
-    aes(&module, session, Some("kept")).expect("a key");
+    generate_aes(&module, session, Some("kept")).expect("a key");
     let mut text = vec![7u8; 64 * MIB];
-    limit(96 * MIB);
+    limit_address_space(96 * MIB);
     for _ in 0..3 {
-        let (opened, refused) = until_refused(|| module.session(RW).map(drop));
+        let (opened, refused) = repeat_until_error(|| module.session(RW).map(drop));
         println!("{opened} sessions, then {refused:#x}");
         assert!(opened > 10_000 && refused == CKR_HOST_MEMORY, "{opened}: {refused:#x}");
         check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
         let session = module.user();
-        let (made, refused) = until_refused(|| aes(&module, session, None).map(drop));
+        let (made, refused) = repeat_until_error(|| generate_aes(&module, session, None).map(drop));
         println!("{made} session keys, then {refused:#x}");
         assert!(made > 1_000 && refused == CKR_HOST_MEMORY, "{made}: {refused:#x}");
         check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
@@ -132,12 +136,17 @@ fn role_of_a_small_process() {
     let session = module.user();
     let found = module.find(session, &[bytes(CKA_LABEL, b"kept")]).expect("a search");
     assert_eq!(found.len(), 1, "what was stored is there");
-    in_place(&module, session, found[0], &mut text);
+    check_in_place_encryption(&module, session, found[0], &mut text);
 }
 
 /// Encrypts in place, which needs a copy of the input. If that cannot be allocated, the call fails and the operation
 /// stays active.
-fn in_place(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, text: &mut [u8]) {
+fn check_in_place_encryption(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+    text: &mut [u8],
+) {
     check(call!(module, C_EncryptInit, session, &mut mechanism(CKM_AES_ECB), key)).expect("a key");
     for (length, code) in [(text.len(), CKR_HOST_MEMORY), (MIB, CKR_OK)] {
         let (start, mut written) = (text.as_mut_ptr(), length as CK_ULONG);
@@ -146,14 +155,14 @@ fn in_place(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, 
 }
 
 #[test]
-fn memory_is_enough_or_refused() {
-    let before = resident();
+fn memory_use_is_bounded_and_exhaustion_is_recoverable() {
+    let before = resident_bytes();
     let (_folder, config) = cheap_config();
     let module = Module::load();
-    little_for_keys(&module, &config, before);
+    check_memory_per_key(&module, &config, before);
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
-    a_million_sessions(&module);
-    a_million_objects(&module);
+    check_million_sessions(&module);
+    check_million_objects(&module);
     let small = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", "role_of_a_small_process", "--ignored", "--nocapture", "--test-threads=1"])
         .output()

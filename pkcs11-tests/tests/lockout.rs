@@ -5,7 +5,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::{
-    Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, make_user, tool_path,
+    Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, create_crypto_user, tool_path,
 };
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
@@ -18,18 +18,18 @@ use std::time::Duration;
 const ALICE: &[u8] = b"alice-9876";
 
 /// A wrong PIN that was not tried before: a repeated one would count only once.
-fn wrong() -> Vec<u8> {
+fn unique_wrong_pin() -> Vec<u8> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     format!("not-the-pin-{}", COUNT.fetch_add(1, Ordering::Relaxed)).into_bytes()
 }
 
-fn flags(module: &Module) -> CK_FLAGS {
+fn token_flags(module: &Module) -> CK_FLAGS {
     let mut info = CK_TOKEN_INFO::default();
     assert_eq!(call!(module, C_GetTokenInfo, 0, &mut info), CKR_OK);
     info.flags
 }
 
-fn state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
     let mut info = CK_SESSION_INFO::default();
     assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
     info.state
@@ -55,11 +55,14 @@ fn unlock(module: &Module, session: CK_SESSION_HANDLE) {
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
     logout(module, session);
-    assert_eq!(flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY | CKF_USER_PIN_LOCKED), 0);
+    assert_eq!(
+        token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY | CKF_USER_PIN_LOCKED),
+        0
+    );
 }
 
 /// Builds a command that runs one of this file's `role_…` tests as a child process.
-fn role(name: &str, config: &Path) -> Command {
+fn child_command(name: &str, config: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"]);
     command.env("STRONGROOM_CONFIG", config).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -86,9 +89,9 @@ fn role_guesser() {
 
 /// Runs twenty guessing processes at once, and kills `killed` of them in turn. Returns the number of guesses that were
 /// checked, and the number of processes that got CKR_PIN_LOCKED.
-fn guess(config: &Path, killed: usize) -> (usize, usize) {
+fn run_guessers(config: &Path, killed: usize) -> (usize, usize) {
     let mut guessers: Vec<_> =
-        (0..20).map(|_| role("role_guesser", config).spawn().expect("guesser")).collect();
+        (0..20).map(|_| child_command("role_guesser", config).spawn().expect("guesser")).collect();
     for guesser in &mut guessers[..killed] {
         std::thread::sleep(Duration::from_millis(7));
         guesser.kill().expect("kill");
@@ -105,16 +108,16 @@ fn guess(config: &Path, killed: usize) -> (usize, usize) {
 }
 
 fn many_processes_get_five_guesses(module: &Module, config: &Path) {
-    assert_eq!(guess(config, 0), (5, 20));
+    assert_eq!(run_guessers(config, 0), (5, 20));
     let session = module.session(RW).expect("session");
-    assert_ne!(flags(module) & CKF_USER_PIN_LOCKED, 0);
+    assert_ne!(token_flags(module) & CKF_USER_PIN_LOCKED, 0);
     assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "even the right one, and here");
     assert_eq!(set_pin(module, session, PIN, PIN), Err(CKR_PIN_LOCKED));
     assert_eq!(login_user(module, session, b"user", PIN), Err(CKR_PIN_LOCKED));
     unlock(module, session);
     module.login(session, CKU_USER, PIN).expect("unlocked");
     check(call!(module, C_CloseSession, session)).expect("close");
-    let (guessed, locked) = guess(config, 12);
+    let (guessed, locked) = run_guessers(config, 12);
     assert!(guessed <= 5 && locked >= 8, "who kills their own processes gained: {guessed}, {locked}");
     let session = module.session(RW).expect("session");
     unlock(module, session);
@@ -122,16 +125,16 @@ fn many_processes_get_five_guesses(module: &Module, config: &Path) {
 }
 
 /// C_Login, C_LoginUser, C_SetPIN and context-specific logins share the same five attempts.
-fn every_call_counts(module: &Module) {
+fn check_all_calls_share_the_limit(module: &Module) {
     let session = module.session(RW).expect("session");
-    assert_eq!(module.login(session, CKU_USER, &wrong()), Err(CKR_PIN_INCORRECT));
-    assert_eq!(login_user(module, session, b"user", &wrong()), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.login(session, CKU_USER, &unique_wrong_pin()), Err(CKR_PIN_INCORRECT));
+    assert_eq!(login_user(module, session, b"user", &unique_wrong_pin()), Err(CKR_PIN_INCORRECT));
     assert_eq!(module.login(session, CKU_USER, b"user:not-the-pin"), Err(CKR_PIN_INCORRECT));
-    assert_eq!(flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
-    assert_eq!(set_pin(module, session, &wrong(), PIN), Err(CKR_PIN_INCORRECT));
-    assert_ne!(flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
+    assert_eq!(token_flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
+    assert_eq!(set_pin(module, session, &unique_wrong_pin(), PIN), Err(CKR_PIN_INCORRECT));
+    assert_ne!(token_flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
     module.login(session, CKU_USER, PIN).expect("the last try");
-    assert_eq!(flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "counted anew");
+    assert_eq!(token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "counted anew");
     // A context-specific login, while the user is logged in.
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let pair = module
@@ -140,13 +143,13 @@ fn every_call_counts(module: &Module) {
     let mut mechanism = CK_MECHANISM { mechanism: CKM_ECDSA, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism, pair.private), CKR_OK);
     for _ in 0..4 {
-        assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, &wrong()), Err(CKR_PIN_INCORRECT));
+        assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, &unique_wrong_pin()), Err(CKR_PIN_INCORRECT));
     }
-    assert_eq!(state(module, session), CKS_RW_USER_FUNCTIONS);
+    assert_eq!(session_state(module, session), CKS_RW_USER_FUNCTIONS);
     // The wrong PIN that causes the lock also logs the user out, which ends operations with private keys.
-    assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, &wrong()), Err(CKR_PIN_LOCKED));
-    assert_ne!(flags(module) & CKF_USER_PIN_LOCKED, 0);
-    assert_eq!(state(module, session), CKS_RW_PUBLIC_SESSION);
+    assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, &unique_wrong_pin()), Err(CKR_PIN_LOCKED));
+    assert_ne!(token_flags(module) & CKF_USER_PIN_LOCKED, 0);
+    assert_eq!(session_state(module, session), CKS_RW_PUBLIC_SESSION);
     let (mut hash, mut signature, mut length) = ([1u8; 32], [0u8; 64], 64);
     let code = call!(module, C_Sign, session, hash.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length);
     assert_eq!(code, CKR_OPERATION_NOT_INITIALIZED);
@@ -157,8 +160,8 @@ fn every_call_counts(module: &Module) {
 }
 
 /// PINs that begin with a user's name, or with another word, and PINs with colons.
-fn names_and_colons(module: &Module, config: &Path) {
-    make_user(config, "alice", ALICE);
+fn check_user_name_prefixes(module: &Module, config: &Path) {
+    create_crypto_user(config, "alice", ALICE);
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, b"alice:alice-9876").expect("alice");
     // alice cannot use the PIN of another user to set hers.
@@ -200,12 +203,12 @@ fn names_and_colons(module: &Module, config: &Path) {
     // A lock on another user does not lock the default user.
     for _ in 0..4 {
         assert_eq!(
-            module.login(session, CKU_USER, &[b"alice:", &wrong()[..]].concat()),
+            module.login(session, CKU_USER, &[b"alice:", &unique_wrong_pin()[..]].concat()),
             Err(CKR_PIN_INCORRECT)
         );
     }
     assert_eq!(module.login(session, CKU_USER, b"alice:a:b:c-long"), Err(CKR_PIN_LOCKED));
-    assert_eq!(flags(module) & CKF_USER_PIN_LOCKED, 0, "the flags are about the default user");
+    assert_eq!(token_flags(module) & CKF_USER_PIN_LOCKED, 0, "the flags are about the default user");
     module.login(session, CKU_USER, PIN).expect("user");
     logout(module, session);
     check(call!(module, C_CloseSession, session)).expect("close");
@@ -215,17 +218,17 @@ fn names_and_colons(module: &Module, config: &Path) {
 fn officers_are_locked_too(module: &Module) {
     let session = module.session(RW).expect("session");
     let count = CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED;
-    assert_eq!(flags(module) & count, 0);
+    assert_eq!(token_flags(module) & count, 0);
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    assert_eq!(set_pin(module, session, &wrong(), b"officer-2"), Err(CKR_PIN_INCORRECT));
-    assert_eq!(flags(module) & count, CKF_SO_PIN_COUNT_LOW);
+    assert_eq!(set_pin(module, session, &unique_wrong_pin(), b"officer-2"), Err(CKR_PIN_INCORRECT));
+    assert_eq!(token_flags(module) & count, CKF_SO_PIN_COUNT_LOW);
     logout(module, session);
-    assert_eq!(module.login(session, CKU_SO, &wrong()), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.login(session, CKU_SO, &unique_wrong_pin()), Err(CKR_PIN_INCORRECT));
     check(call!(module, C_CloseSession, session)).expect("close");
     for left in [2, 1, 0] {
-        assert_eq!(module.init_token(&wrong()), Err(CKR_PIN_INCORRECT));
+        assert_eq!(module.init_token(&unique_wrong_pin()), Err(CKR_PIN_INCORRECT));
         let expected = [CKF_SO_PIN_LOCKED, CKF_SO_PIN_FINAL_TRY, 0][left] | CKF_SO_PIN_COUNT_LOW;
-        assert_eq!(flags(module) & count, expected, "{left} left");
+        assert_eq!(token_flags(module) & count, expected, "{left} left");
     }
     assert_eq!(module.init_token(SO_PIN), Err(CKR_PIN_LOCKED));
     let session = module.session(RW).expect("session");
@@ -235,7 +238,7 @@ fn officers_are_locked_too(module: &Module) {
 }
 
 #[test]
-fn five_guesses_and_no_more() {
+fn account_locks_after_five_wrong_pins() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
@@ -244,17 +247,17 @@ fn five_guesses_and_no_more() {
     unlock(&module, session);
     check(call!(module, C_CloseSession, session)).expect("close");
     many_processes_get_five_guesses(&module, &config);
-    every_call_counts(&module);
-    names_and_colons(&module, &config);
+    check_all_calls_share_the_limit(&module);
+    check_user_name_prefixes(&module, &config);
     officers_are_locked_too(&module);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     module.initialize(&config).expect("again");
-    assert_ne!(flags(&module) & CKF_SO_PIN_LOCKED, 0, "a restart changes nothing");
+    assert_ne!(token_flags(&module) & CKF_SO_PIN_LOCKED, 0, "a restart changes nothing");
 }
 
 /// Applies to a process that can read the token file but not write it: another Unix user's, or one on a read-only disk.
 #[test]
-fn a_wrong_password_that_is_not_counted_is_not_called_counted() {
+fn read_only_token_reports_that_failures_are_not_counted() {
     let (folder, config) = cheap_config();
     make_token(&config);
     let tool = folder.path().join("strongroom");

@@ -2,9 +2,9 @@
 //! during a login, forks, a token file locked by another process, and a wrong clock.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
-use pkcs11_tests::clock::under_clock;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::clock::shifted_clock_env;
+use pkcs11_tests::exclusive::ExclusiveFixture;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, tool_path};
 use std::collections::BTreeMap;
@@ -14,11 +14,11 @@ use std::ptr::null_mut;
 use std::time::Duration;
 
 const PROCESSES: usize = 12;
-const COUNTED: CK_FLAGS = CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY | CKF_USER_PIN_LOCKED;
+const PIN_FAILURE_FLAGS: CK_FLAGS = CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY | CKF_USER_PIN_LOCKED;
 
 #[test]
 fn many_right_pins_at_once_lock_nobody_out() {
-    let at = Alone::with_token();
+    let at = ExclusiveFixture::with_token();
     let workers: Vec<_> = (0..PROCESSES)
         .map(|_| {
             Command::new(std::env::current_exe().expect("this program"))
@@ -34,7 +34,7 @@ fn many_right_pins_at_once_lock_nobody_out() {
         let output = worker.wait_with_output().expect("worker");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    assert_eq!(at.flags() & COUNTED, 0, "no attempt is left counted");
+    assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0, "no attempt is left counted");
 }
 
 /// Child process: repeatedly initialises the library, logs in and finalises.
@@ -56,7 +56,7 @@ fn role_login() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let session = module.session(RW).expect("session");
-    role::play(|_, pin| {
+    role::serve_requests(|_, pin| {
         let code = module.login(session, CKU_USER, pin.as_bytes()).err().unwrap_or(CKR_OK);
         call!(module, C_Logout, session);
         code.to_string()
@@ -64,34 +64,34 @@ fn role_login() {
 }
 
 /// A process that is stopped. It continues when this is dropped, even if the test fails.
-struct Stopped(Role);
+struct StoppedProcess(Role);
 
-impl Stopped {
-    fn now(role: Role) -> Stopped {
-        let stopped = Stopped(role);
+impl StoppedProcess {
+    fn stop(role: Role) -> StoppedProcess {
+        let stopped = StoppedProcess(role);
         stopped.signal(libc::SIGSTOP);
         stopped
     }
 
     fn signal(&self, signal: i32) {
         // SAFETY: signals a child that has not been reaped, so its process ID cannot have been reused.
-        assert_eq!(unsafe { libc::kill(self.0.process() as libc::pid_t, signal) }, 0);
+        assert_eq!(unsafe { libc::kill(self.0.pid() as libc::pid_t, signal) }, 0);
     }
 }
 
-impl Drop for Stopped {
+impl Drop for StoppedProcess {
     fn drop(&mut self) {
         self.signal(libc::SIGCONT);
     }
 }
 
 /// Creates a token whose password KDF is slow enough to interrupt a process during a login.
-fn slow_token() -> Alone {
-    let at = Alone::new();
+fn slow_token() -> ExclusiveFixture {
+    let at = ExclusiveFixture::new();
     let config = std::fs::read_to_string(&at.config).expect("configuration");
     std::fs::write(&at.config, config.replace("passes = 1", "passes = 12")).expect("configuration");
     at.module.initialize(&at.config).expect("C_Initialize");
-    at.module.make_token();
+    at.module.create_token();
     at
 }
 
@@ -102,33 +102,33 @@ fn processes_killed_or_stopped_while_they_log_in_lock_nobody_out() {
     let mut stopped = Vec::new();
     for moment in 0..16 {
         let mut worker = Role::start(&at.config, "role_login");
-        worker.begin(&right);
+        worker.send(&right);
         std::thread::sleep(Duration::from_millis(moment * 8));
         match moment % 4 {
-            0 => stopped.push(Stopped::now(worker)),
+            0 => stopped.push(StoppedProcess::stop(worker)),
             _ => worker.kill(),
         }
     }
-    at.again();
+    at.reinitialize();
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("nobody gave a wrong PIN");
-    assert_eq!(at.flags() & COUNTED, 0);
+    assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0);
     for mut worker in stopped {
         worker.signal(libc::SIGCONT);
-        assert_eq!(worker.0.answer(), CKR_OK.to_string(), "it goes on as if nothing had been");
+        assert_eq!(worker.0.read_response(), CKR_OK.to_string(), "it goes on as if nothing had been");
     }
-    assert_eq!(at.flags() & COUNTED, 0);
+    assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0);
 }
 
 /// Returns this process's peak resident memory, in MiB.
-fn peak() -> usize {
+fn peak_memory_mib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("status");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("VmHWM");
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") / 1024
 }
 
 /// Logs in with each PIN in a separate thread, all at once. Returns the count of each return code.
-fn threads_log_in(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usize> {
+fn login_concurrently(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usize> {
     let start = std::sync::Barrier::new(pins.len());
     let log_in = |pin: &Vec<u8>| {
         let session = module.session(RW).expect("session");
@@ -151,11 +151,11 @@ fn a_hundred_threads_that_log_in_at_once_need_little_memory() {
     let (_folder, config) = cheap_config();
     std::fs::write(&config, "[[slot]]\nid = 0\npath = \"token.db\"\n").expect("configuration");
     let mut process = Role::start(&config, "role_threads");
-    assert_eq!(process.ask("right 100"), "1+99", "logged in and already logged in");
-    assert_eq!(process.ask("wrong 8"), "5+3", "wrong and locked");
-    let peak = process.number("peak now");
+    assert_eq!(process.request("right 100"), "1+99", "logged in and already logged in");
+    assert_eq!(process.request("wrong 8"), "5+3", "wrong and locked");
+    let peak = process.request_number("peak now");
     assert!((64..300).contains(&peak), "{peak} MiB");
-    process.end();
+    process.finish();
 }
 
 #[test]
@@ -163,15 +163,15 @@ fn a_hundred_threads_that_log_in_at_once_need_little_memory() {
 fn role_threads() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
-    module.make_token();
-    role::play(|word, number| {
+    module.create_token();
+    role::serve_requests(|word, number| {
         let pins = |pin: &dyn Fn(usize) -> Vec<u8>| (0..number.parse().expect("a number")).map(pin).collect();
         let (pins, wanted): (Vec<_>, _) = match word {
             "right" => (pins(&|_| PIN.to_vec()), [CKR_OK, CKR_USER_ALREADY_LOGGED_IN]),
             "wrong" => (pins(&|n| format!("guess {n}").into_bytes()), [CKR_PIN_INCORRECT, CKR_PIN_LOCKED]),
-            _ => return peak().to_string(),
+            _ => return peak_memory_mib().to_string(),
         };
-        let answers = threads_log_in(&module, &pins);
+        let answers = login_concurrently(&module, &pins);
         assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
         let count = wanted.map(|code| answers.get(&code).copied().unwrap_or_default());
         format!("{}+{}", count[0], count[1])
@@ -183,7 +183,7 @@ fn role_threads() {
 #[test]
 fn children_forked_during_a_login_log_in_themselves() {
     let at = slow_token();
-    at.again();
+    at.reinitialize();
     let session = at.module.session(RW).expect("session");
     std::thread::scope(|scope| {
         let guesser = scope.spawn(|| {
@@ -192,7 +192,7 @@ fn children_forked_during_a_login_log_in_themselves() {
         });
         let mut children = Vec::new();
         while children.len() < 6 && !guesser.is_finished() {
-            children.push(Child::start(|| {
+            children.push(ForkedChild::start(|| {
                 let started = at.module.initialize(&at.config).is_ok();
                 let session = at.module.session(RW);
                 started && session.is_ok_and(|session| at.module.login(session, CKU_USER, PIN).is_ok())
@@ -200,7 +200,7 @@ fn children_forked_during_a_login_log_in_themselves() {
             std::thread::sleep(Duration::from_millis(30));
         }
         assert!(!children.is_empty());
-        assert!(children.into_iter().all(Child::ends_well));
+        assert!(children.into_iter().all(ForkedChild::wait_for_success));
         assert_eq!(guesser.join().expect("thread"), [Err(CKR_PIN_INCORRECT); 4]);
     });
 }
@@ -212,7 +212,7 @@ fn role_holder() {
     let config = std::env::var("STRONGROOM_CONFIG").expect("configuration");
     let file = rusqlite::Connection::open(Path::new(&config).with_file_name("token.db")).expect("token");
     file.execute_batch("BEGIN IMMEDIATE").expect("begin");
-    role::play(|_, _| "held".into());
+    role::serve_requests(|_, _| "held".into());
 }
 
 fn strongroom(config: &Path, password: &str, arguments: &[&str]) -> Command {
@@ -222,37 +222,37 @@ fn strongroom(config: &Path, password: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 
 #[test]
-fn a_process_stopped_in_the_middle_of_a_change_is_named_and_hinders_no_right_pin() {
-    let at = Alone::with_token();
-    at.again();
-    let holder = Stopped::now(Role::start(&at.config, "role_holder"));
-    let number = format!("pid {}", holder.0.process());
+fn stopped_writer_is_reported_and_does_not_block_valid_logins() {
+    let at = ExclusiveFixture::with_token();
+    at.reinitialize();
+    let holder = StoppedProcess::stop(Role::start(&at.config, "role_holder"));
+    let number = format!("pid {}", holder.0.pid());
     let guess =
         strongroom(&at.config, "not-the-pin", &["key", "list", "--user", "user"]).spawn().expect("run");
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("nothing has to be written");
     let guess = guess.wait_with_output().expect("guess");
-    let text = said(&guess);
+    let text = output_text(&guess);
     assert!(!guess.status.success() && text.contains("held the token's file for 10 s"), "{text}");
     assert!(text.contains(&number), "{number}: {text}");
     drop(holder);
 }
 
 #[test]
-fn a_clock_before_1970_or_after_9999_stops_nobody() {
-    let at = Alone::with_token();
+fn commands_work_with_a_clock_before_1970_or_after_9999() {
+    let at = ExclusiveFixture::with_token();
     let pin = std::str::from_utf8(PIN).expect("text");
     for shift in ["-60y", "+9000y"] {
         let run = |arguments: &[&str]| {
             let output =
-                strongroom(&at.config, pin, arguments).envs(under_clock(shift)).output().expect("run");
-            assert!(output.status.success(), "{shift} {arguments:?}: {}", said(&output));
-            said(&output)
+                strongroom(&at.config, pin, arguments).envs(shifted_clock_env(shift)).output().expect("run");
+            assert!(output.status.success(), "{shift} {arguments:?}: {}", output_text(&output));
+            output_text(&output)
         };
         let (label, user) = (format!("made{shift}"), ["--user", "user"]);
         let key = ["key", "generate-symmetric", "aes", "--key-length-bytes", "32", "--label", &label];

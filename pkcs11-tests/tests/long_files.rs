@@ -9,27 +9,27 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use vault::Vault;
+use vault::CliFixture;
 
 /// The size of the test files, in MiB. The debug build takes about a second per gigabyte.
-const MIB: usize = 80;
+const FILE_SIZE_MIB: usize = 80;
 
 /// The limit on the command's resident memory, in KiB.
-const MEMORY: i64 = 64 << 10;
+const MAX_MEMORY_KIB: i64 = 64 << 10;
 
-struct Places {
-    vault: Vault,
+struct LargeFileFixture {
+    vault: CliFixture,
     _service: Service,
 }
 
-impl Places {
-    fn new() -> Places {
-        let vault = Vault::new();
+impl LargeFileFixture {
+    fn new() -> LargeFileFixture {
+        let vault = CliFixture::new();
         let service = Service::start(&vault.path("strongroom.toml"));
         // Write in parts, because this process's memory use also counts towards its children's.
         let mut file = File::create(vault.path("long")).expect("a file");
-        (0..MIB).for_each(|number| file.write_all(&vec![number as u8; 1 << 20]).expect("a part"));
-        Places { vault, _service: service }
+        (0..FILE_SIZE_MIB).for_each(|number| file.write_all(&vec![number as u8; 1 << 20]).expect("a part"));
+        LargeFileFixture { vault, _service: service }
     }
 
     fn command(&self, config: &str, line: &str) -> Command {
@@ -50,10 +50,10 @@ impl Places {
         // It was waited for already.
         let _ = child.wait();
         assert_eq!(status, 0, "{config}: {line}");
-        assert!(used.ru_maxrss < MEMORY, "{config}: {line}: {} KiB", used.ru_maxrss);
+        assert!(used.ru_maxrss < MAX_MEMORY_KIB, "{config}: {line}: {} KiB", used.ru_maxrss);
     }
 
-    fn are_same(&self, one: &str, other: &str) -> bool {
+    fn files_are_equal(&self, one: &str, other: &str) -> bool {
         let same = Command::new("cmp").args(["-s", one, other]).current_dir(self.vault.folder()).status();
         same.expect("cmp").success()
     }
@@ -61,7 +61,7 @@ impl Places {
 
 #[test]
 fn a_file_of_any_length_needs_little_memory_near_and_at_a_service() {
-    let places = Places::new();
+    let places = LargeFileFixture::new();
     let ways = ["strongroom.toml", "client.toml"];
     for line in ["key create aes --type AES-256", "key create rsa --type RSA-2048", "key create ec"] {
         places.run(ways[0], line);
@@ -71,7 +71,7 @@ fn a_file_of_any_length_needs_little_memory_near_and_at_a_service() {
         for mechanism in ["aes-gcm", "aes-cbc-pad", "aes-ctr"] {
             places.run(there, &format!("crypto encrypt aes -m {mechanism} --data-path long --out sealed"));
             places.run(back, &format!("crypto decrypt aes -m {mechanism} --data-path sealed --out opened"));
-            assert!(places.are_same("long", "opened"), "{mechanism}");
+            assert!(places.files_are_equal("long", "opened"), "{mechanism}");
         }
         for key in ["rsa", "ec"] {
             places.run(there, &format!("crypto sign {key} --data-path long --out signature"));
@@ -88,9 +88,9 @@ fn a_file_of_any_length_needs_little_memory_near_and_at_a_service() {
 }
 
 #[test]
-fn pipes_give_what_files_give_and_nothing_that_is_not_authentic() {
-    let places = Places::new();
-    places.vault.said(&["key", "create", "aes", "--type", "AES-256"]);
+fn pipes_round_trip_and_release_no_unauthenticated_plaintext() {
+    let places = LargeFileFixture::new();
+    places.vault.checked_output(&["key", "create", "aes", "--type", "AES-256"]);
     let piped = |line: &str, from: &str, to: &str| {
         let mut cat =
             Command::new("cat").arg(places.vault.path(from)).stdout(Stdio::piped()).spawn().expect("cat");
@@ -106,13 +106,13 @@ fn pipes_give_what_files_give_and_nothing_that_is_not_authentic() {
     decode.args(["-di", "text"]).current_dir(places.vault.folder()).stdout(decoded);
     assert!(decode.status().expect("base64").success());
     // After a rotation, the data is decrypted with the version that encrypted it.
-    places.vault.said(&["key", "rotate", "aes"]);
-    places.vault.said(&["key", "rotate", "aes", "--finish"]);
+    places.vault.checked_output(&["key", "rotate", "aes"]);
+    places.vault.checked_output(&["key", "rotate", "aes", "--finish"]);
     assert!(piped("crypto decrypt aes", "sealed", "opened").status.success());
-    assert!(places.are_same("long", "opened"));
+    assert!(places.files_are_equal("long", "opened"));
     // Truncate the ciphertext: once near its end, once further in.
     let sealed = File::options().write(true).open(places.vault.path("sealed")).expect("the ciphertext");
-    for length in [(MIB as u64) << 20, 20 << 20] {
+    for length in [(FILE_SIZE_MIB as u64) << 20, 20 << 20] {
         sealed.set_len(length).expect("a cut");
         let ran = piped("crypto decrypt aes", "sealed", "opened");
         let said = String::from_utf8_lossy(&ran.stderr).into_owned();
@@ -122,9 +122,9 @@ fn pipes_give_what_files_give_and_nothing_that_is_not_authentic() {
 }
 
 #[test]
-fn a_result_that_does_not_fit_leaves_the_last_copy() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "aes", "--type", "AES-256"]);
+fn failed_write_keeps_the_existing_output_file() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "aes", "--type", "AES-256"]);
     vault.write("plain", vec![7; 3 << 20]);
     vault.write("sealed", "the last good copy");
     std::fs::set_permissions(vault.path("sealed"), Permissions::from_mode(0o640)).expect("permissions");
@@ -143,7 +143,7 @@ fn a_result_that_does_not_fit_leaves_the_last_copy() {
     let said = String::from_utf8_lossy(&ran.stderr).into_owned();
     assert!(!ran.status.success() && said.contains("File too large"), "{said}");
     assert_eq!(vault.read("sealed"), b"the last good copy");
-    vault.said(&line);
+    vault.checked_output(&line);
     assert!(vault.read("sealed").len() > 3 << 20);
     let mode = std::fs::metadata(vault.path("sealed")).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o640, "whoever could read the file still can");
@@ -152,9 +152,9 @@ fn a_result_that_does_not_fit_leaves_the_last_copy() {
 }
 
 #[test]
-fn what_is_too_long_for_a_mechanism_is_refused_with_a_word() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "aes", "--type", "AES-256"]);
+fn input_too_long_for_the_mechanism_gets_a_clear_error() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "aes", "--type", "AES-256"]);
     for (length, fits) in [((1 << 24) - 1, true), (1 << 24, false)] {
         vault.write("plain", vec![7; length]);
         let ran = vault.run(&[
@@ -176,6 +176,7 @@ fn what_is_too_long_for_a_mechanism_is_refused_with_a_word() {
         );
     }
     File::create(vault.path("plain")).and_then(|file| file.set_len(1 << 36)).expect("a file with a hole");
-    let said = vault.refused(1, &["crypto", "encrypt", "aes", "--data-path", "plain", "--out", "sealed"]);
+    let said =
+        vault.expect_failure(1, &["crypto", "encrypt", "aes", "--data-path", "plain", "--out", "sealed"]);
     assert!(said.contains("AES-GCM takes up to 64 GiB"), "{said}");
 }

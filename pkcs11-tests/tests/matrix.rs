@@ -14,24 +14,24 @@ use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{
     CLOUDHSM_AES_GCM, CLOUDHSM_EDDSA, CLOUDHSM_WRAP_NO_PAD, CLOUDHSM_WRAP_PKCS5_PAD, CLOUDHSM_WRAP_ZERO_PAD,
 };
-use pkcs11_tests::keys::{P256, P521, Pair, X448, bytes, number, template};
-use pkcs11_tests::params::{ML_DSA_MU, has_none, mechanism, wrong};
-use pkcs11_tests::{Fixture, Result, call, check, loosened as fixture};
+use pkcs11_tests::keys::{KeyPairHandles, P256, P521, X448, bytes, number, template};
+use pkcs11_tests::params::{ML_DSA_MU, ignores_parameter, mechanism, with_invalid_parameter};
+use pkcs11_tests::{Fixture, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
-type Test = fn(&Bench, CK_MECHANISM_TYPE);
+type MechanismCheck = fn(&MatrixFixture, CK_MECHANISM_TYPE);
 
-struct Bench {
+struct MatrixFixture {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
-    rsa: Pair,
-    ec: Pair,
-    ed: Pair,
-    ml_dsa: Pair,
-    slh_dsa: Pair,
+    rsa: KeyPairHandles,
+    ec: KeyPairHandles,
+    ed: KeyPairHandles,
+    ml_dsa: KeyPairHandles,
+    slh_dsa: KeyPairHandles,
     /// Key pairs for agreement and wrapping.
-    ec_wrapping: Pair,
-    x448: Pair,
+    ec_wrapping: KeyPairHandles,
+    x448: KeyPairHandles,
     aes: CK_OBJECT_HANDLE,
     chacha: CK_OBJECT_HANDLE,
     des3: CK_OBJECT_HANDLE,
@@ -40,15 +40,17 @@ struct Bench {
     secret: CK_OBJECT_HANDLE,
 }
 
-impl Bench {
-    fn new() -> Bench {
+impl MatrixFixture {
+    fn new() -> MatrixFixture {
         let at = fixture();
         let (session, module) = (at.open(), &at.module);
-        let (rsa, ec, ed) = (module.rsa_of_all_uses(session), module.ec(session, P256), module.ed(session));
+        let (rsa, ec, ed) =
+            (module.rsa_with_all_usages(session), module.ec(session, P256), module.ed(session));
         let chacha = module.generate(session, CKM_CHACHA20_KEY_GEN, &[]).expect("ChaCha20 key");
-        let ml_dsa = module.of_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65);
-        let slh_dsa = module.of_set(session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F);
-        let (aes, secret) = (module.aes_of_all_uses(session), module.secret(session));
+        let ml_dsa = module.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65);
+        let slh_dsa =
+            module.pair_with_parameter_set(session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F);
+        let (aes, secret) = (module.aes_with_all_usages(session), module.secret(session));
         let ec_wrapping = module.wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P521);
         let x448 = module.wrapping_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, X448);
         let des3 = module.generate(session, CKM_DES3_KEY_GEN, &[]).expect("triple DES key");
@@ -56,15 +58,15 @@ impl Bench {
         let short_aes = of_length(CKM_AES_KEY_GEN, 16).expect("AES-128 key");
         let xts = of_length(CKM_AES_XTS_KEY_GEN, 64).expect("AES-XTS key");
         #[rustfmt::skip]
-        let all = Bench {
+        let all = MatrixFixture {
             at, session, rsa, ec, ed, ml_dsa, slh_dsa, ec_wrapping, x448, aes, chacha, des3, short_aes, xts, secret,
         };
         all
     }
 
     /// Keys that fit the mechanism, and one that does not.
-    fn keys(&self, kind: CK_MECHANISM_TYPE) -> (Pair, CK_OBJECT_HANDLE) {
-        let same = |key| Pair { public: key, private: key };
+    fn keys(&self, kind: CK_MECHANISM_TYPE) -> (KeyPairHandles, CK_OBJECT_HANDLE) {
+        let same = |key| KeyPairHandles { public: key, private: key };
         match kind {
             CKM_EDDSA | CLOUDHSM_EDDSA => (self.ed, self.aes),
             CKM_ML_DSA | ML_DSA_MU | CKM_HASH_ML_DSA | CKM_HASH_ML_DSA_SHA224..=CKM_HASH_ML_DSA_SHAKE256 => {
@@ -124,7 +126,13 @@ impl Bench {
 
     /// Runs a single-part operation, after a length query and an attempt with a buffer that is too small. Returns its
     /// output.
-    fn whole(&self, what: &str, mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE, input: &[u8]) -> Vec<u8> {
+    fn run_single_part(
+        &self,
+        what: &str,
+        mechanism: CK_MECHANISM,
+        key: CK_OBJECT_HANDLE,
+        input: &[u8],
+    ) -> Vec<u8> {
         let kind = mechanism.mechanism;
         self.start(what, mechanism, key).unwrap_or_else(|e| panic!("{what} {kind:#x}: {e:#x}"));
         let mut length = 0;
@@ -146,7 +154,13 @@ impl Bench {
     }
 
     /// The result of the operation if the input comes in parts of uneven size.
-    fn parts(&self, what: &str, mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE, input: &[u8]) -> Vec<u8> {
+    fn run_multi_part(
+        &self,
+        what: &str,
+        mechanism: CK_MECHANISM,
+        key: CK_OBJECT_HANDLE,
+        input: &[u8],
+    ) -> Vec<u8> {
         let (module, session) = (&self.at.module, self.session);
         self.start(what, mechanism, key).expect("init");
         let mut all = Vec::new();
@@ -233,14 +247,20 @@ impl Bench {
     }
 
     /// A wrong key, parameter or state each gives its own code, and the session can still be used.
-    fn refusals(&self, what: &str, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE, other: CK_OBJECT_HANDLE) {
+    fn check_rejections(
+        &self,
+        what: &str,
+        kind: CK_MECHANISM_TYPE,
+        key: CK_OBJECT_HANDLE,
+        other: CK_OBJECT_HANDLE,
+    ) {
         let (mut length, module, session) = (0, &self.at.module, self.session);
         if what != "verify" {
             let early = self.one_shot(what, b"data", null_mut(), &mut length);
             assert_eq!(early, Err(CKR_OPERATION_NOT_INITIALIZED), "{what} {kind:#x}");
         }
-        let with_wrong = self.start(what, wrong(kind), key);
-        if has_none(kind) {
+        let with_wrong = self.start(what, with_invalid_parameter(kind), key);
+        if ignores_parameter(kind) {
             assert_eq!(with_wrong, Ok(()), "{what} {kind:#x}");
             assert_eq!(call!(module, C_SessionCancel, session, CK_FLAGS::MAX), CKR_OK);
         } else {
@@ -270,18 +290,22 @@ impl Bench {
         assert_eq!(stop, CKR_OK, "NULL ends {what}");
     }
 
-    fn encrypts(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_encryption(&self, kind: CK_MECHANISM_TYPE) {
         let (pair, other) = self.keys(kind);
-        let plain = encryptable(kind);
-        let sealed = self.whole("encrypt", mechanism(kind), pair.public, &plain);
-        let in_parts = self.parts("encrypt", mechanism(kind), pair.public, &plain);
+        let plain = sample_plaintext(kind);
+        let sealed = self.run_single_part("encrypt", mechanism(kind), pair.public, &plain);
+        let in_parts = self.run_multi_part("encrypt", mechanism(kind), pair.public, &plain);
         let deterministic = !matches!(kind, CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP | CLOUDHSM_AES_GCM);
         assert_ne!(sealed, plain);
         assert!(!deterministic || sealed == in_parts, "{kind:#x}: one-shot and parts differ");
         for sealed in [&sealed, &in_parts] {
-            assert_eq!(self.whole("decrypt", mechanism(kind), pair.private, sealed), plain, "{kind:#x}");
             assert_eq!(
-                self.parts("decrypt", mechanism(kind), pair.private, sealed),
+                self.run_single_part("decrypt", mechanism(kind), pair.private, sealed),
+                plain,
+                "{kind:#x}"
+            );
+            assert_eq!(
+                self.run_multi_part("decrypt", mechanism(kind), pair.private, sealed),
                 plain,
                 "{kind:#x} in parts"
             );
@@ -303,18 +327,18 @@ impl Bench {
             );
             assert_eq!((code, &buffer[..length as usize]), (CKR_OK, &sealed[..]), "{kind:#x} in place");
         }
-        self.refusals("encrypt", kind, pair.public, other);
-        self.refusals("decrypt", kind, pair.private, other);
+        self.check_rejections("encrypt", kind, pair.public, other);
+        self.check_rejections("decrypt", kind, pair.private, other);
     }
 
-    fn digests(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_digest(&self, kind: CK_MECHANISM_TYPE) {
         let data: Vec<u8> = (0..1000u32).map(|n| n as u8).collect();
-        let digest = self.whole("digest", mechanism(kind), 0, &data);
-        assert_eq!(digest, self.parts("digest", mechanism(kind), 0, &data), "{kind:#x}");
-        self.refusals("digest", kind, 0, 0);
+        let digest = self.run_single_part("digest", mechanism(kind), 0, &data);
+        assert_eq!(digest, self.run_multi_part("digest", mechanism(kind), 0, &data), "{kind:#x}");
+        self.check_rejections("digest", kind, 0, 0);
     }
 
-    fn wraps(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_wrapping(&self, kind: CK_MECHANISM_TYPE) {
         let (pair, other) = self.keys(kind);
         let (module, session, key) = (&self.at.module, self.session, self.aes);
         let wrap = |wrapping, key, out: *mut u8, length: &mut CK_ULONG| {
@@ -366,9 +390,9 @@ impl Bench {
     }
 }
 
-impl Bench {
+impl MatrixFixture {
     /// Checks that the functions which the mechanism does not advertise reject it.
-    fn refuses_the_rest(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) {
+    fn check_unadvertised_functions(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) {
         let (module, session, key) = (&self.at.module, self.session, self.aes);
         let with = || {
             let given = CKF_SIGN | CKF_ENCRYPT | CKF_DIGEST | CKF_WRAP;
@@ -430,7 +454,7 @@ impl Bench {
 }
 
 /// Data that the mechanism can encrypt.
-fn encryptable(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
+fn sample_plaintext(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
     match kind {
         CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP => vec![6; 60],
         CKM_RSA_X_509 => [vec![0], vec![6; 255]].concat(),
@@ -445,8 +469,8 @@ fn encryptable(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
 }
 
 #[test]
-fn every_advertised_mechanism() {
-    let bench = Bench::new();
+fn every_advertised_mechanism_passes_the_common_checks() {
+    let bench = MatrixFixture::new();
     let module = &bench.at.module;
     let mut count = 0;
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
@@ -456,15 +480,15 @@ fn every_advertised_mechanism() {
     for kind in kinds {
         let mut info = CK_MECHANISM_INFO::default();
         assert_eq!(call!(module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
-        let work: [(CK_FLAGS, Test); 8] = [
-            (CKF_SIGN, Bench::signs),
-            (CKF_ENCRYPT, Bench::encrypts),
-            (CKF_DIGEST, Bench::digests),
-            (CKF_WRAP, Bench::wraps),
-            (CKF_DERIVE, Bench::derives),
-            (CKF_ENCAPSULATE, Bench::encapsulates),
-            (CKF_GENERATE, Bench::generates),
-            (CKF_GENERATE_KEY_PAIR, Bench::generates_pairs),
+        let work: [(CK_FLAGS, MechanismCheck); 8] = [
+            (CKF_SIGN, MatrixFixture::check_signing),
+            (CKF_ENCRYPT, MatrixFixture::check_encryption),
+            (CKF_DIGEST, MatrixFixture::check_digest),
+            (CKF_WRAP, MatrixFixture::check_wrapping),
+            (CKF_DERIVE, MatrixFixture::check_derivation),
+            (CKF_ENCAPSULATE, MatrixFixture::check_encapsulation),
+            (CKF_GENERATE, MatrixFixture::check_key_generation),
+            (CKF_GENERATE_KEY_PAIR, MatrixFixture::check_pair_generation),
         ];
         let before = walked;
         for (flag, test) in work {
@@ -474,11 +498,11 @@ fn every_advertised_mechanism() {
             }
         }
         if info.flags & (CKF_SIGN | CKF_VERIFY) == CKF_VERIFY {
-            bench.only_verifies(kind);
+            bench.check_verify_only(kind);
             walked += 1;
         }
         assert!(walked > before, "{kind:#x} is advertised and can do nothing");
-        bench.refuses_the_rest(kind, info.flags);
+        bench.check_unadvertised_functions(kind, info.flags);
         for (one, other) in
             [(CKF_ENCRYPT, CKF_DECRYPT), (CKF_WRAP, CKF_UNWRAP), (CKF_ENCAPSULATE, CKF_DECAPSULATE)]
         {

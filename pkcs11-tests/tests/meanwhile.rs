@@ -2,8 +2,8 @@
 //! tests active operations while the token's files are missing.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::exclusive::ExclusiveFixture;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::{Module, PIN, RW, call, tool_path};
 use std::fs::{File, OpenOptions};
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, Mutex};
 use std::time::{Duration, Instant};
 
-fn state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
     let mut info = CK_SESSION_INFO::default();
     assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
     info.state
@@ -26,16 +26,16 @@ fn state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
 /// logged in.
 #[test]
 fn no_login_outlives_the_last_session() {
-    let alone = Alone::new();
+    let alone = ExclusiveFixture::new();
     // Make the KDF take much longer than the pause before the session is closed.
     let config = std::fs::read_to_string(&alone.config).expect("configuration");
     std::fs::write(&alone.config, config.replace("passes = 1", "passes = 60")).expect("configuration");
     let module = &alone.module;
     module.initialize(&alone.config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     for _ in 0..3 {
         // Reinitialise to clear the cached PIN check; otherwise the login would be instant.
-        alone.again();
+        alone.reinitialize();
         let session = module.session(RW).expect("session");
         let begins = Barrier::new(2);
         std::thread::scope(|scope| {
@@ -49,14 +49,14 @@ fn no_login_outlives_the_last_session() {
             assert!(login.join().expect("login").is_err(), "it was over before the session was closed");
         });
         let next = module.session(RW).expect("session");
-        assert_eq!(state(module, next), CKS_RW_PUBLIC_SESSION);
+        assert_eq!(session_state(module, next), CKS_RW_PUBLIC_SESSION);
     }
 }
 
 /// One thread repeatedly calls C_SignInit while another logs out. After the logout, no signing operation is active.
 #[test]
 fn no_signature_begins_after_the_logout() {
-    let alone = Alone::with_token();
+    let alone = ExclusiveFixture::with_token();
     let module = &alone.module;
     let keeper = module.session(RW).expect("session");
     let session = module.session(RW).expect("session");
@@ -125,14 +125,14 @@ fn full_pipe(path: &Path) -> File {
 }
 
 /// Whether C_Initialize works in a forked child, and does not hang.
-fn begins_in_a_child(alone: &Alone) -> bool {
-    Child::start(|| alone.module.initialize(&alone.config).is_ok()).ends_well()
+fn can_initialize_in_child(alone: &ExclusiveFixture) -> bool {
+    ForkedChild::start(|| alone.module.initialize(&alone.config).is_ok()).wait_for_success()
 }
 
 /// One thread is blocked writing a log line while another forks. The child must not block on that.
 #[test]
-fn a_child_is_not_stuck_with_its_parents_log() {
-    let alone = Alone::with_token();
+fn forked_child_does_not_block_on_the_parents_log() {
+    let alone = ExclusiveFixture::with_token();
     let module = &alone.module;
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let pipe = alone.config.with_extension("pipe");
@@ -156,7 +156,7 @@ fn a_child_is_not_stuck_with_its_parents_log() {
         // The log line is written shortly after the failure is counted.
         std::thread::sleep(Duration::from_millis(100));
         assert!(!wrong.is_finished(), "the log line was taken");
-        let begins = begins_in_a_child(&alone);
+        let begins = can_initialize_in_child(&alone);
         // Drain the pipe, so that the parent can write its log line.
         let mut emptied = reader;
         let _ = std::io::Read::read(&mut emptied, &mut [0; 1 << 16]);
@@ -168,8 +168,8 @@ fn a_child_is_not_stuck_with_its_parents_log() {
 
 /// Threads wait for the module's locks while another one forks. No child may hang at such a lock.
 #[test]
-fn children_are_not_stuck_with_locks_that_threads_wait_for() {
-    let alone = Alone::with_token();
+fn forked_child_does_not_deadlock_on_contended_locks() {
+    let alone = ExclusiveFixture::with_token();
     let module = &alone.module;
     let done = AtomicBool::new(false);
     let stuck = std::thread::scope(|scope| {
@@ -181,7 +181,7 @@ fn children_are_not_stuck_with_locks_that_threads_wait_for() {
                 }
             });
         }
-        let stuck = (0..100).filter(|_| !begins_in_a_child(&alone)).count();
+        let stuck = (0..100).filter(|_| !can_initialize_in_child(&alone)).count();
         done.store(true, Ordering::Relaxed);
         stuck
     });
@@ -191,8 +191,8 @@ fn children_are_not_stuck_with_locks_that_threads_wait_for() {
 /// After a fork the module reopens the token's files. While they are missing, no new operation starts, but active ones
 /// continue. Once they are back, suspending the key ends those too.
 #[test]
-fn what_has_begun_goes_on_without_the_files() {
-    let alone = Alone::with_token();
+fn active_operation_continues_while_token_files_are_missing() {
+    let alone = ExclusiveFixture::with_token();
     let (module, session, other) =
         (&alone.module, alone.module.user(), alone.module.session(RW).expect("session"));
     let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"mac"), number(CKA_VALUE_LEN, 32)];
@@ -203,12 +203,12 @@ fn what_has_begun_goes_on_without_the_files() {
     };
     let part = || call!(module, C_SignUpdate, session, [7; 16].as_mut_ptr(), 16);
     assert_eq!((begin(session), part()), (CKR_OK, CKR_OK));
-    assert!(Child::start(|| true).ends_well());
+    assert!(ForkedChild::start(|| true).wait_for_success());
     let names = ["token.db", "token.db-wal", "token.db-shm"];
-    let away = alone.folder().join("away");
+    let away = alone.directory().join("away");
     std::fs::create_dir(&away).expect("folder");
     for name in names {
-        std::fs::rename(alone.folder().join(name), away.join(name)).expect(name);
+        std::fs::rename(alone.directory().join(name), away.join(name)).expect(name);
     }
     let until = Instant::now() + Duration::from_secs(20);
     while begin(other) == CKR_OK {
@@ -219,7 +219,7 @@ fn what_has_begun_goes_on_without_the_files() {
         assert_eq!(part(), CKR_OK);
     }
     for name in names {
-        std::fs::rename(away.join(name), alone.folder().join(name)).expect(name);
+        std::fs::rename(away.join(name), alone.directory().join(name)).expect(name);
     }
     let suspended = Command::new(tool_path())
         .args(["key", "suspend", "mac", "--config"])
@@ -235,7 +235,7 @@ fn what_has_begun_goes_on_without_the_files() {
 /// GnuTLS before 3.8 (p11tool, and Knot DNS on Debian 12) generates Ed25519 keys with the mechanism that signs.
 #[test]
 fn gnutls_makes_ed25519_keys_with_ckm_eddsa() {
-    let alone = Alone::with_token();
+    let alone = ExclusiveFixture::with_token();
     let module = &alone.module;
     let session = module.user();
     let mut info = CK_MECHANISM_INFO::default();

@@ -16,17 +16,17 @@ use std::ptr::null_mut;
 use std::sync::mpsc;
 
 /// A secret that the test knows. It is masked, so that the search does not find this copy.
-struct Masked {
+struct MaskedSecret {
     name: &'static str,
     bytes: Vec<u8>,
 }
 
 const MASK: u8 = 0xa5;
 
-fn masked(name: &'static str, plain: &mut [u8]) -> Masked {
+fn mask_secret(name: &'static str, plain: &mut [u8]) -> MaskedSecret {
     let bytes = plain.iter().map(|byte| byte ^ MASK).collect();
     wipe(plain);
-    Masked { name, bytes }
+    MaskedSecret { name, bytes }
 }
 
 fn wipe(plain: &mut [u8]) {
@@ -36,22 +36,22 @@ fn wipe(plain: &mut [u8]) {
     }
 }
 
-impl Masked {
-    fn plain(&self) -> Vec<u8> {
+impl MaskedSecret {
+    fn unmask(&self) -> Vec<u8> {
         self.bytes.iter().map(|byte| black_box(*byte) ^ MASK).collect()
     }
 
     /// Whether `memory` starts with the first 16 bytes of the secret, in either byte order.
-    fn is_at(&self, place: &[u8]) -> bool {
+    fn is_at(&self, memory: &[u8]) -> bool {
         let part = &self.bytes[..self.bytes.len().min(16)];
-        let Some(place) = place.get(..part.len()) else { return false };
+        let Some(memory) = memory.get(..part.len()) else { return false };
         let same = |(have, want): (&u8, &u8)| have ^ MASK == *want;
-        place.iter().zip(part).all(same) || place.iter().rev().zip(part).all(same)
+        memory.iter().zip(part).all(same) || memory.iter().rev().zip(part).all(same)
     }
 }
 
 /// The mappings that a core dump contains: those that can be written and are not marked `dd` (do not dump).
-fn dumped() -> Vec<(usize, usize, String)> {
+fn dumpable_mappings() -> Vec<(usize, usize, String)> {
     let maps = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
     let (mut found, mut range) = (Vec::new(), None);
     for line in maps.lines() {
@@ -70,7 +70,7 @@ fn dumped() -> Vec<(usize, usize, String)> {
 
 /// Allocates a scan buffer that is excluded from dumps. Otherwise each scan would find the copies made by the previous
 /// one.
-fn apart(length: usize) -> &'static mut [u8] {
+fn undumpable_buffer(length: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a fresh anonymous mapping, which is never unmapped.
     unsafe {
@@ -81,8 +81,8 @@ fn apart(length: usize) -> &'static mut [u8] {
 }
 
 /// The secrets that a dump would hold, with the mapping they are in.
-fn leaks(secrets: &[Masked]) -> Vec<String> {
-    const PIECE: usize = 1 << 20;
+fn find_leaks(secrets: &[MaskedSecret]) -> Vec<String> {
+    const CHUNK_SIZE: usize = 1 << 20;
     // The bytes that a secret may begin with, in either order. They let the search skip most of the memory.
     let mut first = [false; 256];
     for secret in secrets {
@@ -91,16 +91,16 @@ fn leaks(secrets: &[Masked]) -> Vec<String> {
         }
     }
     let mut memory = std::fs::File::open("/proc/self/mem").expect("mem");
-    let (mut found, room) = (BTreeMap::new(), apart(PIECE + 16));
-    for (start, end, name) in dumped() {
-        for at in (start..end).step_by(PIECE) {
-            let content = &mut room[..(PIECE + 16).min(end - at)];
+    let (mut found, room) = (BTreeMap::new(), undumpable_buffer(CHUNK_SIZE + 16));
+    for (start, end, name) in dumpable_mappings() {
+        for at in (start..end).step_by(CHUNK_SIZE) {
+            let content = &mut room[..(CHUNK_SIZE + 16).min(end - at)];
             memory.seek(SeekFrom::Start(at as u64)).expect("seek");
             if memory.read_exact(content).is_err() {
                 continue;
             }
             let likely =
-                content.iter().take(PIECE).enumerate().filter(|(_, byte)| first[usize::from(**byte)]);
+                content.iter().take(CHUNK_SIZE).enumerate().filter(|(_, byte)| first[usize::from(**byte)]);
             for (at, _) in likely {
                 for secret in secrets.iter().filter(|secret| secret.is_at(&content[at..])) {
                     *found.entry(format!("{} in {name}", secret.name)).or_insert(0) += 1;
@@ -117,13 +117,13 @@ fn read_masked(
     object: CK_OBJECT_HANDLE,
     kind: CK_ATTRIBUTE_TYPE,
     name: &'static str,
-) -> Masked {
+) -> MaskedSecret {
     let mut value = module.attribute(session, object, kind).expect("value");
-    masked(name, &mut value)
+    mask_secret(name, &mut value)
 }
 
 /// Signs or encrypts once, so that the key is parsed and cached, and leaves an operation running.
-fn work(module: &Module, session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) {
+fn use_key(module: &Module, session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) {
     let encrypts = matches!(kind, CKM_AES_CTR | CKM_AES_GCM | CKM_AES_CBC_PAD);
     let (mut data, mut out, mut length) = ([7; 32], vec![0; 5000], 5000);
     for last in [false, true] {
@@ -153,12 +153,14 @@ fn role_host() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     module.init_token(SO_PIN).expect("C_InitToken");
-    let pin =
-        masked("the PIN", &mut std::array::from_fn::<u8, 24, _>(|n| b'A' + (black_box(n) * 7 % 26) as u8));
+    let pin = mask_secret(
+        "the PIN",
+        &mut std::array::from_fn::<u8, 24, _>(|n| b'A' + (black_box(n) * 7 % 26) as u8),
+    );
     let session = module.session(RW).expect("session");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     for login in [false, true] {
-        let mut plain = pin.plain();
+        let mut plain = pin.unmask();
         if login {
             check(call!(module, C_Logout, session)).expect("logout");
             module.login(session, CKU_USER, &plain).expect("login");
@@ -204,7 +206,7 @@ fn role_host() {
     ];
     let use_all = || {
         for (kind, key) in running {
-            work(&module, module.session(RW).expect("session"), kind, key);
+            use_key(&module, module.session(RW).expect("session"), kind, key);
         }
     };
     use_all();
@@ -218,7 +220,7 @@ fn role_host() {
             end.recv().expect_err("an end");
         });
         uses.recv().expect("the second thread's work");
-        search(&module, &secrets);
+        report_leaks(&module, &secrets);
         drop(searched);
     });
     println!("searched");
@@ -226,14 +228,14 @@ fn role_host() {
 
 /// Prints the secrets that a dump would contain now, and after C_Finalize. Also checks that the scan finds a planted
 /// value.
-fn search(module: &Module, secrets: &[Masked]) {
-    let witness = masked("the witness", &mut b"a text that is there for sure".map(|byte| byte));
-    let plain = black_box(witness.plain());
-    assert!(!leaks(&[witness]).is_empty(), "the search finds nothing at all");
+fn report_leaks(module: &Module, secrets: &[MaskedSecret]) {
+    let witness = mask_secret("the witness", &mut b"a text that is there for sure".map(|byte| byte));
+    let plain = black_box(witness.unmask());
+    assert!(!find_leaks(&[witness]).is_empty(), "the search finds nothing at all");
     drop(plain);
-    let in_use = leaks(secrets);
+    let in_use = find_leaks(secrets);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let after = leaks(secrets);
+    let after = find_leaks(secrets);
     for (when, leaks) in [("in use", in_use), ("after C_Finalize", after)] {
         for leak in leaks {
             println!("leak {when}: {leak}");

@@ -1,57 +1,63 @@
 //! Tests ML-KEM through the C interface: sizes, shared secrets, errors, encapsulation templates and key rotation.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, Pair, bytes, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, no, number, template, yes};
 use pkcs11_tests::{call, fixture};
 use std::ptr::null_mut;
 
-fn bare(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 /// Generates a key pair whose private key can be read.
-fn open_pair(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> Pair {
+fn generate_readable_pair(
+    session: CK_SESSION_HANDLE,
+    kind: CK_MECHANISM_TYPE,
+    set: CK_ULONG,
+) -> KeyPairHandles {
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     fixture().module.generate_pair(session, kind, &[number(CKA_PARAMETER_SET, set)], &open).expect("pair")
 }
 
-fn read(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
+fn read_attribute(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
     fixture().module.attribute(session, object, kind).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"))
 }
 
 /// Parameter set, length of its public key, private key and ciphertext.
-const ML_KEM: [(CK_ULONG, usize, usize, usize); 3] = [
+const ML_KEM_SIZES: [(CK_ULONG, usize, usize, usize); 3] = [
     (CKP_ML_KEM_512, 800, 1632, 768),
     (CKP_ML_KEM_768, 1184, 2400, 1088),
     (CKP_ML_KEM_1024, 1568, 3168, 1568),
 ];
 
-fn open() -> Vec<Attribute> {
+fn readable_template() -> Vec<Attribute> {
     vec![no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]
 }
 
 #[test]
-fn shared_secrets() {
+fn encapsulation_and_decapsulation_agree() {
     let (module, session) = (&fixture().module, fixture().open());
     let mut info = CK_MECHANISM_INFO::default();
     assert_eq!(call!(module, C_GetMechanismInfo, 0, CKM_ML_KEM, &mut info), CKR_OK);
     assert_eq!((info.ulMinKeySize, info.ulMaxKeySize), (800, 1568));
     assert_eq!(info.flags, CKF_ENCAPSULATE | CKF_DECAPSULATE);
-    for (set, public, private, ciphertext_length) in ML_KEM {
-        let pair = open_pair(session, CKM_ML_KEM_KEY_PAIR_GEN, set);
-        assert_eq!(read(session, pair.public, CKA_VALUE).len(), public);
-        assert_eq!(read(session, pair.private, CKA_VALUE).len(), private);
-        assert_eq!(read(session, pair.private, CKA_SEED).len(), 64);
-        let (ciphertext, key) = module.encapsulate(session, pair.public, &open()).expect("encapsulate");
+    for (set, public, private, ciphertext_length) in ML_KEM_SIZES {
+        let pair = generate_readable_pair(session, CKM_ML_KEM_KEY_PAIR_GEN, set);
+        assert_eq!(read_attribute(session, pair.public, CKA_VALUE).len(), public);
+        assert_eq!(read_attribute(session, pair.private, CKA_VALUE).len(), private);
+        assert_eq!(read_attribute(session, pair.private, CKA_SEED).len(), 64);
+        let (ciphertext, key) =
+            module.encapsulate(session, pair.public, &readable_template()).expect("encapsulate");
         assert_eq!(ciphertext.len(), ciphertext_length);
-        let aes = [&open()[..], &[number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)]].concat();
+        let aes =
+            [&readable_template()[..], &[number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)]].concat();
         let back = module.decapsulate(session, pair.private, &aes, &ciphertext).expect("decapsulate");
-        assert_eq!(read(session, back, CKA_VALUE), read(session, key, CKA_VALUE));
-        assert_eq!(read(session, back, CKA_KEY_TYPE), CKK_AES.to_ne_bytes());
-        assert_eq!(read(session, key, CKA_KEY_TYPE), CKK_GENERIC_SECRET.to_ne_bytes());
+        assert_eq!(read_attribute(session, back, CKA_VALUE), read_attribute(session, key, CKA_VALUE));
+        assert_eq!(read_attribute(session, back, CKA_KEY_TYPE), CKK_AES.to_ne_bytes());
+        assert_eq!(read_attribute(session, key, CKA_KEY_TYPE), CKK_GENERIC_SECRET.to_ne_bytes());
         for key in [key, back] {
             for never in [CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
-                assert_eq!(read(session, key, never), [0], "{never:#x}");
+                assert_eq!(read_attribute(session, key, never), [0], "{never:#x}");
             }
         }
         // With an empty template, the key cannot be read.
@@ -60,22 +66,24 @@ fn shared_secrets() {
         // An altered ciphertext gives another key, and no error.
         let mut altered = ciphertext.clone();
         altered[7] ^= 1;
-        let other = module.decapsulate(session, pair.private, &open(), &altered).expect("implicit rejection");
-        assert_ne!(read(session, other, CKA_VALUE), read(session, key, CKA_VALUE));
-        let short = module.decapsulate(session, pair.private, &open(), &ciphertext[1..]);
+        let other = module
+            .decapsulate(session, pair.private, &readable_template(), &altered)
+            .expect("implicit rejection");
+        assert_ne!(read_attribute(session, other, CKA_VALUE), read_attribute(session, key, CKA_VALUE));
+        let short = module.decapsulate(session, pair.private, &readable_template(), &ciphertext[1..]);
         assert_eq!(short, Err(CKR_WRAPPED_KEY_LEN_RANGE));
     }
 }
 
 #[test]
-fn encapsulation_refuses_and_makes_nothing() {
+fn failed_encapsulation_creates_no_key() {
     let (module, session) = (&fixture().module, fixture().open());
-    let pair = module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768);
+    let pair = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768);
     let secrets = || module.find(session, &[number(CKA_CLASS, CKO_SECRET_KEY), bytes(CKA_LABEL, b"made")]);
     let label = [bytes(CKA_LABEL, b"made")];
     let mut list = template(&label);
     let mut encapsulate = |kind, public, out: *mut u8, length: &mut CK_ULONG, key: *mut CK_OBJECT_HANDLE| {
-        let (mechanism, start) = (&mut bare(kind), list.as_mut_ptr());
+        let (mechanism, start) = (&mut bare_mechanism(kind), list.as_mut_ptr());
         call!(module, C_EncapsulateKey, session, mechanism, public, start, 1, out, length, key)
     };
     let (mut out, mut length, mut key) = ([0; 2000], 0, 0);
@@ -116,7 +124,7 @@ fn encapsulation_refuses_and_makes_nothing() {
 }
 
 #[test]
-fn templates_are_imposed() {
+fn encapsulation_templates_are_enforced() {
     let (module, session) = (&fixture().module, fixture().open());
     let inner = [bytes(CKA_LABEL, b"imposed"), no(CKA_DERIVE)];
     let nested = |kind| {
@@ -131,12 +139,12 @@ fn templates_are_imposed() {
     let mut public = template(&set);
     public.push(nested(CKA_ENCAPSULATE_TEMPLATE));
     let mut private = vec![nested(CKA_DECAPSULATE_TEMPLATE)];
-    let mut pair = Pair { public: 0, private: 0 };
+    let mut pair = KeyPairHandles { public: 0, private: 0 };
     let code = call!(
         module,
         C_GenerateKeyPair,
         session,
-        &mut bare(CKM_ML_KEM_KEY_PAIR_GEN),
+        &mut bare_mechanism(CKM_ML_KEM_KEY_PAIR_GEN),
         public.as_mut_ptr(),
         2,
         private.as_mut_ptr(),
@@ -149,7 +157,7 @@ fn templates_are_imposed() {
     let back =
         module.decapsulate(session, pair.private, &[no(CKA_DERIVE)], &ciphertext).expect("decapsulate");
     for key in [key, back] {
-        assert_eq!(read(session, key, CKA_LABEL), b"imposed");
+        assert_eq!(read_attribute(session, key, CKA_LABEL), b"imposed");
     }
     let against = [yes(CKA_DERIVE)];
     assert_eq!(module.encapsulate(session, pair.public, &against).err(), Some(CKR_KEY_HANDLE_INVALID));
@@ -159,14 +167,15 @@ fn templates_are_imposed() {
 
 /// After `strongroom key rotate`, the retired version can still decapsulate, but cannot encapsulate.
 #[test]
-fn a_pair_gets_a_new_version() {
+fn retired_version_only_decapsulates() {
     let at = fixture();
     let (module, session) = (&at.module, at.open());
     let label = bytes(CKA_LABEL, b"rotating");
     let public = [number(CKA_PARAMETER_SET, CKP_ML_KEM_768), yes(CKA_TOKEN), label.clone()];
     let private = [yes(CKA_TOKEN), label.clone()];
     let old = module.generate_pair(session, CKM_ML_KEM_KEY_PAIR_GEN, &public, &private).expect("pair");
-    let (ciphertext, key) = module.encapsulate(session, old.public, &open()).expect("encapsulate");
+    let (ciphertext, key) =
+        module.encapsulate(session, old.public, &readable_template()).expect("encapsulate");
     let done = std::process::Command::new(pkcs11_tests::tool_path())
         .args(["key", "rotate", "rotating", "--retire-now", "--config"])
         .arg(&at.config)
@@ -174,13 +183,17 @@ fn a_pair_gets_a_new_version() {
         .output()
         .expect("strongroom");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    let back = module.decapsulate(session, old.private, &open(), &ciphertext).expect("decapsulate");
-    assert_eq!(read(session, back, CKA_VALUE), read(session, key, CKA_VALUE));
+    let back =
+        module.decapsulate(session, old.private, &readable_template(), &ciphertext).expect("decapsulate");
+    assert_eq!(read_attribute(session, back, CKA_VALUE), read_attribute(session, key, CKA_VALUE));
     assert_eq!(module.encapsulate(session, old.public, &[]).err(), Some(CKR_KEY_FUNCTION_NOT_PERMITTED));
     let new = |class| module.find(session, &[number(CKA_CLASS, class), label.clone()]).expect("find")[0];
-    let (ciphertext, key) =
-        module.encapsulate(session, new(CKO_PUBLIC_KEY), &open()).expect("encapsulate with the new one");
-    let back = module.decapsulate(session, new(CKO_PRIVATE_KEY), &open(), &ciphertext).expect("decapsulate");
-    assert_eq!(read(session, back, CKA_VALUE), read(session, key, CKA_VALUE));
-    assert_ne!(read(session, new(CKO_PRIVATE_KEY), CKA_ID), b"");
+    let (ciphertext, key) = module
+        .encapsulate(session, new(CKO_PUBLIC_KEY), &readable_template())
+        .expect("encapsulate with the new one");
+    let back = module
+        .decapsulate(session, new(CKO_PRIVATE_KEY), &readable_template(), &ciphertext)
+        .expect("decapsulate");
+    assert_eq!(read_attribute(session, back, CKA_VALUE), read_attribute(session, key, CKA_VALUE));
+    assert_ne!(read_attribute(session, new(CKO_PRIVATE_KEY), CKA_ID), b"");
 }

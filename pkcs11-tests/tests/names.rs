@@ -2,7 +2,7 @@
 //! correct, and nothing is partially stored.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::{PIN, RW, SO_PIN, call, check, tool_path};
 use std::ffi::{OsStr, OsString};
@@ -12,7 +12,7 @@ use std::process::{Command, Output};
 
 /// Names that are refused. Only ASCII letters, digits and `. _ - @` are allowed, because other characters can look
 /// like them.
-const REFUSED: &[&str] = &[
+const INVALID_NAMES: &[&str] = &[
     "",
     " ",
     "al ice",
@@ -35,23 +35,23 @@ const REFUSED: &[&str] = &[
     "stra\u{df}e",
 ];
 
-fn strongroom(at: &Alone, arguments: &[&OsStr]) -> Output {
+fn strongroom(at: &ExclusiveFixture, arguments: &[&OsStr]) -> Output {
     let mut command = Command::new(tool_path());
     command.args(arguments).arg("--config").arg(&at.config);
     command.env("STRONGROOM_OFFICER_PASSWORD", OsStr::from_bytes(SO_PIN));
     command.env("STRONGROOM_PASSWORD", OsStr::from_bytes(PIN)).output().expect("strongroom")
 }
 
-fn words(text: &[&str]) -> Vec<OsString> {
+fn os_strings(text: &[&str]) -> Vec<OsString> {
     text.iter().map(OsString::from).collect()
 }
 
-fn run(at: &Alone, arguments: &[&str]) -> Output {
-    let arguments = words(arguments);
+fn run(at: &ExclusiveFixture, arguments: &[&str]) -> Output {
+    let arguments = os_strings(arguments);
     strongroom(at, &arguments.iter().map(OsString::as_os_str).collect::<Vec<_>>())
 }
 
-fn names(at: &Alone) -> Vec<String> {
+fn user_names(at: &ExclusiveFixture) -> Vec<String> {
     let list = run(at, &["user", "list", "--json"]);
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).expect("JSON");
     let rows = list["data"]["users"].as_array().expect("users");
@@ -59,17 +59,20 @@ fn names(at: &Alone) -> Vec<String> {
 }
 
 #[test]
-fn odd_names_are_refused_everywhere() {
-    let at = Alone::with_token();
+fn invalid_user_names_are_rejected_everywhere() {
+    let at = ExclusiveFixture::with_token();
     let module = &at.module;
-    let before = names(&at);
+    let before = user_names(&at);
     let (longest, longer) = ("n".repeat(64), "n".repeat(65));
     let bytes_256 = "n".repeat(256);
-    for name in REFUSED.iter().copied().chain([&*longer, &*bytes_256]) {
+    for name in INVALID_NAMES.iter().copied().chain([&*longer, &*bytes_256]) {
         let made = run(&at, &["user", "create", name]);
         let said = String::from_utf8_lossy(&made.stderr).into_owned();
         assert_eq!(made.status.code(), Some(1), "{name:?}: {said}");
-        assert!(said.contains("a user's name must be 1 to 64 letters, digits and . _ - @"), "{name:?}: {said}");
+        assert!(
+            said.contains("a user's name must be 1 to 64 letters, digits and . _ - @"),
+            "{name:?}: {said}"
+        );
         assert!(!said.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} steers the terminal");
         // The name is refused for the acting user, for a user to change, and for one to share with.
         for arguments in [
@@ -100,14 +103,14 @@ fn odd_names_are_refused_everywhere() {
             module.login(session, CKU_USER, &pin).unwrap_or_else(|code| panic!("{name:?}: {code:x}"));
         }
         check(call!(module, C_CloseSession, session)).expect("close");
-        assert_eq!(names(&at), before, "{name:?}");
+        assert_eq!(user_names(&at), before, "{name:?}");
     }
     // Bytes that are not text.
     let session = module.session(RW).expect("session");
     assert_eq!(module.login_user(session, CKU_USER, b"user\xff", PIN), Err(CKR_PIN_INCORRECT));
     let bytes = [OsStr::new("user"), OsStr::new("create"), OsStr::from_bytes(b"user\xff")];
     assert_eq!(strongroom(&at, &bytes).status.code(), Some(2));
-    assert_eq!(names(&at), before);
+    assert_eq!(user_names(&at), before);
     // Allowed names: the longest one, and two that differ only in case.
     for name in [&*longest, "A", "a", "_-.@", "0"] {
         let made = run(&at, &["user", "create", name]);
@@ -115,14 +118,14 @@ fn odd_names_are_refused_everywhere() {
         module.login_user(session, CKU_USER, name.as_bytes(), PIN).expect(name);
         check(call!(module, C_Logout, session)).expect("logout");
     }
-    assert_eq!(names(&at).len(), before.len() + 5);
+    assert_eq!(user_names(&at).len(), before.len() + 5);
     assert!(run(&at, &["verify"]).status.success());
 }
 
 /// Applications may give keys labels that cannot be typed, and labels of any length.
 #[test]
 fn odd_labels_of_keys_can_be_named_and_shown() {
-    let at = Alone::with_token();
+    let at = ExclusiveFixture::with_token();
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("login");
     for label in [&b"seal\0\0"[..], b"other", &[b'l'; 3000]] {
@@ -145,11 +148,11 @@ fn odd_labels_of_keys_can_be_named_and_shown() {
 
 /// The default names in the configuration become users, so the same rule holds for them.
 #[test]
-fn odd_default_names_make_nobody() {
+fn invalid_default_names_create_no_user() {
     for (option, name) in
         [("default_officer", "a:b"), ("default_officer", "appliance"), ("default_user", "\u{e9}")]
     {
-        let at = Alone::new();
+        let at = ExclusiveFixture::new();
         let text = std::fs::read_to_string(&at.config).expect("configuration");
         let text = text.replacen("id = 0\n", &format!("id = 0\n{option} = \"{name}\"\n"), 1);
         std::fs::write(&at.config, text).expect("configuration");
@@ -157,19 +160,19 @@ fn odd_default_names_make_nobody() {
         let made = at.module.init_token(SO_PIN);
         if option == "default_officer" {
             assert_eq!(made, Err(CKR_ARGUMENTS_BAD), "{name}");
-            assert!(!at.folder().join("token.db").exists(), "{name}");
+            assert!(!at.directory().join("token.db").exists(), "{name}");
             continue;
         }
         made.expect("C_InitToken");
         let session = at.module.session(RW).expect("session");
         at.module.login(session, CKU_SO, SO_PIN).expect("SO login");
         assert_eq!(at.module.init_pin(session, PIN), Err(CKR_ARGUMENTS_BAD));
-        assert_eq!(names(&at), ["appliance", "so"]);
+        assert_eq!(user_names(&at), ["appliance", "so"]);
     }
 }
 
 /// Passwords, and whether their length is allowed.
-fn passwords() -> Vec<(Vec<u8>, bool)> {
+fn sample_passwords() -> Vec<(Vec<u8>, bool)> {
     let mut all = vec![
         (b"".to_vec(), false),
         (b"abc".to_vec(), false),
@@ -193,8 +196,8 @@ fn passwords() -> Vec<(Vec<u8>, bool)> {
 }
 
 #[test]
-fn odd_passwords_work_or_are_refused_whole() {
-    let at = Alone::with_token();
+fn unusual_passwords_are_accepted_or_rejected_atomically() {
+    let at = ExclusiveFixture::with_token();
     let module = &at.module;
     let session = module.session(RW).expect("session");
     let login = |pin: &[u8]| {
@@ -205,7 +208,7 @@ fn odd_passwords_work_or_are_refused_whole() {
         done
     };
     let mut present = PIN.to_vec();
-    for (password, fine) in passwords() {
+    for (password, fine) in sample_passwords() {
         let shown = String::from_utf8_lossy(&password[..password.len().min(20)]).into_owned();
         let named = [b"user:", &password[..]].concat();
         let expected = if fine { Ok(()) } else { Err(CKR_PIN_LEN_RANGE) };
@@ -242,24 +245,24 @@ fn odd_passwords_work_or_are_refused_whole() {
     }
     // The officer's own password. The rule for a new token is the same.
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    for (password, fine) in passwords().iter().filter(|(_, fine)| !fine) {
+    for (password, fine) in sample_passwords().iter().filter(|(_, fine)| !fine) {
         assert_eq!(module.set_pin(session, SO_PIN, password), Err(CKR_PIN_LEN_RANGE), "{fine}");
     }
     check(call!(module, C_CloseSession, session)).expect("close");
     assert_eq!(module.init_token(b"not the officer's"), Err(CKR_PIN_INCORRECT));
-    assert_eq!(names(&at), ["appliance", "so", "user"]);
+    assert_eq!(user_names(&at), ["appliance", "so", "user"]);
 }
 
 #[test]
-fn odd_passwords_by_the_command() {
-    let at = Alone::with_token();
-    let file = at.folder().join("password");
+fn unusual_passwords_work_through_the_cli() {
+    let at = ExclusiveFixture::with_token();
+    let file = at.directory().join("password");
     let with = |arguments: &[&str], option: &str, file: &Path| {
-        let mut all = words(arguments);
+        let mut all = os_strings(arguments);
         all.extend([OsString::from(option), file.as_os_str().to_owned()]);
         strongroom(&at, &all.iter().map(OsString::as_os_str).collect::<Vec<_>>())
     };
-    for (number, (password, fine)) in passwords().into_iter().enumerate() {
+    for (number, (password, fine)) in sample_passwords().into_iter().enumerate() {
         std::fs::write(&file, &password).expect("password");
         let name = format!("user-{number}");
         let made = with(&["user", "create", &name], "--new-password-file", &file);
@@ -272,7 +275,7 @@ fn odd_passwords_by_the_command() {
                 "A password must have 4 to 255 bytes; nothing was changed."
             };
             assert!(said.contains(why), "{said}");
-            assert!(!names(&at).contains(&name));
+            assert!(!user_names(&at).contains(&name));
             continue;
         }
         // The same file logs in through the CLI, and the same bytes log in through the module. Trailing newlines in a

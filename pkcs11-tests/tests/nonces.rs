@@ -2,12 +2,12 @@
 //! concurrent processes and threads. Every API that generates a nonce is covered.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::exclusive::ExclusiveFixture;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::{Module, RW, allow, call, check};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,21 +16,21 @@ use std::ptr::{from_mut, null_mut};
 type Nonce = [u8; 12];
 
 /// The number of nonces that one batch generates with each encryption API. Each wrapping API generates a tenth as many.
-const EACH: usize = 200;
+const NONCES_PER_API: usize = 200;
 
 /// A session that uses the key.
-struct Maker<'a> {
+struct NonceGenerator<'a> {
     module: &'a Module,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
 }
 
-impl<'a> Maker<'a> {
+impl<'a> NonceGenerator<'a> {
     /// The user must be logged in.
-    fn new(module: &'a Module) -> Maker<'a> {
+    fn new(module: &'a Module) -> NonceGenerator<'a> {
         let session = module.session(RW).expect("session");
         let found = module.find(session, &[bytes(CKA_LABEL, b"the key")]).expect("find");
-        Maker { module, session, key: found[0] }
+        NonceGenerator { module, session, key: found[0] }
     }
 
     /// C_Encrypt of a few bytes, one-shot.
@@ -43,7 +43,7 @@ impl<'a> Maker<'a> {
     }
 
     /// With `token_ivs`, the generated nonce overwrites an all-zero IV.
-    fn written_back(&self) -> Nonce {
+    fn from_zero_iv(&self) -> Nonce {
         let mut iv = [0; 12];
         let (place, none) = (iv.as_mut_ptr(), null_mut());
         let mut gcm =
@@ -57,12 +57,12 @@ impl<'a> Maker<'a> {
     }
 
     /// CloudHSM's mechanism puts the nonce in front of the ciphertext.
-    fn in_front(&self) -> Nonce {
+    fn from_ciphertext_prefix(&self) -> Nonce {
         self.encrypt(&mut mechanism(CLOUDHSM_AES_GCM))[..12].try_into().expect("12 bytes")
     }
 
     /// CloudHSM's mechanism puts the nonce in front of a wrapped key as well. The key wraps itself here.
-    fn in_front_of_a_key(&self) -> Nonce {
+    fn from_wrapped_key_prefix(&self) -> Nonce {
         let (mut out, mut length, mut with) = ([0; 64], 64, mechanism(CLOUDHSM_AES_GCM));
         let (key, target) = (self.key, out.as_mut_ptr());
         check(call!(self.module, C_WrapKey, self.session, &mut with, key, key, target, &mut length))
@@ -71,7 +71,10 @@ impl<'a> Maker<'a> {
     }
 
     /// Makes a call with a message's parameter, and returns the nonce that the call wrote into it.
-    fn of_message(generator: CK_GENERATOR_FUNCTION, run: impl FnOnce(&mut CK_MECHANISM) -> CK_RV) -> Nonce {
+    fn capture_nonce(
+        generator: CK_GENERATOR_FUNCTION,
+        run: impl FnOnce(&mut CK_MECHANISM) -> CK_RV,
+    ) -> Nonce {
         let (mut nonce, mut tag) = ([0; 12], [0; 16]);
         let mut gcm = CK_GCM_MESSAGE_PARAMS {
             pIv: nonce.as_mut_ptr(),
@@ -88,11 +91,11 @@ impl<'a> Maker<'a> {
     }
 
     /// Generates a nonce with C_EncryptMessage, in a separate message-based operation.
-    fn message(&self, generator: CK_GENERATOR_FUNCTION) -> Nonce {
+    fn from_message(&self, generator: CK_GENERATOR_FUNCTION) -> Nonce {
         let (module, session) = (self.module, self.session);
         let mut plain = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
         check(call!(module, C_MessageEncryptInit, session, &mut plain, self.key)).expect("init");
-        let nonce = Self::of_message(generator, |with| {
+        let nonce = Self::capture_nonce(generator, |with| {
             let (mut data, mut out, mut length) = ([1; 8], [0; 8], 8);
             let (parameter, size, none) = (with.pParameter, with.ulParameterLen, null_mut());
             let (data, target) = (data.as_mut_ptr(), out.as_mut_ptr());
@@ -103,38 +106,38 @@ impl<'a> Maker<'a> {
     }
 
     /// Generates a nonce with C_WrapKeyAuthenticated.
-    fn wrapped(&self) -> Nonce {
-        Self::of_message(CKG_GENERATE, |with| {
+    fn from_authenticated_wrap(&self) -> Nonce {
+        Self::capture_nonce(CKG_GENERATE, |with| {
             let (mut out, mut length, none, key) = ([0; 64], 64, null_mut(), self.key);
             let (module, session, target) = (self.module, self.session, out.as_mut_ptr());
             call!(module, C_WrapKeyAuthenticated, session, with, key, key, none, 0, target, &mut length)
         })
     }
 
-    fn make(&self) -> Vec<Nonce> {
+    fn generate_batch(&self) -> Vec<Nonce> {
         let mut made = Vec::new();
-        for round in 0..EACH {
-            made.extend([CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.message(generator)));
-            made.extend([self.written_back(), self.in_front()]);
+        for round in 0..NONCES_PER_API {
+            made.extend([CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.from_message(generator)));
+            made.extend([self.from_zero_iv(), self.from_ciphertext_prefix()]);
             // Each of these calls is written into the audit log, and so waits for the disk.
             if round % 10 == 0 {
-                made.extend([self.in_front_of_a_key(), self.wrapped()]);
+                made.extend([self.from_wrapped_key_prefix(), self.from_authenticated_wrap()]);
             }
         }
         made
     }
 
     /// Writes the nonces into a file for the other process.
-    fn make_into(&self, file: &Path) {
-        std::fs::write(file, self.make().concat()).expect("nonces");
+    fn write_batch(&self, file: &Path) {
+        std::fs::write(file, self.generate_batch().concat()).expect("nonces");
     }
 }
 
 /// All nonces so far.
 #[derive(Default)]
-struct Seen(BTreeSet<Nonce>);
+struct SeenNonces(BTreeSet<Nonce>);
 
-impl Seen {
+impl SeenNonces {
     fn add(&mut self, made: Vec<Nonce>, who: &str) {
         assert!(!made.is_empty());
         for nonce in made {
@@ -148,15 +151,15 @@ impl Seen {
     }
 }
 
-fn token() -> Alone {
-    let at = Alone::new();
+fn create_token() -> ExclusiveFixture {
+    let at = ExclusiveFixture::new();
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     let text = text.replace("[slot.kdf]", "token_ivs = true\n[slot.kdf]");
     std::fs::write(&at.config, text).expect("configuration");
     // These switches let one key do everything, including wrapping itself.
     allow(&at.config, &["wrap_and_decrypt", "wrap_wrapping_keys", "foreign_wrapping_keys"]);
     at.module.initialize(&at.config).expect("C_Initialize");
-    at.module.make_token();
+    at.module.create_token();
     let session = at.module.user();
     let uses = [CKA_TOKEN, CKA_ENCRYPT, CKA_WRAP, CKA_EXTRACTABLE].map(yes);
     let key = [&[number(CKA_VALUE_LEN, 32), bytes(CKA_LABEL, b"the key")], &uses[..]].concat();
@@ -171,52 +174,52 @@ fn role_maker() {
     let module = Module::load();
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
     module.user();
-    let maker = Maker::new(&module);
-    play(|_, file| {
-        maker.make_into(Path::new(file));
+    let maker = NonceGenerator::new(&module);
+    serve_requests(|_, file| {
+        maker.write_batch(Path::new(file));
         "made".to_owned()
     });
 }
 
 #[test]
-fn none_repeats() {
-    let (at, mut seen) = (token(), Seen::default());
-    let (module, file) = (&at.module, |name: &str| at.folder().join(name));
-    seen.add(Maker::new(module).make(), "the beginning");
-    at.again();
+fn generated_nonces_never_repeat() {
+    let (at, mut seen) = (create_token(), SeenNonces::default());
+    let (module, file) = (&at.module, |name: &str| at.directory().join(name));
+    seen.add(NonceGenerator::new(module).generate_batch(), "the beginning");
+    at.reinitialize();
     module.user();
-    let maker = Maker::new(module);
-    seen.add(maker.make(), "after a restart");
+    let maker = NonceGenerator::new(module);
+    seen.add(maker.generate_batch(), "after a restart");
 
     // One child uses its parent's sessions, another calls C_Initialize.
-    let heir = Child::start(|| {
-        maker.make_into(&file("heir"));
+    let heir = ForkedChild::start(|| {
+        maker.write_batch(&file("heir"));
         true
     });
-    seen.add(maker.make(), "the parent");
-    assert!(heir.ends_well());
+    seen.add(maker.generate_batch(), "the parent");
+    assert!(heir.wait_for_success());
     seen.add_file(&file("heir"), "the child that inherits");
-    let own = Child::start(|| {
+    let own = ForkedChild::start(|| {
         module.initialize(&at.config).expect("C_Initialize");
         module.user();
-        Maker::new(module).make_into(&file("own"));
+        NonceGenerator::new(module).write_batch(&file("own"));
         true
     });
-    seen.add(maker.make(), "the parent again");
-    assert!(own.ends_well());
+    seen.add(maker.generate_batch(), "the parent again");
+    assert!(own.wait_for_success());
     seen.add_file(&file("own"), "the child that begins anew");
 
     let mut others = ["one", "other"].map(|name| (name, Role::start(&at.config, "role_maker")));
-    others.iter_mut().for_each(|(name, role)| role.begin(&format!("make {}", file(name).display())));
+    others.iter_mut().for_each(|(name, role)| role.send(&format!("make {}", file(name).display())));
     let threads: Vec<_> = std::thread::scope(|scope| {
-        let threads = [(); 4].map(|()| scope.spawn(|| Maker::new(module).make()));
+        let threads = [(); 4].map(|()| scope.spawn(|| NonceGenerator::new(module).generate_batch()));
         threads.map(|thread| thread.join().expect("a thread")).into()
     });
     threads.into_iter().for_each(|made| seen.add(made, "a thread"));
     for (name, mut role) in others {
-        assert_eq!(role.answer(), "made");
-        role.end();
+        assert_eq!(role.read_response(), "made");
+        role.finish();
         seen.add_file(&file(name), "another process");
     }
-    assert_eq!(seen.0.len(), 12 * (4 * EACH + 2 * EACH / 10));
+    assert_eq!(seen.0.len(), 12 * (4 * NONCES_PER_API + 2 * NONCES_PER_API / 10));
 }

@@ -7,7 +7,7 @@ use pkcs11_tests::{RW, call, check, fixture};
 use std::ptr::null_mut;
 
 #[test]
-fn tables_are_exact_and_full() {
+fn function_tables_are_complete_and_consistent() {
     let module = &fixture().module;
     let (mut list, mut count) = ([CK_INTERFACE::default(); 4], 4);
     assert_eq!(call!(module, C_GetInterfaceList, list.as_mut_ptr(), &mut count), CKR_OK);
@@ -46,7 +46,7 @@ fn tables_are_exact_and_full() {
 
 /// This token has no asynchronous calls: each is finished when it returns.
 #[test]
-fn nothing_is_ever_under_way() {
+fn async_operations_are_not_supported() {
     let (at, session) = (fixture(), fixture().open());
     let (module, mut opened, name) = (&at.module, 0, c"C_Sign".as_ptr().cast_mut().cast());
     let asked = call!(module, C_OpenSession, 0, RW | CKF_ASYNC_SESSION, null_mut(), None, &mut opened);
@@ -90,7 +90,7 @@ fn no_validation_is_claimed() {
 }
 
 #[test]
-fn every_class_legal_attribute_answers() {
+fn every_attribute_of_the_class_is_readable() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let pair = module.ec(session, P256);
@@ -227,7 +227,7 @@ fn objects_are_found_changed_copied_and_destroyed() {
 
 /// Applications written for AWS CloudHSM count the matches before they allocate a buffer for the handles.
 #[test]
-fn matches_are_counted_without_being_taken() {
+fn null_buffer_counts_matches_without_consuming_them() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let label = [bytes(CKA_LABEL, b"one of five")];
@@ -296,7 +296,7 @@ fn templates_are_checked() {
 }
 
 #[test]
-fn nothing_gets_looser_by_copying_or_guessing() {
+fn copying_or_guessing_cannot_weaken_a_key() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let value = [9; 16];
@@ -342,7 +342,7 @@ fn nothing_gets_looser_by_copying_or_guessing() {
 /// Some applications do the context-specific login before C_Sign, others only after CKR_USER_NOT_LOGGED_IN. Of the
 /// latter, some restart the operation and some continue it.
 #[test]
-fn a_context_login_comes_before_or_after_the_refusal() {
+fn context_login_works_before_or_after_a_rejected_sign() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let public = [bytes(CKA_EC_PARAMS, P256)];

@@ -15,13 +15,13 @@ mod sandbox;
 #[path = "options/tree.rs"]
 mod tree;
 
-use cases::{Case, Expectation, Needs, Trial};
-use sandbox::{Run, Sandbox};
+use cases::{Case, Expectation, OptionTrial, Requirement};
+use sandbox::{Sandbox, ScriptOutput};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// The options of every command, which [`Checker::check_global_options`] tries.
+/// The options of every command, which [`CaseChecker::check_global_options`] tries.
 const GLOBAL_OPTIONS: [&str; 10] = [
     "--config",
     "--durability",
@@ -35,7 +35,7 @@ const GLOBAL_OPTIONS: [&str; 10] = [
     "--user",
 ];
 
-fn assert_no_faults(faults: &[String]) {
+fn assert_no_failures(faults: &[String]) {
     assert!(faults.is_empty(), "{} faults:\n\n{}", faults.len(), faults.join("\n\n"));
 }
 
@@ -49,15 +49,15 @@ fn every_command_and_option_has_a_case() {
         if own.is_empty() {
             faults.push(format!("`{command}` has no case in options/cases.txt"));
         }
-        let tried: BTreeSet<_> = own.iter().flat_map(|case| &case.trials).map(Trial::option).collect();
+        let tried: BTreeSet<_> = own.iter().flat_map(|case| &case.trials).map(OptionTrial::option).collect();
         let untried = options.iter().filter(|option| !tried.contains(option.as_str()));
         faults.extend(untried.map(|option| format!("`{command} {option}` has no case in options/cases.txt")));
     }
-    assert_no_faults(&faults);
+    assert_no_failures(&faults);
 }
 
 #[test]
-fn no_option_is_ignored_and_the_advice_of_each_run_parses() {
+fn no_option_is_ignored_and_suggested_commands_parse() {
     let mut commands = BTreeSet::new();
     let cases = cases::all().into_iter().map(|case| (commands.insert(case.command()), case));
     let only = std::env::var("OPTIONS_CASES").unwrap_or_default();
@@ -69,7 +69,7 @@ fn no_option_is_ignored_and_the_advice_of_each_run_parses() {
         for _ in 0..6 {
             scope.spawn(|| {
                 while let Some((is_first, case)) = next() {
-                    let mut checker = Checker::new(case);
+                    let mut checker = CaseChecker::new(case);
                     checker.check(*is_first);
                     let (faults, advice) = &mut *results.lock().expect("results");
                     faults.append(&mut checker.faults);
@@ -80,12 +80,12 @@ fn no_option_is_ignored_and_the_advice_of_each_run_parses() {
     });
     let (mut faults, advice) = results.into_inner().expect("results");
     assert!(advice.len() > 20 || !only.is_empty(), "too little advice was found: {advice:?}");
-    faults.extend(advice::faults(&advice));
-    assert_no_faults(&faults);
+    faults.extend(advice::parse_failures(&advice));
+    assert_no_failures(&faults);
 }
 
 /// Runs one case, each time from the same state.
-struct Checker<'a> {
+struct CaseChecker<'a> {
     case: &'a Case,
     start: Sandbox,
     faults: Vec<String>,
@@ -93,28 +93,28 @@ struct Checker<'a> {
     advice: BTreeSet<String>,
 }
 
-impl<'a> Checker<'a> {
-    fn new(case: &'a Case) -> Checker<'a> {
+impl<'a> CaseChecker<'a> {
+    fn new(case: &'a Case) -> CaseChecker<'a> {
         let (start, mut faults) = (sandbox::fixture().copy(), Vec::new());
         if let Some(run) = case.before.as_ref().map(|script| start.run(script)).filter(|run| !run.succeeded) {
             faults.push(format!("`{}`: its preparation failed\n{}", case.line, run.text()));
         }
-        Checker { case, start, faults, advice: BTreeSet::new() }
+        CaseChecker { case, start, faults, advice: BTreeSet::new() }
     }
 
     /// Runs the command on a copy of the starting state. `global` goes before `line`.
-    fn run(&mut self, global: &str, line: &str, then: Option<&str>) -> Run {
+    fn run(&mut self, global: &str, line: &str, then: Option<&str>) -> ScriptOutput {
         let command = format!("{} strongroom {global} {line}", self.case.prefix);
         let script = match then {
             Some(then) => format!("{command}\nstatus=$?\n{{ {then}\n}} 2>&1\nexit $status"),
             None => command,
         };
         let run = self.start.copy().run(&script);
-        self.advice.extend(advice::in_output(&run.text()));
+        self.advice.extend(advice::extract_command_lines(&run.text()));
         run
     }
 
-    fn expect(&mut self, holds: bool, options: &str, expectation: &str, run: &Run) {
+    fn expect(&mut self, holds: bool, options: &str, expectation: &str, run: &ScriptOutput) {
         if !holds {
             let text: String = run.text().chars().take(600).collect();
             self.faults.push(format!("`{}` with `{options}` must {expectation}\n{text}", self.case.line));
@@ -132,13 +132,13 @@ impl<'a> Checker<'a> {
             // Otherwise any option would seem to have an effect.
             let again = self.run("", line, then.as_deref());
             let expectation =
-                format!("give the same result twice, and first gave\n{}\n", baseline.observed());
-            self.expect(again.observed() == baseline.observed(), "", &expectation, &again);
+                format!("give the same result twice, and first gave\n{}\n", baseline.normalized());
+            self.expect(again.normalized() == baseline.normalized(), "", &expectation, &again);
         }
         trials.iter().for_each(|trial| self.check_trial(trial, &baseline));
         if is_first_of_command {
             self.expect(
-                baseline.succeeded || self.case.fails || *needs == Needs::More,
+                baseline.succeeded || self.case.fails || *needs == Requirement::ExternalResource,
                 "",
                 "succeed",
                 &baseline,
@@ -147,7 +147,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn check_trial(&mut self, trial: &Trial, baseline: &Run) {
+    fn check_trial(&mut self, trial: &OptionTrial, baseline: &ScriptOutput) {
         let (option, words) = (trial.option(), &trial.words);
         if let Expectation::TestedIn(file) = &trial.expectation {
             let source =
@@ -161,7 +161,7 @@ impl<'a> Checker<'a> {
         }
         let then = self.case.then.as_deref();
         let run = self.run("", &trial.applied_to(self.case), then);
-        let (is_same, warns) = (run.observed() == baseline.observed(), run.warns_of(option));
+        let (is_same, warns) = (run.normalized() == baseline.normalized(), run.warns_of(option));
         let (holds, expectation) = match trial.expectation {
             Expectation::Effect => (run.succeeded && !is_same && !warns, "succeed with another result"),
             Expectation::Refusal => (baseline.succeeded && !run.succeeded, "fail, and succeed without it"),
@@ -176,36 +176,36 @@ impl<'a> Checker<'a> {
     /// Each global option must take effect where the command uses it, and be harmless elsewhere, because wrapper
     /// scripts pass the same options to every command. `--role` and the file descriptor options share their code with
     /// `--user` and the password files, and have separate cases.
-    fn check_global_options(&mut self, baseline: &Run) {
+    fn check_global_options(&mut self, baseline: &ScriptOutput) {
         let Case { line, prefix, needs, has_no_json, .. } = self.case;
         let mut harmless = String::new();
         // These runs fail before they change anything, so they can share a copy.
         let copy = self.start.copy();
         for (options, is_needed, evidence) in [
-            ("--config absent.toml", *needs != Needs::Nothing, "absent.toml"),
-            ("--slot 77", *needs >= Needs::Slot, "77"),
-            ("--user nobody-here", *needs == Needs::Login, "nobody-here"),
+            ("--config absent.toml", *needs != Requirement::Nothing, "absent.toml"),
+            ("--slot 77", *needs >= Requirement::Slot, "77"),
+            ("--user nobody-here", *needs == Requirement::Login, "nobody-here"),
             (
                 "--password-file absent.pw --officer-password-file absent.pw",
-                *needs == Needs::Login,
+                *needs == Requirement::Login,
                 "absent.pw",
             ),
         ] {
             if is_needed {
                 let run = copy.run(&format!("{prefix} strongroom {options} {line}"));
-                self.advice.extend(advice::in_output(&run.text()));
+                self.advice.extend(advice::extract_command_lines(&run.text()));
                 self.expect(
                     !run.succeeded && run.text().contains(evidence),
                     options,
                     "fail, and name the value",
                     &run,
                 );
-            } else if *needs != Needs::More {
+            } else if *needs != Requirement::ExternalResource {
                 harmless += &format!(" {options}");
             }
         }
         let options = match needs {
-            Needs::Login => "--json --config config.toml --slot 0 --durability quorum".to_owned(),
+            Requirement::Login => "--json --config config.toml --slot 0 --durability quorum".to_owned(),
             _ => format!("--json{harmless}"),
         };
         let run = self.run(&options, line, None);
@@ -219,7 +219,7 @@ impl<'a> Checker<'a> {
                 &run,
             );
             self.expect(
-                *needs != Needs::Login || run.warns_of("--durability"),
+                *needs != Requirement::Login || run.warns_of("--durability"),
                 &options,
                 "warn outside a cluster",
                 &run,

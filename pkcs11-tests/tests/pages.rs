@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const NOT_OURS: [&str; 4] = ["target", ".git", "released", "vectors"];
+const SKIPPED_DIRECTORIES: [&str; 4] = ["target", ".git", "released", "vectors"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository")
@@ -13,12 +13,12 @@ fn root() -> &'static Path {
 
 /// Returns the path and text of every project file whose name ends with `ending`.
 fn files(ending: &str) -> Vec<(PathBuf, String)> {
-    fn walk(folder: &Path, ending: &str, found: &mut Vec<(PathBuf, String)>) {
-        for entry in fs::read_dir(folder).expect("a folder") {
+    fn walk(directory: &Path, ending: &str, found: &mut Vec<(PathBuf, String)>) {
+        for entry in fs::read_dir(directory).expect("a folder") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if path.is_dir() {
-                if !NOT_OURS.contains(&&*name) {
+                if !SKIPPED_DIRECTORIES.contains(&&*name) {
                     walk(&path, ending, found);
                 }
             } else if name.ends_with(ending) {
@@ -48,17 +48,17 @@ fn headings(page: &Path) -> Vec<String> {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn markdown_links_resolve() {
     let mut links = 0;
     for (page, text) in files(".md") {
-        let folder = page.parent().expect("a folder");
+        let directory = page.parent().expect("a folder");
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if link.contains("://") || link.contains(char::is_whitespace) {
                 continue;
             }
             links += 1;
             let (path, part) = link.split_once('#').unwrap_or((link, ""));
-            let target = if path.is_empty() { page.clone() } else { folder.join(path) };
+            let target = if path.is_empty() { page.clone() } else { directory.join(path) };
             assert!(target.exists(), "{}: {link} is not there", page.display());
             let is_there = || headings(&target).iter().any(|heading| anchor(heading) == part);
             assert!(part.is_empty() || is_there(), "{}: {link} has no such heading", page.display());
@@ -69,13 +69,13 @@ fn links_lead_somewhere() {
 
 /// Comments and messages refer to pages as `docs/page.md`, or `docs/page.md, "Heading"`.
 #[test]
-fn pages_that_the_code_names_are_there() {
+fn pages_referenced_in_code_exist() {
     let mut named = 0;
-    let is_of_a_path = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+    let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
     for (file, text) in [".rs", ".sh", "run", ".toml"].iter().flat_map(|ending| files(ending)) {
         let text = text.replace("\n//! ", " ").replace("\n/// ", " ");
         for (end, _) in text.match_indices(".md") {
-            let begin = text[..end].rfind(|c| !is_of_a_path(c)).map_or(0, |before| before + 1);
+            let begin = text[..end].rfind(|c| !is_path_char(c)).map_or(0, |before| before + 1);
             let (name, rest) = (&text[begin..end + 3], &text[end + 3..]);
             let known = name.starts_with("docs/") || ["README.md", "ARCHITECTURE.md"].contains(&name);
             if !known || file.ends_with("tests/pages.rs") {
@@ -99,18 +99,22 @@ fn pages_that_the_code_names_are_there() {
 /// the same or the preceding paragraph. No example may overwrite the configuration in /etc, which may define other
 /// slots.
 #[test]
-fn no_page_takes_anything_from_its_reader() {
+fn documented_commands_do_not_destroy_data_without_warning() {
     const CONFIG: &str = "/etc/strongroom/config.toml";
     let mut pages = 0;
     for (page, text) in files(".md") {
         let paragraphs: Vec<_> = text.split("\n\n").collect();
         for (number, paragraph) in paragraphs.iter().enumerate() {
-            let says_so = paragraphs[number.saturating_sub(1)..=number]
+            let has_warning = paragraphs[number.saturating_sub(1)..=number]
                 .iter()
                 .any(|text| text.contains("all its keys"));
-            let makes_token =
+            let initializes_token =
                 ["--init-token", "--initialize "].iter().any(|option| paragraph.contains(option));
-            assert!(!makes_token || says_so, "{}: does not say what it deletes: {paragraph}", page.display());
+            assert!(
+                !initializes_token || has_warning,
+                "{}: does not say what it deletes: {paragraph}",
+                page.display()
+            );
         }
         for line in text.lines() {
             let (before, is_named) =
@@ -148,7 +152,7 @@ fn each_row_of_the_threat_model_has_a_test() {
     rows.retain(|(section, cell)| {
         section != "The keys to a key" && !titles.iter().any(|title| cell.starts_with(title))
     });
-    let (mut shown, mark) = (Vec::new(), "Threat model, \"");
+    let (mut covered, mark) = (Vec::new(), "Threat model, \"");
     for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| files(ending)) {
         for line in text.lines().filter(|_| !file.ends_with("tests/pages.rs")) {
             let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
@@ -158,18 +162,18 @@ fn each_row_of_the_threat_model_has_a_test() {
             };
             let row = (section.to_owned(), cell.to_owned());
             assert!(rows.contains(&row), "{}: the threat model has no such row: {row:?}", file.display());
-            shown.push(row);
+            covered.push(row);
         }
     }
     let has_reason = |cell: &str| UNTESTED.iter().any(|(untested, _)| *untested == cell);
-    let missing: Vec<_> = rows.iter().filter(|row| !shown.contains(row) && !has_reason(&row.1)).collect();
+    let missing: Vec<_> = rows.iter().filter(|row| !covered.contains(row) && !has_reason(&row.1)).collect();
     assert!(missing.is_empty(), "no test shows these rows of the threat model: {missing:#?}");
     assert!(rows.len() > 40, "only {} rows seen: the guard has gone blind", rows.len());
 }
 
 /// The last cell of each row must name existing tests or scripts, or explain why there are none.
 #[test]
-fn each_assumption_about_others_has_a_test() {
+fn each_documented_assumption_has_a_test() {
     let page = fs::read_to_string(root().join("docs/assumptions.md")).expect("the page");
     let sources: String = files(".rs").into_iter().map(|(_, text)| text).collect();
     let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| assumption"));

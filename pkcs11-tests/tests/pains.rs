@@ -2,23 +2,23 @@
 //! covers logins, slots and initialisation.
 
 use cryptoki_sys::*;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{ED25519, P256, bytes, no, number, template, yes};
-use pkcs11_tests::{Fixture, call, loosened as fixture};
+use pkcs11_tests::{Fixture, call, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
-fn start() -> (&'static Fixture, CK_SESSION_HANDLE) {
+fn open_session() -> (&'static Fixture, CK_SESSION_HANDLE) {
     (fixture(), fixture().open())
 }
 
-fn plain(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 /// AWS CloudHSM refuses the search that crypto11 makes for a key without a label.
 #[test]
 fn find_with_empty_label() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let key = [number(CKA_VALUE_LEN, 16), bytes(CKA_ID, b"unlabelled")];
     let key = at.module.generate(session, CKM_AES_KEY_GEN, &key).expect("key");
     let search = [bytes(CKA_ID, b"unlabelled"), bytes(CKA_LABEL, b"")];
@@ -30,7 +30,7 @@ fn find_with_empty_label() {
 
 #[test]
 fn duplicate_cka_id() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let key = [number(CKA_VALUE_LEN, 16), yes(CKA_TOKEN), bytes(CKA_ID, b"twin"), bytes(CKA_LABEL, b"twin")];
     let mut twins = [0; 2].map(|_| at.module.generate(session, CKM_AES_KEY_GEN, &key).expect("key"));
     twins.sort_unstable();
@@ -44,7 +44,7 @@ fn duplicate_cka_id() {
 
 #[test]
 fn long_ids_and_labels_are_never_cut() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let (id, label) = ([7u8; 1000], "\u{e9}".repeat(700));
     let key =
         [number(CKA_VALUE_LEN, 16), yes(CKA_TOKEN), bytes(CKA_ID, &id), bytes(CKA_LABEL, label.as_bytes())];
@@ -59,7 +59,7 @@ fn long_ids_and_labels_are_never_cut() {
 /// SunPKCS11 and NSS make EC keys without CKA_DERIVE and derive with them.
 #[test]
 fn ec_key_without_derive_derives() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let pair = at.module.ec(session, P256);
     let mut point = at.module.attribute(session, pair.public, CKA_EC_POINT).expect("point");
     let mut params = CK_ECDH1_DERIVE_PARAMS {
@@ -69,7 +69,7 @@ fn ec_key_without_derive_derives() {
         ulPublicDataLen: point.len() as CK_ULONG,
         pPublicData: point.as_mut_ptr(),
     };
-    let mut mechanism = plain(CKM_ECDH1_DERIVE);
+    let mut mechanism = bare_mechanism(CKM_ECDH1_DERIVE);
     mechanism.pParameter = (&raw mut params).cast();
     mechanism.ulParameterLen = size_of_val(&params) as CK_ULONG;
     let wanted =
@@ -116,22 +116,22 @@ fn session_limits_say_unlimited_not_minus_one() {
 /// keytool makes a key pair in the session and copies it to the token under a new CKA_ID.
 #[test]
 fn keytool_copies_a_session_key_to_the_token() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let pair = at.module.ec(session, P256);
     let change = [yes(CKA_TOKEN), bytes(CKA_ID, b"keytool")];
     let (mut change, mut copy) = (template(&change), 0);
     let code = call!(at.module, C_CopyObject, session, pair.private, change.as_mut_ptr(), 2, &mut copy);
     assert_eq!(code, CKR_OK);
     assert_eq!(at.module.find(session, &[bytes(CKA_ID, b"keytool"), yes(CKA_TOKEN)]), Ok(vec![copy]));
-    assert_eq!(call!(at.module, C_SignInit, session, &mut plain(CKM_ECDSA), copy), CKR_OK);
+    assert_eq!(call!(at.module, C_SignInit, session, &mut bare_mechanism(CKM_ECDSA), copy), CKR_OK);
     assert_eq!(call!(at.module, C_SessionCancel, session, CKF_SIGN), CKR_OK);
     at.module.destroy(session, copy).expect("destroy");
 }
 
 /// Engines and providers need the public key. On other tokens it is lost when the public key object is destroyed.
 #[test]
-fn private_key_knows_its_public_part() {
-    let (at, session) = start();
+fn private_key_exposes_public_key_info() {
+    let (at, session) = open_session();
     for pair in [at.module.ec(session, P256), at.module.ed(session), at.module.rsa(session)] {
         let info = |key| at.module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
         let public = info(pair.public);
@@ -145,7 +145,7 @@ fn private_key_knows_its_public_part() {
 /// be raw or in an OCTET STRING.
 #[test]
 fn ed25519_by_name_and_oid_points_raw_and_wrapped() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let named = b"\x13\x0cedwards25519";
     for params in [ED25519, named] {
         let pair = at
@@ -163,7 +163,7 @@ fn ed25519_by_name_and_oid_points_raw_and_wrapped() {
                 yes(CKA_VERIFY),
             ];
             let public = at.module.create(session, &public).expect("public key");
-            let code = call!(at.module, C_VerifyInit, session, &mut plain(CKM_EDDSA), public);
+            let code = call!(at.module, C_VerifyInit, session, &mut bare_mechanism(CKM_EDDSA), public);
             assert_eq!(code, CKR_OK);
             assert_eq!(call!(at.module, C_SessionCancel, session, CKF_VERIFY), CKR_OK);
         }
@@ -172,8 +172,8 @@ fn ed25519_by_name_and_oid_points_raw_and_wrapped() {
 
 /// OpenSSH looks for keys with CKA_SIGN first, then for any.
 #[test]
-fn keys_are_found_by_what_they_may_do() {
-    let (at, session) = start();
+fn keys_are_found_by_usage_attributes() {
+    let (at, session) = open_session();
     let key = |usage| {
         let attributes = [number(CKA_VALUE_LEN, 16), bytes(CKA_LABEL, b"by usage"), usage];
         at.module.generate(session, CKM_AES_KEY_GEN, &attributes).expect("key")
@@ -188,7 +188,7 @@ fn keys_are_found_by_what_they_may_do() {
 /// Java has 32-bit integers, and ignores mechanisms beyond them. A mechanism that verifies but does not sign is
 /// "legacy" to Java, and switched off with everything that needs it.
 #[test]
-fn mechanisms_fit_java() {
+fn mechanism_list_is_compatible_with_java() {
     let at = fixture();
     let mut count = 0;
     assert_eq!(call!(at.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
@@ -209,7 +209,7 @@ fn mechanisms_fit_java() {
 /// NSS and pkcs11-tool seed every token, and both sometimes ask for zero bytes.
 #[test]
 fn seeds_and_empty_random_are_accepted() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let mut seed = [1u8; 64];
     assert_eq!(call!(at.module, C_SeedRandom, session, seed.as_mut_ptr(), 64), CKR_OK);
     assert_eq!(call!(at.module, C_GenerateRandom, session, seed.as_mut_ptr(), 0), CKR_OK);
@@ -221,7 +221,7 @@ fn seeds_and_empty_random_are_accepted() {
 /// Oracle keeps data objects beside its master keys, and finds both by long labels.
 #[test]
 fn oracle_names_of_data_objects_and_keys() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let label = format!("ORACLE.SECURITY.KM.ENCRYPTION.{}", "3".repeat(60));
     let data = [
         number(CKA_CLASS, CKO_DATA),
@@ -260,17 +260,17 @@ fn oracle_names_of_data_objects_and_keys() {
 /// nginx, Apache and BIND log in, then fork their workers.
 #[test]
 fn fork_after_login() {
-    let (at, session) = start();
+    let (at, session) = open_session();
     let pair = at.module.ec(session, P256);
     let sign = || {
         let (mut hash, mut signature, mut length) = ([1u8; 32], [0u8; 64], 64);
-        let code = call!(at.module, C_SignInit, session, &mut plain(CKM_ECDSA), pair.private);
+        let code = call!(at.module, C_SignInit, session, &mut bare_mechanism(CKM_ECDSA), pair.private);
         let signed =
             call!(at.module, C_Sign, session, hash.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length);
         code == CKR_OK && signed == CKR_OK
     };
     for _ in 0..3 {
-        assert!(Child::start(sign).ends_well(), "the child signs");
+        assert!(ForkedChild::start(sign).wait_for_success(), "the child signs");
         assert!(sign(), "the parent goes on");
     }
 }

@@ -2,7 +2,7 @@
 //! one at a time, each with exclusive use of the module.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::os::raw::c_void;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
 /// Whether `work` ran the password KDF. The KDF takes 8 MiB here, which shows in the peak memory.
-fn stretches(work: impl FnOnce()) -> bool {
+fn runs_kdf(work: impl FnOnce()) -> bool {
     let status = |name: &str| {
         let status = std::fs::read_to_string("/proc/self/status").expect("status");
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a line").to_owned();
@@ -25,11 +25,11 @@ fn stretches(work: impl FnOnce()) -> bool {
 
 /// To list one token, p11tool opens a session, logs in and closes it five times.
 #[test]
-fn five_logins_pay_one_kdf() {
-    let at = Alone::with_token();
+fn repeated_logins_run_the_kdf_once() {
+    let at = ExclusiveFixture::with_token();
     let pays = |pin: &[u8], wanted| {
         let session = at.module.session(RW).expect("session");
-        let pays = stretches(|| assert_eq!(at.module.login(session, CKU_USER, pin), wanted));
+        let pays = runs_kdf(|| assert_eq!(at.module.login(session, CKU_USER, pin), wanted));
         check(call!(at.module, C_CloseSession, session)).expect("close");
         pays
     };
@@ -44,7 +44,7 @@ fn five_logins_pay_one_kdf() {
 /// and not count it.
 #[test]
 fn null_pin_without_protected_path() {
-    let at = Alone::with_token();
+    let at = ExclusiveFixture::with_token();
     let session = at.module.session(RW).expect("session");
     assert_eq!(at.flags() & CKF_PROTECTED_AUTHENTICATION_PATH, 0);
     for _ in 0..10 {
@@ -58,7 +58,7 @@ fn null_pin_without_protected_path() {
 /// Browsers and SSH list certificates and public keys before they ask for a PIN.
 #[test]
 fn certificate_readable_without_login() {
-    let at = Alone::with_token();
+    let at = ExclusiveFixture::with_token();
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("login");
     let der = b"\x30\x03\x02\x01\x01";
@@ -86,7 +86,7 @@ fn certificate_readable_without_login() {
 }
 
 /// Counts the threads that have this thread's name: the test's own, and those that it spawned.
-fn threads() -> usize {
+fn thread_count() -> usize {
     let name = |task: PathBuf| std::fs::read_to_string(task.join("comm")).unwrap_or_default();
     let own = name("/proc/thread-self".into());
     let tasks = std::fs::read_dir("/proc/self/task").expect("/proc");
@@ -102,7 +102,7 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     unsafe extern "C" fn use_it(_: *mut c_void) -> CK_RV {
         CKR_OK
     }
-    let at = Alone::new();
+    let at = ExclusiveFixture::new();
     // SAFETY: the tests of this file run one at a time.
     unsafe { std::env::set_var("STRONGROOM_CONFIG", &at.config) };
     let mut text =
@@ -116,14 +116,14 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
         pReserved: text.as_mut_ptr().cast(),
     };
     assert_eq!(
-        std::thread::scope(|scope| scope.spawn(threads).join()).expect("thread"),
+        std::thread::scope(|scope| scope.spawn(thread_count).join()).expect("thread"),
         2,
         "a thread is seen"
     );
     assert_eq!(call!(at.module, C_Initialize, (&raw mut arguments).cast()), CKR_OK);
     at.module.init_token(SO_PIN).expect("C_InitToken");
     at.module.session(RW).expect("session");
-    assert_eq!(threads(), 1, "a thread was made");
+    assert_eq!(thread_count(), 1, "a thread was made");
 }
 
 fn slots(module: &Module) -> Vec<CK_SLOT_ID> {
@@ -144,8 +144,8 @@ fn two_slots(folder: &Path) -> PathBuf {
 /// SoftHSM2 moves a token to a new slot when it is initialised, and adds an extra empty slot.
 #[test]
 fn slot_numbers_never_move() {
-    let at = Alone::new();
-    let config = two_slots(at.folder());
+    let at = ExclusiveFixture::new();
+    let config = two_slots(at.directory());
     at.module.initialize(&config).expect("C_Initialize");
     assert_eq!(slots(&at.module), [5, 900]);
     let (pin, mut label) = (SO_PIN.as_ptr().cast_mut(), [b'x'; 32]);
@@ -162,18 +162,18 @@ fn slot_numbers_never_move() {
 /// An unreadable configuration causes an error, not a fallback to another token.
 #[test]
 fn unreadable_configuration_is_an_error() {
-    let at = Alone::new();
+    let at = ExclusiveFixture::new();
     assert_eq!(at.module.initialize(Path::new("config=/no/such/file.toml")), Err(CKR_ARGUMENTS_BAD));
-    std::fs::write(at.folder().join("bad.toml"), "slots = 3").expect("file");
-    assert_eq!(at.module.initialize(&at.folder().join("bad.toml")), Err(CKR_ARGUMENTS_BAD));
+    std::fs::write(at.directory().join("bad.toml"), "slots = 3").expect("file");
+    assert_eq!(at.module.initialize(&at.directory().join("bad.toml")), Err(CKR_ARGUMENTS_BAD));
     at.module.initialize(&at.config).expect("a good one after");
 }
 
 /// Two users of the module in one process: the second C_Initialize gets an error, and so do late calls after
 /// C_Finalize.
 #[test]
-fn second_initialize_and_late_calls_are_told() {
-    let at = Alone::with_token();
+fn double_initialize_and_calls_after_finalize_fail() {
+    let at = ExclusiveFixture::with_token();
     let session = at.module.session(RW).expect("session");
     assert_eq!(at.module.initialize(&at.config), Err(CKR_CRYPTOKI_ALREADY_INITIALIZED));
     assert_eq!(call!(at.module, C_Finalize, null_mut()), CKR_OK);

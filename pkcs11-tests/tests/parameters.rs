@@ -13,22 +13,22 @@ mod parameters {
 
 use cryptoki_sys::*;
 use parameters::calls::{self, CALLS, Call};
-use parameters::codes::right;
-use parameters::image::{Image, Region};
-use parameters::keys::{Keys, Kind};
+use parameters::codes::is_permitted;
+use parameters::image::{ParameterImage, ParameterRegion};
+use parameters::keys::{KeyKind, KeyPool};
 use parameters::messages;
-use pkcs11_tests::chance::{Chance, setting};
 use pkcs11_tests::ike::ike;
-use pkcs11_tests::{call, loosened as fixture, params};
+use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
+use pkcs11_tests::{call, params, relaxed_fixture as fixture};
 use std::io::Write;
 use std::path::Path;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
 #[test]
-fn spoiled_parameters_get_the_right_code() {
+fn malformed_parameters_return_a_permitted_code() {
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
-    let seed = setting("PARAMETERS_SEED", clock.as_nanos() as u64 % 1_000_000);
+    let seed = env_setting("PARAMETERS_SEED", clock.as_nanos() as u64 % 1_000_000);
     println!("PARAMETERS_SEED={seed}");
     let folder = tempfile::tempdir().expect("folder");
     let at = folder.path().join("case");
@@ -47,7 +47,7 @@ fn spoiled_parameters_get_the_right_code() {
 }
 
 /// Returns every mechanism with a valid parameter. `secret` is the second key for mechanisms that combine two.
-fn mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, Image)> {
+fn mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, ParameterImage)> {
     let (module, mut count) = (&fixture().module, 0);
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
@@ -55,73 +55,80 @@ fn mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, Image)> {
     let good = |kind| match kind {
         CKM_CONCATENATE_BASE_AND_KEY => params::with(kind, secret),
         CKM_IKE1_PRF_DERIVE => ike(kind, secret),
-        _ => params::of_any(kind),
+        _ => params::any_mechanism(kind),
     };
-    kinds.into_iter().map(|kind| (kind, Image::of(&good(kind)))).collect()
+    kinds.into_iter().map(|kind| (kind, ParameterImage::of(&good(kind)))).collect()
 }
 
 /// Mutates a valid parameter at random, and writes it into the region.
-fn spoiled(good: &Image, region: &mut Region, kind: CK_MECHANISM_TYPE, chance: &mut Chance) -> CK_MECHANISM {
+fn mutated_mechanism(
+    good: &ParameterImage,
+    region: &mut ParameterRegion,
+    kind: CK_MECHANISM_TYPE,
+    chance: &mut SeededRng,
+) -> CK_MECHANISM {
     let mut image = good.clone();
     for _ in 0..chance.below(4) {
-        image.spoil(chance);
+        image.mutate(chance);
     }
-    image.calm(kind);
+    image.cap_iterations(kind);
     let length = image.length() as CK_ULONG;
     // The mechanism may also accept a longer structure, with pointers where this one has integers. So a size that is a
     // multiple of the word size must not exceed this structure's.
     let harmless = |size: &CK_ULONG| *size <= length || !size.is_multiple_of(size_of::<usize>() as CK_ULONG);
     let size = match chance.below(8) {
         0 => Some(chance.below(200) as CK_ULONG).filter(harmless).unwrap_or(length),
-        1 => chance.one(&[0, 1, 1 << 31, CK_ULONG::MAX]),
+        1 => chance.choose(&[0, 1, 1 << 31, CK_ULONG::MAX]),
         _ => length,
     };
-    let offset = chance.one(&[0, 0, 0, 1, 4]);
-    let pointer = if chance.below(20) == 0 { null_mut() } else { region.lay(&image, offset) };
+    let offset = chance.choose(&[0, 0, 0, 1, 4]);
+    let pointer = if chance.below(20) == 0 { null_mut() } else { region.write_image(&image, offset) };
     CK_MECHANISM { mechanism: kind, pParameter: pointer.cast(), ulParameterLen: size }
 }
 
 /// A fuzz target: a mechanism with a valid parameter, and a function to call with it.
-struct Subject {
+struct FuzzTarget {
     kind: CK_MECHANISM_TYPE,
-    good: Image,
+    good: ParameterImage,
     call: &'static Call,
     /// The kind of key that the function accepts with the good parameter.
-    key: Option<Kind>,
+    key: Option<KeyKind>,
 }
 
 /// Combines each mechanism with each function.
-fn subjects(
-    good: Vec<(CK_MECHANISM_TYPE, Image)>,
+fn fuzz_targets(
+    good: Vec<(CK_MECHANISM_TYPE, ParameterImage)>,
     calls: &'static [Call],
-    (keys, session): (&Keys, CK_SESSION_HANDLE),
-    region: &mut Region,
-) -> Vec<Subject> {
-    let mut subjects = Vec::new();
+    (keys, session): (&KeyPool, CK_SESSION_HANDLE),
+    region: &mut ParameterRegion,
+) -> Vec<FuzzTarget> {
+    let mut fuzz_targets = Vec::new();
     for (kind, good) in good {
         for call in calls {
-            let (place, size) = (region.lay(&good, 0).cast(), good.length() as CK_ULONG);
+            let (place, size) = (region.write_image(&good, 0).cast(), good.length() as CK_ULONG);
             let with = CK_MECHANISM { mechanism: kind, pParameter: place, ulParameterLen: size };
-            let key = keys.fitting(session, call, with);
-            subjects.push(Subject { kind, good: good.clone(), call, key });
+            let key = keys.accepted_kind(session, call, with);
+            fuzz_targets.push(FuzzTarget { kind, good: good.clone(), call, key });
         }
     }
-    subjects
+    fuzz_targets
 }
 
 #[test]
 #[ignore = "the child of the other"]
 fn storm() {
-    let seed = setting("PARAMETERS_SEED", 1);
-    let patience = Duration::from_secs(setting("PARAMETERS_SECONDS", 6));
+    let seed = env_setting("PARAMETERS_SEED", 1);
+    let patience = Duration::from_secs(env_setting("PARAMETERS_SECONDS", 6));
     let at = std::env::var("PARAMETERS_CASE").expect("PARAMETERS_CASE");
     let mut file = std::fs::File::create(Path::new(&at)).expect("case file");
-    let (mut chance, mut region) = (Chance(seed), Region::new());
-    let (keys, session) = (Keys::new(), fixture().open());
-    let of_messages = messages::KINDS.map(|kind| (kind, Image::of(&messages::parameter(kind)))).to_vec();
+    let (mut chance, mut region) = (SeededRng(seed), ParameterRegion::new());
+    let (keys, session) = (KeyPool::new(), fixture().open());
+    let of_messages = messages::AEAD_MECHANISMS
+        .map(|kind| (kind, ParameterImage::of(&messages::valid_parameter(kind))))
+        .to_vec();
     let subjects = [
-        subjects(mechanisms(calls::wrapped(session)), &CALLS, (&keys, session), &mut region),
-        subjects(of_messages, &messages::CALLS, (&keys, session), &mut region),
+        fuzz_targets(mechanisms(calls::wrappable_key(session)), &CALLS, (&keys, session), &mut region),
+        fuzz_targets(of_messages, &messages::CALLS, (&keys, session), &mut region),
     ];
     // Counts the functions and mechanisms that work with one of the keys.
     let usable = subjects.iter().flatten().filter(|subject| subject.key.is_some()).count();
@@ -129,12 +136,12 @@ fn storm() {
     let (begun, mut cases, mut taken) = (Instant::now(), 0u64, 0u64);
     while begun.elapsed() < patience {
         let some = &subjects[usize::from(chance.below(5) == 0)];
-        let Subject { kind, good, call, key } = &some[chance.below(some.len())];
-        let mut with = spoiled(good, &mut region, *kind, &mut chance);
+        let FuzzTarget { kind, good, call, key } = &some[chance.below(some.len())];
+        let mut with = mutated_mechanism(good, &mut region, *kind, &mut chance);
         let what = format!("case {cases}: {} of {kind:#x}, {} bytes", call.name, with.ulParameterLen);
         write_case(&mut file, &what);
-        let code = (call.run)(session, &mut with, keys.one_of(*key, &mut chance));
-        assert!(right(call, key.is_some(), code), "seed {seed}, {what} gave {code:#x}");
+        let code = (call.run)(session, &mut with, keys.random_key(*key, &mut chance));
+        assert!(is_permitted(call, key.is_some(), code), "seed {seed}, {what} gave {code:#x}");
         (cases, taken) = (cases + 1, taken + u64::from(code == CKR_OK));
     }
     println!("{cases} cases, {taken} taken");

@@ -2,19 +2,19 @@
 //! shares with one user and not with another. The roles are those of AWS CloudHSM.
 
 use cryptoki_sys::*;
-use pkcs11_tests::ike::{extended_1, first};
+use pkcs11_tests::ike::{ike_prf, ike1_extended};
 use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, SUSPENDED, bytes, no, number, set, sign, template, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, allow, call, cheap_config, make_user, tool_path};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, allow, call, cheap_config, create_crypto_user, tool_path};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::ptr::null_mut;
 
 /// How a role logs in: the kind of user, and the PIN.
-type Way = (CK_USER_TYPE, &'static [u8]);
+type Credentials = (CK_USER_TYPE, &'static [u8]);
 
 /// The roles, in the order of the expected codes.
-const ROLES: [(&str, Option<Way>); 5] = [
+const ROLES: [(&str, Option<Credentials>); 5] = [
     ("nobody", None),
     ("owner", Some((CKU_USER, PIN))),
     ("sharer", Some((CKU_USER, b"bob:bob-9876"))),
@@ -23,21 +23,21 @@ const ROLES: [(&str, Option<Way>); 5] = [
 ];
 
 /// The owner's objects, recreated for each check.
-struct Things {
+struct OwnedObjects {
     private: CK_OBJECT_HANDLE,
     public: CK_OBJECT_HANDLE,
     secret: CK_OBJECT_HANDLE,
     note: CK_OBJECT_HANDLE,
 }
 
-fn make_things(module: &Module, session: CK_SESSION_HANDLE) -> Things {
+fn create_objects(module: &Module, session: CK_SESSION_HANDLE) -> OwnedObjects {
     let shared = || vec![yes(CKA_TOKEN), bytes(CKA_LABEL, b"thing"), bytes(SHARED_WITH, b"bob")];
     let public = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"thing"), bytes(CKA_EC_PARAMS, P256)];
     let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &shared()).expect("pair");
     let usage = [CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE, CKA_EXTRACTABLE].map(yes);
     let secret = [shared(), usage.to_vec(), vec![no(CKA_SENSITIVE), number(CKA_VALUE_LEN, 32)]].concat();
     let note = [number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN), no(CKA_PRIVATE), bytes(CKA_LABEL, b"thing")];
-    Things {
+    OwnedObjects {
         private: pair.private,
         public: pair.public,
         secret: module.generate(session, CKM_AES_KEY_GEN, &secret).expect("AES key"),
@@ -45,11 +45,11 @@ fn make_things(module: &Module, session: CK_SESSION_HANDLE) -> Things {
     }
 }
 
-fn code<T>(result: Result<T, CK_RV>) -> CK_RV {
+fn return_code<T>(result: Result<T, CK_RV>) -> CK_RV {
     result.err().unwrap_or(CKR_OK)
 }
 
-fn found(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> CK_RV {
+fn find_object(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> CK_RV {
     match module.find(session, &[bytes(CKA_LABEL, b"thing")]) {
         Ok(list) if list.contains(&object) => CKR_OK,
         Ok(_) => CKR_OBJECT_HANDLE_INVALID,
@@ -128,7 +128,7 @@ fn wrap_with(module: &Module, session: CK_SESSION_HANDLE, with: CK_OBJECT_HANDLE
     )
 }
 
-fn derive(module: &Module, session: CK_SESSION_HANDLE, things: &Things) -> CK_RV {
+fn derive(module: &Module, session: CK_SESSION_HANDLE, things: &OwnedObjects) -> CK_RV {
     let Ok(mut point) = module.attribute(session, things.public, CKA_EC_POINT) else {
         return CKR_GENERAL_ERROR;
     };
@@ -165,7 +165,7 @@ fn copy(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -
 fn create(module: &Module, session: CK_SESSION_HANDLE, token: bool, private: bool) -> CK_RV {
     let flag = |kind, set| if set { yes(kind) } else { no(kind) };
     let note = [number(CKA_CLASS, CKO_DATA), flag(CKA_TOKEN, token), flag(CKA_PRIVATE, private)];
-    code(module.create(session, &note))
+    return_code(module.create(session, &note))
 }
 
 /// A secret session key that everybody sees, and that can be read.
@@ -175,63 +175,63 @@ fn session_key(module: &Module, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE 
     module.create(session, &[&kind[..], &open[..]].concat()).expect("a session key")
 }
 
-type Question = fn(&Module, CK_SESSION_HANDLE, &Things) -> CK_RV;
+type Operation = fn(&Module, CK_SESSION_HANDLE, &OwnedObjects) -> CK_RV;
 
 const OK: CK_RV = CKR_OK;
-const GONE: CK_RV = CKR_OBJECT_HANDLE_INVALID;
-const NO_KEY: CK_RV = CKR_KEY_HANDLE_INVALID;
-const NO: CK_RV = CKR_ACTION_PROHIBITED;
-const LOGIN: CK_RV = CKR_USER_NOT_LOGGED_IN;
-const SECRET: CK_RV = CKR_ATTRIBUTE_SENSITIVE;
+const BAD_OBJECT: CK_RV = CKR_OBJECT_HANDLE_INVALID;
+const BAD_KEY: CK_RV = CKR_KEY_HANDLE_INVALID;
+const PROHIBITED: CK_RV = CKR_ACTION_PROHIBITED;
+const NEEDS_LOGIN: CK_RV = CKR_USER_NOT_LOGGED_IN;
+const SENSITIVE: CK_RV = CKR_ATTRIBUTE_SENSITIVE;
 
 /// Each operation, with the expected codes for the five `ROLES`: not logged in, owner, user with whom the key is
 /// shared, unrelated user and officer.
 #[rustfmt::skip]
-const TABLE: &[(&str, [CK_RV; 5], Question)] = &[
-    ("find a private key", [GONE, OK, OK, GONE, GONE], |m, s, t| found(m, s, t.private)),
-    ("find a secret key", [GONE, OK, OK, GONE, GONE], |m, s, t| found(m, s, t.secret)),
-    ("find a public key", [OK; 5], |m, s, t| found(m, s, t.public)),
-    ("find a public object", [OK; 5], |m, s, t| found(m, s, t.note)),
-    ("read a private key", [GONE, OK, OK, GONE, GONE], |m, s, t| code(m.attribute(s, t.private, CKA_LABEL))),
-    ("read a public object", [OK; 5], |m, s, t| code(m.attribute(s, t.note, CKA_LABEL))),
-    ("read a value that is not hidden", [GONE, OK, SECRET, GONE, GONE], |m, s, t| code(m.attribute(s, t.secret, CKA_VALUE))),
-    ("digest such a value", [NO_KEY, OK, CKR_KEY_INDIGESTIBLE, NO_KEY, NO_KEY], |m, s, t| digest_key(m, s, t.secret)),
-    ("read the owner", [GONE, OK, OK, GONE, GONE], |m, s, t| code(m.attribute(s, t.private, OWNER))),
-    ("read the sharers", [GONE, OK, SECRET, GONE, GONE], |m, s, t| code(m.attribute(s, t.private, SHARED_WITH))),
-    ("sign", [NO_KEY, OK, OK, NO_KEY, NO_KEY], |m, s, t| sign(m, s, t.private)),
+const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
+    ("find a private key", [BAD_OBJECT, OK, OK, BAD_OBJECT, BAD_OBJECT], |m, s, t| find_object(m, s, t.private)),
+    ("find a secret key", [BAD_OBJECT, OK, OK, BAD_OBJECT, BAD_OBJECT], |m, s, t| find_object(m, s, t.secret)),
+    ("find a public key", [OK; 5], |m, s, t| find_object(m, s, t.public)),
+    ("find a public object", [OK; 5], |m, s, t| find_object(m, s, t.note)),
+    ("read a private key", [BAD_OBJECT, OK, OK, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.attribute(s, t.private, CKA_LABEL))),
+    ("read a public object", [OK; 5], |m, s, t| return_code(m.attribute(s, t.note, CKA_LABEL))),
+    ("read a value that is not hidden", [BAD_OBJECT, OK, SENSITIVE, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.attribute(s, t.secret, CKA_VALUE))),
+    ("digest such a value", [BAD_KEY, OK, CKR_KEY_INDIGESTIBLE, BAD_KEY, BAD_KEY], |m, s, t| digest_key(m, s, t.secret)),
+    ("read the owner", [BAD_OBJECT, OK, OK, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.attribute(s, t.private, OWNER))),
+    ("read the sharers", [BAD_OBJECT, OK, SENSITIVE, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.attribute(s, t.private, SHARED_WITH))),
+    ("sign", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| sign(m, s, t.private)),
     ("verify", [OK; 5], |m, s, t| verify(m, s, t.public)),
-    ("encrypt", [NO_KEY, OK, OK, NO_KEY, NO_KEY], |m, s, t| cipher(m, s, t.secret, false)),
-    ("decrypt", [NO_KEY, OK, OK, NO_KEY, NO_KEY], |m, s, t| cipher(m, s, t.secret, true)),
-    ("derive", [NO_KEY, OK, OK, NO_KEY, NO_KEY], derive),
-    ("derive what begins as the key does", [NO_KEY, OK, CKR_KEY_FUNCTION_NOT_PERMITTED, NO_KEY, NO_KEY], |m, s, t| {
-        code(m.derive(s, extended_1(CKM_SHA256_HMAC, None, b""), t.secret, &[number(CKA_VALUE_LEN, 16)]))
+    ("encrypt", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| cipher(m, s, t.secret, false)),
+    ("decrypt", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| cipher(m, s, t.secret, true)),
+    ("derive", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], derive),
+    ("derive what begins as the key does", [BAD_KEY, OK, CKR_KEY_FUNCTION_NOT_PERMITTED, BAD_KEY, BAD_KEY], |m, s, t| {
+        return_code(m.derive(s, ike1_extended(CKM_SHA256_HMAC, None, b""), t.secret, &[number(CKA_VALUE_LEN, 16)]))
     }),
-    ("derive what its value can be worked out of", [NO_KEY, OK, CKR_KEY_FUNCTION_NOT_PERMITTED, NO_KEY, NO_KEY], |m, s, t| {
-        code(m.derive(s, first(CKM_AES_CMAC, true, None, [&[1; 8], &[2; 8]]), t.secret, &[]))
+    ("derive what its value can be worked out of", [BAD_KEY, OK, CKR_KEY_FUNCTION_NOT_PERMITTED, BAD_KEY, BAD_KEY], |m, s, t| {
+        return_code(m.derive(s, ike_prf(CKM_AES_CMAC, true, None, [&[1; 8], &[2; 8]]), t.secret, &[]))
     }),
     ("wrap and unwrap with it", [CKR_WRAPPING_KEY_HANDLE_INVALID, OK, OK, CKR_WRAPPING_KEY_HANDLE_INVALID, CKR_WRAPPING_KEY_HANDLE_INVALID],
         |m, s, t| wrap_with(m, s, t.secret)),
-    ("wrap it", [NO_KEY, OK, CKR_KEY_NOT_WRAPPABLE, NO_KEY, NO_KEY], |m, s, t| {
+    ("wrap it", [BAD_KEY, OK, CKR_KEY_NOT_WRAPPABLE, BAD_KEY, BAD_KEY], |m, s, t| {
         let with = m.create(s, &[number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), no(CKA_PRIVATE),
             yes(CKA_WRAP), bytes(CKA_VALUE, &[9; 32])]);
         // An officer cannot use any secret key, even one with CKA_PRIVATE false.
         match wrap(m, s, with.expect("wrapping key"), t.secret) {
-            Err(CKR_KEY_FUNCTION_NOT_PERMITTED) => NO_KEY,
-            other => code(other),
+            Err(CKR_KEY_FUNCTION_NOT_PERMITTED) => BAD_KEY,
+            other => return_code(other),
         }
     }),
-    ("copy a private key", [GONE, OK, NO, GONE, GONE], |m, s, t| copy(m, s, t.private)),
-    ("copy a secret key", [GONE, OK, NO, GONE, GONE], |m, s, t| copy(m, s, t.secret)),
+    ("copy a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| copy(m, s, t.private)),
+    ("copy a secret key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| copy(m, s, t.secret)),
     ("copy a public object", [OK; 5], |m, s, t| copy(m, s, t.note)),
-    ("change a private key", [GONE, OK, NO, GONE, GONE], |m, s, t| set(m, s, t.private, CKA_LABEL, b"new")),
-    ("change a public key", [LOGIN, OK, NO, NO, OK], |m, s, t| set(m, s, t.public, CKA_LABEL, b"new")),
-    ("change a public object", [LOGIN, OK, NO, NO, OK], |m, s, t| set(m, s, t.note, CKA_LABEL, b"new")),
-    ("suspend a private key", [GONE, OK, NO, GONE, GONE], |m, s, t| set(m, s, t.private, SUSPENDED, &[1])),
-    ("suspend a public key", [LOGIN, OK, NO, NO, NO], |m, s, t| set(m, s, t.public, SUSPENDED, &[1])),
-    ("read a public session key that is not hidden", [OK, OK, OK, OK, SECRET], |m, s, _| {
-        code(m.attribute(s, session_key(m, s), CKA_VALUE))
+    ("change a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, CKA_LABEL, b"new")),
+    ("change a public key", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| set(m, s, t.public, CKA_LABEL, b"new")),
+    ("change a public object", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| set(m, s, t.note, CKA_LABEL, b"new")),
+    ("suspend a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, SUSPENDED, &[1])),
+    ("suspend a public key", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, PROHIBITED], |m, s, t| set(m, s, t.public, SUSPENDED, &[1])),
+    ("read a public session key that is not hidden", [OK, OK, OK, OK, SENSITIVE], |m, s, _| {
+        return_code(m.attribute(s, session_key(m, s), CKA_VALUE))
     }),
-    ("search for its value", [OK, OK, OK, OK, GONE], |m, s, _| {
+    ("search for its value", [OK, OK, OK, OK, BAD_OBJECT], |m, s, _| {
         let key = session_key(m, s);
         match m.find(s, &[bytes(CKA_VALUE, &[9; 32])]) {
             Ok(list) if list.contains(&key) => CKR_OK,
@@ -239,19 +239,19 @@ const TABLE: &[(&str, [CK_RV; 5], Question)] = &[
             Err(code) => code,
         }
     }),
-    ("share", [GONE, OK, NO, GONE, GONE], |m, s, t| set(m, s, t.private, SHARED_WITH, b"bob\ncarol")),
-    ("unshare", [GONE, OK, NO, GONE, GONE], |m, s, t| set(m, s, t.private, SHARED_WITH, b"")),
-    ("give away", [GONE, OK, NO, GONE, GONE], |m, s, t| set(m, s, t.private, OWNER, b"bob")),
-    ("give a public object away", [LOGIN, OK, NO, NO, NO], |m, s, t| set(m, s, t.note, OWNER, b"bob")),
-    ("destroy a private key", [GONE, OK, NO, GONE, GONE], |m, s, t| code(m.destroy(s, t.private))),
-    ("destroy a public key", [LOGIN, OK, NO, NO, OK], |m, s, t| code(m.destroy(s, t.public))),
-    ("destroy a public object", [LOGIN, OK, NO, NO, OK], |m, s, t| code(m.destroy(s, t.note))),
-    ("make a private token object", [LOGIN, OK, OK, OK, LOGIN], |m, s, _| create(m, s, true, true)),
-    ("make a public token object", [LOGIN, OK, OK, OK, OK], |m, s, _| create(m, s, true, false)),
-    ("make a private session object", [LOGIN, OK, OK, OK, LOGIN], |m, s, _| create(m, s, false, true)),
+    ("share", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, SHARED_WITH, b"bob\ncarol")),
+    ("unshare", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, SHARED_WITH, b"")),
+    ("give away", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, OWNER, b"bob")),
+    ("give a public object away", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, PROHIBITED], |m, s, t| set(m, s, t.note, OWNER, b"bob")),
+    ("destroy a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.destroy(s, t.private))),
+    ("destroy a public key", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| return_code(m.destroy(s, t.public))),
+    ("destroy a public object", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| return_code(m.destroy(s, t.note))),
+    ("make a private token object", [NEEDS_LOGIN, OK, OK, OK, NEEDS_LOGIN], |m, s, _| create(m, s, true, true)),
+    ("make a public token object", [NEEDS_LOGIN, OK, OK, OK, OK], |m, s, _| create(m, s, true, false)),
+    ("make a private session object", [NEEDS_LOGIN, OK, OK, OK, NEEDS_LOGIN], |m, s, _| create(m, s, false, true)),
     ("make a public session object", [OK; 5], |m, s, _| create(m, s, false, false)),
-    ("set a user's PIN", [LOGIN, LOGIN, LOGIN, LOGIN, OK], |m, s, _| code(m.init_pin(s, PIN))),
-    ("set one's own PIN, of the owner", [OK, OK, CKR_PIN_INCORRECT, CKR_PIN_INCORRECT, CKR_PIN_INCORRECT], |m, s, _| code(m.set_pin(s, PIN, PIN))),
+    ("set a user's PIN", [NEEDS_LOGIN, NEEDS_LOGIN, NEEDS_LOGIN, NEEDS_LOGIN, OK], |m, s, _| return_code(m.init_pin(s, PIN))),
+    ("set one's own PIN, of the owner", [OK, OK, CKR_PIN_INCORRECT, CKR_PIN_INCORRECT, CKR_PIN_INCORRECT], |m, s, _| return_code(m.set_pin(s, PIN, PIN))),
     ("random", [OK; 5], |m, s, _| call!(m, C_GenerateRandom, s, [0; 8].as_mut_ptr(), 8)),
     ("digest", [OK; 5], |m, s, _| {
         assert_eq!(call!(m, C_DigestInit, s, &mut mechanism(CKM_SHA256)), CKR_OK);
@@ -260,7 +260,7 @@ const TABLE: &[(&str, [CK_RV; 5], Question)] = &[
 ];
 
 #[test]
-fn every_role_and_every_operation() {
+fn each_role_has_exactly_the_expected_permissions() {
     let (_folder, config) = cheap_config();
     // These switches allow one secret key to have all uses.
     allow(&config, &["wrap_and_decrypt", "foreign_wrapping_keys"]);
@@ -268,16 +268,16 @@ fn every_role_and_every_operation() {
     module.initialize(&config).expect("C_Initialize");
     // A token without an officer can only be activated.
     assert_eq!(module.session(RW), Err(CKR_TOKEN_NOT_RECOGNIZED));
-    unactivated(&module, &config);
-    module.make_token();
-    make_user(&config, "bob", b"bob-9876");
-    make_user(&config, "carol", b"carol-9876");
+    check_unactivated_token(&module, &config);
+    module.create_token();
+    create_crypto_user(&config, "bob", b"bob-9876");
+    create_crypto_user(&config, "carol", b"carol-9876");
     let session = module.session(RW).expect("session");
     let mut wrong = Vec::new();
-    for (question, expected, ask) in TABLE {
+    for (question, expected, ask) in PERMISSION_MATRIX {
         for ((role, login), expected) in ROLES.iter().zip(expected) {
             module.login(session, CKU_USER, PIN).expect("owner");
-            let things = make_things(&module, session);
+            let things = create_objects(&module, session);
             assert_eq!(call!(module, C_Logout, session), CKR_OK);
             if let Some((kind, pin)) = login {
                 module.login(session, *kind, pin).unwrap_or_else(|code| panic!("{role}: {code:x}"));
@@ -292,7 +292,7 @@ fn every_role_and_every_operation() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    appliance(&module, session, &config);
+    check_appliance_user(&module, session, &config);
 }
 
 fn command(config: &Path, arguments: &[&str]) -> Output {
@@ -304,7 +304,7 @@ fn command(config: &Path, arguments: &[&str]) -> Output {
 }
 
 /// The commands that need a login.
-const COMMANDS: &[&[&str]] = &[
+const LOGIN_COMMANDS: &[&[&str]] = &[
     &["user", "create", "eve"],
     &["user", "delete", "user"],
     &["user", "unlock", "user"],
@@ -321,11 +321,12 @@ const COMMANDS: &[&[&str]] = &[
 ];
 
 /// Checks that before the token is activated, no session opens and every command that needs the token fails.
-fn unactivated(module: &Module, config: &Path) {
+fn check_unactivated_token(module: &Module, config: &Path) {
     for flags in [CKF_SERIAL_SESSION, RW] {
         assert_eq!(module.session(flags), Err(CKR_TOKEN_NOT_RECOGNIZED));
     }
-    for arguments in COMMANDS.iter().chain(&[&["user", "list"][..], &["verify"], &["audit", "verify"]]) {
+    for arguments in LOGIN_COMMANDS.iter().chain(&[&["user", "list"][..], &["verify"], &["audit", "verify"]])
+    {
         let told = command(config, arguments);
         assert_eq!(told.status.code(), Some(1), "{arguments:?}");
         assert!(
@@ -339,7 +340,7 @@ fn unactivated(module: &Module, config: &Path) {
 
 /// Checks the appliance user (AU), which is the host's own identity: no one can log in as it, and no user can take its
 /// name. It verifies the token's state, which needs no login.
-fn appliance(module: &Module, session: CK_SESSION_HANDLE, config: &Path) {
+fn check_appliance_user(module: &Module, session: CK_SESSION_HANDLE, config: &Path) {
     for kind in 3..8 {
         assert_eq!(module.login(session, kind, PIN), Err(CKR_USER_TYPE_INVALID));
     }
@@ -349,7 +350,7 @@ fn appliance(module: &Module, session: CK_SESSION_HANDLE, config: &Path) {
             assert_eq!(module.login_user(session, kind, name, pin), Err(CKR_PIN_INCORRECT));
         }
     }
-    for arguments in COMMANDS {
+    for arguments in LOGIN_COMMANDS {
         let told = command(config, &[arguments, &["--user", "appliance"][..]].concat());
         assert_eq!(told.status.code(), Some(1), "{arguments:?}");
         assert!(String::from_utf8_lossy(&told.stderr).contains("nobody can log in as it"), "{told:?}");

@@ -4,13 +4,13 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::params::{ccm, mechanism};
-use pkcs11_tests::{Fixture, PIN, Result, call, check, loosened};
+use pkcs11_tests::{Fixture, PIN, Result, call, check, relaxed_fixture};
 use std::ptr::null_mut;
 
 /// The fill byte that shows which parts of a buffer were not written.
 const UNTOUCHED: u8 = 0xee;
 
-struct Run {
+struct DecryptSession {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
     /// The keys that encrypt and decrypt.
@@ -18,13 +18,13 @@ struct Run {
 }
 
 /// Splits a slice into the pointer and length that C functions take.
-fn given(data: &[u8]) -> (*mut CK_BYTE, CK_ULONG) {
+fn pointer_and_length(data: &[u8]) -> (*mut CK_BYTE, CK_ULONG) {
     (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
 
-impl Run {
+impl DecryptSession {
     fn encrypt(&self, kind: &mut CK_MECHANISM, plain: &[u8]) -> Result<Vec<u8>> {
-        let (module, (data, size)) = (&self.at.module, given(plain));
+        let (module, (data, size)) = (&self.at.module, pointer_and_length(plain));
         let (mut out, mut length) = (vec![0; 600], 600);
         check(call!(module, C_EncryptInit, self.session, kind, self.keys[0]))?;
         check(call!(module, C_Encrypt, self.session, data, size, out.as_mut_ptr(), &mut length))?;
@@ -38,10 +38,10 @@ impl Run {
 
     /// Calls C_Decrypt, or C_DecryptFinal if `sealed` is `None`, with a buffer of `capacity` bytes. Returns the code,
     /// the reported length, and the buffer followed by guard bytes.
-    fn open(&self, sealed: Option<&[u8]>, room: usize) -> (CK_RV, usize, Vec<u8>) {
-        let (module, mut memory, mut length) = (&self.at.module, vec![UNTOUCHED; 600], room as CK_ULONG);
+    fn finish_decrypt(&self, sealed: Option<&[u8]>, capacity: usize) -> (CK_RV, usize, Vec<u8>) {
+        let (module, mut memory, mut length) = (&self.at.module, vec![UNTOUCHED; 600], capacity as CK_ULONG);
         let out = memory.as_mut_ptr();
-        let code = match sealed.map(given) {
+        let code = match sealed.map(pointer_and_length) {
             Some((data, size)) => call!(module, C_Decrypt, self.session, data, size, out, &mut length),
             None => call!(module, C_DecryptFinal, self.session, out, &mut length),
         };
@@ -49,42 +49,42 @@ impl Run {
     }
 
     /// Checks that the last call of a decryption returns `plain`, and needs a buffer of exactly that length.
-    fn fits(&self, sealed: Option<&[u8]>, plain: &[u8], name: &str) {
-        for room in [0, plain.len() / 2, plain.len().saturating_sub(1)] {
-            if room < plain.len() {
-                let (code, needed, memory) = self.open(sealed, room);
-                assert_eq!(code, CKR_BUFFER_TOO_SMALL, "{name}: {room} bytes");
-                assert!((plain.len()..plain.len() + 256).contains(&needed), "{name}: {room} bytes");
-                assert!(memory.iter().all(|byte| *byte == UNTOUCHED), "{name}: {room} bytes");
+    fn assert_exact_buffer_suffices(&self, sealed: Option<&[u8]>, plain: &[u8], name: &str) {
+        for capacity in [0, plain.len() / 2, plain.len().saturating_sub(1)] {
+            if capacity < plain.len() {
+                let (code, needed, memory) = self.finish_decrypt(sealed, capacity);
+                assert_eq!(code, CKR_BUFFER_TOO_SMALL, "{name}: {capacity} bytes");
+                assert!((plain.len()..plain.len() + 256).contains(&needed), "{name}: {capacity} bytes");
+                assert!(memory.iter().all(|byte| *byte == UNTOUCHED), "{name}: {capacity} bytes");
             }
         }
-        let (code, length, memory) = self.open(sealed, plain.len());
+        let (code, length, memory) = self.finish_decrypt(sealed, plain.len());
         assert_eq!((code, &memory[..length]), (CKR_OK, plain), "{name}");
         assert!(memory[length..].iter().all(|byte| *byte == UNTOUCHED), "{name}: behind the buffer");
     }
 
     /// Checks both single-part and multi-part decryption.
-    fn both_ways(&self, kind: &mut CK_MECHANISM, sealed: &[u8], plain: &[u8]) {
+    fn check_single_and_multi_part(&self, kind: &mut CK_MECHANISM, sealed: &[u8], plain: &[u8]) {
         let name = format!("{:#x} of {} bytes", kind.mechanism, plain.len());
-        let (module, (data, size)) = (&self.at.module, given(sealed));
+        let (module, (data, size)) = (&self.at.module, pointer_and_length(sealed));
         self.begin(kind);
         let mut longest = 0;
         check(call!(module, C_Decrypt, self.session, data, size, null_mut(), &mut longest)).expect("length");
         assert!(longest as usize >= plain.len(), "{name}");
-        self.fits(Some(sealed), plain, &name);
+        self.assert_exact_buffer_suffices(Some(sealed), plain, &name);
         self.begin(kind);
         // After CKR_BUFFER_TOO_SMALL, an application may switch to multi-part calls.
-        assert_eq!(self.open(Some(sealed), plain.len() - 1).0, CKR_BUFFER_TOO_SMALL, "{name}");
+        assert_eq!(self.finish_decrypt(Some(sealed), plain.len() - 1).0, CKR_BUFFER_TOO_SMALL, "{name}");
         let (mut first, mut length) = (vec![0; 600], 600);
         check(call!(module, C_DecryptUpdate, self.session, data, size, first.as_mut_ptr(), &mut length))
             .unwrap_or_else(|code| panic!("{name}: {code:#x}"));
-        self.fits(None, &plain[length as usize..], &format!("{name}, in parts"));
+        self.assert_exact_buffer_suffices(None, &plain[length as usize..], &format!("{name}, in parts"));
     }
 }
 
 #[test]
-fn a_buffer_for_a_plaintext_may_just_fit() {
-    let at = loosened();
+fn exact_size_plaintext_buffer_is_accepted() {
+    let at = relaxed_fixture();
     let (module, session) = (&at.module, at.open());
     let (aes, rsa) = (module.aes(session), module.rsa(session));
     let des3 = module.generate(session, CKM_DES3_KEY_GEN, &[]).expect("a key");
@@ -101,41 +101,41 @@ fn a_buffer_for_a_plaintext_may_just_fit() {
         .chain(of_rsa.map(|kind| (kind, [rsa.public, rsa.private])))
         .chain([(CKM_DES3_CBC_PAD, [des3; 2])]);
     for (kind, keys) in kinds {
-        let (run, mut kind) = (Run { at, session, keys }, mechanism(kind));
+        let (run, mut kind) = (DecryptSession { at, session, keys }, mechanism(kind));
         let mut walked = 0;
         for length in [1, 5, 15, 16, 17, 47, 48] {
             let plain: Vec<u8> = (0..length).collect();
             // Some take whole blocks only.
             if let Ok(sealed) = run.encrypt(&mut kind, &plain) {
-                run.both_ways(&mut kind, &sealed, &plain);
+                run.check_single_and_multi_part(&mut kind, &sealed, &plain);
                 walked += 1;
             }
         }
         assert!(walked >= 2, "{:#x}", kind.mechanism);
     }
-    let run = Run { at, session, keys: [aes; 2] };
+    let run = DecryptSession { at, session, keys: [aes; 2] };
     let sealed = run.encrypt(&mut ccm(5), b"plain").expect("C_Encrypt");
-    run.both_ways(&mut ccm(5), &sealed, b"plain");
+    run.check_single_and_multi_part(&mut ccm(5), &sealed, b"plain");
 }
 
 /// Otherwise a single context-specific login would reveal the lengths of many plaintexts.
 #[test]
-fn a_password_for_one_use_tells_one_length() {
+fn always_authenticate_key_does_not_leak_plaintext_lengths() {
     // One configuration for this process.
-    let (at, session) = (loosened(), loosened().open());
+    let (at, session) = (relaxed_fixture(), relaxed_fixture().open());
     let (module, mut kind) = (&at.module, mechanism(CKM_RSA_PKCS));
     let (public, private) =
         ([number(CKA_MODULUS_BITS, 2048)], [yes(CKA_ALWAYS_AUTHENTICATE), yes(CKA_DECRYPT)]);
     let pair = module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("a pair");
-    let run = Run { at, session, keys: [pair.public, pair.private] };
+    let run = DecryptSession { at, session, keys: [pair.public, pair.private] };
     let sealed =
         [&b"short"[..], b"a longer one"].map(|plain| run.encrypt(&mut kind, plain).expect("C_Encrypt"));
     run.begin(&mut kind);
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the password");
     for sealed in &sealed {
-        let (code, needed, _) = run.open(Some(sealed), 4);
+        let (code, needed, _) = run.finish_decrypt(Some(sealed), 4);
         assert_eq!((code, needed), (CKR_BUFFER_TOO_SMALL, 256 - 11));
     }
-    let (code, length, memory) = run.open(Some(&sealed[0]), 256);
+    let (code, length, memory) = run.finish_decrypt(Some(&sealed[0]), 256);
     assert_eq!((code, &memory[..length]), (CKR_OK, &b"short"[..]));
 }

@@ -14,7 +14,7 @@ fn root() -> PathBuf {
 }
 
 #[test]
-fn a_c_host_forks_waits_and_exits() {
+fn c_application_can_fork_wait_and_exit() {
     let (folder, config) = cheap_config();
     let program = c_program("processes", folder.path());
     let ran =
@@ -24,7 +24,7 @@ fn a_c_host_forks_waits_and_exits() {
 }
 
 #[test]
-fn the_header_is_cplusplus_too() {
+fn headers_compile_as_cplusplus() {
     let (folder, _) = cheap_config();
     let source = folder.path().join("header.cc");
     let text = "#include \"pkcs11.h\"\n#include \"strongroom.h\"\nstatic_assert(sizeof(CK_FUNCTION_LIST_3_2) == 840, \"3.2\");\nint main() { return 0; }\n";
@@ -39,19 +39,19 @@ fn the_header_is_cplusplus_too() {
 }
 
 /// Builds a command that runs this test binary as a child process, executing only the ignored test `role`.
-fn again(role: &str, config: &Path) -> Command {
+fn child_command(role: &str, config: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", role, "--ignored", "--nocapture", "--test-threads=1"]);
     command.env("STRONGROOM_CONFIG", config).stdout(Stdio::piped()).stderr(Stdio::null());
     command
 }
 
-fn make_token(module: &Module, config: &Path) {
+fn initialize_token(module: &Module, config: &Path) {
     module.initialize(config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
 }
 
-fn token_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> CK_OBJECT_HANDLE {
+fn generate_token_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> CK_OBJECT_HANDLE {
     let key = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
     module.generate(session, CKM_AES_KEY_GEN, &key).expect("token key")
 }
@@ -68,7 +68,7 @@ fn role_writer() {
     let rounds = std::env::var("ROUNDS").map_or(usize::MAX, |rounds| rounds.parse().expect("a number"));
     for round in 0..rounds {
         let label = format!("key {name} {round}");
-        let key = token_key(&module, session, &label);
+        let key = generate_token_key(&module, session, &label);
         println!("made {label}");
         if round % 3 == 2 {
             module.destroy(session, key).expect("destroy");
@@ -78,7 +78,7 @@ fn role_writer() {
 }
 
 /// Parses a writer's output into the last reported state of each key: whether it exists, and its label.
-fn said(output: &str) -> Vec<(bool, String)> {
+fn parse_key_states(output: &str) -> Vec<(bool, String)> {
     let mut words: Vec<(bool, String)> = Vec::new();
     for line in output.lines() {
         let Some((place, made)) =
@@ -93,7 +93,7 @@ fn said(output: &str) -> Vec<(bool, String)> {
     words
 }
 
-fn verify(config: &Path) {
+fn verify_token_file(config: &Path) {
     let ran = Command::new(tool_path())
         .arg("verify")
         .arg("--config")
@@ -107,33 +107,34 @@ fn verify(config: &Path) {
 fn two_writers_and_a_reader_share_the_file() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
-    make_token(&module, &config);
+    initialize_token(&module, &config);
     let session = module.user();
-    let writers: Vec<_> =
-        (0..2).map(|_| again("role_writer", &config).env("ROUNDS", "30").spawn().expect("writer")).collect();
+    let writers: Vec<_> = (0..2)
+        .map(|_| child_command("role_writer", &config).env("ROUNDS", "30").spawn().expect("writer"))
+        .collect();
     let mut made = Vec::new();
     for writer in writers {
         let output = writer.wait_with_output().expect("writer");
         assert!(output.status.success());
-        made.extend(said(&String::from_utf8_lossy(&output.stdout)));
+        made.extend(parse_key_states(&String::from_utf8_lossy(&output.stdout)));
     }
     assert_eq!(made.len(), 60);
-    for (there, label) in &made {
+    for (exists, label) in &made {
         let found = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("find");
-        assert_eq!(found.len(), usize::from(*there), "{label}");
+        assert_eq!(found.len(), usize::from(*exists), "{label}");
     }
     // A key that another process destroys becomes invalid in this process within 100 ms.
-    let key = token_key(&module, session, "shared");
+    let key = generate_token_key(&module, session, "shared");
     let mut mechanism = CK_MECHANISM { mechanism: CKM_AES_ECB, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(call!(module, C_EncryptInit, session, &mut mechanism, key), CKR_OK);
     assert_eq!(call!(module, C_SessionCancel, session, CKF_ENCRYPT), CKR_OK);
-    let destroyer = again("role_destroyer", &config).status().expect("destroyer");
+    let destroyer = child_command("role_destroyer", &config).status().expect("destroyer");
     assert!(destroyer.success());
     std::thread::sleep(std::time::Duration::from_millis(100));
     assert_eq!(call!(module, C_EncryptInit, session, &mut mechanism, key), CKR_KEY_HANDLE_INVALID);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    verify(&config);
-    killed_writers(&module);
+    verify_token_file(&config);
+    check_durability_after_sigkill(&module);
 }
 
 #[test]
@@ -148,13 +149,13 @@ fn role_destroyer() {
 
 /// Kills writers with SIGKILL at varying moments, then checks that every change they reported is durable and none is
 /// partially applied.
-fn killed_writers(module: &Module) {
+fn check_durability_after_sigkill(module: &Module) {
     let (_folder, config) = cheap_config();
-    make_token(module, &config);
+    initialize_token(module, &config);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let mut promised: Vec<(bool, String)> = Vec::new();
+    let mut reported: Vec<(bool, String)> = Vec::new();
     for moment in 0..25u64 {
-        let mut writer = again("role_writer", &config).spawn().expect("writer");
+        let mut writer = child_command("role_writer", &config).spawn().expect("writer");
         let mut words = BufReader::new(writer.stdout.take().expect("stdout"));
         let mut output = String::new();
         while !output.contains("made key") {
@@ -164,18 +165,18 @@ fn killed_writers(module: &Module) {
         writer.kill().expect("kill");
         words.read_to_string(&mut output).expect("the rest");
         writer.wait().expect("its end");
-        promised.extend(said(&output));
+        reported.extend(parse_key_states(&output));
     }
-    verify(&config);
+    verify_token_file(&config);
     module.initialize(&config).expect("C_Initialize");
     let session = module.user();
-    for (position, (there, label)) in promised.iter().enumerate() {
+    for (position, (exists, label)) in reported.iter().enumerate() {
         let found = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("find").len();
         // A killed writer may have destroyed its last key without reporting it.
-        let last = promised
+        let last = reported
             .get(position + 1)
             .is_none_or(|(_, next)| next.split(' ').nth(1) != label.split(' ').nth(1));
-        assert!(found == usize::from(*there) || (last && *there && found == 0), "{label}: {found}");
+        assert!(found == usize::from(*exists) || (last && *exists && found == 0), "{label}: {found}");
     }
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }

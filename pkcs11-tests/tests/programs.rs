@@ -8,13 +8,13 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Fixture, Result, call, check, fixture};
 use std::ptr::{null_mut, without_provenance_mut};
 
-fn start() -> (&'static Fixture, CK_SESSION_HANDLE) {
+fn open_fixture_session() -> (&'static Fixture, CK_SESSION_HANDLE) {
     (fixture(), fixture().open())
 }
 
 /// Returns three variants of a parameterless mechanism whose pointer and length fields hold garbage, as uninitialised
 /// stack memory would.
-fn noisy(kind: CK_MECHANISM_TYPE) -> [CK_MECHANISM; 3] {
+fn mechanisms_with_garbage(kind: CK_MECHANISM_TYPE) -> [CK_MECHANISM; 3] {
     let of = |address: usize, length| CK_MECHANISM {
         mechanism: kind,
         pParameter: without_provenance_mut(address),
@@ -27,13 +27,16 @@ fn noisy(kind: CK_MECHANISM_TYPE) -> [CK_MECHANISM; 3] {
 /// uninitialised.
 #[test]
 fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     let (module, aes, ec, ed) =
         (&at.module, at.module.aes(session), at.module.ec(session, P256), at.module.ed(session));
-    let (wrapping, kem) = (module.aes_to_wrap(session), module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, 2));
+    let (wrapping, kem) = (
+        module.aes_wrapping_key(session),
+        module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, 2),
+    );
     let ok = |name: &str, code| assert_eq!(code, CKR_OK, "{name}");
     for place in 0..3 {
-        let noise = |kind| Box::leak(Box::new(noisy(kind)[place])) as *mut CK_MECHANISM;
+        let noise = |kind| Box::leak(Box::new(mechanisms_with_garbage(kind)[place])) as *mut CK_MECHANISM;
         ok("digest", call!(module, C_DigestInit, session, noise(CKM_SHA_1)));
         ok("sign", call!(module, C_SignInit, session, noise(CKM_ECDSA_SHA256), ec.private));
         ok("verify", call!(module, C_VerifyInit, session, noise(CKM_ECDSA), ec.public));
@@ -55,8 +58,11 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
 
         let length = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
         let mut list = pkcs11_tests::keys::template(&length);
-        let (start, mut key, mut other) = (list.as_mut_ptr(), 0, 0);
-        ok("generate", call!(module, C_GenerateKey, session, noise(CKM_AES_KEY_GEN), start, 2, &mut key));
+        let (template_ptr, mut key, mut other) = (list.as_mut_ptr(), 0, 0);
+        ok(
+            "generate",
+            call!(module, C_GenerateKey, session, noise(CKM_AES_KEY_GEN), template_ptr, 2, &mut key),
+        );
         let params = [bytes(CKA_EC_PARAMS, P256)];
         let mut public = pkcs11_tests::keys::template(&params);
         let (first, kind) = (public.as_mut_ptr(), noise(CKM_EC_KEY_PAIR_GEN));
@@ -94,8 +100,8 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
 /// pkcs11-provider passes the same key as both encryption key and authentication key when OpenSSL copies an active
 /// signing operation.
 #[test]
-fn a_state_takes_its_key_in_both_places() {
-    let (at, session) = start();
+fn set_operation_state_accepts_the_same_key_in_both_arguments() {
+    let (at, session) = open_fixture_session();
     let (module, key) = (&at.module, at.module.ec(session, P256).private);
     let mut kind = mechanism(CKM_ECDSA_SHA256);
     check(call!(module, C_SignInit, session, &mut kind, key)).expect("C_SignInit");
@@ -114,7 +120,7 @@ fn a_state_takes_its_key_in_both_places() {
 
 /// Calls `step` as PyKCS11 does: queries the output length, allocates exactly that much, and passes NULL if the length
 /// is 0.
-fn asked(mut step: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> CK_RV) -> Result<Vec<u8>> {
+fn call_with_length_query(mut step: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> CK_RV) -> Result<Vec<u8>> {
     let mut length = 0;
     check(step(null_mut(), &mut length))?;
     let mut out = vec![0; length as usize];
@@ -125,8 +131,8 @@ fn asked(mut step: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> CK_RV) -> Result<V
 }
 
 #[test]
-fn whoever_allocates_what_was_answered_loses_no_data() {
-    let (at, session) = start();
+fn buffers_of_exactly_the_queried_length_lose_no_data() {
+    let (at, session) = open_fixture_session();
     let (module, key) = (&at.module, at.module.aes(session));
     let plain: Vec<u8> = (0..70).collect();
     for kind in [CKM_AES_CBC_PAD, CKM_AES_GCM, CKM_AES_CTR, CKM_AES_CBC] {
@@ -139,9 +145,10 @@ fn whoever_allocates_what_was_answered_loses_no_data() {
                 let (data, size) = (part.as_ptr().cast_mut(), part.len() as CK_ULONG);
                 let step =
                     |out, length: &mut _| call!(module, C_EncryptUpdate, session, data, size, out, length);
-                sealed.extend(asked(step).expect("C_EncryptUpdate"));
+                sealed.extend(call_with_length_query(step).expect("C_EncryptUpdate"));
             }
-            let last = asked(|out, length| call!(module, C_EncryptFinal, session, out, length));
+            let last =
+                call_with_length_query(|out, length| call!(module, C_EncryptFinal, session, out, length));
             sealed.extend(last.expect("C_EncryptFinal"));
 
             check(call!(module, C_DecryptInit, session, &mut with, key)).expect("nothing runs any more");
@@ -150,9 +157,10 @@ fn whoever_allocates_what_was_answered_loses_no_data() {
                 let (data, size) = (part.as_ptr().cast_mut(), part.len() as CK_ULONG);
                 let step =
                     |out, length: &mut _| call!(module, C_DecryptUpdate, session, data, size, out, length);
-                opened.extend(asked(step).expect("C_DecryptUpdate"));
+                opened.extend(call_with_length_query(step).expect("C_DecryptUpdate"));
             }
-            let last = asked(|out, length| call!(module, C_DecryptFinal, session, out, length));
+            let last =
+                call_with_length_query(|out, length| call!(module, C_DecryptFinal, session, out, length));
             opened.extend(last.expect("C_DecryptFinal"));
             assert_eq!(opened, plain, "{kind:#x} in parts of {part}");
         }
@@ -161,14 +169,15 @@ fn whoever_allocates_what_was_answered_loses_no_data() {
     let mut gcm = mechanism(CKM_AES_GCM);
     check(call!(module, C_DecryptInit, session, &mut gcm, key)).expect("C_DecryptInit");
     let forged = [0u8; 16].as_mut_ptr();
-    let whole = asked(|out, length| call!(module, C_Decrypt, session, forged, 16, out, length));
+    let whole =
+        call_with_length_query(|out, length| call!(module, C_Decrypt, session, forged, 16, out, length));
     assert_eq!(whole, Err(CKR_ENCRYPTED_DATA_INVALID));
 }
 
 /// pdnsutil encodes 65537 in four bytes, with a leading zero.
 #[test]
-fn big_integers_are_numbers() {
-    let (at, session) = start();
+fn leading_zeros_in_big_integers_are_ignored() {
+    let (at, session) = open_fixture_session();
     let public = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, &[0, 1, 0, 1])];
     let pair = at.module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &[]).expect("a pair");
     assert_eq!(at.module.attribute(session, pair.public, CKA_PUBLIC_EXPONENT), Ok(vec![1, 0, 1]));
@@ -186,8 +195,8 @@ fn big_integers_are_numbers() {
 
 /// The standard encourages tokens to accept an attribute that is given twice with the same value (§4.1.2).
 #[test]
-fn what_is_said_twice_is_said_once() {
-    let (at, session) = start();
+fn duplicate_attribute_is_accepted_only_with_the_same_value() {
+    let (at, session) = open_fixture_session();
     let make = |more: &[Attribute]| {
         let template = [&[number(CKA_VALUE_LEN, 16), bytes(CKA_LABEL, b"twice")], more].concat();
         at.module.generate(session, CKM_AES_KEY_GEN, &template)
@@ -202,8 +211,8 @@ fn what_is_said_twice_is_said_once() {
 }
 
 #[test]
-fn sizes_of_rsa_keys_are_made_or_refused_by_one_code() {
-    let (at, session) = start();
+fn unsupported_rsa_sizes_return_key_size_range() {
+    let (at, session) = open_fixture_session();
     let make = |kind, bits| {
         let public = [number(CKA_MODULUS_BITS, bits)];
         at.module.generate_pair(session, kind, &public, &[]).map(|pair| pair.public)
@@ -218,8 +227,8 @@ fn sizes_of_rsa_keys_are_made_or_refused_by_one_code() {
 
 /// OpenSC 0.23 encodes the curve name with a DER length that is too large by one.
 #[test]
-fn x25519_by_the_name_of_debian_12s_pkcs11_tool() {
-    let (at, session) = start();
+fn malformed_curve25519_name_from_opensc_is_accepted() {
+    let (at, session) = open_fixture_session();
     let make = |name: &[u8]| {
         let public = [bytes(CKA_EC_PARAMS, name)];
         at.module.generate_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, &public, &[])
@@ -231,8 +240,8 @@ fn x25519_by_the_name_of_debian_12s_pkcs11_tool() {
 
 /// Uses the vendor mechanism numbers from AWS CloudHSM's header, and CloudHSM's way of generating Ed25519 keys.
 #[test]
-fn cloudhsm_makes_ed25519_and_ml_dsa_keys_so() {
-    let (at, session) = start();
+fn cloudhsm_mechanisms_generate_ed25519_and_ml_dsa_keys() {
+    let (at, session) = open_fixture_session();
     let (module, public) = (&at.module, [bytes(CKA_EC_PARAMS, ED25519), yes(CKA_VERIFY)]);
     let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &[yes(CKA_SIGN)]).expect("a pair");
     let kind = module.attribute(session, pair.private, CKA_KEY_TYPE);
@@ -246,7 +255,7 @@ fn cloudhsm_makes_ed25519_and_ml_dsa_keys_so() {
         check(call!(module, C_VerifyInit, session, &mut mechanism(kind), pair.public)).expect("C_VerifyInit");
         assert_eq!(call!(module, C_Verify, session, data, 20, place, 64), CKR_OK, "{kind:#x}");
     }
-    let pair = module.of_set(session, CLOUDHSM_ML_DSA_PAIR, CKP_ML_DSA_65);
+    let pair = module.pair_with_parameter_set(session, CLOUDHSM_ML_DSA_PAIR, CKP_ML_DSA_65);
     let kind = module.attribute(session, pair.public, CKA_KEY_TYPE);
     assert_eq!(kind, Ok(CKK_ML_DSA.to_ne_bytes().to_vec()));
 }

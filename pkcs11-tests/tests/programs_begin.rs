@@ -2,15 +2,15 @@
 //! read from the token before logging in.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
 use pkcs11_tests::{SO_PIN, call, check};
 use std::ptr::{null_mut, without_provenance_mut};
 
 /// Some programs leave an arbitrary integer in `pReserved`, where the module expects the address of a string.
 #[test]
-fn a_reserved_argument_that_is_no_string_is_refused() {
-    let at = Alone::new();
+fn invalid_pointers_in_initialize_arguments_are_rejected() {
+    let at = ExclusiveFixture::new();
     for address in [1, 77, 4095, 0x10000, usize::MAX] {
         let mut arguments = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
         arguments.pReserved = without_provenance_mut(address);
@@ -24,7 +24,7 @@ fn a_reserved_argument_that_is_no_string_is_refused() {
 
 #[test]
 fn a_label_ends_at_its_first_zero_byte() {
-    let at = Alone::new();
+    let at = ExclusiveFixture::new();
     at.module.initialize(&at.config).expect("C_Initialize");
     let mut info = CK_TOKEN_INFO::default();
     // The first NUL byte may be followed by other text or by invalid UTF-8. The last label has no NUL byte, and is kept
@@ -46,8 +46,8 @@ fn a_label_ends_at_its_first_zero_byte() {
 /// NSS relies on `CKP_PUBLIC_CERTIFICATES_TOKEN`. If the token always advertised that profile, NSS would not find
 /// client certificates whose keys were created by keytool.
 #[test]
-fn the_profile_of_public_certificates_is_shown_while_it_is_true() {
-    let at = Alone::with_token();
+fn public_certificates_profile_is_advertised_only_while_it_holds() {
+    let at = ExclusiveFixture::with_token();
     let (module, session) = (&at.module, at.module.user());
     let profile = [number(CKA_CLASS, CKO_PROFILE), number(CKA_PROFILE_ID, CKP_PUBLIC_CERTIFICATES_TOKEN)];
     let claimed = || module.find(session, &profile).expect("a search").len();

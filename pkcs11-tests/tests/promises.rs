@@ -1,23 +1,23 @@
 //! Model-based tests of access control: random sequences of key owners' commands run on real tokens. After each
 //! command, every user tries every key on all data, both in new operations and in operations that began earlier. A
-//! small model predicts what each user may do (`src/promises/model.rs`, which is the file to review).
+//! small model predicts what each user may do (`src/model_based/model.rs`, which is the file to review).
 //!
 //! A second kind of sequence adds certificates, restores, locks and AWS KMS, and checks the invariants of
-//! `src/promises/invariants/checks.rs` after each step.
+//! `src/model_based/invariants/checks.rs` after each step.
 //!
 //! A failure prints the shortest sequence that reproduces it, as shell commands. `PROMISES=10` runs ten times as many
 //! sequences, and `PROMISES_SEED` is the seed of the first. To skip known bugs, name their rules in
-//! `PROMISES_LEAVE_OUT`: `OperationsEnd,AllAreShared` (`src/promises/rules.rs`).
+//! `PROMISES_LEAVE_OUT`: `OperationsEnd,AllAreShared` (`src/model_based/rules.rs`).
 
-use pkcs11_tests::promises::commands::Step;
-use pkcs11_tests::promises::house::House;
-use pkcs11_tests::promises::invariants::scenarios::SCENARIOS;
-use pkcs11_tests::promises::invariants::{self, Runner, Template};
-use pkcs11_tests::promises::model::{Model, Relation};
-use pkcs11_tests::promises::rules::Rule;
-use pkcs11_tests::promises::search::{self, search};
-use pkcs11_tests::promises::site::Fresh;
-use pkcs11_tests::promises::user;
+use pkcs11_tests::model_based::commands::Step;
+use pkcs11_tests::model_based::driver::ModelDriver;
+use pkcs11_tests::model_based::environment::TemplateTokens;
+use pkcs11_tests::model_based::invariants::scenarios::SCENARIOS;
+use pkcs11_tests::model_based::invariants::{self, Runner, Template};
+use pkcs11_tests::model_based::model::{Model, TokenRelation};
+use pkcs11_tests::model_based::rules::Rule;
+use pkcs11_tests::model_based::search::{self, search};
+use pkcs11_tests::model_based::user;
 
 /// Child process: acts as one user.
 #[test]
@@ -36,50 +36,50 @@ fn role_program() {
 /// Returns the model for `tokens` tokens, without the rules named in `PROMISES_LEAVE_OUT`.
 fn model(tokens: usize) -> Model {
     let left_out = std::env::var("PROMISES_LEAVE_OUT").unwrap_or_default();
-    Model::new(tokens, Relation::Clones, &Rule::named(&left_out))
+    Model::new(tokens, TokenRelation::Clones, &Rule::named(&left_out))
 }
 
 #[test]
-fn what_is_done_to_a_key_holds() {
-    let fresh = Fresh::new(1);
-    let houses = [(); 2].map(|()| House::new(fresh.copies(), "role_user"));
-    search(houses.into(), &model(1), 20);
+fn key_access_matches_the_model() {
+    let fresh = TemplateTokens::new(1);
+    let fixtures = [(); 2].map(|()| ModelDriver::new(fresh.copies(), "role_user"));
+    search(fixtures.into(), &model(1), 20);
 }
 
 #[test]
-fn what_is_done_to_a_key_holds_in_clones() {
-    let fresh = Fresh::new(2);
-    let houses = [(); 2].map(|()| House::new(fresh.copies(), "role_user"));
-    search(houses.into(), &model(2), 8);
+fn key_access_matches_the_model_in_cloned_tokens() {
+    let fresh = TemplateTokens::new(2);
+    let fixtures = [(); 2].map(|()| ModelDriver::new(fresh.copies(), "role_user"));
+    search(fixtures.into(), &model(2), 8);
 }
 
 #[test]
-fn what_is_done_to_a_key_holds_at_a_service() {
-    let fresh = Fresh::new(1);
-    search(vec![House::new(fresh.copies_at_service(), "role_user")], &model(1), 6);
+fn key_access_matches_the_model_at_a_service() {
+    let fresh = TemplateTokens::new(1);
+    search(vec![ModelDriver::new(fresh.copies_at_service(), "role_user")], &model(1), 6);
 }
 
 /// Mutation check: for each rule there is a sequence after which a model without that rule predicts a different result.
 /// On that sequence the token matches the full model, so a violation of the rule would be detected.
 #[test]
-fn each_breach_would_be_seen() {
-    let (one, two) = (Fresh::new(1), Fresh::new(2));
+fn violation_of_each_rule_would_be_detected() {
+    let (one, two) = (TemplateTokens::new(1), TemplateTokens::new(2));
     let mut broken = Vec::new();
-    let mut play = |rule: Rule, steps: &[Step], house: &mut House<_>, tokens: usize| {
-        let models = [&[][..], &[rule]].map(|left_out| Model::new(tokens, Relation::Clones, left_out));
+    let mut play = |rule: Rule, steps: &[Step], house: &mut ModelDriver<_>, tokens: usize| {
+        let models = [&[][..], &[rule]].map(|left_out| Model::new(tokens, TokenRelation::Clones, left_out));
         assert!(search::differ(steps, models), "{rule:?}: the sequence does not show it");
         if let Err((_, wrong)) = search::play(house, steps, model(tokens)) {
-            println!("\n{rule:?}: {wrong}\n{}", house.said());
+            println!("\n{rule:?}: {wrong}\n{}", house.script());
             broken.push(rule);
         }
     };
-    let mut house = House::new(one.copies(), "role_user");
-    for (rule, commands) in Rule::OF_TOKENS {
+    let mut house = ModelDriver::new(one.copies(), "role_user");
+    for (rule, commands) in Rule::TOKEN_RULES {
         let steps: Vec<_> = commands.iter().map(|command| (0, *command)).collect();
         play(rule, &steps, &mut house, 1);
     }
-    let mut house = House::new(two.copies(), "role_user");
-    Rule::OF_CLONES.iter().for_each(|(rule, steps)| play(*rule, steps, &mut house, 2));
+    let mut house = ModelDriver::new(two.copies(), "role_user");
+    Rule::CLONE_RULES.iter().for_each(|(rule, steps)| play(*rule, steps, &mut house, 2));
     assert!(broken.is_empty(), "{} rules are broken: {broken:?}", broken.len());
 }
 

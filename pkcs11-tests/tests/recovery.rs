@@ -2,8 +2,8 @@
 //! else.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, P256, Pair, bytes, no, number, template, yes};
-use pkcs11_tests::params::{mechanism, wrong};
+use pkcs11_tests::keys::{Attribute, KeyPairHandles, P256, bytes, no, number, template, yes};
+use pkcs11_tests::params::{mechanism, with_invalid_parameter};
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 use std::process::Command;
 use std::ptr::null_mut;
@@ -13,50 +13,50 @@ type Transform =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
 /// A session for one test, and an RSA key pair with all usage flags.
-struct Run {
-    at: &'static Fixture,
+struct RsaSession {
+    fixture: &'static Fixture,
     session: CK_SESSION_HANDLE,
-    pair: Pair,
+    pair: KeyPairHandles,
 }
 
-impl Run {
-    fn new() -> Run {
+impl RsaSession {
+    fn new() -> RsaSession {
         let at = fixture();
         let session = at.open();
-        Run { at, session, pair: at.module.rsa(session) }
+        RsaSession { fixture: at, session, pair: at.module.rsa(session) }
     }
 
     fn sign_init(&self, mut mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE) -> Result<()> {
-        check(call!(self.at.module, C_SignRecoverInit, self.session, &mut mechanism, key))
+        check(call!(self.fixture.module, C_SignRecoverInit, self.session, &mut mechanism, key))
     }
 
     fn verify_init(&self, mut mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE) -> Result<()> {
-        check(call!(self.at.module, C_VerifyRecoverInit, self.session, &mut mechanism, key))
+        check(call!(self.fixture.module, C_VerifyRecoverInit, self.session, &mut mechanism, key))
     }
 
     fn sign_function(&self) -> Transform {
         // SAFETY: the table is the module's.
-        unsafe { (*self.at.module.list).C_SignRecover }.expect("C_SignRecover")
+        unsafe { (*self.fixture.module.list).C_SignRecover }.expect("C_SignRecover")
     }
 
     fn verify_function(&self) -> Transform {
         // SAFETY: as above.
-        unsafe { (*self.at.module.list).C_VerifyRecover }.expect("C_VerifyRecover")
+        unsafe { (*self.fixture.module.list).C_VerifyRecover }.expect("C_VerifyRecover")
     }
 
     /// Calls `function` with an output buffer of `capacity` bytes. Returns the output, or the error code and the
     /// reported length.
-    fn give(
+    fn call_with_buffer(
         &self,
         function: Transform,
         input: &[u8],
-        room: usize,
+        capacity: usize,
     ) -> std::result::Result<Vec<u8>, (CK_RV, usize)> {
-        let (mut out, mut length) = (vec![0; room + 1], room as CK_ULONG);
+        let (mut out, mut length) = (vec![0; capacity + 1], capacity as CK_ULONG);
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
         // SAFETY: the lengths are the vectors' own. One more byte behind the buffer must not change.
         let code = unsafe { function(self.session, data, size, out.as_mut_ptr(), &mut length) };
-        assert_eq!(out[room], 0, "nothing is written beyond the buffer");
+        assert_eq!(out[capacity], 0, "nothing is written beyond the buffer");
         if code != CKR_OK {
             return Err((code, length as usize));
         }
@@ -64,7 +64,7 @@ impl Run {
         Ok(out)
     }
 
-    fn query(&self, function: Transform, input: &[u8]) -> Result<usize> {
+    fn query_length(&self, function: Transform, input: &[u8]) -> Result<usize> {
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
         let mut length = 0xdead_beef;
         // SAFETY: NULL asks for the length.
@@ -74,27 +74,28 @@ impl Run {
 
     fn sign(&self, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE, data: &[u8]) -> Result<Vec<u8>> {
         self.sign_init(mechanism(kind), key)?;
-        self.give(self.sign_function(), data, 256).map_err(|(code, _)| code)
+        self.call_with_buffer(self.sign_function(), data, 256).map_err(|(code, _)| code)
     }
 
     fn recover(&self, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE, signature: &[u8]) -> Result<Vec<u8>> {
         self.verify_init(mechanism(kind), key)?;
-        self.give(self.verify_function(), signature, 256).map_err(|(code, _)| code)
+        self.call_with_buffer(self.verify_function(), signature, 256).map_err(|(code, _)| code)
     }
 
     /// Signs with a single-part `C_Sign`.
     fn plain_sign(&self, kind: CK_MECHANISM_TYPE, data: &[u8]) -> Vec<u8> {
-        let code = call!(self.at.module, C_SignInit, self.session, &mut mechanism(kind), self.pair.private);
+        let code =
+            call!(self.fixture.module, C_SignInit, self.session, &mut mechanism(kind), self.pair.private);
         assert_eq!(code, CKR_OK);
         // SAFETY: the table is the module's.
-        let function = unsafe { (*self.at.module.list).C_Sign }.expect("C_Sign");
-        self.give(function, data, 256).expect("C_Sign")
+        let function = unsafe { (*self.fixture.module.list).C_Sign }.expect("C_Sign");
+        self.call_with_buffer(function, data, 256).expect("C_Sign")
     }
 }
 
-impl Drop for Run {
+impl Drop for RsaSession {
     fn drop(&mut self) {
-        call!(self.at.module, C_CloseSession, self.session);
+        call!(self.fixture.module, C_CloseSession, self.session);
     }
 }
 
@@ -125,32 +126,32 @@ fn data(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
 }
 
 #[test]
-fn data_come_back_out_of_their_signature() {
-    let run = Run::new();
+fn data_is_recovered_from_its_signature() {
+    let run = RsaSession::new();
     let mut walked = 0;
     for (kind, _) in mechanisms().into_iter().filter(|(_, recovers)| *recovers) {
         let (data, sign, verify) = (data(kind), run.sign_function(), run.verify_function());
         run.sign_init(mechanism(kind), run.pair.private).expect("C_SignRecoverInit");
-        assert_eq!(run.query(sign, &data), Ok(256));
-        assert_eq!(run.give(sign, &data, 255), Err((CKR_BUFFER_TOO_SMALL, 256)));
-        let signature = run.give(sign, &data, 256).expect("C_SignRecover");
+        assert_eq!(run.query_length(sign, &data), Ok(256));
+        assert_eq!(run.call_with_buffer(sign, &data, 255), Err((CKR_BUFFER_TOO_SMALL, 256)));
+        let signature = run.call_with_buffer(sign, &data, 256).expect("C_SignRecover");
         let ended = Err((CKR_OPERATION_NOT_INITIALIZED, 256));
-        assert_eq!(run.give(sign, &data, 256), ended);
+        assert_eq!(run.call_with_buffer(sign, &data, 256), ended);
         assert_eq!(signature, run.plain_sign(kind, &data), "{kind:#x}: the same as C_Sign's");
 
         run.verify_init(mechanism(kind), run.pair.public).expect("C_VerifyRecoverInit");
-        assert!((data.len()..=256).contains(&run.query(verify, &signature).expect("length query")));
+        assert!((data.len()..=256).contains(&run.query_length(verify, &signature).expect("length query")));
         // A buffer exactly as long as the data is enough, and one byte less is not.
-        let short = run.give(verify, &signature, data.len() - 1);
+        let short = run.call_with_buffer(verify, &signature, data.len() - 1);
         assert_eq!(short, Err((CKR_BUFFER_TOO_SMALL, data.len())), "{kind:#x}");
-        assert_eq!(run.give(verify, &signature, data.len()).as_ref(), Ok(&data), "{kind:#x}");
-        assert_eq!(run.give(verify, &signature, 256), ended);
+        assert_eq!(run.call_with_buffer(verify, &signature, data.len()).as_ref(), Ok(&data), "{kind:#x}");
+        assert_eq!(run.call_with_buffer(verify, &signature, 256), ended);
 
         // In place: the data overwrite the signature, as Java does it.
         let (mut memory, mut length) = (signature.clone(), 256);
         run.verify_init(mechanism(kind), run.pair.public).expect("C_VerifyRecoverInit");
         let start = memory.as_mut_ptr();
-        let code = call!(run.at.module, C_VerifyRecover, run.session, start, 256, start, &mut length);
+        let code = call!(run.fixture.module, C_VerifyRecover, run.session, start, 256, start, &mut length);
         assert_eq!((code, &memory[..length as usize]), (CKR_OK, &data[..]), "{kind:#x} in place");
         walked += 1;
     }
@@ -164,8 +165,8 @@ fn data_come_back_out_of_their_signature() {
 
 /// An error ends the operation, but leaves the session usable.
 #[test]
-fn what_is_no_signature_gives_nothing() {
-    let run = Run::new();
+fn invalid_signature_recovers_no_data() {
+    let run = RsaSession::new();
     for kind in [CKM_RSA_PKCS, CKM_RSA_X_509] {
         let (private, public) = (run.pair.private, run.pair.public);
         let signature = run.sign(kind, private, &data(kind)).expect("sign");
@@ -178,7 +179,7 @@ fn what_is_no_signature_gives_nothing() {
             Err(CKR_SIGNATURE_INVALID),
             "{kind:#x}: no number below n"
         );
-        let again = run.give(run.verify_function(), &signature, 256);
+        let again = run.call_with_buffer(run.verify_function(), &signature, 256);
         assert_eq!(again, Err((CKR_OPERATION_NOT_INITIALIZED, 256)), "a fault ends it");
         let long = vec![1; 257];
         assert_eq!(run.sign(kind, private, &long), Err(CKR_DATA_LEN_RANGE), "{kind:#x}");
@@ -211,9 +212,9 @@ fn what_is_no_signature_gives_nothing() {
 }
 
 #[test]
-fn wrong_keys_parameters_and_states() {
-    let run = Run::new();
-    let (module, session, pair) = (&run.at.module, run.session, run.pair);
+fn wrong_keys_mechanisms_and_states_are_rejected() {
+    let run = RsaSession::new();
+    let (module, session, pair) = (&run.fixture.module, run.session, run.pair);
     let (aes, ec) = (module.aes(session), module.ec(session, P256));
     for kind in [CKM_RSA_PKCS, CKM_RSA_X_509] {
         for (key, code) in [
@@ -232,7 +233,8 @@ fn wrong_keys_parameters_and_states() {
         ] {
             assert_eq!(run.verify_init(mechanism(kind), key), Err(code), "{kind:#x}");
         }
-        run.sign_init(wrong(kind), pair.private).expect("C_SignRecoverInit, which has no parameter");
+        run.sign_init(with_invalid_parameter(kind), pair.private)
+            .expect("C_SignRecoverInit, which has no parameter");
         run.verify_init(mechanism(kind), pair.public).expect("one of each kind runs");
         assert_eq!(run.sign_init(mechanism(kind), pair.private), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
@@ -258,14 +260,14 @@ fn wrong_keys_parameters_and_states() {
         run.sign_init(mechanism(kind), pair.private).expect("C_SignRecoverInit");
         assert_eq!(call!(module, C_SessionCancel, session, CKF_SIGN_RECOVER), CKR_OK);
         let early = Err((CKR_OPERATION_NOT_INITIALIZED, 256));
-        assert_eq!(run.give(run.sign_function(), b"data", 256), early);
-        assert_eq!(run.give(run.verify_function(), &[1; 256], 256), early);
+        assert_eq!(run.call_with_buffer(run.sign_function(), b"data", 256), early);
+        assert_eq!(run.call_with_buffer(run.verify_function(), &[1; 256], 256), early);
     }
     for (kind, _) in mechanisms().into_iter().filter(|(_, recovers)| !*recovers) {
         let refusals = [CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID];
         for answer in [
-            run.sign_init(mechanism_of(kind), pair.private),
-            run.verify_init(mechanism_of(kind), pair.public),
+            run.sign_init(parameterless_mechanism(kind), pair.private),
+            run.verify_init(parameterless_mechanism(kind), pair.public),
         ] {
             assert!(answer.is_err_and(|code| refusals.contains(&code)), "{kind:#x}: {answer:x?}");
         }
@@ -273,25 +275,30 @@ fn wrong_keys_parameters_and_states() {
 }
 
 /// Returns a mechanism without a parameter, for calls that fail before reading the parameter or because it is missing.
-fn mechanism_of(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 /// Imports a public key with the template that SunPKCS11 uses, plus the given usage attributes.
-fn import(run: &Run, modulus: &[u8], exponent: &[u8], usage: &[Attribute]) -> CK_OBJECT_HANDLE {
+fn import_public_key(
+    run: &RsaSession,
+    modulus: &[u8],
+    exponent: &[u8],
+    usage: &[Attribute],
+) -> CK_OBJECT_HANDLE {
     let own = [
         number(CKA_CLASS, CKO_PUBLIC_KEY),
         number(CKA_KEY_TYPE, CKK_RSA),
         bytes(CKA_MODULUS, modulus),
         bytes(CKA_PUBLIC_EXPONENT, exponent),
     ];
-    run.at.module.create(run.session, &[&own[..], usage].concat()).expect("a public key")
+    run.fixture.module.create(run.session, &[&own[..], usage].concat()).expect("a public key")
 }
 
 #[test]
-fn a_key_recovers_what_it_verifies_unless_it_says_otherwise() {
-    let run = Run::new();
-    let (module, session) = (&run.at.module, run.session);
+fn verify_recover_attribute_defaults_to_verify_attribute() {
+    let run = RsaSession::new();
+    let (module, session) = (&run.fixture.module, run.session);
     let read = |key, kind| module.attribute(session, key, kind).expect("attribute");
     let (modulus, exponent) =
         (read(run.pair.public, CKA_MODULUS), read(run.pair.public, CKA_PUBLIC_EXPONENT));
@@ -303,7 +310,7 @@ fn a_key_recovers_what_it_verifies_unless_it_says_otherwise() {
         (&[no(CKA_VERIFY), yes(CKA_VERIFY_RECOVER)], true),
         (&[yes(CKA_VERIFY), no(CKA_VERIFY_RECOVER)], false),
     ] {
-        let key = import(&run, &modulus, &exponent, usage);
+        let key = import_public_key(&run, &modulus, &exponent, usage);
         assert_eq!(read(key, CKA_VERIFY_RECOVER), [u8::from(may)], "{}", usage.len());
         let answer = run.recover(CKM_RSA_PKCS, key, &signature);
         let expected = if may { Ok(b"data".to_vec()) } else { Err(CKR_KEY_FUNCTION_NOT_PERMITTED) };
@@ -326,53 +333,54 @@ fn a_key_recovers_what_it_verifies_unless_it_says_otherwise() {
 }
 
 #[test]
-fn a_pin_for_each_use() {
-    let run = Run::new();
-    let (module, session) = (&run.at.module, run.session);
+fn always_authenticate_key_needs_a_login_for_each_signature() {
+    let run = RsaSession::new();
+    let (module, session) = (&run.fixture.module, run.session);
     let public = [number(CKA_MODULUS_BITS, 2048)];
     let private = [yes(CKA_ALWAYS_AUTHENTICATE), yes(CKA_SIGN_RECOVER)];
     let pair = module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("pair");
     for _ in 0..2 {
         run.sign_init(mechanism(CKM_RSA_PKCS), pair.private).expect("C_SignRecoverInit");
-        let early = run.give(run.sign_function(), b"data", 256);
+        let early = run.call_with_buffer(run.sign_function(), b"data", 256);
         assert_eq!(early, Err((CKR_USER_NOT_LOGGED_IN, 256)));
         module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("a login for this use");
-        assert!(run.give(run.sign_function(), b"data", 256).is_ok());
+        assert!(run.call_with_buffer(run.sign_function(), b"data", 256).is_ok());
     }
 }
 
 /// Runs openssl with space-separated arguments, and returns its standard output.
-fn openssl(run: &Run, words: &str) -> Vec<u8> {
+fn openssl(run: &RsaSession, arguments: &str) -> Vec<u8> {
     let ran = Command::new("openssl")
-        .args(words.split(' '))
-        .current_dir(run.at.folder())
+        .args(arguments.split(' '))
+        .current_dir(run.fixture.directory())
         .env_remove("OPENSSL_CONF")
         .output()
         .expect("openssl");
-    assert!(ran.status.success(), "{words}: {}", String::from_utf8_lossy(&ran.stderr));
+    assert!(ran.status.success(), "{arguments}: {}", String::from_utf8_lossy(&ran.stderr));
     ran.stdout
 }
 
 /// OpenSSL recovers what the token signs, and vice versa, with both paddings.
 #[test]
-fn openssl_verifyrecover() {
-    let run = Run::new();
-    let write = |name: &str, bytes: &[u8]| std::fs::write(run.at.folder().join(name), bytes).expect(name);
-    let ours = run.at.module.attribute(run.session, run.pair.public, CKA_PUBLIC_KEY_INFO);
+fn signature_recovery_interoperates_with_openssl() {
+    let run = RsaSession::new();
+    let write =
+        |name: &str, bytes: &[u8]| std::fs::write(run.fixture.directory().join(name), bytes).expect(name);
+    let ours = run.fixture.module.attribute(run.session, run.pair.public, CKA_PUBLIC_KEY_INFO);
     write("ours.der", &ours.expect("public key"));
     openssl(&run, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out theirs.pem");
     let modulus = String::from_utf8(openssl(&run, "rsa -in theirs.pem -noout -modulus")).expect("text");
     let digits = modulus.trim().strip_prefix("Modulus=").expect("a modulus");
     let byte = |place: usize| u8::from_str_radix(&digits[place..place + 2], 16).expect("a byte");
     let modulus: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
-    let theirs = import(&run, &modulus, &[1, 0, 1], &[]);
+    let theirs = import_public_key(&run, &modulus, &[1, 0, 1], &[]);
     // `pkeyutl -sign` accepts no more bytes than a hash has. Without padding, decrypting is the same operation.
     for (kind, padding, sign) in [(CKM_RSA_PKCS, "pkcs1", "-sign"), (CKM_RSA_X_509, "none", "-decrypt")] {
         let (data, padding) = (data(kind), format!("-pkeyopt rsa_padding_mode:{padding}"));
         write("signature", &run.sign(kind, run.pair.private, &data).expect("sign"));
-        let words =
+        let arguments =
             format!("pkeyutl -verifyrecover -pubin -keyform DER -inkey ours.der {padding} -in signature");
-        assert_eq!(openssl(&run, &words), data, "{padding}: OpenSSL reads it");
+        assert_eq!(openssl(&run, &arguments), data, "{padding}: OpenSSL reads it");
         write("data", &data);
         let signature = openssl(&run, &format!("pkeyutl {sign} -inkey theirs.pem {padding} -in data"));
         assert_eq!(run.recover(kind, theirs, &signature), Ok(data), "{padding}: OpenSSL signed it");

@@ -41,9 +41,9 @@ mod target;
 #[path = "remote_equivalence/workloads.rs"]
 mod workloads;
 
-use comparison::{Compared, Comparison, Coverage, replay};
+use comparison::{Comparison, ComparisonResult, Coverage, replay};
 use generator::Generator;
-use pkcs11_tests::chance::setting;
+use pkcs11_tests::seeded_rng::env_setting;
 use shrink::shrink;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -76,11 +76,12 @@ const REQUIRED_SITUATIONS: &str = "CKR_ARGUMENTS_BAD, CKR_BUFFER_TOO_SMALL, CKR_
 fn random_calls_have_the_same_outcomes_through_a_service() {
     let mut targets = chosen_targets();
     if std::env::var_os("EQUIVALENCE_SEED").is_some() {
-        print_coverage(&explore(&mut targets, [setting("EQUIVALENCE_SEED", 0)].into_iter()));
+        print_coverage(&explore(&mut targets, [env_setting("EQUIVALENCE_SEED", 0)].into_iter()));
         return;
     }
-    let deadline = Instant::now() + Duration::from_secs(setting("EQUIVALENCE_SECONDS", 0));
-    let (first, count) = (setting("EQUIVALENCE_FIRST_SEED", 0), setting("EQUIVALENCE_SEEDS", FIXED_SEEDS));
+    let deadline = Instant::now() + Duration::from_secs(env_setting("EQUIVALENCE_SECONDS", 0));
+    let (first, count) =
+        (env_setting("EQUIVALENCE_FIRST_SEED", 0), env_setting("EQUIVALENCE_SEEDS", FIXED_SEEDS));
     let seeds = (first..).take_while(|seed| *seed < first + count || Instant::now() < deadline);
     let coverage = explore(&mut targets, seeds);
     print_coverage(&coverage);
@@ -115,20 +116,20 @@ fn fixed_scenarios_have_the_same_outcomes_through_a_service() {
 }
 
 #[test]
-fn the_other_threads_spread_the_calls_over_both_hosts() {
+fn background_threads_spread_calls_over_both_hosts() {
     let mut hosts = Target::new("hosts");
     let mut comparison = Comparison::start([&mut hosts]);
     for step in [step!("C_OpenSession as=s1"), step!("C_Login session=s1 user=user")] {
         assert!(comparison.run(&step).is_ok());
     }
-    pkcs11_tests::network::soon("both hosts answer calls", || {
+    pkcs11_tests::network::wait_until("both hosts answer calls", || {
         comparison.run(&step!("idle requests=5")).is_ok() && comparison.uses_both_hosts()
     });
 }
 
 #[test]
-fn the_manual_and_the_test_know_the_same_differences() {
-    assert_eq!(allowed::documented(), allowed::ROWS.map(|(identifier, _)| identifier));
+fn tolerated_differences_match_the_manual() {
+    assert_eq!(allowed::documented_identifiers(), allowed::ROWS.map(|(identifier, _)| identifier));
 }
 
 /// Coverage is checked here because it is deterministic: at a service, a tolerated difference alters the later steps.
@@ -167,14 +168,14 @@ fn program_under_test() {
 }
 
 /// Returns the comma-separated values of an environment variable.
-fn list(variable: &str, default: &str) -> Vec<String> {
+fn env_list(variable: &str, default: &str) -> Vec<String> {
     let text = std::env::var(variable).unwrap_or_else(|_| default.to_owned());
     text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
 /// The local slot, followed by those to compare with it.
 fn chosen_targets() -> Vec<Target> {
-    let others = list("EQUIVALENCE_TARGETS", "socket,hosts");
+    let others = env_list("EQUIVALENCE_TARGETS", "socket,hosts");
     ["local"].into_iter().chain(others.iter().map(String::as_str)).map(Target::new).collect()
 }
 
@@ -188,13 +189,13 @@ fn explore(targets: &mut [Target], seeds: impl Iterator<Item = u64>) -> Coverage
             }
             Err(difference) if failures.contains_key(&difference.signature()) => {}
             Err(difference) => {
-                let limit = Duration::from_secs(setting("EQUIVALENCE_SHRINK_SECONDS", 60));
+                let limit = Duration::from_secs(env_setting("EQUIVALENCE_SHRINK_SECONDS", 60));
                 let shortest = shrink(targets, *difference, limit);
                 let report = format!("Seed {seed}: {shortest}\nTo repeat it: {}\n", repeat_command(seed));
                 failures.insert(shortest.signature(), report);
             }
         }
-        if failures.len() as u64 >= setting("EQUIVALENCE_FAILURES", 1) {
+        if failures.len() as u64 >= env_setting("EQUIVALENCE_FAILURES", 1) {
             break;
         }
     }
@@ -202,8 +203,8 @@ fn explore(targets: &mut [Target], seeds: impl Iterator<Item = u64>) -> Coverage
     coverage
 }
 
-fn run_seed(targets: &mut [Target], seed: u64) -> Compared<Coverage> {
-    let mut generator = Generator::new(seed, list("EQUIVALENCE_WITHOUT", ""));
+fn run_seed(targets: &mut [Target], seed: u64) -> ComparisonResult<Coverage> {
+    let mut generator = Generator::new(seed, env_list("EQUIVALENCE_WITHOUT", ""));
     let mut comparison = Comparison::start(targets);
     for _ in 0..STEPS_PER_SEQUENCE {
         let step = generator.next(&comparison.model);

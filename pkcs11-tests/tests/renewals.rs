@@ -4,32 +4,40 @@
 mod vault;
 
 use pkcs11_tests::service::Service;
-use vault::Vault;
+use vault::CliFixture;
 
 fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
 /// Creates a token with the key `web`, and the CA `root` in files beside it.
-fn house() -> Vault {
-    let vault = Vault::new();
+fn vault_with_ca() -> CliFixture {
+    let vault = CliFixture::new();
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out root.key");
     vault.openssl("req -x509 -new -key root.key -subj /CN=root -days 3000 -out root.crt");
-    vault.said(&["key", "create", "web"]);
+    vault.checked_output(&["key", "create", "web"]);
     vault
 }
 
 /// Issues a certificate for `key` from the CA `root`, and writes it to `file`.
-fn issue(vault: &Vault, key: &str, days: u32, file: &str) {
+fn issue(vault: &CliFixture, key: &str, days: u32, file: &str) {
     let _ = std::fs::remove_file(vault.path("request"));
-    vault.said(&["certificate", "request", key, "--subject", "CN=www.example.org", "--out", "request"]);
+    vault.checked_output(&[
+        "certificate",
+        "request",
+        key,
+        "--subject",
+        "CN=www.example.org",
+        "--out",
+        "request",
+    ]);
     vault.openssl(&format!(
         "x509 -req -in request -CA root.crt -CAkey root.key -CAcreateserial -days {days} -out {file}"
     ));
 }
 
 /// Returns the label and expiry time of each certificate.
-fn certificates(vault: &Vault) -> Vec<(String, String)> {
+fn certificates(vault: &CliFixture) -> Vec<(String, String)> {
     let all = vault.json(&["certificate", "list"]);
     let all = all["certificates"].as_array().expect("a list").clone();
     let field = |row: &serde_json::Value, name: &str| row[name].as_str().expect("text").to_owned();
@@ -37,23 +45,23 @@ fn certificates(vault: &Vault) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_renewed_certificate_takes_the_place_of_the_old_one() {
-    let vault = house();
+fn renewed_certificate_replaces_the_old_one() {
+    let vault = vault_with_ca();
     for (days, file) in [(10, "first.crt"), (20, "second.crt"), (5, "early.crt"), (30, "third.crt")] {
         issue(&vault, "web", days, file);
     }
-    vault.said(&["certificate", "import", "first.crt", "--label", "www"]);
+    vault.checked_output(&["certificate", "import", "first.crt", "--label", "www"]);
     let first = certificates(&vault);
-    vault.said(&["certificate", "import", "second.crt"]);
+    vault.checked_output(&["certificate", "import", "second.crt"]);
     let second = certificates(&vault);
     assert_eq!((first.len(), second.len()), (1, 1));
     assert!(second[0].0 == "www" && second[0].1 > first[0].1, "{second:?}");
     // A reissue that ends earlier is a renewal, too. `--beside` replaces nothing.
-    vault.said(&["certificate", "import", "early.crt"]);
+    vault.checked_output(&["certificate", "import", "early.crt"]);
     let reissued = certificates(&vault);
     assert!(reissued.len() == 1 && reissued[0].0 == "www" && reissued[0].1 < first[0].1, "{reissued:?}");
-    vault.said(&["certificate", "import", "second.crt", "--label", "www", "--beside"]);
-    vault.said(&["certificate", "import", "third.crt", "--label", "www", "--beside"]);
+    vault.checked_output(&["certificate", "import", "second.crt", "--label", "www", "--beside"]);
+    vault.checked_output(&["certificate", "import", "third.crt", "--label", "www", "--beside"]);
     assert_eq!(certificates(&vault).len(), 3);
     // Programs use the first certificate that they find, so the one that expires last must come first.
     let tool = ["--list-objects", "--type", "cert"];
@@ -66,20 +74,20 @@ fn a_renewed_certificate_takes_the_place_of_the_old_one() {
 }
 
 #[test]
-fn certificates_of_other_keys_stay() {
-    let vault = house();
-    vault.said(&["key", "create", "other"]);
+fn import_keeps_certificates_of_other_keys() {
+    let vault = vault_with_ca();
+    vault.checked_output(&["key", "create", "other"]);
     issue(&vault, "web", 10, "web.crt");
     issue(&vault, "other", 20, "other.crt");
-    vault.said(&["certificate", "import", "web.crt"]);
-    vault.said(&["certificate", "import", "other.crt"]);
+    vault.checked_output(&["certificate", "import", "web.crt"]);
+    vault.checked_output(&["certificate", "import", "other.crt"]);
     assert_eq!(certificates(&vault).len(), 2, "of one name and issuer, for two keys");
     // A chain in the wrong order: each certificate gets the id of its own key.
     let chain = ["root.crt", "renewed.crt"];
     issue(&vault, "web", 30, chain[1]);
     let both = chain.map(|file| std::fs::read_to_string(vault.path(file)).expect("a certificate")).concat();
     vault.write("chain.pem", both);
-    vault.said(&["certificate", "import", "chain.pem"]);
+    vault.checked_output(&["certificate", "import", "chain.pem"]);
     let all = vault.json(&["certificate", "list"]);
     let id = vault.json(&["key", "info", "web"])["key_id"].clone();
     let rows = all["certificates"].as_array().expect("a list");
@@ -87,8 +95,8 @@ fn certificates_of_other_keys_stay() {
 }
 
 #[test]
-fn a_key_gets_together_with_its_certificate() {
-    let vault = house();
+fn imported_certificate_gets_the_id_of_its_key() {
+    let vault = vault_with_ca();
     // Generated without a `CKA_ID`, as in OpenBao's manual.
     vault.pkcs11_tool(&["--keypairgen", "--key-type", "rsa:2048", "--label", "shop"]);
     let shop = vault.json(&["key", "info", "shop"])["key_id"].clone();
@@ -115,13 +123,13 @@ fn a_key_gets_together_with_its_certificate() {
 
 /// Every user can see the public key of a pending version, and could obtain a certificate for it.
 #[test]
-fn the_certificate_of_another_user_finishes_no_rotation() {
-    let vault = house();
-    vault.said(&["key", "rotate", "web"]);
+fn another_users_certificate_does_not_finish_a_rotation() {
+    let vault = vault_with_ca();
+    vault.checked_output(&["key", "rotate", "web"]);
     issue(&vault, "web.next", 10, "next.crt");
-    vault.said(&["certificate", "import", "next.crt", "--user", "bob"]);
+    vault.checked_output(&["certificate", "import", "next.crt", "--user", "bob"]);
     assert_eq!(vault.json(&["key", "rotate", "web"])["waits"], true);
-    let said = vault.said(&["key", "rotate", "web"]);
+    let said = vault.checked_output(&["key", "rotate", "web"]);
     assert!(said.contains("another user") && said.contains("key rotate web --finish"), "{said}");
     assert_eq!(vault.json(&["key", "rotate", "web", "--finish"])["waits"], false);
 }
@@ -129,7 +137,7 @@ fn the_certificate_of_another_user_finishes_no_rotation() {
 /// Shell functions for the tests. `issue KEY FILE [SHIFT] [CA]` issues a certificate for 90 days, with the clock
 /// shifted. `later SHIFT ARGS` runs `strongroom` with the clock shifted. `clone` clones the token, and `far` runs
 /// `strongroom` on the clone.
-const SHELL: &str = r#"
+const SHELL_FUNCTIONS: &str = r#"
     export STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase STRONGROOM_DESTINATION_PIN=battery-staple
     issue() {
         rm -f request; strongroom certificate request $1 --subject CN=web --out request >/dev/null
@@ -144,35 +152,35 @@ const SHELL: &str = r#"
 "#;
 
 /// Runs shell commands, which must succeed, and returns their standard output and standard error.
-fn play(vault: &Vault, commands: &str) -> String {
-    vault.plays(&format!("{SHELL}\n{{ {commands}\n}} 2>&1"))
+fn run_script(vault: &CliFixture, commands: &str) -> String {
+    vault.run_shell(&format!("{SHELL_FUNCTIONS}\n{{ {commands}\n}} 2>&1"))
 }
 
-fn labels(vault: &Vault) -> Vec<String> {
+fn labels(vault: &CliFixture) -> Vec<String> {
     certificates(vault).into_iter().map(|(label, _)| label).collect()
 }
 
 /// Asserts that the certificate `web` equals the one in `file`, and matches the key `web`. `tool` is `strongroom` or
 /// `far`.
-fn serves(vault: &Vault, tool: &str, file: &str) {
-    play(vault, &format!("{tool} certificate export web | cmp - {file}"));
-    play(vault, &format!("{tool} key export web | cmp - <(openssl x509 -in {file} -pubkey -noout)"));
-    let findings = play(vault, &format!("{tool} doctor --quick || true"));
+fn assert_current_certificate(vault: &CliFixture, tool: &str, file: &str) {
+    run_script(vault, &format!("{tool} certificate export web | cmp - {file}"));
+    run_script(vault, &format!("{tool} key export web | cmp - <(openssl x509 -in {file} -pubkey -noout)"));
+    let findings = run_script(vault, &format!("{tool} doctor --quick || true"));
     assert!(!findings.contains("do not match"), "{findings}");
 }
 
 #[test]
-fn another_intermediate_renews_but_a_cross_certificate_does_not() {
-    let vault = house();
-    let said = play(
+fn certificate_from_new_issuer_replaces_but_cross_certificate_does_not() {
+    let vault = vault_with_ca();
+    let said = run_script(
         &vault,
         "openssl req -x509 -new -key root.key -subj /CN=R2 -out r2.crt
          issue web one.crt; issue web two.crt +0d r2
          strongroom certificate import one.crt; strongroom certificate import two.crt",
     );
     assert!(said.contains("VALID FROM") && said.contains("replaces the certificate web"), "{said}");
-    serves(&vault, "strongroom", "two.crt");
-    play(
+    assert_current_certificate(&vault, "strongroom", "two.crt");
+    run_script(
         &vault,
         "openssl x509 -in root.crt -CA r2.crt -CAkey root.key -out cross.crt
          strongroom certificate import root.crt; strongroom certificate import cross.crt",
@@ -181,52 +189,55 @@ fn another_intermediate_renews_but_a_cross_certificate_does_not() {
 }
 
 #[test]
-fn an_invalid_certificate_replaces_no_valid_one() {
-    let vault = house();
-    let said = play(
+fn expired_or_future_certificate_does_not_replace_a_valid_one() {
+    let vault = vault_with_ca();
+    let said = run_script(
         &vault,
         "issue web now.crt; issue web future.crt +60d; issue web past.crt -100d
          for one in now future past; do strongroom certificate import $one.crt --label web; done",
     );
     assert!(said.contains("is not valid before") && said.contains("expired at"), "{said}");
     assert_eq!(labels(&vault), ["web", "web.expired", "web.upcoming"]);
-    serves(&vault, "strongroom", "now.crt");
+    assert_current_certificate(&vault, "strongroom", "now.crt");
     // A search by CKA_ID finds the valid one first, although it was issued today.
     let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
     vault.pkcs11_tool(&["--read-object", "--type", "cert", "--id", &id, "--output-file", "found.der"]);
-    play(&vault, "openssl x509 -in found.der | cmp - now.crt");
-    assert!(vault.refused(1, &["certificate", "import", "future.crt"]).contains("there already"));
-    play(&vault, "later +61d certificate import future.crt");
+    run_script(&vault, "openssl x509 -in found.der | cmp - now.crt");
+    assert!(vault.expect_failure(1, &["certificate", "import", "future.crt"]).contains("there already"));
+    run_script(&vault, "later +61d certificate import future.crt");
     assert_eq!(labels(&vault), ["web"]);
-    serves(&vault, "strongroom", "future.crt");
+    assert_current_certificate(&vault, "strongroom", "future.crt");
 }
 
 #[test]
 fn a_valid_certificate_takes_the_label_from_a_future_one() {
-    let vault = house();
-    play(&vault, "issue web now.crt; issue web future.crt +20d; strongroom certificate import future.crt");
+    let vault = vault_with_ca();
+    run_script(
+        &vault,
+        "issue web now.crt; issue web future.crt +20d; strongroom certificate import future.crt",
+    );
     assert_eq!(labels(&vault), ["web"]);
-    let said = play(&vault, "strongroom certificate import now.crt");
+    let said = run_script(&vault, "strongroom certificate import now.crt");
     assert!(said.contains("is called web.upcoming now") && !said.contains("another alias"), "{said}");
     assert_eq!(labels(&vault), ["web", "web.upcoming"]);
-    serves(&vault, "strongroom", "now.crt");
-    play(&vault, "later +21d certificate import future.crt");
+    assert_current_certificate(&vault, "strongroom", "now.crt");
+    run_script(&vault, "later +21d certificate import future.crt");
     assert_eq!(labels(&vault), ["web"]);
-    serves(&vault, "strongroom", "future.crt");
+    assert_current_certificate(&vault, "strongroom", "future.crt");
     // Both in one file, in either order.
-    play(&vault, "strongroom certificate delete web");
+    run_script(&vault, "strongroom certificate delete web");
     for files in ["future.crt now.crt", "now.crt future.crt"] {
-        play(&vault, &format!("cat {files} >both.pem; strongroom certificate import both.pem"));
+        run_script(&vault, &format!("cat {files} >both.pem; strongroom certificate import both.pem"));
         assert_eq!(labels(&vault), ["web", "web.upcoming"]);
-        serves(&vault, "strongroom", "now.crt");
-        play(&vault, "for one in web web.upcoming; do strongroom certificate delete $one; done");
+        assert_current_certificate(&vault, "strongroom", "now.crt");
+        run_script(&vault, "for one in web web.upcoming; do strongroom certificate delete $one; done");
     }
 }
 
 #[test]
 fn a_ca_signs_with_its_valid_certificate() {
-    let vault = house();
-    play(
+    let vault = vault_with_ca();
+    run_script(
         &vault,
         "strongroom key create ca; strongroom certificate request web --host w --out w.csr
          for days in 0 30 60; do later +${days}d certificate self-sign ca --ca --subject CN=CA --out $days.pem; done
@@ -234,21 +245,21 @@ fn a_ca_signs_with_its_valid_certificate() {
     );
     let start =
         vault.json(&["certificate", "show", "30.pem"])["valid_from"].as_str().expect("a time").to_owned();
-    let said = vault.refused(1, &["certificate", "sign", "ca", "w.csr"]);
+    let said = vault.expect_failure(1, &["certificate", "sign", "ca", "w.csr"]);
     assert!(said.contains(&format!("is not valid before {start}")), "{said}");
-    play(
+    run_script(
         &vault,
         "strongroom certificate import 0.pem; strongroom certificate sign ca w.csr --out w.pem
          openssl verify -CAfile 0.pem w.pem",
     );
-    let said = play(&vault, "later +500d certificate sign ca w.csr || true");
+    let said = run_script(&vault, "later +500d certificate sign ca w.csr || true");
     assert!(said.contains("expired on"), "{said}");
 }
 
 #[test]
-fn an_invalid_certificate_finishes_no_rotation() {
-    let vault = house();
-    play(
+fn expired_or_future_certificate_does_not_finish_a_rotation() {
+    let vault = vault_with_ca();
+    run_script(
         &vault,
         "issue web old.crt; strongroom certificate import old.crt; strongroom key rotate web
          issue web.next future.crt +60d; issue web.next past.crt -100d; issue web.next program.crt -200d
@@ -258,82 +269,83 @@ fn an_invalid_certificate_finishes_no_rotation() {
     {
         let _service = Service::start(&vault.path("strongroom.toml"));
         for file in ["past.crt", "future.crt"] {
-            let said = play(&vault, &format!("strongroom --config client.toml certificate import {file}"));
+            let said =
+                run_script(&vault, &format!("strongroom --config client.toml certificate import {file}"));
             assert!(said.contains("does not finish the rotation"), "{said}");
         }
     }
-    let said = play(&vault, "issue web.next local.crt -150d; strongroom certificate import local.crt");
+    let said = run_script(&vault, "issue web.next local.crt -150d; strongroom certificate import local.crt");
     assert!(said.contains("does not finish the rotation") && !said.contains("pending version"), "{said}");
     assert_eq!(vault.json(&["key", "info", "web.next"])["state"], "waits");
-    serves(&vault, "strongroom", "old.crt");
-    let said = play(&vault, "later +61d certificate import future.crt --json");
+    assert_current_certificate(&vault, "strongroom", "old.crt");
+    let said = run_script(&vault, "later +61d certificate import future.crt --json");
     let last_day = vault.json(&["key", "info", "web.v1"])["end_date"].as_str().expect("a day").to_owned();
     assert!(said.contains("finished the rotation") && said.contains(r#""label":"web""#), "{said}");
     assert!(said.contains(&format!(r#""old":"web.v1","old_until":"{last_day}""#)), "{said}");
-    serves(&vault, "strongroom", "future.crt");
+    assert_current_certificate(&vault, "strongroom", "future.crt");
 }
 
 #[test]
-fn certificates_go_to_a_clone_with_their_key() {
-    let vault = house();
-    play(&vault, "issue web 1.crt -2d; strongroom certificate import 1.crt; clone");
-    play(&vault, "issue web 2.crt -1d; strongroom certificate import 2.crt; replicate web");
-    serves(&vault, "far", "2.crt");
+fn certificates_are_replicated_to_a_clone_with_their_key() {
+    let vault = vault_with_ca();
+    run_script(&vault, "issue web 1.crt -2d; strongroom certificate import 1.crt; clone");
+    run_script(&vault, "issue web 2.crt -1d; strongroom certificate import 2.crt; replicate web");
+    assert_current_certificate(&vault, "far", "2.crt");
     let rotate = |file: &str| {
         format!("strongroom key rotate web; issue web.next {file}; strongroom certificate import {file}")
     };
-    play(&vault, &(rotate("3.crt") + "; replicate web; far certificate export web.v1 | cmp - 2.crt"));
-    serves(&vault, "far", "3.crt");
+    run_script(&vault, &(rotate("3.crt") + "; replicate web; far certificate export web.v1 | cmp - 2.crt"));
+    assert_current_certificate(&vault, "far", "3.crt");
     // The clone's certificate is one that this token no longer has.
-    play(&vault, &(rotate("4.crt") + "; strongroom certificate delete web.v2; replicate web"));
-    serves(&vault, "far", "4.crt");
-    play(&vault, "far certificate export web.v2 | cmp - 3.crt");
+    run_script(&vault, &(rotate("4.crt") + "; strongroom certificate delete web.v2; replicate web"));
+    assert_current_certificate(&vault, "far", "4.crt");
+    run_script(&vault, "far certificate export web.v2 | cmp - 3.crt");
     // An officer cannot decrypt the key.
-    play(&vault, &(rotate("5.crt") + "; strongroom certificate delete web.v3"));
+    run_script(&vault, &(rotate("5.crt") + "; strongroom certificate delete web.v3"));
     let id = vault.json(&["key", "info", "web"])["id"].as_str().expect("an id").to_owned();
-    play(&vault, &format!("STRONGROOM_DESTINATION_PIN=correct-horse replicate {id} --user so"));
-    serves(&vault, "far", "5.crt");
-    play(&vault, "far certificate export web.v3 | cmp - 4.crt");
+    run_script(&vault, &format!("STRONGROOM_DESTINATION_PIN=correct-horse replicate {id} --user so"));
+    assert_current_certificate(&vault, "far", "5.crt");
+    run_script(&vault, "far certificate export web.v3 | cmp - 4.crt");
 }
 
 #[test]
-fn another_users_certificate_is_not_replicated_and_pairs_with_no_new_key() {
-    let vault = house();
-    let said = play(
+fn another_users_certificate_is_not_replicated_or_paired_with_the_new_key() {
+    let vault = vault_with_ca();
+    let said = run_script(
         &vault,
         "issue web 1.crt; strongroom certificate import 1.crt --user bob; clone
          strongroom key rotate web --retire-now; replicate web",
     );
     assert!(said.contains("Did not copy the certificate web.v1"), "{said}");
-    play(&vault, "far certificate export web.v1 | cmp - 1.crt");
+    run_script(&vault, "far certificate export web.v1 | cmp - 1.crt");
 }
 
 #[test]
-fn doctor_names_a_certificate_of_another_key() {
-    let vault = house();
+fn doctor_reports_a_certificate_that_does_not_match_its_key() {
+    let vault = vault_with_ca();
     let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
-    play(&vault, "strongroom key create other; issue other other.crt");
+    run_script(&vault, "strongroom key create other; issue other other.crt");
     for (options, shared) in [(format!("--label x --id {id}"), "CKA_ID"), ("--label web".into(), "label")] {
-        let said = play(
+        let said = run_script(
             &vault,
             &format!("strongroom certificate import other.crt {options}; strongroom doctor --quick || true"),
         );
         assert!(said.contains("do not match") && said.contains(&format!("by {shared})")), "{said}");
-        vault.said(&["certificate", "delete", &labels(&vault)[0]]);
+        vault.checked_output(&["certificate", "delete", &labels(&vault)[0]]);
     }
 }
 
 #[test]
-fn doctor_names_a_version_that_is_pending_for_a_week() {
-    let vault = house();
-    play(
+fn doctor_reports_a_key_version_pending_for_over_a_week() {
+    let vault = vault_with_ca();
+    run_script(
         &vault,
         "for key in data done; do strongroom key create $key --type AES-256; strongroom key rotate $key; done
          strongroom key rotate done --finish; strongroom key rotate web
          strongroom key rotate data --finish; strongroom key delete data.v1 --yes; strongroom key rotate data",
     );
     let finding = |shift: &str| {
-        let said = play(&vault, &format!("later {shift} doctor --quick || true"));
+        let said = run_script(&vault, &format!("later {shift} doctor --quick || true"));
         said.lines().find(|line| line.contains("pending for more than a week")).map(str::to_owned)
     };
     assert_eq!(finding("+6d"), None);
@@ -341,38 +353,40 @@ fn doctor_names_a_version_that_is_pending_for_a_week() {
     let id = vault.json(&["key", "info", "data.next"])["id"].as_str().expect("an id").to_owned();
     assert!(found.contains("web.next") && found.contains(&id), "{found}");
     assert_eq!(found.matches("user's, since").count(), 2, "{found}");
-    play(&vault, "strongroom key rotate web --retire-now; strongroom key delete data.next --yes");
+    run_script(&vault, "strongroom key rotate web --retire-now; strongroom key delete data.next --yes");
     assert_eq!(finding("+8d"), None);
 }
 
 #[test]
-fn a_secret_key_is_rotated_alike_here_and_at_a_service() {
+fn secret_key_rotation_is_the_same_locally_and_at_a_service() {
     for config in ["strongroom.toml", "client.toml"] {
-        let vault = Vault::new();
+        let vault = CliFixture::new();
         let _service = Service::start(&vault.path("strongroom.toml"));
         let words = |line: &'static str| line.split(' ').chain(["--config", config]).collect::<Vec<_>>();
         let tool = |line: &str| vault.pkcs11_tool(&line.split(' ').collect::<Vec<_>>());
         vault.write("plain", "0123456789abcdef");
         tool("--keygen --key-type AES:32 --label data --id 01 --private");
         tool("--encrypt -m AES-ECB --id 01 -i plain -o sealed");
-        vault.said(&words("key rotate data"));
-        assert!(vault.refused(1, &words("key rotate data")).contains("key rotate data --finish"));
+        vault.checked_output(&words("key rotate data"));
+        assert!(vault.expect_failure(1, &words("key rotate data")).contains("key rotate data --finish"));
         let states = |line| {
             let keys = vault.json(&words(line))["keys"].as_array().expect("keys").clone();
             keys.iter().map(|key| key["state"].as_str().expect("text").to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(states("key list"), ["in use", "waits"]);
         assert_eq!(states("key list --filter attr.label=data.next"), ["waits"]);
-        let said = vault.said(&words("key rotate data --retire-now"));
+        let said = vault.checked_output(&words("key rotate data --retire-now"));
         assert!(said.contains("data.v1 has CKA_ID 01."), "{said}");
         tool("--decrypt -m AES-ECB --id 01 -i sealed -o opened");
         assert_eq!(vault.read("opened"), vault.read("plain"));
         // With --finish the CKA_ID goes to the new version.
         let id = vault.json(&words("key rotate data"))["old_key_id"].as_str().expect("an id").to_owned();
-        let said = vault.said(&words("key rotate data --finish"));
+        let said = vault.checked_output(&words("key rotate data --finish"));
         assert!(said.contains(&format!("data has CKA_ID {id}, and data.v3 has CKA_ID {id}2e7633")), "{said}");
-        assert!(vault.said(&words("key delete data.v3 --yes")).contains("Destroyed version 3: data.v3"));
-        let said = vault.said(&words("key delete data --yes"));
+        assert!(
+            vault.checked_output(&words("key delete data.v3 --yes")).contains("Destroyed version 3: data.v3")
+        );
+        let said = vault.checked_output(&words("key delete data --yes"));
         for version in ["1: data.v1", "2: data.next.v2", "4: data"] {
             assert!(said.contains(&format!("Destroyed version {version} (")), "{said}");
         }
@@ -380,8 +394,8 @@ fn a_secret_key_is_rotated_alike_here_and_at_a_service() {
 }
 
 #[test]
-fn a_secret_key_as_text_is_refused_in_every_layout() {
-    let vault = Vault::new();
+fn text_encoded_secret_key_is_rejected_without_the_encoding_option() {
+    let vault = CliFixture::new();
     let (hex, base64) = ("a1".repeat(16), "oaGhoaGhoaGhoaGhoaGhoQ==");
     let (colons, prefixed, list) = (["a1"; 16].join(":"), format!("0x{hex}"), ["0XA1"; 16].join(", "));
     vault.write("plain", "0123456789abcdef");
@@ -403,20 +417,20 @@ fn a_secret_key_as_text_is_refused_in_every_layout() {
         for layout in layouts.map(String::into_bytes).into_iter().chain([utf16]) {
             vault.write("key", &layout);
             let import = ["key", "import", "secret", "key", "--key-type", "generic-secret"];
-            assert!(vault.refused(1, &import).contains("--encoding"), "{layout:?}");
-            vault.said(
+            assert!(vault.expect_failure(1, &import).contains("--encoding"), "{layout:?}");
+            vault.checked_output(
                 &[&import[..5], &["aes", "--encoding", encoding, "--id", "01", "--skip-existing"]].concat(),
             );
         }
         assert_eq!(vault.keys().len(), 1, "all layouts give a key of the same length");
         vault.pkcs11_tool(&["--encrypt", "-m", "AES-ECB", "--id", "01", "-i", "plain", "-o", "sealed"]);
         assert_eq!(vault.read("sealed"), expected, "{text}");
-        vault.said(&["key", "delete", "key", "--yes"]);
+        vault.checked_output(&["key", "delete", "key", "--yes"]);
     }
     // Binary keys that only begin and end like text.
     for key in [&b"\"\x01\x02abcdefghijklmnopqrstuvwxyz01\""[..], b"abcd\0\0\0\0\0\0\0\0\0\0\0\0", &[0; 32]] {
         vault.write("binary", key);
-        vault.said(&["key", "import", "secret", "binary", "--key-type", "aes"]);
-        vault.said(&["key", "delete", "binary", "--yes"]);
+        vault.checked_output(&["key", "import", "secret", "binary", "--key-type", "aes"]);
+        vault.checked_output(&["key", "delete", "binary", "--yes"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the password reset policies `quorum` and `destroys`, through the module and the `strongroom` command. Each
+//! Tests the password reset policies `reset_under_quorum_policy_needs_approval_and_keeps_keys` and `destroys`, through the module and the `strongroom` command. Each
 //! command runs in a separate process. (All other tests use the default, `keeps`, which is key escrow.)
 
 use cryptoki_sys::*;
@@ -10,9 +10,9 @@ use std::ptr::null_mut;
 use std::sync::Mutex;
 
 /// Serialises the tests, because a process can load the module only once.
-static ONE: Mutex<()> = Mutex::new(());
+static MODULE_LOCK: Mutex<()> = Mutex::new(());
 
-fn configured(policy: &str) -> (tempfile::TempDir, PathBuf) {
+fn config_with_policy(policy: &str) -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().expect("temporary folder");
     let config = folder.path().join("config.toml");
     let text =
@@ -22,7 +22,7 @@ fn configured(policy: &str) -> (tempfile::TempDir, PathBuf) {
 }
 
 /// Runs a command as an officer. The password is `pw-` followed by the name, except for `so`.
-fn officer(config: &Path, name: &str, arguments: &[&str]) -> Output {
+fn run_as_officer(config: &Path, name: &str, arguments: &[&str]) -> Output {
     let so = std::str::from_utf8(SO_PIN).expect("text");
     let password = if name == "so" { so.to_owned() } else { format!("pw-{name}") };
     let mut command = Command::new(tool_path());
@@ -31,64 +31,68 @@ fn officer(config: &Path, name: &str, arguments: &[&str]) -> Output {
     command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text")).output().expect("strongroom")
 }
 
-fn done(output: &Output) -> String {
+fn assert_success(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Replaces a new officer's temporary password. The value stays the same, so that the tests know it.
-fn own_password(config: &Path, name: &str) {
+fn replace_temporary_password(config: &Path, name: &str) {
     let file = config.with_file_name("own");
     std::fs::write(&file, format!("pw-{name}")).expect("password");
     let file = file.to_str().expect("path");
-    done(&officer(config, name, &["user", "change-password", "--new-password-file", file]));
+    assert_success(&run_as_officer(config, name, &["user", "change-password", "--new-password-file", file]));
 }
 
 /// Creates an officer as `so`. The new officer then replaces the temporary password.
-fn make_officer(config: &Path, name: &str) {
+fn create_officer(config: &Path, name: &str) {
     let file = config.with_file_name("given");
     std::fs::write(&file, format!("pw-{name}")).expect("password");
     let file = file.to_str().expect("path");
-    done(&officer(config, "so", &["user", "create", name, "--role", "co", "--password-file", file]));
-    own_password(config, name);
+    assert_success(&run_as_officer(
+        config,
+        "so",
+        &["user", "create", name, "--role", "co", "--password-file", file],
+    ));
+    replace_temporary_password(config, name);
 }
 
 fn status(config: &Path) -> String {
     let mut command = Command::new(tool_path());
-    done(&command.args(["status", "--json", "--config"]).arg(config).output().expect("strongroom"))
+    assert_success(&command.args(["status", "--json", "--config"]).arg(config).output().expect("strongroom"))
 }
 
-fn private_key(module: &Module, session: CK_SESSION_HANDLE) {
+fn generate_user_key(module: &Module, session: CK_SESSION_HANDLE) {
     let made = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"mine"), number(CKA_VALUE_LEN, 32)];
     module.generate(session, CKM_AES_KEY_GEN, &made).expect("key");
 }
 
-fn mine(module: &Module, session: CK_SESSION_HANDLE) -> usize {
+fn count_user_keys(module: &Module, session: CK_SESSION_HANDLE) -> usize {
     module.find(session, &[bytes(CKA_LABEL, b"mine")]).expect("find").len()
 }
 
 #[test]
-fn destroys() {
-    let _one = ONE.lock();
-    let (_folder, config) = configured("reset_policy = \"destroys\"");
+fn reset_under_destroys_policy_discards_the_users_keys() {
+    let _one = MODULE_LOCK.lock();
+    let (_folder, config) = config_with_policy("reset_policy = \"destroys\"");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     assert!(status(&config).contains("\"reset_policy\":\"destroys\""), "{}", status(&config));
     let session = module.user();
-    private_key(&module, session);
+    generate_user_key(&module, session);
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("again");
-    assert_eq!(mine(&module, session), 1);
+    assert_eq!(count_user_keys(&module, session), 1);
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, b"another-pin").expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_INCORRECT));
     module.login(session, CKU_USER, b"another-pin").expect("login");
-    assert_eq!(mine(&module, session), 0);
-    private_key(&module, session);
-    assert_eq!(mine(&module, session), 1, "a new key chain");
+    assert_eq!(count_user_keys(&module, session), 0);
+    generate_user_key(&module, session);
+    assert_eq!(count_user_keys(&module, session), 1, "a new key chain");
     // A later change of the configuration does not change the policy.
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     let text = std::fs::read_to_string(&config).expect("configuration");
@@ -99,41 +103,45 @@ fn destroys() {
 /// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. A logged-in user continues with these, and their
 /// handles stay valid. (Other processes lose the login: `src/token/tests/renewal.rs`.)
 #[test]
-fn the_first_own_pin_brings_new_keys() {
-    let _one = ONE.lock();
-    let (_folder, config) = configured("");
+fn replacing_a_temporary_pin_rekeys_the_user() {
+    let _one = MODULE_LOCK.lock();
+    let (_folder, config) = config_with_policy("");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     let session = module.user();
-    private_key(&module, session);
+    generate_user_key(&module, session);
     let key = module.find(session, &[bytes(CKA_LABEL, b"mine")]).expect("find")[0];
     let passwords = |json: &str| (json.matches("\"given\"").count(), json.matches("\"own\"").count());
-    let users = || done(&officer(&config, "so", &["user", "list", "--json"]));
+    let users = || assert_success(&run_as_officer(&config, "so", &["user", "list", "--json"]));
     assert_eq!(passwords(&users()), (1, 1), "the user's and the officer's");
     let (old, new) = (PIN, &b"her-own-pin"[..]);
     module.set_pin(session, old, new).expect("C_SetPIN");
     assert_eq!(passwords(&users()), (0, 2));
-    assert_eq!(mine(&module, session), 1, "still logged in, and the objects are there");
+    assert_eq!(count_user_keys(&module, session), 1, "still logged in, and the objects are there");
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"mine")]).expect("find"), [key], "the handle stays");
-    private_key(&module, session);
-    assert_eq!(mine(&module, session), 2, "new ones, too");
+    generate_user_key(&module, session);
+    assert_eq!(count_user_keys(&module, session), 2, "new ones, too");
     module.set_pin(session, new, PIN).expect("the second C_SetPIN");
-    assert_eq!(mine(&module, session), 2);
+    assert_eq!(count_user_keys(&module, session), 2);
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, b"another-pin").expect("C_InitPIN");
     assert_eq!(passwords(&users()), (1, 1));
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, b"another-pin").expect("login");
-    assert_eq!(mine(&module, session), 2, "a reset keeps them, with the new keys as with the old ones");
+    assert_eq!(
+        count_user_keys(&module, session),
+        2,
+        "a reset keeps them, with the new keys as with the old ones"
+    );
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
 }
 
 #[test]
-fn quorum() {
-    let _one = ONE.lock();
-    let (_folder, config) = configured("reset_policy = \"quorum\"\nreset_threshold = 2");
+fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
+    let _one = MODULE_LOCK.lock();
+    let (_folder, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 2");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");
@@ -143,80 +151,84 @@ fn quorum() {
     let password = config.with_file_name("pw-eve");
     std::fs::write(&password, "pw-eve").expect("password");
     let file = password.to_str().expect("path");
-    done(&officer(&config, "so", &["user", "create", "eve", "--role", "co", "--password-file", file]));
+    assert_success(&run_as_officer(
+        &config,
+        "so",
+        &["user", "create", "eve", "--role", "co", "--password-file", file],
+    ));
     assert_eq!(module.init_pin(session, PIN), Err(CKR_ACTION_PROHIBITED), "so knows eve's password");
-    own_password(&config, "eve");
+    replace_temporary_password(&config, "eve");
     module.init_pin(session, PIN).expect("C_InitPIN");
     assert!(status(&config).contains("\"reset_policy\":\"quorum of 2\""));
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("login");
-    private_key(&module, session);
+    generate_user_key(&module, session);
     check(call!(module, C_Logout, session)).expect("logout");
     // `so` requests the reset, eve approves it, and `so` finishes it, with the module or with the command.
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
     let set = ["user", "set-password", "user"];
-    let alone = officer(&config, "so", &set);
+    let alone = run_as_officer(&config, "so", &set);
     assert!(!alone.status.success());
     assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested it"), "{alone:?}");
-    done(&officer(&config, "so", &["reset", "request", "user"]));
-    assert!(!officer(&config, "so", &["reset", "approve", "user"]).status.success(), "his own");
+    assert_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
+    assert!(!run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(), "his own");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
-    done(&officer(&config, "eve", &["reset", "approve", "user"]));
-    let list = done(&officer(&config, "eve", &["reset", "list"]));
+    assert_success(&run_as_officer(&config, "eve", &["reset", "approve", "user"]));
+    let list = assert_success(&run_as_officer(&config, "eve", &["reset", "list"]));
     assert!(list.contains("so, eve"), "{list}");
-    assert!(!officer(&config, "eve", &set).status.success(), "not hers to finish");
+    assert!(!run_as_officer(&config, "eve", &set).status.success(), "not hers to finish");
     module.init_pin(session, b"another-pin").expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, b"another-pin").expect("login");
-    assert_eq!(mine(&module, session), 1, "the objects are kept");
+    assert_eq!(count_user_keys(&module, session), 1, "the objects are kept");
     check(call!(module, C_Logout, session)).expect("logout");
     // The same with the command only, and eve requests it.
-    done(&officer(&config, "eve", &["reset", "request", "user"]));
-    done(&officer(&config, "so", &["reset", "approve", "user"]));
-    done(&officer(&config, "eve", &set));
+    assert_success(&run_as_officer(&config, "eve", &["reset", "request", "user"]));
+    assert_success(&run_as_officer(&config, "so", &["reset", "approve", "user"]));
+    assert_success(&run_as_officer(&config, "eve", &set));
     module.login(session, CKU_USER, PIN).expect("login");
-    assert_eq!(mine(&module, session), 1);
+    assert_eq!(count_user_keys(&module, session), 1);
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     let verified =
         Command::new(tool_path()).args(["verify", "--config"]).arg(&config).output().expect("verify");
-    done(&verified);
+    assert_success(&verified);
 }
 
 /// The officer `so` tries to reach a user's key, using their own password and any officers that they can create. The
 /// quorum is three officers; `second` and `third` are honest.
 #[test]
-fn officers_below_the_quorum_get_nothing() {
-    let _one = ONE.lock();
-    let (_folder, config) = configured("reset_policy = \"quorum\"\nreset_threshold = 3");
+fn officers_below_the_quorum_cannot_access_user_keys() {
+    let _one = MODULE_LOCK.lock();
+    let (_folder, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 3");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");
-    ["second", "third"].into_iter().for_each(|name| make_officer(&config, name));
+    ["second", "third"].into_iter().for_each(|name| create_officer(&config, name));
     let session = module.session(RW).expect("session");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("login");
-    private_key(&module, session);
+    generate_user_key(&module, session);
     // The user changes their own password from time to time, and the attacker waits for that moment.
     let user_changes = || module.set_pin(session, PIN, PIN).expect("C_SetPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     let no = |name: &str, arguments: &[&str]| {
-        let output = officer(&config, name, arguments);
+        let output = run_as_officer(&config, name, arguments);
         assert!(!output.status.success(), "{name}: {arguments:?}: {output:?}");
     };
     // The attacker's officers can manage users, request resets and approve for each other, but hold no shares of
     // reset keys.
     let puppets = ["eve", "mallory", "trudy"];
-    puppets.iter().for_each(|name| make_officer(&config, name));
+    puppets.iter().for_each(|name| create_officer(&config, name));
     for name in puppets {
-        done(&officer(&config, "so", &["reset", "request", name]));
+        assert_success(&run_as_officer(&config, "so", &["reset", "request", name]));
         puppets.iter().chain(&["so"]).for_each(|by| no(by, &["reset", "approve", name]));
     }
     user_changes();
     let attack = |asks: &str, with: &[&str]| {
-        done(&officer(&config, asks, &["reset", "request", "user"]));
+        assert_success(&run_as_officer(&config, asks, &["reset", "request", "user"]));
         with.iter().for_each(|by| no(by, &["reset", "approve", "user"]));
         no(asks, &["user", "set-password", "user"]);
     };
@@ -226,8 +238,8 @@ fn officers_below_the_quorum_get_nothing() {
     no("so", &["user", "set-password", "second"]);
     no("so", &["user", "delete", "third"]);
     // An honest officer approves an attacker's officer. That is not enough: three are needed.
-    done(&officer(&config, "so", &["reset", "request", "eve"]));
-    done(&officer(&config, "second", &["reset", "approve", "eve"]));
+    assert_success(&run_as_officer(&config, "so", &["reset", "request", "eve"]));
+    assert_success(&run_as_officer(&config, "second", &["reset", "approve", "eve"]));
     no("second", &["reset", "approve", "eve"]);
     user_changes();
     attack("eve", &["mallory", "trudy"]);
@@ -236,7 +248,7 @@ fn officers_below_the_quorum_get_nothing() {
     for pin in [&b"another-pin"[..], b"user:another-pin"] {
         assert_eq!(module.init_pin(session, pin), Err(CKR_ACTION_PROHIBITED));
     }
-    assert_eq!(mine(&module, session), 0);
+    assert_eq!(count_user_keys(&module, session), 0);
     assert_eq!(module.set_pin(session, b"user:user-1234", b"another-pin"), Err(CKR_PIN_INCORRECT));
     check(call!(module, C_Logout, session)).expect("logout");
     for pin in [SO_PIN, b"another-pin", b"pw-eve", b"user:pw-eve"] {
@@ -244,22 +256,22 @@ fn officers_below_the_quorum_get_nothing() {
     }
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     check(call!(module, C_Logout, session)).expect("logout");
-    done(&officer(&config, "so", &["user", "unlock", "user"]));
+    assert_success(&run_as_officer(&config, "so", &["user", "unlock", "user"]));
     // The quorum can reset the password and keep the objects. A new user with the same name inherits nothing from the
     // deleted one.
-    done(&officer(&config, "so", &["reset", "request", "user"]));
+    assert_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
     ["second", "third"]
         .iter()
-        .for_each(|by| drop(done(&officer(&config, by, &["reset", "approve", "user"]))));
-    done(&officer(&config, "so", &["user", "set-password", "user"]));
+        .for_each(|by| drop(assert_success(&run_as_officer(&config, by, &["reset", "approve", "user"]))));
+    assert_success(&run_as_officer(&config, "so", &["user", "set-password", "user"]));
     module.login(session, CKU_USER, PIN).expect("login");
-    assert_eq!(mine(&module, session), 1);
+    assert_eq!(count_user_keys(&module, session), 1);
     check(call!(module, C_Logout, session)).expect("logout");
-    done(&officer(&config, "so", &["user", "delete", "user", "--destroy-objects"]));
+    assert_success(&run_as_officer(&config, "so", &["user", "delete", "user", "--destroy-objects"]));
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("login");
-    assert_eq!(mine(&module, session), 0);
+    assert_eq!(count_user_keys(&module, session), 0);
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
 }

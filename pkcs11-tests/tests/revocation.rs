@@ -5,10 +5,10 @@
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{SHARED_WITH, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check, make_user, tool_path};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check, create_crypto_user, tool_path};
 use std::ptr::{from_mut, null_mut};
 use std::time::{Duration, Instant};
 
@@ -19,13 +19,13 @@ const BOB: &[u8] = b"bob:bob-9876";
 type Call = fn(&Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> CK_RV;
 
 /// A kind of operation. `begin` initialises it, and `step` can be called repeatedly.
-struct Kind {
+struct OperationCase {
     name: &'static str,
     begin: Call,
     step: Call,
     /// Whether it protects new data (encrypts or signs). Decryption and verification may continue with a retired or
     /// expired key.
-    protects: bool,
+    protects_new_data: bool,
 }
 
 macro_rules! begun {
@@ -61,12 +61,12 @@ macro_rules! absorbed {
 }
 
 /// Returns the first code that is not `CKR_OK`, or `CKR_OK`.
-fn first_refusal<const N: usize>(answers: [CK_RV; N]) -> CK_RV {
+fn first_error<const N: usize>(answers: [CK_RV; N]) -> CK_RV {
     answers.into_iter().find(|answer| *answer != CKR_OK).unwrap_or(CKR_OK)
 }
 
 /// Calls `call` with the AES-GCM parameter for one message.
-fn gcm(call: impl FnOnce(CK_VOID_PTR, CK_ULONG) -> CK_RV) -> CK_RV {
+fn with_gcm_params(call: impl FnOnce(CK_VOID_PTR, CK_ULONG) -> CK_RV) -> CK_RV {
     let (mut nonce, mut tag) = ([5; 12], [0; 16]);
     let mut params = CK_GCM_MESSAGE_PARAMS {
         pIv: nonce.as_mut_ptr(),
@@ -84,13 +84,13 @@ macro_rules! both {
     ($cipher:ident, $beside:ident) => {
         |module, session, key| {
             let cipher = call!(module, $cipher, session, &mut mechanism(CKM_AES_ECB), key);
-            first_refusal([cipher, call!(module, $beside, session, &mut mechanism(CKM_AES_CMAC), key)])
+            first_error([cipher, call!(module, $beside, session, &mut mechanism(CKM_AES_CMAC), key)])
         }
     };
     ($cipher:ident) => {
         |module, session, key| {
             let cipher = call!(module, $cipher, session, &mut mechanism(CKM_AES_ECB), key);
-            first_refusal([cipher, call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256))])
+            first_error([cipher, call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256))])
         }
     };
 }
@@ -99,7 +99,7 @@ fn begin_restored(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HA
     let (mut state, mut length) = ([0; 4096], 4096);
     let begun = call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key);
     let saved = call!(module, C_GetOperationState, session, state.as_mut_ptr(), &mut length);
-    first_refusal([
+    first_error([
         begun,
         saved,
         call!(module, C_SetOperationState, session, state.as_mut_ptr(), length, 0, key),
@@ -108,17 +108,17 @@ fn begin_restored(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HA
 
 fn begin_encrypted_message(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
     let begun = call!(module, C_MessageEncryptInit, session, &mut mechanism(CKM_AES_GCM), key);
-    first_refusal([
+    first_error([
         begun,
-        gcm(|at, size| call!(module, C_EncryptMessageBegin, session, at, size, null_mut(), 0)),
+        with_gcm_params(|at, size| call!(module, C_EncryptMessageBegin, session, at, size, null_mut(), 0)),
     ])
 }
 
 fn begin_decrypted_message(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
     let begun = call!(module, C_MessageDecryptInit, session, &mut mechanism(CKM_AES_GCM), key);
-    first_refusal([
+    first_error([
         begun,
-        gcm(|at, size| call!(module, C_DecryptMessageBegin, session, at, size, null_mut(), 0)),
+        with_gcm_params(|at, size| call!(module, C_DecryptMessageBegin, session, at, size, null_mut(), 0)),
     ])
 }
 
@@ -128,22 +128,27 @@ macro_rules! message_part {
         |module, session, _| {
             let (mut data, mut out, mut length) = ([5; 16], [0; 64], 64);
             let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
-            gcm(|at, size| call!(module, $name, session, at, size, data, 16, out, &mut length, 0))
+            with_gcm_params(|at, size| call!(module, $name, session, at, size, data, 16, out, &mut length, 0))
         }
     };
 }
 
-const fn kind(name: &'static str, protects: bool, begin: Call, step: Call) -> Kind {
-    Kind { name, begin, step, protects }
+const fn operation_case(
+    name: &'static str,
+    protects_new_data: bool,
+    begin: Call,
+    step: Call,
+) -> OperationCase {
+    OperationCase { name, begin, step, protects_new_data }
 }
 
 /// All kinds of operation, with an AES key.
-const KINDS: &[Kind] = &[
-    kind("C_EncryptUpdate", true, begun!(C_EncryptInit CKM_AES_ECB), part!(C_EncryptUpdate)),
-    kind("C_DecryptUpdate", false, begun!(C_DecryptInit CKM_AES_ECB), part!(C_DecryptUpdate)),
-    kind("C_SignUpdate", true, begun!(C_SignInit CKM_AES_CMAC), absorbed!(C_SignUpdate)),
-    kind("C_VerifyUpdate", false, begun!(C_VerifyInit CKM_AES_CMAC), absorbed!(C_VerifyUpdate)),
-    kind(
+const OPERATION_CASES: &[OperationCase] = &[
+    operation_case("C_EncryptUpdate", true, begun!(C_EncryptInit CKM_AES_ECB), part!(C_EncryptUpdate)),
+    operation_case("C_DecryptUpdate", false, begun!(C_DecryptInit CKM_AES_ECB), part!(C_DecryptUpdate)),
+    operation_case("C_SignUpdate", true, begun!(C_SignInit CKM_AES_CMAC), absorbed!(C_SignUpdate)),
+    operation_case("C_VerifyUpdate", false, begun!(C_VerifyInit CKM_AES_CMAC), absorbed!(C_VerifyUpdate)),
+    operation_case(
         "C_VerifySignatureUpdate",
         false,
         |module, session, key| {
@@ -153,58 +158,78 @@ const KINDS: &[Kind] = &[
         absorbed!(C_VerifySignatureUpdate),
     ),
     // Single-part operations, initialised long before they are used.
-    kind("C_Encrypt", true, begun!(C_EncryptInit CKM_AES_ECB), query!(C_Encrypt)),
-    kind("C_Decrypt", false, begun!(C_DecryptInit CKM_AES_ECB), query!(C_Decrypt)),
-    kind("C_Sign", true, begun!(C_SignInit CKM_AES_CMAC), query!(C_Sign)),
+    operation_case("C_Encrypt", true, begun!(C_EncryptInit CKM_AES_ECB), query!(C_Encrypt)),
+    operation_case("C_Decrypt", false, begun!(C_DecryptInit CKM_AES_ECB), query!(C_Decrypt)),
+    operation_case("C_Sign", true, begun!(C_SignInit CKM_AES_CMAC), query!(C_Sign)),
     // Dual-function operations.
-    kind("C_DigestEncryptUpdate", true, both!(C_EncryptInit), part!(C_DigestEncryptUpdate)),
-    kind("C_DecryptDigestUpdate", false, both!(C_DecryptInit), part!(C_DecryptDigestUpdate)),
-    kind("C_SignEncryptUpdate", true, both!(C_EncryptInit, C_SignInit), part!(C_SignEncryptUpdate)),
-    kind("C_DecryptVerifyUpdate", false, both!(C_DecryptInit, C_VerifyInit), part!(C_DecryptVerifyUpdate)),
+    operation_case("C_DigestEncryptUpdate", true, both!(C_EncryptInit), part!(C_DigestEncryptUpdate)),
+    operation_case("C_DecryptDigestUpdate", false, both!(C_DecryptInit), part!(C_DecryptDigestUpdate)),
+    operation_case("C_SignEncryptUpdate", true, both!(C_EncryptInit, C_SignInit), part!(C_SignEncryptUpdate)),
+    operation_case(
+        "C_DecryptVerifyUpdate",
+        false,
+        both!(C_DecryptInit, C_VerifyInit),
+        part!(C_DecryptVerifyUpdate),
+    ),
     // Messages, whole and in parts.
-    kind("C_EncryptMessage", true, begun!(C_MessageEncryptInit CKM_AES_GCM), |module, session, _| {
-        let (mut data, mut out, mut length) = ([5; 16], [0; 16], 16);
-        let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
-        gcm(|at, size| {
-            call!(module, C_EncryptMessage, session, at, size, null_mut(), 0, data, 16, out, &mut length)
-        })
-    }),
-    kind("C_SignMessage", true, begun!(C_MessageSignInit CKM_AES_CMAC), |module, session, _| {
+    operation_case(
+        "C_EncryptMessage",
+        true,
+        begun!(C_MessageEncryptInit CKM_AES_GCM),
+        |module, session, _| {
+            let (mut data, mut out, mut length) = ([5; 16], [0; 16], 16);
+            let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
+            with_gcm_params(|at, size| {
+                call!(module, C_EncryptMessage, session, at, size, null_mut(), 0, data, 16, out, &mut length)
+            })
+        },
+    ),
+    operation_case("C_SignMessage", true, begun!(C_MessageSignInit CKM_AES_CMAC), |module, session, _| {
         let (mut data, mut out, mut length) = ([5; 16], [0; 16], 16);
         let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
         call!(module, C_SignMessage, session, null_mut(), 0, data, 16, out, &mut length)
     }),
-    kind("C_EncryptMessageNext", true, begin_encrypted_message, message_part!(C_EncryptMessageNext)),
-    kind("C_DecryptMessageNext", false, begin_decrypted_message, message_part!(C_DecryptMessageNext)),
-    kind(
+    operation_case(
+        "C_EncryptMessageNext",
+        true,
+        begin_encrypted_message,
+        message_part!(C_EncryptMessageNext),
+    ),
+    operation_case(
+        "C_DecryptMessageNext",
+        false,
+        begin_decrypted_message,
+        message_part!(C_DecryptMessageNext),
+    ),
+    operation_case(
         "C_SignMessageNext",
         true,
         |module, session, key| {
             let begun = call!(module, C_MessageSignInit, session, &mut mechanism(CKM_AES_CMAC), key);
-            first_refusal([begun, call!(module, C_SignMessageBegin, session, null_mut(), 0)])
+            first_error([begun, call!(module, C_SignMessageBegin, session, null_mut(), 0)])
         },
         |module, session, _| {
             let data = [5; 16].as_mut_ptr();
             call!(module, C_SignMessageNext, session, null_mut(), 0, data, 16, null_mut(), null_mut())
         },
     ),
-    kind(
+    operation_case(
         "C_VerifyMessageNext",
         false,
         |module, session, key| {
             let begun = call!(module, C_MessageVerifyInit, session, &mut mechanism(CKM_AES_CMAC), key);
-            first_refusal([begun, call!(module, C_VerifyMessageBegin, session, null_mut(), 0)])
+            first_error([begun, call!(module, C_VerifyMessageBegin, session, null_mut(), 0)])
         },
         |module, session, _| {
             let data = [5; 16].as_mut_ptr();
             call!(module, C_VerifyMessageNext, session, null_mut(), 0, data, 16, null_mut(), 0)
         },
     ),
-    kind("C_SetOperationState", true, begin_restored, absorbed!(C_SignUpdate)),
+    operation_case("C_SetOperationState", true, begin_restored, absorbed!(C_SignUpdate)),
 ];
 
 /// The ways to revoke access to a key: the key's label, the command's arguments, and whether all operations end.
-const WAYS: &[(&str, &[&str], bool)] = &[
+const REVOCATION_METHODS: &[(&str, &[&str], bool)] = &[
     ("unshared", &["key", "unshare", "unshared", "bob"], true),
     ("suspended", &["key", "suspend", "suspended"], true),
     ("deleted", &["key", "delete", "deleted", "--yes"], true),
@@ -215,7 +240,7 @@ const WAYS: &[(&str, &[&str], bool)] = &[
     ("of-nobody", &["user", "delete", "bob"], true),
 ];
 
-fn strongroom(alone: &Alone, words: &[&str]) -> Vec<u8> {
+fn strongroom(alone: &ExclusiveFixture, words: &[&str]) -> Vec<u8> {
     let mut command = std::process::Command::new(tool_path());
     command.arg("--config").arg(&alone.config).args(words);
     command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
@@ -226,7 +251,11 @@ fn strongroom(alone: &Alone, words: &[&str]) -> Vec<u8> {
 }
 
 /// Repeats a step until it fails, and returns the error code.
-fn refusal(module: &Module, (kind, session): &(&Kind, CK_SESSION_HANDLE), way: &str) -> CK_RV {
+fn step_until_error(
+    module: &Module,
+    (kind, session): &(&OperationCase, CK_SESSION_HANDLE),
+    way: &str,
+) -> CK_RV {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
         let answer = (kind.step)(module, *session, 0);
@@ -238,21 +267,21 @@ fn refusal(module: &Module, (kind, session): &(&Kind, CK_SESSION_HANDLE), way: &
 }
 
 #[test]
-fn an_operation_ends_when_its_key_is_taken_away() {
-    let alone = Alone::with_token();
+fn operation_ends_when_key_access_is_revoked() {
+    let alone = ExclusiveFixture::with_token();
     let module = &alone.module;
-    make_user(&alone.config, "bob", b"bob-9876");
+    create_crypto_user(&alone.config, "bob", b"bob-9876");
     let owner = module.user();
-    for (way, ..) in WAYS {
+    for (way, ..) in REVOCATION_METHODS {
         let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, way.as_bytes()), bytes(SHARED_WITH, b"bob")];
         let key = [&own[..], &[number(CKA_VALUE_LEN, 32)]].concat();
         module.generate(owner, CKM_AES_KEY_GEN, &key).expect("a shared key");
     }
     check(call!(module, C_Logout, owner)).expect("C_Logout");
     module.login(owner, CKU_USER, BOB).expect("bob");
-    for (way, words, ends_all) in WAYS {
+    for (way, words, ends_all) in REVOCATION_METHODS {
         let key = module.find(owner, &[bytes(CKA_LABEL, way.as_bytes())]).expect("find")[0];
-        let begun = KINDS.iter().map(|kind| {
+        let begun = OPERATION_CASES.iter().map(|kind| {
             let session = module.session(RW).expect("session");
             assert_eq!((kind.begin)(module, session, key), CKR_OK, "{way}: {}", kind.name);
             for _ in 0..2 {
@@ -263,9 +292,9 @@ fn an_operation_ends_when_its_key_is_taken_away() {
         let begun: Vec<_> = begun.collect();
         strongroom(&alone, words);
         let (ends, goes_on): (Vec<_>, Vec<_>) =
-            begun.into_iter().partition(|(kind, _)| *ends_all || kind.protects);
+            begun.into_iter().partition(|(kind, _)| *ends_all || kind.protects_new_data);
         for one in &ends {
-            let (answer, name) = (refusal(module, one, way), one.0.name);
+            let (answer, name) = (step_until_error(module, one, way), one.0.name);
             let expected = [CKR_KEY_HANDLE_INVALID, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_USER_NOT_LOGGED_IN];
             assert!(expected.contains(&answer), "{way}: {name}: {answer:#x}");
             assert_ne!((one.0.step)(module, one.1, key), CKR_OK, "{way}: {name} comes back");
@@ -281,10 +310,10 @@ fn an_operation_ends_when_its_key_is_taken_away() {
 
 /// Session keys follow the same rule. In the process that destroys the key, the operation ends immediately.
 #[test]
-fn an_operation_ends_with_the_key_of_its_session() {
-    let alone = Alone::with_token();
+fn operation_ends_when_its_session_key_is_destroyed() {
+    let alone = ExclusiveFixture::with_token();
     let (module, owner) = (&alone.module, alone.module.user());
-    for kind in KINDS {
+    for kind in OPERATION_CASES {
         let (session, key) = (module.session(RW).expect("session"), module.aes(owner));
         assert_eq!((kind.begin)(module, session, key), CKR_OK, "{}", kind.name);
         assert_eq!((kind.step)(module, session, key), CKR_OK, "{}", kind.name);
@@ -293,8 +322,8 @@ fn an_operation_ends_with_the_key_of_its_session() {
         check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
     }
     let (rsa, session) = (module.rsa(owner), module.session(RW).expect("session"));
-    let recovers = kind("", true, begun!(C_SignRecoverInit CKM_RSA_PKCS), query!(C_SignRecover));
-    let returns = kind("", true, begun!(C_VerifyRecoverInit CKM_RSA_PKCS), query!(C_VerifyRecover));
+    let recovers = operation_case("", true, begun!(C_SignRecoverInit CKM_RSA_PKCS), query!(C_SignRecover));
+    let returns = operation_case("", true, begun!(C_VerifyRecoverInit CKM_RSA_PKCS), query!(C_VerifyRecover));
     for (kind, key) in [(recovers, rsa.private), (returns, rsa.public)] {
         assert_eq!((kind.begin)(module, session, key), CKR_OK);
         assert_eq!((kind.step)(module, session, key), CKR_OK);
@@ -304,23 +333,23 @@ fn an_operation_ends_with_the_key_of_its_session() {
 }
 
 /// Counts the key-use entries in the audit log.
-fn uses(alone: &Alone) -> usize {
+fn count_use_entries(alone: &ExclusiveFixture) -> usize {
     let log = strongroom(alone, &["audit", "list", "--json", "--event", "use"]);
     String::from_utf8(log).expect("text").lines().count()
 }
 
 /// A long operation with an audited key writes at most one audit entry per second, not one per part.
 #[test]
-fn a_long_use_is_recorded_again() {
-    let alone = Alone::with_token();
+fn long_operation_is_audited_once_per_second() {
+    let alone = ExclusiveFixture::with_token();
     let (module, session) = (&alone.module, alone.module.user());
     let key = [yes(CKA_TOKEN), yes(AUDIT_USE), number(CKA_VALUE_LEN, 32)];
     let key = module.generate(session, CKM_AES_KEY_GEN, &key).expect("a key");
-    let decrypts = &KINDS[1];
+    let decrypts = &OPERATION_CASES[1];
     assert_eq!((decrypts.begin)(module, session, key), CKR_OK);
-    assert_eq!(uses(&alone), 1);
+    assert_eq!(count_use_entries(&alone), 1);
     let (start, mut parts) = (Instant::now(), 0);
-    while uses(&alone) == 1 {
+    while count_use_entries(&alone) == 1 {
         assert!(start.elapsed() < Duration::from_secs(20), "no second entry after {parts} parts");
         for _ in 0..100 {
             assert_eq!((decrypts.step)(module, session, key), CKR_OK);
@@ -328,5 +357,5 @@ fn a_long_use_is_recorded_again() {
         parts += 100;
     }
     let most = start.elapsed().as_secs() as usize + 1;
-    assert!(uses(&alone) <= 1 + most, "{parts} parts in {most} s");
+    assert!(count_use_entries(&alone) <= 1 + most, "{parts} parts in {most} s");
 }

@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, Result, call, cheap_config, check, make_user, tool_path};
+use pkcs11_tests::{Module, PIN, Result, call, cheap_config, check, create_crypto_user, tool_path};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -14,7 +14,7 @@ const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
 /// A token, and a logged-in module that keeps it open as a server would. Each test has its own key pair.
-struct House {
+struct RotationFixture {
     module: Module,
     session: CK_SESSION_HANDLE,
     folder: tempfile::TempDir,
@@ -23,28 +23,28 @@ struct House {
 
 /// The private key and certificate's public key that a server holds after looking up a label.
 #[derive(Debug, PartialEq)]
-struct Server {
+struct ServerCredentials {
     key: CK_OBJECT_HANDLE,
     public: Vec<u8>,
 }
 
 /// Returns the fixture shared by all tests in this process, after generating a key pair with this label.
-fn house(label: &str) -> &'static House {
-    static HOUSE: OnceLock<House> = OnceLock::new();
-    let house = HOUSE.get_or_init(|| {
+fn fixture(label: &str) -> &'static RotationFixture {
+    static FIXTURE: OnceLock<RotationFixture> = OnceLock::new();
+    let fixture = FIXTURE.get_or_init(|| {
         let (folder, config) = cheap_config();
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
-        module.make_token();
+        module.create_token();
         let session = module.user();
-        House { module, session, folder, config }
+        RotationFixture { module, session, folder, config }
     });
-    house.pair(label);
-    house
+    fixture.generate_key_pair(label);
+    fixture
 }
 
-impl House {
-    fn pair(&self, label: &str) -> CK_OBJECT_HANDLE {
+impl RotationFixture {
+    fn generate_key_pair(&self, label: &str) -> CK_OBJECT_HANDLE {
         let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes()), bytes(CKA_ID, label.as_bytes())];
         let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
         self.module.generate_pair(self.session, CKM_EC_KEY_PAIR_GEN, &public, &own).expect("pair").private
@@ -57,11 +57,11 @@ impl House {
         command
     }
 
-    fn done(&self, words: &[&str]) -> serde_json::Value {
+    fn run_json(&self, words: &[&str]) -> serde_json::Value {
         let output = self.command(words).arg("--json").output().expect("strongroom");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{words:?}: {said}");
-        serde_json::from_str::<serde_json::Value>(&said).expect("JSON")["data"].clone()
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{words:?}: {stdout}");
+        serde_json::from_str::<serde_json::Value>(&stdout).expect("JSON")["data"].clone()
     }
 
     fn find(&self, label: &str, class: CK_OBJECT_CLASS) -> Vec<CK_OBJECT_HANDLE> {
@@ -69,7 +69,7 @@ impl House {
         self.module.find(self.session, &wanted).expect("find")
     }
 
-    fn one(&self, label: &str, class: CK_OBJECT_CLASS) -> CK_OBJECT_HANDLE {
+    fn find_one(&self, label: &str, class: CK_OBJECT_CLASS) -> CK_OBJECT_HANDLE {
         let found = self.find(label, class);
         assert_eq!(found.len(), 1, "{label} of class {class}");
         found[0]
@@ -80,11 +80,11 @@ impl House {
     }
 
     /// Simulates a server's start: looks up the key and the certificate with this label, and checks that they match.
-    fn start(&self, label: &str) -> Server {
-        let key = self.one(label, CKO_PRIVATE_KEY);
-        let public = self.public_info(self.one(label, CKO_CERTIFICATE));
+    fn start_server(&self, label: &str) -> ServerCredentials {
+        let key = self.find_one(label, CKO_PRIVATE_KEY);
+        let public = self.public_info(self.find_one(label, CKO_CERTIFICATE));
         assert_eq!(self.public_info(key), public, "the certificate is not that of the key: no server starts");
-        Server { key, public }
+        ServerCredentials { key, public }
     }
 
     fn sign(&self, key: CK_OBJECT_HANDLE) -> Result<()> {
@@ -94,10 +94,10 @@ impl House {
     }
 
     /// Issues a certificate for the key with this label from a throwaway CA. Returns the file name, `LABEL.crt`.
-    fn certificate(&self, label: &str) -> String {
-        self.done(&["key", "generate-file", label, "--out", &format!("{label}.pem")]);
+    fn issue_certificate(&self, label: &str) -> String {
+        self.run_json(&["key", "generate-file", label, "--out", &format!("{label}.pem")]);
         let made = Command::new("sh")
-            .args(["-ec", AUTHORITY, "sh", label])
+            .args(["-ec", ISSUE_CERTIFICATE_SCRIPT, "sh", label])
             .current_dir(self.folder.path())
             .output()
             .expect("sh");
@@ -106,91 +106,94 @@ impl House {
     }
 }
 
-const AUTHORITY: &str = "
+const ISSUE_CERTIFICATE_SCRIPT: &str = "
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -keyout $1.ca.key -out $1.ca.crt
     openssl x509 -new -force_pubkey $1.pem -subj /CN=web -CA $1.ca.crt -CAkey $1.ca.key -out $1.crt";
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 #[test]
-fn a_web_server_has_a_key_and_its_certificate_at_every_start() {
-    let house = house("web");
-    make_user(&house.config, "bob", b"bob-9876");
-    house.done(&["certificate", "import", &house.certificate("web"), "--label", "web"]);
-    let running = house.start("web");
-    let rotated = house.done(&["key", "rotate", "web"]);
+fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
+    let fixture = fixture("web");
+    create_crypto_user(&fixture.config, "bob", b"bob-9876");
+    fixture.run_json(&["certificate", "import", &fixture.issue_certificate("web"), "--label", "web"]);
+    let running = fixture.start_server("web");
+    let rotated = fixture.run_json(&["key", "rotate", "web"]);
     assert_eq!((&rotated["key"], &rotated["old"]), (&"web.next".into(), &"web".into()));
     assert_eq!((&rotated["version"], &rotated["waits"]), (&2.into(), &true.into()));
-    assert_eq!(house.start("web"), running, "nothing has changed for a server");
-    assert_eq!(house.sign(running.key), Ok(()));
+    assert_eq!(fixture.start_server("web"), running, "nothing has changed for a server");
+    assert_eq!(fixture.sign(running.key), Ok(()));
     // A second call returns the same pending version. A user with whom the key is shared meanwhile also gets access to
     // that version.
-    assert_eq!(house.done(&["key", "rotate", "web"]), rotated);
-    house.done(&["key", "share", "web", "bob"]);
-    house.done(&["certificate", "import", &house.certificate("web.next")]);
-    let next = house.start("web");
+    assert_eq!(fixture.run_json(&["key", "rotate", "web"]), rotated);
+    fixture.run_json(&["key", "share", "web", "bob"]);
+    fixture.run_json(&["certificate", "import", &fixture.issue_certificate("web.next")]);
+    let next = fixture.start_server("web");
     assert_ne!(next.public, running.public);
-    assert_eq!(house.module.attribute(house.session, next.key, SHARED_WITH), Ok(b"bob".to_vec()));
-    assert_eq!(house.sign(next.key), Ok(()));
+    assert_eq!(fixture.module.attribute(fixture.session, next.key, SHARED_WITH), Ok(b"bob".to_vec()));
+    assert_eq!(fixture.sign(next.key), Ok(()));
     assert_eq!(
-        house.sign(running.key),
+        fixture.sign(running.key),
         Ok(()),
         "a server that runs has the old certificate until it is restarted"
     );
-    let until = house.done(&["key", "info", "web.v1"])["end_date"].clone();
+    let until = fixture.run_json(&["key", "info", "web.v1"])["end_date"].clone();
     assert!(until.as_str().is_some_and(|day| !day.is_empty()), "and not for ever");
-    assert_eq!(house.public_info(house.one("web.v1", CKO_CERTIFICATE)), running.public);
-    assert!(house.find("web.next", CKO_PRIVATE_KEY).is_empty());
-    let versions = house.done(&["key", "versions", "web"])["versions"].clone();
+    assert_eq!(fixture.public_info(fixture.find_one("web.v1", CKO_CERTIFICATE)), running.public);
+    assert!(fixture.find("web.next", CKO_PRIVATE_KEY).is_empty());
+    let versions = fixture.run_json(&["key", "versions", "web"])["versions"].clone();
     assert_eq!((&versions[0]["state"], &versions[1]["state"]), (&"replaced".into(), &"in use".into()));
 }
 
 #[test]
-fn a_certificate_in_a_file_keeps_its_key_until_the_owner_has_the_next_one() {
-    let house = house("file");
-    let key = house.one("file", CKO_PRIVATE_KEY);
-    let early = house.command(&["key", "rotate", "file", "--finish"]).output().expect("strongroom");
+fn old_key_stays_active_until_the_rotation_is_finished() {
+    let fixture = fixture("file");
+    let key = fixture.find_one("file", CKO_PRIVATE_KEY);
+    let early = fixture.command(&["key", "rotate", "file", "--finish"]).output().expect("strongroom");
     assert!(
-        !early.status.success() && said(&early).contains("file has no pending version"),
+        !early.status.success() && combined_output(&early).contains("file has no pending version"),
         "{}",
-        said(&early)
+        combined_output(&early)
     );
     // Another key already has the label for the new version.
-    house.pair("file.next");
-    assert_eq!(house.done(&["key", "rotate", "file"])["key"], "file.next-2");
-    assert_eq!((house.one("file", CKO_PRIVATE_KEY), house.sign(key)), (key, Ok(())));
-    let refused = house.command(&["key", "rotate", "file.next-2"]).output().expect("strongroom");
-    assert!(!refused.status.success() && said(&refused).contains("is the pending version of file"));
-    let finished = house.done(&["key", "rotate", "file", "--finish"]);
+    fixture.generate_key_pair("file.next");
+    assert_eq!(fixture.run_json(&["key", "rotate", "file"])["key"], "file.next-2");
+    assert_eq!((fixture.find_one("file", CKO_PRIVATE_KEY), fixture.sign(key)), (key, Ok(())));
+    let refused = fixture.command(&["key", "rotate", "file.next-2"]).output().expect("strongroom");
+    assert!(
+        !refused.status.success() && combined_output(&refused).contains("is the pending version of file")
+    );
+    let finished = fixture.run_json(&["key", "rotate", "file", "--finish"]);
     assert_eq!((&finished["key"], &finished["old"]), (&"file".into(), &"file.v1".into()));
     assert_eq!((&finished["version"], &finished["waits"]), (&2.into(), &false.into()));
-    assert_ne!(house.one("file", CKO_PRIVATE_KEY), key);
-    assert_eq!(house.sign(key), Ok(()));
+    assert_ne!(fixture.find_one("file", CKO_PRIVATE_KEY), key);
+    assert_eq!(fixture.sign(key), Ok(()));
 }
 
 #[test]
-fn a_stolen_key_signs_no_more() {
-    let house = house("stolen");
-    house.done(&["certificate", "import", &house.certificate("stolen"), "--label", "stolen"]);
-    house.done(&["key", "rotate", "stolen"]);
-    let (stolen, waiting) = (house.one("stolen", CKO_PRIVATE_KEY), house.one("stolen.next", CKO_PRIVATE_KEY));
-    let rotated = house.done(&["key", "rotate", "stolen", "--retire-now"]);
+fn retire_now_disables_the_active_and_pending_versions() {
+    let fixture = fixture("stolen");
+    fixture.run_json(&["certificate", "import", &fixture.issue_certificate("stolen"), "--label", "stolen"]);
+    fixture.run_json(&["key", "rotate", "stolen"]);
+    let (stolen, waiting) =
+        (fixture.find_one("stolen", CKO_PRIVATE_KEY), fixture.find_one("stolen.next", CKO_PRIVATE_KEY));
+    let rotated = fixture.run_json(&["key", "rotate", "stolen", "--retire-now"]);
     assert_eq!((&rotated["version"], &rotated["key"]), (&3.into(), &"stolen".into()));
-    let newest = house.one("stolen", CKO_PRIVATE_KEY);
-    assert_eq!(house.sign(newest), Ok(()));
+    let newest = fixture.find_one("stolen", CKO_PRIVATE_KEY);
+    assert_eq!(fixture.sign(newest), Ok(()));
     // Anyone who could use the stolen key could also use the pending version.
-    assert_eq!([house.sign(stolen), house.sign(waiting)], [Err(NOT_PERMITTED); 2]);
+    assert_eq!([fixture.sign(stolen), fixture.sign(waiting)], [Err(NOT_PERMITTED); 2]);
 }
 
 /// Runs `key rotate` in a pseudo-terminal provided by `script`, and types `answer` at the prompt.
-fn at_a_terminal(house: &House, answer: &str) -> Output {
-    let command = house.command(&["key", "rotate", "asked"]);
+fn rotate_in_terminal(fixture: &RotationFixture, answer: &str) -> Output {
+    let command = fixture.command(&["key", "rotate", "asked"]);
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line: Vec<_> = words.map(|word| word.to_str().expect("text")).collect();
     let mut terminal = Command::new("script");
-    terminal.args(["-qec", &line.join(" "), "/dev/null"]).current_dir(house.folder.path());
+    terminal.args(["-qec", &line.join(" "), "/dev/null"]).current_dir(fixture.folder.path());
     terminal.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
     let mut terminal =
         terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("script");
@@ -199,17 +202,25 @@ fn at_a_terminal(house: &House, answer: &str) -> Output {
 }
 
 #[test]
-fn at_a_terminal_the_owner_says_whether_there_is_a_certificate() {
-    let house = house("asked");
-    let key = house.one("asked", CKO_PRIVATE_KEY);
-    let unclear = at_a_terminal(house, "perhaps");
-    assert!(said(&unclear).contains("Nothing was changed"), "{}", said(&unclear));
-    assert!(!unclear.status.success() && house.find("asked.next", CKO_PRIVATE_KEY).is_empty());
-    let replaced = at_a_terminal(house, "no");
-    assert!(replaced.status.success() && said(&replaced).contains("asked.v1"), "{}", said(&replaced));
-    assert_eq!(house.sign(key), Err(NOT_PERMITTED));
-    let key = house.one("asked", CKO_PRIVATE_KEY);
-    let kept = at_a_terminal(house, "yes");
-    assert!(kept.status.success() && said(&kept).contains("asked.next"), "{}", said(&kept));
-    assert_eq!((house.one("asked", CKO_PRIVATE_KEY), house.sign(key)), (key, Ok(())));
+fn interactive_rotation_asks_whether_the_key_has_a_certificate() {
+    let fixture = fixture("asked");
+    let key = fixture.find_one("asked", CKO_PRIVATE_KEY);
+    let unclear = rotate_in_terminal(fixture, "perhaps");
+    assert!(combined_output(&unclear).contains("Nothing was changed"), "{}", combined_output(&unclear));
+    assert!(!unclear.status.success() && fixture.find("asked.next", CKO_PRIVATE_KEY).is_empty());
+    let replaced = rotate_in_terminal(fixture, "no");
+    assert!(
+        replaced.status.success() && combined_output(&replaced).contains("asked.v1"),
+        "{}",
+        combined_output(&replaced)
+    );
+    assert_eq!(fixture.sign(key), Err(NOT_PERMITTED));
+    let key = fixture.find_one("asked", CKO_PRIVATE_KEY);
+    let kept = rotate_in_terminal(fixture, "yes");
+    assert!(
+        kept.status.success() && combined_output(&kept).contains("asked.next"),
+        "{}",
+        combined_output(&kept)
+    );
+    assert_eq!((fixture.find_one("asked", CKO_PRIVATE_KEY), fixture.sign(key)), (key, Ok(())));
 }

@@ -3,11 +3,11 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
-use pkcs11_tests::params::of_any;
+use pkcs11_tests::params::any_mechanism;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check};
 use std::ptr::{addr_of_mut, null_mut};
 
-fn state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
     let mut info = CK_SESSION_INFO::default();
     assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
     info.state
@@ -19,7 +19,7 @@ fn token_flags(module: &Module) -> CK_FLAGS {
     info.flags
 }
 
-fn initialise_forms(module: &Module, config: &std::path::Path) {
+fn check_initialize_arguments(module: &Module, config: &std::path::Path) {
     let early = call!(module, C_GetInfo, &mut CK_INFO::default());
     assert_eq!(early, CKR_CRYPTOKI_NOT_INITIALIZED);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_CRYPTOKI_NOT_INITIALIZED);
@@ -48,7 +48,7 @@ fn initialise_forms(module: &Module, config: &std::path::Path) {
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
 }
 
-fn slots_before_a_token(module: &Module) {
+fn check_uninitialized_token(module: &Module) {
     let (mut slots, mut count) = ([9; 1], 0);
     assert_eq!(call!(module, C_GetSlotList, CK_TRUE, slots.as_mut_ptr(), &mut count), CKR_BUFFER_TOO_SMALL);
     assert_eq!(call!(module, C_GetSlotList, CK_TRUE, slots.as_mut_ptr(), &mut count), CKR_OK);
@@ -62,7 +62,7 @@ fn slots_before_a_token(module: &Module) {
 
 /// Imports session keys without a login, as OpenSSL's provider does for keys from files. Token objects and private
 /// objects still need a login.
-fn bring_keys_without_a_login(module: &Module, session: CK_SESSION_HANDLE, secret: &[Attribute]) {
+fn check_key_import_without_login(module: &Module, session: CK_SESSION_HANDLE, secret: &[Attribute]) {
     let private = [
         number(CKA_CLASS, CKO_PRIVATE_KEY),
         number(CKA_KEY_TYPE, CKK_EC),
@@ -82,7 +82,8 @@ fn bring_keys_without_a_login(module: &Module, session: CK_SESSION_HANDLE, secre
     let base = module.create(session, &private).expect("a private key");
     let secret =
         [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 16)];
-    let derived = module.derive(session, of_any(CKM_ECDH1_DERIVE), base, &secret).expect("C_DeriveKey");
+    let derived =
+        module.derive(session, any_mechanism(CKM_ECDH1_DERIVE), base, &secret).expect("C_DeriveKey");
     assert_eq!(module.attribute(session, derived, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     let made = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 16)]);
     assert_eq!(made, Err(CKR_USER_NOT_LOGGED_IN), "a new key needs a login");
@@ -90,7 +91,7 @@ fn bring_keys_without_a_login(module: &Module, session: CK_SESSION_HANDLE, secre
     assert_eq!(asks, Err(CKR_USER_NOT_LOGGED_IN), "there would be nobody to ask");
 }
 
-fn people(module: &Module) {
+fn check_accounts_and_logins(module: &Module) {
     assert_eq!(module.init_token(b"abc"), Err(CKR_PIN_LEN_RANGE));
     module.init_token(SO_PIN).expect("C_InitToken");
     assert_ne!(token_flags(module) & CKF_TOKEN_INITIALIZED, 0);
@@ -103,7 +104,7 @@ fn people(module: &Module) {
     assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_SESSION_READ_ONLY_EXISTS));
     check(call!(module, C_CloseSession, read_only)).expect("close");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    assert_eq!(state(module, session), CKS_RW_SO_FUNCTIONS);
+    assert_eq!(session_state(module, session), CKS_RW_SO_FUNCTIONS);
     assert_eq!(module.session(CKF_SERIAL_SESSION), Err(CKR_SESSION_READ_WRITE_SO_EXISTS));
     assert_eq!(module.session(0), Err(CKR_SESSION_PARALLEL_NOT_SUPPORTED));
     assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_USER_ANOTHER_ALREADY_LOGGED_IN));
@@ -118,14 +119,14 @@ fn people(module: &Module) {
     );
     check(call!(module, C_Logout, session)).expect("logout");
     assert_eq!(call!(module, C_Logout, session), CKR_USER_NOT_LOGGED_IN);
-    assert_eq!(state(module, session), CKS_RW_PUBLIC_SESSION);
-    bring_keys_without_a_login(module, session, &secret);
+    assert_eq!(session_state(module, session), CKS_RW_PUBLIC_SESSION);
+    check_key_import_without_login(module, session, &secret);
 
     // The user's name is given in the PIN, or to C_LoginUser.
     module.login(session, CKU_USER, b"user:user-1234").expect("user:password");
     assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_USER_ALREADY_LOGGED_IN));
     let read_only = module.session(CKF_SERIAL_SESSION).expect("read-only session");
-    assert_eq!(state(module, read_only), CKS_RO_USER_FUNCTIONS);
+    assert_eq!(session_state(module, read_only), CKS_RO_USER_FUNCTIONS);
     let data = [number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN), no(CKA_PRIVATE)];
     assert_eq!(module.create(read_only, &data), Err(CKR_SESSION_READ_ONLY));
     check(call!(module, C_Logout, session)).expect("logout");
@@ -134,11 +135,15 @@ fn people(module: &Module) {
         .expect("C_LoginUser");
     check(call!(module, C_CloseAllSessions, 0)).expect("close all");
     let session = module.session(RW).expect("session");
-    assert_eq!(state(module, session), CKS_RW_PUBLIC_SESSION, "the last session closed ends the login");
-    change_pin(module, session);
+    assert_eq!(
+        session_state(module, session),
+        CKS_RW_PUBLIC_SESSION,
+        "the last session closed ends the login"
+    );
+    check_pin_change(module, session);
 }
 
-fn change_pin(module: &Module, session: CK_SESSION_HANDLE) {
+fn check_pin_change(module: &Module, session: CK_SESSION_HANDLE) {
     let set = |old: &[u8], new: &[u8]| {
         let (old_len, new_len) = (old.len() as CK_ULONG, new.len() as CK_ULONG);
         check(call!(
@@ -165,7 +170,7 @@ fn change_pin(module: &Module, session: CK_SESSION_HANDLE) {
     check(call!(module, C_Logout, session)).expect("logout");
 }
 
-fn lock_out(module: &Module, config: &std::path::Path) {
+fn check_lockout(module: &Module, config: &std::path::Path) {
     let session = module.session(RW).expect("session");
     assert_eq!(token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_LOCKED), 0);
     for wrong in 1..=5 {
@@ -197,7 +202,7 @@ fn lock_out(module: &Module, config: &std::path::Path) {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-fn made_anew(module: &Module) {
+fn check_token_reinitialization(module: &Module) {
     assert_eq!(module.init_token(b"not-the-pin"), Err(CKR_PIN_INCORRECT));
     module.init_token(SO_PIN).expect("C_InitToken again");
     let session = module.session(RW).expect("session");
@@ -212,15 +217,15 @@ fn made_anew(module: &Module) {
 }
 
 #[test]
-fn from_the_first_call_to_the_last() {
+fn module_life_cycle_follows_the_standard() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
-    initialise_forms(&module, &config);
-    slots_before_a_token(&module);
-    people(&module);
+    check_initialize_arguments(&module, &config);
+    check_uninitialized_token(&module);
+    check_accounts_and_logins(&module);
     assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
-    lock_out(&module, &config);
-    made_anew(&module);
+    check_lockout(&module, &config);
+    check_token_reinitialization(&module);
     let waiter = std::thread::scope(|scope| {
         let module = &module;
         let wait = move |module: &Module| call!(module, C_WaitForSlotEvent, 0, &mut 0, null_mut());

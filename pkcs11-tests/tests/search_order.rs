@@ -2,11 +2,11 @@
 //! order does not depend on handle values, on modifications, or on which objects a process has used before.
 
 use cryptoki_sys::*;
-use pkcs11_tests::alone::Alone;
+use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{Attribute, OWNER, SHARED_WITH, bytes, no, number, set, yes};
 use pkcs11_tests::network::{self, Host};
 use pkcs11_tests::service::Service;
-use pkcs11_tests::{Module, RW, call, cheap_config, make_user};
+use pkcs11_tests::{Module, RW, call, cheap_config, create_crypto_user};
 use std::path::Path;
 use std::ptr::null_mut;
 
@@ -56,9 +56,9 @@ fn reconnect(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
 }
 
 /// Creates the token's oldest objects as bob: a public one, two that he shares, and two that he transfers.
-fn create_as_bob(alone: &Alone) {
+fn create_as_bob(alone: &ExclusiveFixture) {
     let module = &alone.module;
-    make_user(&alone.config, "bob", b"bob-9876");
+    create_crypto_user(&alone.config, "bob", b"bob-9876");
     let session = module.session(RW).expect("a session");
     module.login(session, CKU_USER, b"bob:bob-9876").expect("bob");
     create(module, session, CKO_DATA, "public of bob", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
@@ -89,7 +89,7 @@ fn create_own(module: &Module, session: CK_SESSION_HANDLE, count: usize) -> Vec<
 }
 
 /// Checks searches with and without a template, each before and after the process has decrypted the objects.
-fn check_order(module: &Module, config: &Path, own: &[String], place: &str) {
+fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
     let names = |names: &[&str]| names.iter().map(|name| name.to_string()).collect::<Vec<_>>();
     let of_others = names(&["shared 1", "given 1", "shared 2", "given 2", "public of bob"]);
     let (public, built_in) = (names(&["own public"]), names(&[BUILT_IN]));
@@ -110,7 +110,7 @@ fn check_order(module: &Module, config: &Path, own: &[String], place: &str) {
             Some(_) => [&public, own, &of_others, &built_in].concat(),
         };
         for round in ["first", "second"] {
-            assert_eq!(search(module, session, &template), expected, "{place}, {round} search");
+            assert_eq!(search(module, session, &template), expected, "{context}, {round} search");
         }
     }
 }
@@ -118,9 +118,9 @@ fn check_order(module: &Module, config: &Path, own: &[String], place: &str) {
 /// Covers both read paths: a few objects are read one by one, and many in a batch. With 2 of the user's objects among
 /// 40 of bob's, the data keys are looked up one by one, too.
 #[test]
-fn the_order_is_the_same_everywhere() {
+fn search_order_is_the_same_locally_remotely_and_after_restore() {
     for (count, hidden) in [(2, 40), (36, 0)] {
-        let alone = Alone::with_token();
+        let alone = ExclusiveFixture::with_token();
         let (module, config) = (&alone.module, &alone.config);
         create_as_bob(&alone);
         let session = module.session(RW).expect("a session");
@@ -147,13 +147,13 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
     let (folder, restored) = cheap_config();
     let [key, backup] = ["recovery.key", "backup"].map(|name| folder.path().join(name).display().to_string());
     let generated =
-        network::answer(config, &["backup", "recovery-key", "generate", "--out", &key]).to_string();
+        network::run_for_json(config, &["backup", "recovery-key", "generate", "--out", &key]).to_string();
     let public = generated.split('"').find(|word| word.starts_with("strongroom-recovery-"));
-    network::answer(
+    network::run_for_json(
         config,
         &["backup", "create", "--recipient", public.expect("a recipient"), "--out", &backup],
     );
-    network::answer(&restored, &["backup", "restore", &backup, "--recovery-key", &key]);
+    network::run_for_json(&restored, &["backup", "restore", &backup, "--recovery-key", &key]);
     (folder, restored)
 }
 
@@ -161,7 +161,7 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
 /// order.
 #[test]
 fn keys_are_oldest_first_whatever_their_order_in_the_file() {
-    let alone = Alone::with_token();
+    let alone = ExclusiveFixture::with_token();
     let module = &alone.module;
     let session = module.user();
     let names: Vec<_> = (0..8).map(|number| format!("key {number}")).collect();
@@ -169,7 +169,7 @@ fn keys_are_oldest_first_whatever_their_order_in_the_file() {
         create(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]);
     }
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let file = rusqlite::Connection::open(alone.folder().join("token.db")).expect("the file");
+    let file = rusqlite::Connection::open(alone.directory().join("token.db")).expect("the file");
     file.execute("UPDATE records SET rowid = 1000 - rowid", []).expect("reversed rows");
     drop(file);
     module.initialize(&alone.config).expect("C_Initialize");
@@ -179,7 +179,7 @@ fn keys_are_oldest_first_whatever_their_order_in_the_file() {
 /// OpenSSL's provider reads the profile objects while it starts, by handles from an earlier search.
 #[test]
 fn handles_of_profile_objects_survive_a_restart_of_the_service() {
-    let alone = Alone::with_token();
+    let alone = ExclusiveFixture::with_token();
     let (module, profiles) = (&alone.module, [number(CKA_CLASS, CKO_PROFILE)]);
     let in_process = module.find(module.user(), &profiles).expect("a search");
     let service = Service::start(&alone.config);

@@ -3,10 +3,10 @@
 //! service.
 
 use cryptoki_sys::*;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, command, socket};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const MIB: usize = 1 << 20;
-const LABEL: &[u8] = b"known";
-const VALUE: [u8; 32] = *b"This value never leaves, I hope.";
+const KEY_LABEL: &[u8] = b"known";
+const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
 /// Creates a token with a secret key of a known value. A child process imports the key in-process, as the token's
 /// owner.
-fn owner(config: &Path) {
-    let words = Role::start(config, "role_owner").ask("make it");
+fn create_token_with_known_key(config: &Path) {
+    let words = Role::start(config, "role_owner").request("make it");
     assert_eq!(words, "made");
 }
 
@@ -33,14 +33,14 @@ fn owner(config: &Path) {
 fn role_owner() {
     let module = Module::load();
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
-    module.make_token();
-    play(|_, _| {
+    module.create_token();
+    serve_requests(|_, _| {
         let session = module.user();
         let key: [Attribute; 7] = [
             number(CKA_CLASS, CKO_SECRET_KEY),
             number(CKA_KEY_TYPE, CKK_GENERIC_SECRET),
-            bytes(CKA_VALUE, &VALUE),
-            bytes(CKA_LABEL, LABEL),
+            bytes(CKA_VALUE, &KEY_VALUE),
+            bytes(CKA_LABEL, KEY_LABEL),
             yes(CKA_TOKEN),
             yes(CKA_SIGN),
             no(CKA_EXTRACTABLE),
@@ -57,7 +57,7 @@ fn found(module: &Module) -> Result<(CK_SESSION_HANDLE, CK_OBJECT_HANDLE), CK_RV
         Ok(()) | Err(CKR_USER_ALREADY_LOGGED_IN) => {}
         Err(other) => return Err(other),
     }
-    let keys = module.find(session, &[bytes(CKA_LABEL, LABEL)])?;
+    let keys = module.find(session, &[bytes(CKA_LABEL, KEY_LABEL)])?;
     Ok((session, keys[0]))
 }
 
@@ -90,7 +90,7 @@ fn role_client() {
     let module = Module::load();
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
     let (mut session, mut key) = (0, 0);
-    play(|word, rest| match word {
+    serve_requests(|word, rest| match word {
         "digest" => code(digest(&module, rest.parse::<usize>().expect("a number") * MIB)),
         "random" => {
             let mut random = vec![0; rest.parse::<usize>().expect("a number") * MIB];
@@ -123,11 +123,11 @@ fn role_client() {
             }))
         }
         "fork" => {
-            let child = Child::start(|| {
+            let child = ForkedChild::start(|| {
                 let old = mac(&module, session, key) == Ok(());
                 old && found(&module).and_then(|(own, key)| mac(&module, own, key)) == Ok(())
             });
-            let well = child.ends_well();
+            let well = child.wait_for_success();
             code(if well { mac(&module, session, key) } else { Err(1) })
         }
         _ => "unknown".into(),
@@ -135,9 +135,9 @@ fn role_client() {
 }
 
 /// Creates a token with the known key in a temporary directory, and starts a service for it.
-fn served() -> (TempDir, PathBuf, Service) {
+fn start_service() -> (TempDir, PathBuf, Service) {
     let (folder, config) = cheap_config();
-    owner(&config);
+    create_token_with_known_key(&config);
     let service = Service::start(&config);
     (folder, config, service)
 }
@@ -145,12 +145,12 @@ fn served() -> (TempDir, PathBuf, Service) {
 /// Starts a client process and logs it in to the service.
 fn client(service: &Service) -> Role {
     let mut client = Role::start(&service.client, "role_client");
-    assert_eq!(client.ask("open it"), "0");
+    assert_eq!(client.request("open it"), "0");
     client
 }
 
 /// Counts the occurrences of these bytes in a process's writable memory.
-fn times_in_memory(process: u32, wanted: &[u8]) -> usize {
+fn count_in_process_memory(process: u32, wanted: &[u8]) -> usize {
     let maps = std::fs::read_to_string(format!("/proc/{process}/maps")).expect("maps");
     let mut memory = std::fs::File::open(format!("/proc/{process}/mem")).expect("mem");
     let mut times = 0;
@@ -169,48 +169,52 @@ fn times_in_memory(process: u32, wanted: &[u8]) -> usize {
 
 /// Threat model, "A service": the memory of a program that uses the service
 #[test]
-fn a_program_uses_a_key_that_it_never_has() {
-    let (_folder, _config, service) = served();
+fn key_value_never_enters_the_clients_memory() {
+    let (_folder, _config, service) = start_service();
     let mut client = client(&service);
-    assert_eq!(client.ask("mac it"), "0");
+    assert_eq!(client.request("mac it"), "0");
     let known = service.client.as_os_str().as_encoded_bytes();
-    assert!(times_in_memory(client.process(), known) > 0, "the search finds nothing at all");
-    assert_eq!(times_in_memory(client.process(), &VALUE[..16]), 0);
-    let open = std::fs::read_dir(format!("/proc/{}/fd", client.process())).expect("descriptors");
+    assert!(count_in_process_memory(client.pid(), known) > 0, "the search finds nothing at all");
+    assert_eq!(count_in_process_memory(client.pid(), &KEY_VALUE[..16]), 0);
+    let open = std::fs::read_dir(format!("/proc/{}/fd", client.pid())).expect("descriptors");
     let names = open.filter_map(|one| std::fs::read_link(one.ok()?.path()).ok());
     assert!(names.into_iter().all(|name| !name.to_string_lossy().contains("token.db")));
-    assert_eq!((client.ask("threads at-once"), client.ask("fork it")), ("0".into(), "0".into()));
-    client.end();
+    assert_eq!((client.request("threads at-once"), client.request("fork it")), ("0".into(), "0".into()));
+    client.finish();
 }
 
 /// Clients wait 30 seconds for their service, so this test takes that long.
 #[test]
-fn a_service_that_stays_away_is_missed() {
-    let (_folder, config, service) = served();
+fn calls_fail_after_a_timeout_when_the_service_stays_down() {
+    let (_folder, config, service) = start_service();
     let (client_config, mut client) = (service.client.clone(), client(&service));
     // The client handles the next `C_SignInit` from its cache, so it is `C_Sign` that fails, and it must end the
     // operation.
-    assert_eq!(client.ask("mac it"), "0");
+    assert_eq!(client.request("mac it"), "0");
     drop(service);
     let mut late = Role::start(&client_config, "role_client");
-    assert_eq!(late.number("open it"), CKR_TOKEN_NOT_PRESENT, "a program that never had it does not wait");
+    assert_eq!(
+        late.request_number("open it"),
+        CKR_TOKEN_NOT_PRESENT,
+        "a program that never had it does not wait"
+    );
     let begun = Instant::now();
-    assert_eq!(client.number("mac it"), CKR_DEVICE_REMOVED);
+    assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
     let waited = begun.elapsed().as_secs();
     assert!((25..40).contains(&waited), "{waited}");
-    assert_eq!(client.number("mac it"), CKR_DEVICE_REMOVED);
+    assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
     assert!(begun.elapsed().as_secs() - waited < 2, "it waits once");
     let _service = Service::start(&config);
     assert_eq!(
-        (client.ask("mac it"), late.ask("open it"), late.ask("mac it")),
+        (client.request("mac it"), late.request("open it"), late.request("mac it")),
         ("0".into(), "0".into(), "0".into())
     );
-    client.end();
+    client.finish();
 }
 
 #[test]
-fn the_command_says_where_the_token_is() {
-    let (_folder, config, service) = served();
+fn cli_reports_the_address_of_the_service() {
+    let (_folder, config, service) = start_service();
     let ask = |words: &[&str]| {
         let output = Command::new(command()).arg("--config").arg(&service.client).args(words).output();
         let output = output.expect("the command");
@@ -233,80 +237,85 @@ fn the_command_says_where_the_token_is() {
 }
 
 #[test]
-fn a_call_that_is_too_large_is_refused_and_harms_nobody() {
-    let (_folder, _config, service) = served();
+fn oversized_request_is_rejected_without_affecting_other_calls() {
+    let (_folder, _config, service) = start_service();
     let (mut client, mut other) = (client(&service), client(&service));
     let small = ["digest 1", "random 1", "mac it"];
-    let all_work = |client: &mut Role| small.iter().all(|words| client.ask(words) == "0");
-    assert!(all_work(&mut client) && client.ask("digest 15") == "0" && client.ask("random 15") == "0");
+    let all_work = |client: &mut Role| small.iter().all(|words| client.request(words) == "0");
+    assert!(
+        all_work(&mut client) && client.request("digest 15") == "0" && client.request("random 15") == "0"
+    );
     // This exceeds the maximum request size. A response may be longer.
-    assert_eq!((client.number("digest 40"), client.number("random 40")), (CKR_HOST_MEMORY, CKR_OK));
+    assert_eq!(
+        (client.request_number("digest 40"), client.request_number("random 40")),
+        (CKR_HOST_MEMORY, CKR_OK)
+    );
     assert!(all_work(&mut client) && all_work(&mut other));
-    service.leave_memory(8 << 20);
+    service.limit_memory_growth(8 << 20);
     for _ in 0..3 {
         assert_eq!(
-            (client.number("digest 15"), client.number("random 15")),
+            (client.request_number("digest 15"), client.request_number("random 15")),
             (CKR_HOST_MEMORY, CKR_HOST_MEMORY)
         );
         assert!(all_work(&mut client) && all_work(&mut other));
     }
-    client.end();
-    other.end();
+    client.finish();
+    other.finish();
 }
 
 /// Clients time out after 30 seconds without a response, so this test takes that long.
 #[test]
-fn a_service_that_hangs_does_not_hold_its_clients() {
-    let (_folder, _config, service) = served();
+fn calls_to_a_hung_service_time_out() {
+    let (_folder, _config, service) = start_service();
     let mut client = client(&service);
-    service.hang();
-    assert_eq!(client.number("mac it"), CKR_DEVICE_REMOVED);
+    service.freeze();
+    assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
     service.signal(libc::SIGCONT);
-    assert_eq!(client.ask("mac it"), "0");
-    client.end();
+    assert_eq!(client.request("mac it"), "0");
+    client.finish();
 }
 
 #[test]
-fn a_client_killed_in_its_calls_harms_nobody_else() {
-    let (_folder, _config, service) = served();
+fn killing_a_client_mid_call_does_not_affect_other_clients() {
+    let (_folder, _config, service) = start_service();
     let mut client = client(&service);
     for round in 0..10 {
         let mut victim = Role::start(&service.client, "role_client");
-        victim.begin("storm 60000");
+        victim.send("storm 60000");
         std::thread::sleep(Duration::from_millis(5 + 7 * round));
         victim.kill();
-        assert_eq!(client.ask("mac it"), "0");
+        assert_eq!(client.request("mac it"), "0");
     }
-    client.end();
+    client.finish();
 }
 
 #[test]
-fn a_service_killed_in_calls_is_not_noticed() {
-    let (_folder, config, mut service) = served();
+fn killing_and_restarting_the_service_is_transparent_to_clients() {
+    let (_folder, config, mut service) = start_service();
     let mut client = client(&service);
-    client.begin("storm 3000");
+    client.send("storm 3000");
     for round in 0..10 {
         std::thread::sleep(Duration::from_millis(50 + 23 * round));
         drop(service);
         service = Service::start(&config);
     }
-    assert_eq!((client.answer(), client.ask("mac it")), ("0".into(), "0".into()));
-    client.end();
+    assert_eq!((client.read_response(), client.request("mac it")), ("0".into(), "0".into()));
+    client.finish();
 }
 
 #[test]
-fn who_talks_nonsense_is_hung_up_on_and_others_are_served() {
-    let (_folder, config, service) = served();
+fn malformed_request_closes_only_its_own_connection() {
+    let (_folder, config, service) = start_service();
     let mut client = client(&service);
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let huge = [&greeting[..], &u32::MAX.to_le_bytes()].concat();
     // A call without a name, one whose lists are longer than the message, and a truncated one.
     let calls: [&[u8]; 3] =
         [&[4, 0, 0, 0, 0, 0, 0, 0], &[8, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255], &[100, 0, 0, 0, 1]];
-    let nonsense = calls.iter().map(|call| [&greeting[..], call].concat());
+    let malformed = calls.iter().map(|call| [&greeting[..], call].concat());
     let old = [vec![0; 200], vec![1; 200], [&[0][..], &[255; 12]].concat()];
     let mut waiting = Vec::new();
-    for bytes in nonsense.chain([huge, vec![0x7f; 300]]).chain(old) {
+    for bytes in malformed.chain([huge, vec![0x7f; 300]]).chain(old) {
         let mut stream = UnixStream::connect(socket(&config)).expect("a connection");
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a limit");
         stream.write_all(&bytes).expect("write");
@@ -316,12 +325,12 @@ fn who_talks_nonsense_is_hung_up_on_and_others_are_served() {
         let is_over =
             end.as_ref().map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
         assert!(is_over, "{bytes:x?}: {end:?}");
-        assert_eq!(client.ask("mac it"), "0");
+        assert_eq!(client.request("mac it"), "0");
         // Also leave a connection open that stalls after its first bytes.
         let mut stream = UnixStream::connect(socket(&config)).expect("a connection");
         stream.write_all(&bytes[..bytes.len().min(27)]).expect("write");
         waiting.push(stream);
     }
-    assert_eq!(client.ask("mac it"), "0");
-    client.end();
+    assert_eq!(client.request("mac it"), "0");
+    client.finish();
 }

@@ -1,7 +1,7 @@
 //! Tests the option `service_account`: a client sends nothing to a service that runs under a different OS account.
 
 use cryptoki_sys::*;
-use pkcs11_tests::native::{Call, GREETING, answer, stand_in};
+use pkcs11_tests::native::{Call, GREETING_LENGTH, encode_response, start_mock_service};
 use pkcs11_tests::service::command;
 use pkcs11_tests::{Module, RW, call};
 use std::path::Path;
@@ -21,28 +21,28 @@ fn account() -> (u32, String) {
 }
 
 /// Starts a mock service under this account, and returns a counter of the messages that it receives.
-fn listen(socket: &Path, account: u32) -> Arc<AtomicUsize> {
-    let (socket, heard) = (socket.to_owned(), Arc::new(AtomicUsize::new(0)));
-    let counted = Arc::clone(&heard);
+fn start_service_as(socket: &Path, account: u32) -> Arc<AtomicUsize> {
+    let (socket, message_count) = (socket.to_owned(), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&message_count);
     let started = std::thread::spawn(move || {
         // SAFETY: the kernel changes the account of this thread only, and of those that it starts.
         let changed = unsafe { libc::syscall(libc::SYS_setresuid, account, account, account) };
         assert_eq!(changed, 0);
-        stand_in(&socket, move |message| {
+        start_mock_service(&socket, move |message| {
             counted.fetch_add(1, Ordering::Relaxed);
             match message.len() {
-                GREETING => vec![0x81; GREETING],
-                _ => answer(CKR_OK, &[(Call::read(message).words[4], vec![7; 8])]),
+                GREETING_LENGTH => vec![0x81; GREETING_LENGTH],
+                _ => encode_response(CKR_OK, &[(Call::read(message).words[4], vec![7; 8])]),
             }
         });
     });
     started.join().expect("a service");
-    heard
+    message_count
 }
 
 /// Initialises the module with this configuration. Returns whether a token is present, and the result of
 /// `C_OpenSession`.
-fn program(module: &Module, config: &Path) -> (bool, CK_RV) {
+fn probe_slot(module: &Module, config: &Path) -> (bool, CK_RV) {
     module.initialize(config).expect("C_Initialize");
     let mut info = CK_SLOT_INFO::default();
     assert_eq!(call!(module, C_GetSlotInfo, 0, &mut info), CKR_OK);
@@ -53,13 +53,13 @@ fn program(module: &Module, config: &Path) -> (bool, CK_RV) {
 
 /// Threat model, "A service": the socket's folder, to write
 #[test]
-fn only_the_named_account_is_believed() {
+fn only_the_configured_service_account_is_trusted() {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777))
         .expect("a mode");
     let [socket, config, log] = ["socket", "config.toml", "log"].map(|name| folder.path().join(name));
     let ((number, name), module) = (account(), Module::load());
-    let heard = listen(&socket, number);
+    let message_count = start_service_as(&socket, number);
     let configure = |account: &str| {
         let text = format!(
             "log = {log:?}\n[[slot]]\nservice = \"unix:{}\"\nservice_account = \"{account}\"\n",
@@ -69,7 +69,7 @@ fn only_the_named_account_is_believed() {
     };
     for other in ["root", "1", "no-such-account"] {
         configure(other);
-        assert_eq!(program(&module, &config), (false, CKR_TOKEN_NOT_PRESENT), "{other}");
+        assert_eq!(probe_slot(&module, &config), (false, CKR_TOKEN_NOT_PRESENT), "{other}");
         let why = format!("account {number} listens there, and service_account is {other:?}");
         assert!(std::fs::read_to_string(&log).expect("a log").contains(&why), "{other}");
         for words in [&["doctor"][..], &["key", "list"]] {
@@ -79,17 +79,17 @@ fn only_the_named_account_is_believed() {
             assert!(said.contains("is not trusted") && said.contains(&why), "{words:?}: {said}");
         }
     }
-    assert_eq!(heard.load(Ordering::Relaxed), 0, "it heard something");
+    assert_eq!(message_count.load(Ordering::Relaxed), 0, "it heard something");
     for right in [name, number.to_string()] {
         configure(&right);
-        assert_eq!(program(&module, &config), (true, CKR_OK), "{right}");
+        assert_eq!(probe_slot(&module, &config), (true, CKR_OK), "{right}");
     }
     // With socket activation, systemd opens the socket as root. This can only be tested as root.
     // SAFETY: `geteuid` has no preconditions.
     if unsafe { libc::geteuid() } == 0 {
         std::fs::remove_file(&socket).expect("the socket's end");
-        listen(&socket, 0);
+        start_service_as(&socket, 0);
         configure("no-such-account");
-        assert_eq!(program(&module, &config), (true, CKR_OK));
+        assert_eq!(probe_slot(&module, &config), (true, CKR_OK));
     }
 }

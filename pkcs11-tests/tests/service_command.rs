@@ -11,7 +11,7 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Command, Output, Stdio};
-use vault::Vault;
+use vault::CliFixture;
 
 /// The commands that run, in order, on both tokens. Arguments are separated by spaces. Some commands are meant to fail.
 const COMMANDS: &str = "
@@ -120,19 +120,19 @@ const COMMANDS: &str = "
 ";
 
 /// Commands that need direct access to the token file, and report that on a remote slot.
-const NEEDS_FILE: [&str; 1] = ["key replicate"];
+const LOCAL_ONLY_COMMANDS: [&str; 1] = ["key replicate"];
 
 /// Creates a token, with copies of the files to import.
-fn vault(files: &Vault) -> Vault {
-    let vault = Vault::new();
+fn vault(files: &CliFixture) -> CliFixture {
+    let vault = CliFixture::new();
     for name in ["own.pem", "other.pem", "own.crt", "own.p12", "bytes", "message"] {
         vault.write(name, files.read(name));
     }
     vault
 }
 
-fn files() -> Vault {
-    let files = Vault::new();
+fn files() -> CliFixture {
+    let files = CliFixture::new();
     files.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out own.pem");
     files.openssl("genpkey -algorithm ED25519 -out other.pem");
     files.openssl("req -x509 -key own.pem -subj /CN=own -days 3650 -out own.crt");
@@ -143,14 +143,14 @@ fn files() -> Vault {
 }
 
 /// Builds a command that reaches this token through its service.
-fn far<S: AsRef<OsStr>>(vault: &Vault, words: &[S]) -> Command {
+fn remote_command<S: AsRef<OsStr>>(vault: &CliFixture, words: &[S]) -> Command {
     let mut command = vault.command(words);
     command.env("STRONGROOM_CONFIG", "client.toml");
     command
 }
 
 /// Returns a command's output and exit code, with random values masked.
-fn told(ran: &Output) -> String {
+fn normalized_output(ran: &Output) -> String {
     let random = [
         r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}",
         r"\b[0-9a-f]{40}(2e76(3[0-9])+)?\b|(%[0-9A-F]{2}){20}",
@@ -169,7 +169,7 @@ fn told(ran: &Output) -> String {
 }
 
 /// The names of a group's commands, as its help lists them.
-fn commands(group: &str) -> Vec<String> {
+fn subcommands(group: &str) -> Vec<String> {
     let help = Command::new(tool_path()).args([group, "-h"]).output().expect("strongroom").stdout;
     let help = String::from_utf8(help).expect("text");
     let listed =
@@ -181,7 +181,7 @@ fn commands(group: &str) -> Vec<String> {
 
 /// Expands the placeholders in an argument: `MODULE` is the library's path, and `ID:KEY` is the ID of that key in this
 /// token.
-fn word(vault: &Vault, word: &str) -> String {
+fn word(vault: &CliFixture, word: &str) -> String {
     match word.strip_prefix("ID:") {
         Some(key) => vault.json(&["key", "info", key])["id"].as_str().expect("an id").to_owned(),
         None if word == "MODULE" => module_path().canonicalize().expect("the module").display().to_string(),
@@ -190,35 +190,35 @@ fn word(vault: &Vault, word: &str) -> String {
 }
 
 #[test]
-fn each_command_says_the_same_at_a_service() {
+fn each_command_has_the_same_output_at_a_service() {
     let files = files();
-    let (here, there) = (vault(&files), vault(&files));
-    let _service = Service::start(&there.path("strongroom.toml"));
+    let (local_vault, remote_vault) = (vault(&files), vault(&files));
+    let _service = Service::start(&remote_vault.path("strongroom.toml"));
     let mut done = Vec::new();
     for line in COMMANDS.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let words = |vault| line.split(' ').map(|one| word(vault, one)).collect::<Vec<_>>();
-        let near = here.command(&words(&here)).output().expect("strongroom");
-        let far = far(&there, &words(&there)).output().expect("strongroom");
-        assert_eq!(told(&far), told(&near), "{line}");
-        if near.status.success() {
+        let local = local_vault.command(&words(&local_vault)).output().expect("strongroom");
+        let remote = remote_command(&remote_vault, &words(&remote_vault)).output().expect("strongroom");
+        assert_eq!(normalized_output(&remote), normalized_output(&local), "{line}");
+        if local.status.success() {
             done.push(line);
         }
     }
-    let all: Vec<_> = ["key", "certificate", "crypto"].into_iter().flat_map(commands).collect();
+    let all: Vec<_> = ["key", "certificate", "crypto"].into_iter().flat_map(subcommands).collect();
     assert!(all.len() > 30, "{all:?}");
-    for command in all.iter().filter(|command| !NEEDS_FILE.contains(&command.as_str())) {
+    for command in all.iter().filter(|command| !LOCAL_ONLY_COMMANDS.contains(&command.as_str())) {
         let is_done = done.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
         assert!(is_done, "{command} is missing in COMMANDS");
     }
 }
 
 #[test]
-fn a_login_lasts_in_the_interactive_mode() {
-    let vault = Vault::new();
+fn login_persists_in_interactive_mode() {
+    let vault = CliFixture::new();
     let service = Service::start(&vault.path("strongroom.toml"));
     let lines =
         "login alice\nkey create hers\nstatus\nlogin bob\nlogout\nlogin bob\nkey list\nuser list\nlogout\n";
-    let mut child = far(&vault, &["interactive", "--no-history"])
+    let mut child = remote_command(&vault, &["interactive", "--no-history"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -248,18 +248,21 @@ fn a_login_lasts_in_the_interactive_mode() {
 }
 
 #[test]
-fn what_is_wrong_with_the_service_is_said() {
-    let vault = Vault::new();
+fn service_errors_are_explained() {
+    let vault = CliFixture::new();
     let service = Service::start(&vault.path("strongroom.toml"));
-    let said = |words: &[&str]| told(&far(&vault, words).output().expect("strongroom"));
+    let said =
+        |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
     assert!(said(&["key", "replicate", "x", "--to-slot", "1"]).contains("is at the service"));
     assert!(said(&["user", "list"]).contains("run this command as the service's account"));
-    let wrong =
-        far(&vault, &["key", "list"]).env("STRONGROOM_PASSWORD", "wrong-one").output().expect("strongroom");
+    let wrong = remote_command(&vault, &["key", "list"])
+        .env("STRONGROOM_PASSWORD", "wrong-one")
+        .output()
+        .expect("strongroom");
     assert!(
-        told(&wrong).contains("The password of user is wrong; the attempt was counted."),
+        normalized_output(&wrong).contains("The password of user is wrong; the attempt was counted."),
         "{}",
-        told(&wrong)
+        normalized_output(&wrong)
     );
     drop(service);
     assert!(said(&["key", "list"]).contains("There is no service at"));
@@ -277,16 +280,17 @@ fn what_is_wrong_with_the_service_is_said() {
 
 /// For an OS account that may only log in as alice, other users appear not to exist.
 #[test]
-fn a_client_learns_nothing_of_others() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "kept", "--user", "bob"]);
+fn restricted_client_cannot_discover_other_users() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "kept", "--user", "bob"]);
     let account = Command::new("id").arg("-un").output().expect("id").stdout;
     let account = String::from_utf8(account).expect("text");
     let client = format!("[[service.client]]\naccount = \"{}\"\nusers = [\"alice\"]\n", account.trim());
     let config = String::from_utf8(vault.read("strongroom.toml")).expect("text");
     vault.write("strongroom.toml", config + &client);
     let _service = Service::start(&vault.path("strongroom.toml"));
-    let said = |words: &[&str]| told(&far(&vault, words).output().expect("strongroom"));
+    let said =
+        |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
     let without_name = |text: String, name: &str| text.replace(name, "NAME");
     let bob = without_name(said(&["key", "list", "--user", "bob"]), "bob");
     assert_eq!(bob, without_name(said(&["key", "list", "--user", "nobody"]), "nobody"));
@@ -299,8 +303,8 @@ fn a_client_learns_nothing_of_others() {
 }
 
 #[test]
-fn nonsense_ends_its_connection_alone() {
-    let vault = Vault::new();
+fn malformed_frame_closes_only_its_own_connection() {
+    let vault = CliFixture::new();
     let service = Service::start(&vault.path("strongroom.toml"));
     let frame = |bytes: &[u8]| [&(bytes.len() as u32).to_le_bytes(), bytes].concat();
     let open = frame(b"\xa2\x64call\x64open\x64slot\x00");
@@ -330,13 +334,13 @@ fn nonsense_ends_its_connection_alone() {
             count += 1;
         }
         assert_eq!((answer.first(), count), (Some(&0x82), answers), "{:x?}", &sent[..sent.len().min(60)]);
-        assert!(far(&vault, &["status"]).output().expect("strongroom").status.success());
+        assert!(remote_command(&vault, &["status"]).output().expect("strongroom").status.success());
     }
     drop(service);
 }
 
 /// Proxies one connection to a service and makes it look like an older version, which does not know the call `is_own`.
-fn as_older(listener: &UnixListener, service: &std::path::Path) {
+fn proxy_as_older_service(listener: &UnixListener, service: &std::path::Path) {
     let (mut client, _) = listener.accept().expect("the command");
     let mut service = UnixStream::connect(service).expect("the service");
     let mut back = (service.try_clone().expect("a socket"), client.try_clone().expect("a socket"));
@@ -352,16 +356,16 @@ fn as_older(listener: &UnixListener, service: &std::path::Path) {
 }
 
 #[test]
-fn only_own_key_stores_decide_a_rotation_also_at_an_older_service() {
-    let vault = Vault::new();
-    vault.said(&["kms", "create-store", "pay", "--region", "eu-central-1"]);
+fn rotation_ignores_other_users_key_stores_even_on_an_older_service() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["kms", "create-store", "pay", "--region", "eu-central-1"]);
     let config = vault.path("strongroom.toml");
     let _service = Service::start(&config);
     let listener = UnixListener::bind(vault.path("older")).expect("a socket");
     for (name, place) in [("present", socket(&config)), ("older", vault.path("older"))] {
         let (listed, claimed) = (format!("listed-{name}"), format!("claimed-{name}"));
-        vault.said(&["kms", "add-key", "pay", &listed]);
-        vault.said(&["key", "create", &claimed, "--type", "AES-256"]);
+        vault.checked_output(&["kms", "add-key", "pay", &listed]);
+        vault.checked_output(&["key", "create", &claimed, "--type", "AES-256"]);
         vault.write("id", vault.json(&["key", "info", &claimed])["id"].as_str().expect("an id"));
         let entry = ["--write-object", "id", "--type", "data", "--application-label", "AWS KMS key"];
         vault.pkcs11_tool(&[&entry[..], &["--pin", "bob:battery-staple"]].concat());
@@ -369,11 +373,11 @@ fn only_own_key_stores_decide_a_rotation_also_at_an_older_service() {
         for (key, waits) in [(listed, false), (claimed, true)] {
             let ran = std::thread::scope(|scope| {
                 if name == "older" {
-                    scope.spawn(|| as_older(&listener, &socket(&config)));
+                    scope.spawn(|| proxy_as_older_service(&listener, &socket(&config)));
                 }
-                far(&vault, &["key", "rotate", &key, "--json"]).output().expect("strongroom")
+                remote_command(&vault, &["key", "rotate", &key, "--json"]).output().expect("strongroom")
             });
-            let said = told(&ran);
+            let said = normalized_output(&ran);
             assert!(said.contains(&format!("\"waits\":{waits}")), "{key}: {said}");
             assert_eq!(said.contains("is older than this command"), name == "older", "it was asked: {said}");
         }

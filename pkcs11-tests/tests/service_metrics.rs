@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 use std::time::Instant;
 
 /// Sends an HTTP request, and returns the headers and the body of the response.
-fn asked(address: &str, request: &str) -> (String, String) {
+fn http_request(address: &str, request: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).expect("the monitor's port");
     write!(stream, "{request} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("a request");
     let mut answer = String::new();
@@ -24,7 +24,7 @@ fn asked(address: &str, request: &str) -> (String, String) {
 
 /// Scrapes the service's metrics. The keys are the metric names with their labels.
 fn metrics(address: &str) -> BTreeMap<String, f64> {
-    let (head, text) = asked(address, "GET /metrics");
+    let (head, text) = http_request(address, "GET /metrics");
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("application/openmetrics-text"), "{head}");
     assert!(text.ends_with("# EOF\n"), "{text}");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -35,7 +35,7 @@ fn metrics(address: &str) -> BTreeMap<String, f64> {
     lines.map(number).collect()
 }
 
-fn served(config: &Path, words: &[&str]) -> Command {
+fn serve_command(config: &Path, words: &[&str]) -> Command {
     let mut serve = Command::new(command());
     serve
         .arg("--config")
@@ -47,7 +47,7 @@ fn served(config: &Path, words: &[&str]) -> Command {
 }
 
 #[test]
-fn a_monitor_learns_who_calls() {
+fn metrics_count_calls_and_connections_per_client() {
     let (_folder, config) = cheap_config();
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
     let address = port.to_string();
@@ -58,7 +58,7 @@ fn a_monitor_learns_who_calls() {
 
     let module = Module::load();
     module.initialize(&service.client).expect("C_Initialize");
-    module.make_token();
+    module.create_token();
     let session = module.user();
     let calls = |name: &str| {
         let all = metrics(&address);
@@ -96,10 +96,10 @@ fn a_monitor_learns_who_calls() {
     );
 
     for (request, code) in [("GET /", "404"), ("POST /metrics", "405")] {
-        assert!(asked(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
+        assert!(http_request(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
     }
-    let public = served(&config, &["--metrics", "0.0.0.0:9465"]).output().expect("strongroom");
+    let public = serve_command(&config, &["--metrics", "0.0.0.0:9465"]).output().expect("strongroom");
     assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
-    let taken = served(&config, &["--metrics", &address]).output().expect("strongroom");
+    let taken = serve_command(&config, &["--metrics", &address]).output().expect("strongroom");
     assert!(String::from_utf8_lossy(&taken.stderr).contains("Metrics cannot be served"), "{taken:?}");
 }

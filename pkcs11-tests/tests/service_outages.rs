@@ -3,9 +3,9 @@
 //! resolver `c/resolver.c`.
 
 use cryptoki_sys::*;
-use pkcs11_tests::forked::Child;
-use pkcs11_tests::network::{Host, address, answer, invite, soon, strongroom};
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::forked::ForkedChild;
+use pkcs11_tests::network::{Host, address, invite, run_for_json, strongroom, wait_until};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{command, socket};
 use pkcs11_tests::{Module, call, cheap_config, steps};
 use std::io::Write;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const PORT: u16 = 19_466;
 
 /// The interval for checking a condition that takes seconds to come true.
-const SLOW_POLL: Duration = Duration::from_millis(250);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns a loopback address that no other test uses.
 fn unique_ip() -> String {
@@ -35,37 +35,37 @@ fn ip(host: &Host) -> &str {
 }
 
 /// A token, its hosts, and the names that its clients can resolve.
-struct Site {
+struct Deployment {
     hosts: Vec<Host>,
     config: PathBuf,
     environment: Vec<(String, String)>,
     folder: tempfile::TempDir,
 }
 
-impl Site {
+impl Deployment {
     /// Creates a token and starts its hosts. `settings` are added to the configuration's `[service]` table.
-    fn new(hosts: usize, settings: &str) -> Site {
+    fn new(hosts: usize, settings: &str) -> Deployment {
         let (folder, config) = cheap_config();
         std::fs::write(&config, format!("{}[service]\n{settings}", read(&config))).expect("a configuration");
-        answer(&config, &["cluster", "activate"]);
-        pkcs11_tests::make_user(&config, "user", pkcs11_tests::PIN);
+        run_for_json(&config, &["cluster", "activate"]);
+        pkcs11_tests::create_crypto_user(&config, "user", pkcs11_tests::PIN);
         let start = |_| {
             let mut host =
                 Host { config: config.clone(), address: format!("{}:{PORT}", unique_ip()), service: None };
             host.restart(&[]);
             host
         };
-        let resolver = steps::preloaded(folder.path(), "resolver");
+        let resolver = steps::build_preload_library(folder.path(), "resolver");
         let environment = [("LD_PRELOAD", &*resolver), ("TEST_NAMES", folder.path())]
             .map(|(name, path)| (name.to_owned(), path.display().to_string()));
-        Site { hosts: (0..hosts).map(start).collect(), config, environment: environment.into(), folder }
+        Deployment { hosts: (0..hosts).map(start).collect(), config, environment: environment.into(), folder }
     }
 
     /// Enrols a client that knows its hosts by these names or IP addresses. Returns its configuration.
     fn client(&self, name: &str, hosts: &[&str]) -> PathBuf {
         let client = self.folder.path().join(name).join("config.toml");
         let first = &self.hosts[0].address;
-        answer(&client, &["enroll", &invite(&self.config, name, &[first], &[])]);
+        run_for_json(&client, &["enroll", &invite(&self.config, name, &[first], &[])]);
         let hosts: Vec<_> = hosts.iter().map(|host| format!("\"tls:{host}:{PORT}\"")).collect();
         let edit = |line: &str| match line.starts_with("service =") {
             true => format!("service = [{}]\n", hosts.join(", ")),
@@ -96,7 +96,7 @@ impl Site {
     }
 
     /// Returns the index of the only host among these that has served calls.
-    fn in_use(&self, among: impl IntoIterator<Item = usize>) -> usize {
+    fn active_host(&self, among: impl IntoIterator<Item = usize>) -> usize {
         let used: Vec<usize> = among.into_iter().filter(|host| self.hosts[*host].calls() > 0).collect();
         assert_eq!(used.len(), 1, "{used:?}");
         used[0]
@@ -114,14 +114,14 @@ fn with_log(client: &Path, text: &str) -> PathBuf {
 }
 
 /// Counts the occurrences of a text in a client's log.
-fn logged(client: &Path, words: &str) -> usize {
+fn count_in_log(client: &Path, words: &str) -> usize {
     read(&client.with_extension("log")).matches(words).count()
 }
 
 /// Sends a command to a client process. Returns its return code, and the seconds that it took.
-fn timed(program: &mut Role, words: &str) -> (CK_RV, u64) {
+fn timed_command(program: &mut Role, words: &str) -> (CK_RV, u64) {
     let begun = Instant::now();
-    (program.number(words), begun.elapsed().as_secs())
+    (program.request_number(words), begun.elapsed().as_secs())
 }
 
 /// An address that drops connection requests, because its backlog is full.
@@ -173,7 +173,7 @@ fn role_program() {
     let repeat =
         |count: &str| (0..count.parse().expect("a number")).map(|_: u32| ask()).max().expect("a call");
     initialize();
-    play(|word, rest| {
+    serve_requests(|word, rest| {
         let code = match word {
             "call" => repeat(rest),
             "threads" => std::thread::scope(|scope| {
@@ -192,7 +192,7 @@ fn role_program() {
                     initialize();
                     ask().to_string() == rest
                 };
-                CK_RV::from(!Child::start(work).ends_well())
+                CK_RV::from(!ForkedChild::start(work).wait_for_success())
             }
             "reload" => {
                 assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
@@ -211,17 +211,17 @@ fn role_program() {
 
 #[test]
 fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
-    let mut site = Site::new(1, "");
+    let mut site = Deployment::new(1, "");
     for client in [site.client("web", &[ip(&site.hosts[0])]), site.local_client()] {
         let mut program = site.program(&client);
-        assert_eq!(program.number("call 1"), CKR_OK);
+        assert_eq!(program.request_number("call 1"), CKR_OK);
         for words in ["worker 0", "reload 1"] {
             site.hosts[0].kill();
-            let before = logged(&client, "no service answers");
-            program.begin(words);
-            soon("it misses the service", || logged(&client, "no service answers") > before);
+            let before = count_in_log(&client, "no service answers");
+            program.send(words);
+            wait_until("it misses the service", || count_in_log(&client, "no service answers") > before);
             site.hosts[0].restart(&[]);
-            assert_eq!(program.answer(), "0", "{words} at {client:?}");
+            assert_eq!(program.read_response(), "0", "{words} at {client:?}");
         }
     }
 }
@@ -229,45 +229,47 @@ fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
 /// The resolver may be unavailable in a chroot, or while DNS is down.
 #[test]
 fn failover_and_workers_need_no_resolver_after_c_initialize() {
-    let mut site = Site::new(2, "");
+    let mut site = Deployment::new(2, "");
     let names = ["a.test", "b.test"];
     names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_name(name, &[ip(host)]));
     let mut program = site.program(&site.client("web", &names));
     names.iter().for_each(|name| site.set_name(name, &[]));
-    assert_eq!((program.number("call 1"), program.number("worker 0")), (CKR_OK, 0));
+    assert_eq!((program.request_number("call 1"), program.request_number("worker 0")), (CKR_OK, 0));
     assert_eq!(site.lookups(), 2);
-    let first = site.in_use(0..2);
+    let first = site.active_host(0..2);
     site.hosts[first].kill();
-    assert_eq!((program.number("call 1"), program.number("worker 0")), (CKR_OK, 0));
+    assert_eq!((program.request_number("call 1"), program.request_number("worker 0")), (CKR_OK, 0));
     site.hosts[first].restart(&[]);
-    soon("it returns to its host", || program.number("call 1") == CKR_OK && site.hosts[first].calls() > 0);
+    wait_until("it returns to its host", || {
+        program.request_number("call 1") == CKR_OK && site.hosts[first].calls() > 0
+    });
 }
 
 #[test]
 fn a_name_is_looked_up_again_when_its_address_fails() {
-    let mut site = Site::new(2, "");
+    let mut site = Deployment::new(2, "");
     site.set_name("hsm.test", &[ip(&site.hosts[0])]);
     let mut program = site.program(&site.client("web", &["hsm.test"]));
-    assert_eq!(program.number("call 1"), CKR_OK);
+    assert_eq!(program.request_number("call 1"), CKR_OK);
     site.set_name("hsm.test", &[ip(&site.hosts[1])]);
-    assert_eq!((program.number("threads 20"), site.lookups()), (CKR_OK, 1));
+    assert_eq!((program.request_number("threads 20"), site.lookups()), (CKR_OK, 1));
     site.hosts[0].kill();
-    assert_eq!((program.number("call 1"), site.lookups()), (CKR_OK, 2));
+    assert_eq!((program.request_number("call 1"), site.lookups()), (CKR_OK, 2));
 }
 
 #[test]
 fn one_host_of_several_is_found_at_its_new_address() {
-    let mut site = Site::new(3, "");
+    let mut site = Deployment::new(3, "");
     let names = ["a.test", "b.test"];
     names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_name(name, &[ip(host)]));
     let mut program = site.program(&site.client("web", &names));
-    assert_eq!(program.number("call 1"), CKR_OK);
-    let preferred = site.in_use(0..2);
+    assert_eq!(program.request_number("call 1"), CKR_OK);
+    let preferred = site.active_host(0..2);
     site.hosts[preferred].kill();
     site.set_name(names[preferred], &[ip(&site.hosts[2])]);
-    soon("it follows the name", || {
-        std::thread::sleep(SLOW_POLL);
-        assert_eq!(program.number("call 1"), CKR_OK);
+    wait_until("it follows the name", || {
+        std::thread::sleep(SLOW_POLL_INTERVAL);
+        assert_eq!(program.request_number("call 1"), CKR_OK);
         site.lookups() > 2 && site.hosts[2].calls() > 0
     });
     assert_eq!(site.lookups(), 3);
@@ -275,41 +277,41 @@ fn one_host_of_several_is_found_at_its_new_address() {
 
 #[test]
 fn a_failed_lookup_is_not_repeated_for_each_call() {
-    let site = Site::new(1, "");
+    let site = Deployment::new(1, "");
     let mut program = site.program(&site.client("web", &["hsm.test"]));
-    let (code, seconds) = timed(&mut program, "call 50");
+    let (code, seconds) = timed_command(&mut program, "call 50");
     assert_eq!(code, CKR_TOKEN_NOT_PRESENT);
     assert!(site.lookups() as u64 <= 3 + seconds, "{}", site.lookups());
     site.set_name("hsm.test", &[ip(&site.hosts[0])]);
-    soon("the name is found", || program.number("call 1") == CKR_OK);
+    wait_until("the name is found", || program.request_number("call 1") == CKR_OK);
 }
 
 #[test]
 fn a_name_with_several_addresses_fails_over_between_them() {
-    let site = Site::new(3, "");
+    let site = Deployment::new(3, "");
     site.set_name("hsm.test", &site.hosts.iter().map(ip).collect::<Vec<_>>());
     let mut program = site.program(&site.client("web", &["hsm.test"]));
-    assert_eq!((program.number("call 1"), site.in_use(0..3)), (CKR_OK, 0));
-    site.hosts[0].service().hang();
-    let (code, seconds) = timed(&mut program, "call 1");
+    assert_eq!((program.request_number("call 1"), site.active_host(0..3)), (CKR_OK, 0));
+    site.hosts[0].service().freeze();
+    let (code, seconds) = timed_command(&mut program, "call 1");
     assert!(code == CKR_OK && seconds < 10, "{code:#x} after {seconds} s");
-    assert_eq!(program.number("worker 0"), 0);
+    assert_eq!(program.request_number("worker 0"), 0);
     site.hosts[0].service().signal(libc::SIGCONT);
-    assert_eq!(program.number("threads 50"), CKR_OK);
-    assert!(site.hosts[site.in_use(1..3)].calls() > 300, "it stays at the new address");
+    assert_eq!(program.request_number("threads 50"), CKR_OK);
+    assert!(site.hosts[site.active_host(1..3)].calls() > 300, "it stays at the new address");
 }
 
 #[test]
-fn a_full_service_at_the_first_address_of_a_name_is_passed_over() {
-    let site = Site::new(2, "connections = 1\n");
+fn address_at_its_connection_limit_is_skipped() {
+    let site = Deployment::new(2, "connections = 1\n");
     site.set_name("hsm.test", &[ip(&site.hosts[0]), ip(&site.hosts[1])]);
     let client = site.client("web", &["hsm.test"]);
     let mut first = site.program(&client);
-    assert_eq!((first.number("call 1"), site.in_use(0..2)), (CKR_OK, 0));
+    assert_eq!((first.request_number("call 1"), site.active_host(0..2)), (CKR_OK, 0));
     let mut second = site.program(&client);
-    assert_eq!(second.number("call 1"), CKR_OK);
+    assert_eq!(second.request_number("call 1"), CKR_OK);
     second.kill();
-    soon("a command passes it over too", || {
+    wait_until("a command passes it over too", || {
         let listed = strongroom(&client, &["key", "list"]).envs(site.environment.clone()).output();
         listed.expect("the command").status.success()
     });
@@ -317,8 +319,8 @@ fn a_full_service_at_the_first_address_of_a_name_is_passed_over() {
 
 /// Tried sequentially, these addresses would take 12 seconds.
 #[test]
-fn silent_addresses_delay_a_command_only_briefly() {
-    let (site, silent) = (Site::new(1, ""), [(); 8].map(|()| BlackHole::new()));
+fn unresponsive_addresses_delay_a_command_only_briefly() {
+    let (site, silent) = (Deployment::new(1, ""), [(); 8].map(|()| BlackHole::new()));
     let addresses: Vec<&str> = silent.iter().map(|hole| &*hole.ip).chain([ip(&site.hosts[0])]).collect();
     site.set_name("hsm.test", &addresses);
     let mut list = strongroom(&site.client("web", &["hsm.test"]), &["key", "list"]);
@@ -329,63 +331,66 @@ fn silent_addresses_delay_a_command_only_briefly() {
 
 #[test]
 fn an_interval_timer_does_not_prevent_a_failover() {
-    let site = Site::new(2, "");
+    let site = Deployment::new(2, "");
     let mut program = site.program(&site.client("web", &[ip(&site.hosts[0]), ip(&site.hosts[1])]));
-    assert_eq!((program.number("timer on"), program.number("call 1")), (CKR_OK, CKR_OK));
-    let first = site.in_use(0..2);
-    site.hosts[first].service().hang();
-    program.begin("call 1");
-    soon("the other host gets the call", || site.hosts[1 - first].calls() > 0);
-    assert_eq!(program.answer(), "0");
+    assert_eq!((program.request_number("timer on"), program.request_number("call 1")), (CKR_OK, CKR_OK));
+    let first = site.active_host(0..2);
+    site.hosts[first].service().freeze();
+    program.send("call 1");
+    wait_until("the other host gets the call", || site.hosts[1 - first].calls() > 0);
+    assert_eq!(program.read_response(), "0");
 }
 
 /// The name's second address has free connections, but its service does not know the application.
 #[test]
 fn calls_share_the_connections_that_a_full_service_allows() {
-    let site = Site::new(2, "connections = 2\n");
+    let site = Deployment::new(2, "connections = 2\n");
     site.set_name("hsm.test", &[ip(&site.hosts[0]), ip(&site.hosts[1])]);
     for (client, refusals) in [(site.client("web", &["hsm.test"]), 2), (site.local_client(), 1)] {
         let mut program = site.program(&client);
         let (mut calls, begun) = (0, Instant::now());
-        soon("connections are refused", || {
-            std::thread::sleep(SLOW_POLL);
-            assert_eq!(program.number("threads 20"), CKR_OK);
+        wait_until("connections are refused", || {
+            std::thread::sleep(SLOW_POLL_INTERVAL);
+            assert_eq!(program.request_number("threads 20"), CKR_OK);
             calls += 120;
-            assert_eq!(logged(&client, "no service answers"), 0);
-            logged(&client, "no additional connection") >= refusals
+            assert_eq!(count_in_log(&client, "no service answers"), 0);
+            count_in_log(&client, "no additional connection") >= refusals
         });
-        assert!(logged(&client, "no additional connection") as u64 <= 1 + begun.elapsed().as_secs() / 5);
+        assert!(
+            count_in_log(&client, "no additional connection") as u64 <= 1 + begun.elapsed().as_secs() / 5
+        );
         assert_eq!(site.hosts[0].calls(), calls, "no connection was dropped");
         program.kill();
-        soon("its connections end", || site.hosts[0].calls() == 0);
+        wait_until("its connections end", || site.hosts[0].calls() == 0);
     }
 }
 
 /// Calls time out after 30 seconds, so this test takes that long. All of its cases share that wait.
 #[test]
-fn calls_fail_at_once_after_half_a_minute_and_recover() {
-    let (site, hole) = (Site::new(2, ""), BlackHole::new());
+fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
+    let (site, hole) = (Deployment::new(2, ""), BlackHole::new());
     let (first, second) = (ip(&site.hosts[0]), ip(&site.hosts[1]));
     let clients = [site.client("one", &[first]), site.client("two", &[first, second]), site.local_client()];
     let unreachable = site.client("late", &["late.test"]);
     site.set_name("late.test", &[&hole.ip]);
     let mut programs = clients.each_ref().map(|client| site.program(client));
     for program in &mut programs {
-        assert_eq!((program.number("timer on"), program.number("call 1")), (CKR_OK, CKR_OK));
+        assert_eq!((program.request_number("timer on"), program.request_number("call 1")), (CKR_OK, CKR_OK));
     }
-    site.hosts.iter().for_each(|host| host.service().hang());
+    site.hosts.iter().for_each(|host| host.service().freeze());
     let fails_at_once = |program: &mut Role| {
         for (words, expected) in [("call 50", CKR_TOKEN_NOT_PRESENT), ("present 50", 0), ("worker 224", 0)] {
-            let (code, seconds) = timed(program, words);
+            let (code, seconds) = timed_command(program, words);
             assert!(code == expected && seconds < 4, "{words}: {code:#x} after {seconds} s");
         }
     };
-    let recovers = |program: &mut Role| soon("it recovers", || program.number("call 1") == CKR_OK);
+    let recovers =
+        |program: &mut Role| wait_until("it recovers", || program.request_number("call 1") == CKR_OK);
     std::thread::scope(|scope| {
         // Without the timeouts under test, the programs would wait for ever.
         let waits = programs.each_mut().map(|program| {
             scope.spawn(|| {
-                let (code, seconds) = timed(program, "call 1");
+                let (code, seconds) = timed_command(program, "call 1");
                 assert!(
                     [CKR_TOKEN_NOT_PRESENT, CKR_DEVICE_REMOVED].contains(&code)
                         && (29..36).contains(&seconds),
@@ -397,12 +402,12 @@ fn calls_fail_at_once_after_half_a_minute_and_recover() {
         let begun = Instant::now();
         let late = scope.spawn(|| {
             let mut late = site.program(&unreachable);
-            assert_eq!(late.number("present 1"), 0);
+            assert_eq!(late.request_number("present 1"), 0);
             fails_at_once(&mut late);
             late
         });
         while !waits.iter().all(|wait| wait.is_finished()) && begun.elapsed().as_secs() < 50 {
-            std::thread::sleep(SLOW_POLL);
+            std::thread::sleep(SLOW_POLL_INTERVAL);
         }
         site.hosts.iter().for_each(|host| host.service().signal(libc::SIGCONT));
         site.set_name("late.test", &[first]);
@@ -410,12 +415,12 @@ fn calls_fail_at_once_after_half_a_minute_and_recover() {
     });
     for program in &mut programs {
         recovers(program);
-        assert_eq!(program.number("present 1"), CKF_TOKEN_PRESENT);
+        assert_eq!(program.request_number("present 1"), CKF_TOKEN_PRESENT);
     }
 }
 
 #[test]
-fn a_client_that_hangs_up_is_no_warning() {
+fn client_disconnect_is_not_logged_as_a_warning() {
     /// Kills the service at the end.
     struct Running(std::process::Child);
     impl Drop for Running {
@@ -429,13 +434,13 @@ fn a_client_that_hangs_up_is_no_warning() {
     serve.arg("--config").arg(&config).args(["serve", "--socket"]).arg(&socket);
     let _service =
         Running(serve.stderr(std::fs::File::create(&log).expect("a log")).spawn().expect("a service"));
-    soon("the service listens", || socket.exists() && UnixStream::connect(&socket).is_ok());
+    wait_until("the service listens", || socket.exists() && UnixStream::connect(&socket).is_ok());
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let mut deaf = UnixStream::connect(&socket).expect("a connection");
     deaf.shutdown(Shutdown::Read).and_then(|()| deaf.write_all(&greeting)).expect("a greeting");
-    soon("the service closes the connection", || deaf.write(&[]).is_err());
+    wait_until("the service closes the connection", || deaf.write(&[]).is_err());
     let mut wrong = UnixStream::connect(&socket).expect("a connection");
     wrong.write_all(&[&greeting[..], &[1, 0, 0, 0, 0xff]].concat()).expect("a malformed request");
-    soon("real trouble is logged", || read(&log).contains("a malformed request"));
+    wait_until("real trouble is logged", || read(&log).contains("a malformed request"));
     assert!(!read(&log).contains("Broken pipe"), "{}", read(&log));
 }

@@ -3,8 +3,8 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, sign};
-use pkcs11_tests::network::{Host, answer, enroll, program};
-use pkcs11_tests::{PIN, RW, SO_PIN, call, cheap_config, make_user};
+use pkcs11_tests::network::{Host, enroll, load_client_module, run_for_json};
+use pkcs11_tests::{PIN, RW, SO_PIN, call, cheap_config, create_crypto_user};
 use std::path::Path;
 
 fn prepend(config: &Path, options: &str) {
@@ -13,18 +13,18 @@ fn prepend(config: &Path, options: &str) {
 }
 
 #[test]
-fn a_client_learns_the_reasons_that_concern_it() {
+fn client_logs_denial_reasons_that_it_may_know() {
     let (folder, config) = cheap_config();
-    answer(&config, &["cluster", "activate"]);
-    make_user(&config, "user", PIN);
-    make_user(&config, "other", b"of-the-other");
+    run_for_json(&config, &["cluster", "activate"]);
+    create_crypto_user(&config, "user", PIN);
+    create_crypto_user(&config, "other", b"of-the-other");
     let file = |name: &str| folder.path().join(name);
     let read = |name: &str| std::fs::read_to_string(file(name)).expect("a file");
     prepend(&config, &format!("log = {:?}\n", file("host.log")));
     let host = Host::start(&config);
     let client = enroll(&[&host], "web1", &[]);
     prepend(&client, &format!("log = {:?}\ntrace = {:?}\n", file("client.log"), file("client.trace")));
-    let module = program(&client);
+    let module = load_client_module(&client);
 
     assert_eq!(module.init_token(SO_PIN), Err(CKR_ACTION_PROHIBITED));
     assert!(read("client.log").contains("`strongroom init`"));

@@ -2,9 +2,9 @@
 //! request is executed twice.
 
 use cryptoki_sys::*;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
-use pkcs11_tests::native::{Call, GREETING, greeting, passing, receive, send, stand_in};
+use pkcs11_tests::native::{Call, GREETING_LENGTH, forward_to, greeting, receive, send, start_mock_service};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::{Service, command};
 use pkcs11_tests::{Module, PIN, SO_PIN, call, cheap_config, check, module_path};
@@ -17,10 +17,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const RO: CK_FLAGS = CKF_SERIAL_SESSION;
-const VALUE: [u8; 32] = *b"This value never leaves, I hope.";
+const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
 /// A simulated application with its own copy of the module, and the service that it uses.
-struct Program {
+struct ClientFixture {
     module: Module,
     config: PathBuf,
     service: Option<Service>,
@@ -35,13 +35,13 @@ fn key(label: &[u8], is_stored: bool) -> Vec<Attribute> {
     let kept = if is_stored { yes(CKA_TOKEN) } else { no(CKA_TOKEN) };
     let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
     let mut all: Vec<Attribute> = kind.into_iter().chain(uses).collect();
-    all.extend([bytes(CKA_VALUE, &VALUE), bytes(CKA_LABEL, label), kept]);
+    all.extend([bytes(CKA_VALUE, &KEY_VALUE), bytes(CKA_LABEL, label), kept]);
     all
 }
 
 /// Loads a separate copy of the module, to simulate another application, and initialises it with the configuration
 /// `client`.
-fn library(folder: &Path, client: &Path) -> Module {
+fn load_module_copy(folder: &Path, client: &Path) -> Module {
     let copy = folder.join("library.so");
     std::fs::copy(module_path(), &copy).expect("a copy of the library");
     let module = Module::load_from(&copy);
@@ -49,17 +49,17 @@ fn library(folder: &Path, client: &Path) -> Module {
     module
 }
 
-impl Program {
+impl ClientFixture {
     /// Starts a service, logs in and creates a token key. `reach` returns the client configuration to use, which may
     /// point to a proxy.
-    fn new(reach: impl FnOnce(&Service, &Path) -> PathBuf) -> Program {
+    fn new(reach: impl FnOnce(&Service, &Path) -> PathBuf) -> ClientFixture {
         let (folder, config) = cheap_config();
         let service = Service::start(&config);
-        let module = library(folder.path(), &reach(&service, folder.path()));
-        module.make_token();
+        let module = load_module_copy(folder.path(), &reach(&service, folder.path()));
+        module.create_token();
         let session = module.user();
         let key = module.create(session, &key(b"known", true)).expect("C_CreateObject");
-        Program { module, config, service: Some(service), session, key, folder }
+        ClientFixture { module, config, service: Some(service), session, key, folder }
     }
 
     /// Kills the service, and starts another one.
@@ -82,7 +82,7 @@ impl Program {
     }
 
     /// Runs `strongroom` directly on the token file, and returns its JSON output.
-    fn ask(&self, words: &[&str]) -> serde_json::Value {
+    fn run_cli(&self, words: &[&str]) -> serde_json::Value {
         let text = |pin| std::str::from_utf8(pin).expect("text");
         let asked = Command::new(command())
             .args(["--json", "--config"])
@@ -97,13 +97,13 @@ impl Program {
     }
 }
 
-fn directly(service: &Service, _: &Path) -> PathBuf {
+fn direct_connection(service: &Service, _: &Path) -> PathBuf {
     service.client.clone()
 }
 
 #[test]
-fn sessions_logins_and_handles_are_there_again() {
-    let mut program = Program::new(directly);
+fn sessions_logins_and_handles_survive_a_restart() {
+    let mut program = ClientFixture::new(direct_connection);
     let (session, reads) = (program.session, program.module.session(RO).expect("C_OpenSession"));
     let mac = program.mac(session).expect("a MAC");
     let found = program.module.find(session, &[bytes(CKA_LABEL, b"known")]).expect("a search");
@@ -139,8 +139,8 @@ fn sessions_logins_and_handles_are_there_again() {
 }
 
 #[test]
-fn what_runs_goes_on() {
-    let mut program = Program::new(directly);
+fn active_operations_survive_a_restart() {
+    let mut program = ClientFixture::new(direct_connection);
     let (session, key) = (program.session, program.key);
     let (mut text, mut whole, mut length) = ([5_u8; 64], [0_u8; 64], 64);
     let mut by = mechanism(CKM_AES_CBC);
@@ -212,10 +212,10 @@ fn what_runs_goes_on() {
 }
 
 /// A proxy that forwards calls to a service, and drops the response to one chosen call.
-struct Loss(Arc<Mutex<Option<&'static str>>>);
+struct ResponseDroppingProxy(Arc<Mutex<Option<&'static str>>>);
 
-impl Loss {
-    fn between(service: PathBuf, place: &Path) -> Loss {
+impl ResponseDroppingProxy {
+    fn start(service: PathBuf, place: &Path) -> ResponseDroppingProxy {
         let listener = UnixListener::bind(place).expect("a socket");
         let next = Arc::new(Mutex::new(None));
         let shared = Arc::clone(&next);
@@ -226,14 +226,14 @@ impl Loss {
                 std::thread::spawn(move || pass(&program, &service, &next));
             }
         });
-        Loss(next)
+        ResponseDroppingProxy(next)
     }
 
-    fn lose(&self, name: &'static str) {
+    fn drop_response_to(&self, name: &'static str) {
         *self.0.lock().expect("a name") = Some(name);
     }
 
-    fn has_lost(&self) -> bool {
+    fn has_dropped_response(&self) -> bool {
         self.0.lock().expect("a name").is_none()
     }
 }
@@ -253,11 +253,11 @@ fn pass(mut program: &UnixStream, mut service: &UnixStream, next: &Mutex<Option<
 }
 
 #[test]
-fn nothing_is_done_twice() {
+fn lost_response_does_not_execute_a_request_twice() {
     let mut loss = None;
-    let program = Program::new(|service, folder| {
+    let program = ClientFixture::new(|service, folder| {
         let place = folder.join("between");
-        loss = Some(Loss::between(service.client.with_file_name("socket"), &place));
+        loss = Some(ResponseDroppingProxy::start(service.client.with_file_name("socket"), &place));
         let client = folder.join("program.toml");
         std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()))
             .expect("a file");
@@ -266,11 +266,11 @@ fn nothing_is_done_twice() {
     let (loss, module, session) = (loss.expect("the way"), &program.module, program.session);
     let labelled = |label: &[u8]| module.find(session, &[bytes(CKA_LABEL, label)]).expect("a search");
 
-    loss.lose("C_CreateObject");
+    loss.drop_response_to("C_CreateObject");
     let made = module.create(session, &key(b"made", true)).expect("C_CreateObject");
-    assert!(loss.has_lost());
+    assert!(loss.has_dropped_response());
     assert_eq!(labelled(b"made"), [made]);
-    loss.lose("C_GenerateKeyPair");
+    loss.drop_response_to("C_GenerateKeyPair");
     let by = [bytes(CKA_LABEL, b"pair"), yes(CKA_TOKEN)];
     let (mut public, mut private) = (pkcs11_tests::keys::template(&by), pkcs11_tests::keys::template(&by));
     let (mut one, mut other) = (0, 0);
@@ -281,21 +281,21 @@ fn nothing_is_done_twice() {
     let mut kind = mechanism(CKM_EC_KEY_PAIR_GEN);
     let done =
         call!(module, C_GenerateKeyPair, session, &mut kind, first, 3, second, 2, &mut one, &mut other);
-    assert_eq!((done, loss.has_lost()), (CKR_OK, true));
+    assert_eq!((done, loss.has_dropped_response()), (CKR_OK, true));
     let mut pair = labelled(b"pair");
     pair.sort_unstable();
     assert_eq!(pair, [one.min(other), one.max(other)]);
-    loss.lose("C_DestroyObject");
-    assert_eq!((module.destroy(session, made), loss.has_lost()), (Ok(()), true));
+    loss.drop_response_to("C_DestroyObject");
+    assert_eq!((module.destroy(session, made), loss.has_dropped_response()), (Ok(()), true));
     assert!(labelled(b"made").is_empty());
 
     assert_eq!(call!(module, C_Logout, session), CKR_OK);
-    loss.lose("C_Login");
+    loss.drop_response_to("C_Login");
     assert_eq!(
-        (module.login(session, CKU_USER, b"wrong one"), loss.has_lost()),
+        (module.login(session, CKU_USER, b"wrong one"), loss.has_dropped_response()),
         (Err(CKR_DEVICE_ERROR), true)
     );
-    let users = program.ask(&["user", "list"]);
+    let users = program.run_cli(&["user", "list"]);
     let failures: u64 = users["data"]["users"]
         .as_array()
         .expect("users")
@@ -304,9 +304,9 @@ fn nothing_is_done_twice() {
         .sum();
     assert_eq!(failures, 1);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
-    loss.lose("C_SetPIN");
+    loss.drop_response_to("C_SetPIN");
     assert_eq!(
-        (module.set_pin(session, PIN, b"another one"), loss.has_lost()),
+        (module.set_pin(session, PIN, b"another one"), loss.has_dropped_response()),
         (Err(CKR_DEVICE_ERROR), true)
     );
     assert_eq!(call!(module, C_Logout, session), CKR_OK);
@@ -316,7 +316,7 @@ fn nothing_is_done_twice() {
 /// The second C_GenerateKey is sent with the first one's idempotency key, as no real library would.
 #[test]
 fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
-    let program = Program::new(|service, folder| {
+    let program = ClientFixture::new(|service, folder| {
         let (place, socket) = (folder.join("between"), service.client.with_file_name("socket"));
         let listener = UnixListener::bind(&place).expect("a socket");
         std::thread::spawn(move || {
@@ -355,17 +355,17 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
 
 #[test]
 fn a_forked_child_has_its_parents_sessions_and_login() {
-    let mut program = Program::new(directly);
+    let mut program = ClientFixture::new(direct_connection);
     let mac = program.mac(program.session);
     assert!(mac.is_ok());
-    let ends_well = |child: Child| assert!(child.ends_well());
-    ends_well(Child::start(|| {
+    let ends_well = |child: ForkedChild| assert!(child.wait_for_success());
+    ends_well(ForkedChild::start(|| {
         program.mac(program.session) == mac && call!(program.module, C_Logout, program.session) == CKR_OK
     }));
     assert_eq!(program.mac(program.session), mac, "a child's logout is its own");
     // A child whose parent logged out, and whose service was restarted.
     let (mut read, mut write) = std::io::pipe().expect("a pipe");
-    let child = Child::start(|| {
+    let child = ForkedChild::start(|| {
         std::io::Read::read_exact(&mut read, &mut [0]).expect("a sign");
         program.mac(program.session) == mac
     });
@@ -381,23 +381,23 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
 
 /// Signs as OpenSSL's engine does, which queries the session before each signature.
 #[test]
-fn a_signature_takes_one_trip() {
+fn signature_takes_one_round_trip() {
     let (_folder, config) = cheap_config();
     let service = Service::start(&config);
     let place = config.with_file_name("counted");
     let asked = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&asked);
-    let mut pass = passing(service.client.with_file_name("socket"));
-    stand_in(&place, move |message| {
-        if message.len() != GREETING {
+    let mut pass = forward_to(service.client.with_file_name("socket"));
+    start_mock_service(&place, move |message| {
+        if message.len() != GREETING_LENGTH {
             noted.lock().expect("names").push(Call::read(message).name);
         }
         pass(message)
     });
     let client = config.with_file_name("program.toml");
     std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display())).expect("a file");
-    let module = library(config.parent().expect("a folder"), &client);
-    module.make_token();
+    let module = load_module_copy(config.parent().expect("a folder"), &client);
+    module.create_token();
     let (session, mut info) = (module.user(), CK_SESSION_INFO::default());
     let key = module.create(session, &key(b"known", true)).expect("C_CreateObject");
     let (mut data, mut mac, mut length) = ([7; 100], [0; 16], 16);
@@ -423,8 +423,8 @@ fn a_signature_takes_one_trip() {
 
 /// An update shuts the service down gracefully: it responds to the requests that it has received.
 #[test]
-fn logins_go_on_through_an_update() {
-    let mut program = Program::new(directly);
+fn logins_succeed_during_a_graceful_restart() {
+    let mut program = ClientFixture::new(direct_connection);
     assert_eq!(call!(program.module, C_Logout, program.session), CKR_OK);
     for round in 0..20 {
         let (module, session) = (&program.module, program.session);
@@ -448,8 +448,8 @@ fn logins_go_on_through_an_update() {
 /// Threads that open and close sessions concurrently do not invalidate each other's sessions, in the service or in the
 /// client.
 #[test]
-fn the_last_session_ends_alone() {
-    let program = Program::new(directly);
+fn closing_the_last_session_does_not_race_with_new_sessions() {
+    let program = ClientFixture::new(direct_connection);
     assert_eq!(call!(program.module, C_CloseSession, program.session), CKR_OK);
     let module = &program.module;
     std::thread::scope(|scope| {
@@ -469,17 +469,17 @@ fn the_last_session_ends_alone() {
 
 /// Only calls that need the service block.
 #[test]
-fn a_service_that_hangs_holds_up_no_fork() {
-    let program = Program::new(directly);
+fn hung_service_does_not_block_fork() {
+    let program = ClientFixture::new(direct_connection);
     let service = program.service.as_ref().expect("a service");
-    service.hang();
+    service.freeze();
     std::thread::scope(|scope| {
         let waits =
             [0, 1].map(|_| scope.spawn(|| program.mac(program.module.session(RO).expect("C_OpenSession"))));
         std::thread::sleep(Duration::from_millis(300));
         let begun = std::time::Instant::now();
         assert_eq!(program.state(program.session), CKS_RW_USER_FUNCTIONS);
-        assert!(Child::start(|| true).ends_well());
+        assert!(ForkedChild::start(|| true).wait_for_success());
         assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         service.signal(libc::SIGCONT);
         assert!(waits.into_iter().all(|wait| wait.join().expect("a thread").is_ok()));
@@ -488,45 +488,45 @@ fn a_service_that_hangs_holds_up_no_fork() {
 
 /// A forked child can reinitialise with a local token instead of its parent's service.
 #[test]
-fn a_child_leaves_its_parents_service() {
-    let program = Program::new(directly);
+fn forked_child_can_switch_to_a_local_token() {
+    let program = ClientFixture::new(direct_connection);
     let (_folder, config) = cheap_config();
-    let child = Child::start(|| {
+    let child = ForkedChild::start(|| {
         program.module.initialize(&config).expect("C_Initialize");
-        program.module.make_token();
+        program.module.create_token();
         let own = program.module.user();
         program.module.find(own, &[bytes(CKA_LABEL, b"known")]).is_ok_and(|found| found.is_empty())
     });
-    assert!(child.ends_well());
+    assert!(child.wait_for_success());
     assert!(program.mac(program.session).is_ok());
 }
 
 #[test]
-fn an_officer_ends_logins() {
-    let mut program = Program::new(directly);
+fn officer_can_force_a_logout() {
+    let mut program = ClientFixture::new(direct_connection);
     let (session, socket) =
         (program.session, program.service.as_ref().expect("a service").client.with_file_name("socket"));
-    let ask = |program: &Program, words: &[&str]| {
-        program.ask(&[&["serve"], words, &["--socket", socket.to_str().expect("a path")]].concat())
+    let serve = |program: &ClientFixture, words: &[&str]| {
+        program.run_cli(&[&["serve"], words, &["--socket", socket.to_str().expect("a path")]].concat())
     };
-    let clients = ask(&program, &["status"])["data"]["clients"].clone();
+    let clients = serve(&program, &["status"])["data"]["clients"].clone();
     assert_eq!(clients[0]["users"], "user");
-    assert_eq!(ask(&program, &["logout", "nobody"])["data"]["logins"], 0);
-    assert_eq!(ask(&program, &["logout", "user"])["data"]["logins"], 1);
+    assert_eq!(serve(&program, &["logout", "nobody"])["data"]["logins"], 0);
+    assert_eq!(serve(&program, &["logout", "user"])["data"]["logins"], 1);
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
     assert_eq!(program.state(session), CKS_RW_PUBLIC_SESSION);
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert!(program.mac(session).is_ok());
     // The logout also holds after the service restarts.
-    ask(&program, &["logout", "user"]);
+    serve(&program, &["logout", "user"]);
     program.restart();
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
 }
 
 /// Threat model, "A service": the secret by which a program's login comes back
 #[test]
-fn a_login_that_would_not_go_on_does_not_come_back() {
-    let mut program = Program::new(directly);
+fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
+    let mut program = ClientFixture::new(direct_connection);
     let (session, folder) = (program.session, program.folder.path().join("token.logins"));
     let kept = || std::fs::read_dir(&folder).map_or(0, Iterator::count);
     assert_eq!(kept(), 1);
@@ -545,7 +545,7 @@ fn a_login_that_would_not_go_on_does_not_come_back() {
     program.service = Some(Service::start(&program.config));
     let officer = Module::load();
     officer.initialize(&program.service.as_ref().expect("a service").client).expect("C_Initialize");
-    officer.make_token();
+    officer.create_token();
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
     assert_eq!(
         (program.state(session), program.mac(session)),
@@ -562,7 +562,7 @@ fn a_login_that_would_not_go_on_does_not_come_back() {
     assert!(program.mac(session).is_ok());
     // A user whom an officer locked meanwhile.
     drop(program.service.take());
-    program.ask(&["user", "lock", "user"]);
+    program.run_cli(&["user", "lock", "user"]);
     program.service = Some(Service::start(&program.config));
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
 }

@@ -4,20 +4,20 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{SUSPENDED, bytes, no, number, set, yes};
-use pkcs11_tests::native::{self, Call, GREETING, passing, results, stand_in};
-use pkcs11_tests::network::{Host, answer, enroll, program, soon};
+use pkcs11_tests::native::{self, Call, GREETING_LENGTH, decode_response, forward_to, start_mock_service};
+use pkcs11_tests::network::{Host, enroll, load_client_module, run_for_json, wait_until};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::{Service, socket};
-use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check, make_user};
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check, create_crypto_user};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-const VALUE: [u8; 32] = *b"This value never leaves, I hope.";
+const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
 fn new_token() -> (tempfile::TempDir, PathBuf) {
     let (folder, config) = cheap_config();
-    answer(&config, &["cluster", "activate"]);
-    make_user(&config, "user", PIN);
+    run_for_json(&config, &["cluster", "activate"]);
+    create_crypto_user(&config, "user", PIN);
     (folder, config)
 }
 
@@ -29,7 +29,7 @@ fn known_key(
     let key = [
         number(CKA_CLASS, CKO_SECRET_KEY),
         number(CKA_KEY_TYPE, CKK_AES),
-        bytes(CKA_VALUE, &VALUE),
+        bytes(CKA_VALUE, &KEY_VALUE),
         yes(CKA_SIGN),
     ];
     module.create(session, &[&key, more].concat()).expect("C_CreateObject")
@@ -54,28 +54,31 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Re
 
 /// Loads the module behind a proxy, which passes each request and its response to `watch`, and forwards what that
 /// returns.
-fn relayed(config: &Path, mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Send + 'static) -> Module {
-    let (relay, mut pass) = (config.with_file_name("relay"), passing(socket(config)));
-    stand_in(&relay, move |request| match pass(request) {
-        greeting if request.len() == GREETING && request[0] == 0x81 => greeting,
+fn module_behind_proxy(
+    config: &Path,
+    mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Send + 'static,
+) -> Module {
+    let (relay, mut pass) = (config.with_file_name("relay"), forward_to(socket(config)));
+    start_mock_service(&relay, move |request| match pass(request) {
+        greeting if request.len() == GREETING_LENGTH && request[0] == 0x81 => greeting,
         response => watch(request, response),
     });
     let client = config.with_file_name("program.toml");
     std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", relay.display())).expect("a file");
-    program(&client)
+    load_client_module(&client)
 }
 
 /// Extracts the sealed object from the response to a call that created one. It is the rest of the trailer's only field.
 fn sealed(response: &[u8]) -> Vec<u8> {
-    let (code, output) = results(response);
-    response[native::answer(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
+    let (code, output) = decode_response(response);
+    response[native::encode_response(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
 }
 
 /// A second client of the service, which sends raw protocol requests without the module.
 struct RawClient<F>(F, u64);
 
 fn raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut(&[u8]) -> Vec<u8> + use<>> {
-    let mut pass = passing(socket(config));
+    let mut pass = forward_to(socket(config));
     pass(&[&[0x81][..], &[0; 24]].concat());
     let mut client = RawClient(pass, 0);
     let (_, output) = client.send("C_OpenSession", &[0, RW, 0, 0, 8], &[0; 8]);
@@ -94,7 +97,7 @@ impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
         let words: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         let memory =
             [count(1), 8u64.to_le_bytes().to_vec(), vec![1], count(memory.len()), memory.into()].concat();
-        results(&(self.0)(&[head, words, memory].concat()))
+        decode_response(&(self.0)(&[head, words, memory].concat()))
     }
 
     fn restore(&mut self, handle: CK_OBJECT_HANDLE, sealed: &[u8]) -> CK_RV {
@@ -108,14 +111,14 @@ impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
 
 /// Threat model, "A service": a sealed session key, from a program's memory
 #[test]
-fn a_sealed_key_opens_unaltered_and_for_its_own_user_only() {
+fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
     let (_folder, config) = new_token();
-    make_user(&config, "other", b"of-the-other");
+    create_crypto_user(&config, "other", b"of-the-other");
     let _service = Service::start(&config);
     let created = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&created);
-    let module = relayed(&config, move |request, response| {
-        assert!(memchr::memmem::find(&response, &VALUE).is_none(), "a key in a response");
+    let module = module_behind_proxy(&config, move |request, response| {
+        assert!(memchr::memmem::find(&response, &KEY_VALUE).is_none(), "a key in a response");
         if ["C_CreateObject", "C_CopyObject"].contains(&&*Call::read(request).name) {
             noted.lock().expect("responses").push(response.clone());
         }
@@ -155,7 +158,7 @@ fn a_sealed_key_opens_unaltered_and_for_its_own_user_only() {
 fn a_restored_copy_of_a_token_key_follows_its_original() {
     let (_folder, config) = new_token();
     let mut host = Host::start(&config);
-    let module = program(&enroll(&[&host], "web1", &[]));
+    let module = load_client_module(&enroll(&[&host], "web1", &[]));
     let session = module.user();
     let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
     let copy = copy_into_session(&module, session, original).expect("C_CopyObject");
@@ -171,11 +174,11 @@ fn a_restored_copy_of_a_token_key_follows_its_original() {
 }
 
 #[test]
-fn session_keys_survive_a_new_pin_but_no_revocation() {
+fn session_keys_survive_a_pin_change_but_not_client_revocation() {
     let (_folder, config) = new_token();
     let mut hosts = [Host::start(&config), Host::start(&config)];
     let client = enroll(&hosts.each_ref(), "web1", &[]);
-    let module = program(&client);
+    let module = load_client_module(&client);
     let session = module.user();
     let (private, public) =
         (known_key(&module, session, &[]), known_key(&module, session, &[no(CKA_PRIVATE)]));
@@ -187,8 +190,8 @@ fn session_keys_survive_a_new_pin_but_no_revocation() {
         hosts[1 - next].kill();
         assert_eq!([private, public].map(|key| mac(&module, session, key)), [Ok(expected); 2]);
     }
-    answer(&config, &["serve", "revoke", "web1"]);
-    soon("it is disconnected", || hosts[1].connections().is_empty());
+    run_for_json(&config, &["serve", "revoke", "web1"]);
+    wait_until("it is disconnected", || hosts[1].connections().is_empty());
     enroll(&[&hosts[1]], "web1", &[]);
     assert_eq!(mac(&module, session, private), Err(CKR_USER_NOT_LOGGED_IN));
     assert_eq!(module.login(session, CKU_USER, b"one of my own"), Ok(()));
@@ -197,12 +200,12 @@ fn session_keys_survive_a_new_pin_but_no_revocation() {
 
 /// A service of an earlier release sends no trailer. The client infers the state of operations, and repeats C_CreateObject.
 #[test]
-fn a_created_key_and_an_operation_survive_at_a_service_that_seals_nothing() {
+fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
     let (_folder, config) = new_token();
     let _service = Service::start(&config);
-    let module = relayed(&config, |_, response| {
-        let (code, output) = results(&response);
-        native::answer(code, &output)
+    let module = module_behind_proxy(&config, |_, response| {
+        let (code, output) = decode_response(&response);
+        native::encode_response(code, &output)
     });
     let session = module.user();
     let key = known_key(&module, session, &[]);
@@ -210,12 +213,12 @@ fn a_created_key_and_an_operation_survive_at_a_service_that_seals_nothing() {
     let (mut half, mut result, mut length) = ([7; 50], [0; 16], 16);
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
     assert_eq!(call!(module, C_SignUpdate, session, half.as_mut_ptr(), 50), CKR_OK);
-    let child = pkcs11_tests::forked::Child::start(|| {
+    let child = pkcs11_tests::forked::ForkedChild::start(|| {
         call!(module, C_SignUpdate, session, half.as_mut_ptr(), 50) == CKR_OK
             && call!(module, C_SignFinal, session, result.as_mut_ptr(), &mut length) == CKR_OK
             && result == expected
     });
-    assert!(child.ends_well());
+    assert!(child.wait_for_success());
 }
 
 #[test]
@@ -224,7 +227,7 @@ fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
     let text = std::fs::read_to_string(&config).expect("a configuration");
     std::fs::write(&config, text + "[service]\nrequest_mib = 1\n").expect("a configuration");
     let service = Service::start(&config);
-    let module = program(&service.client);
+    let module = load_client_module(&service.client);
     let session = module.user();
     let half = vec![7; 1200 << 10];
     let large =
@@ -243,8 +246,8 @@ fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
 fn a_service_that_denies_every_login_check_does_not_crash_the_program() {
     let (_folder, config) = new_token();
     let _service = Service::start(&config);
-    let module = relayed(&config, |request, response| match &*Call::read(request).name {
-        "C_GenerateRandom" | "C_GetSessionInfo" => native::answer(CKR_USER_NOT_LOGGED_IN, &[]),
+    let module = module_behind_proxy(&config, |request, response| match &*Call::read(request).name {
+        "C_GenerateRandom" | "C_GetSessionInfo" => native::encode_response(CKR_USER_NOT_LOGGED_IN, &[]),
         _ => response,
     });
     assert_eq!(

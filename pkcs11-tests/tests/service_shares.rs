@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, command, socket};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check};
 use std::fs::OpenOptions;
@@ -17,28 +17,28 @@ use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const GREEDY: u32 = 65534;
-const MODEST: u32 = 65533;
+const GREEDY_UID: u32 = 65534;
+const MODEST_UID: u32 = 65533;
 const MIB: usize = 1 << 20;
 
 /// Creates a token with one user key, and a service configuration with these options that admits root and both test
 /// accounts.
-fn prepared(options: &str) -> (TempDir, PathBuf) {
+fn prepare_token(options: &str) -> (TempDir, PathBuf) {
     let (folder, config) = cheap_config();
     std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o711)).expect("mode");
     let mut owner = Role::start(&config, "role_client");
-    assert_eq!(owner.ask("make token"), "0");
-    owner.end();
+    assert_eq!(owner.request("make token"), "0");
+    owner.finish();
     let mut file = OpenOptions::new().append(true).open(&config).expect("configuration");
     writeln!(file, "[service]\n{options}").expect("options");
-    for account in [0, GREEDY, MODEST] {
+    for account in [0, GREEDY_UID, MODEST_UID] {
         writeln!(file, "[[service.client]]\naccount = \"{account}\"").expect("options");
     }
     (folder, config)
 }
 
-fn served(options: &str) -> (TempDir, PathBuf, Service) {
-    let (folder, config) = prepared(options);
+fn start_service(options: &str) -> (TempDir, PathBuf, Service) {
+    let (folder, config) = prepare_token(options);
     let service = Service::start(&config);
     (folder, config, service)
 }
@@ -49,7 +49,7 @@ fn data(length: usize, content: &[u8]) -> [Attribute; 3] {
 
 /// Creates session objects until the quota is exhausted, and returns their number. They stay until the sessions are
 /// closed.
-fn fill(module: &Module, length: usize) -> Result<usize, CK_RV> {
+fn fill_memory_quota(module: &Module, length: usize) -> Result<usize, CK_RV> {
     let (session, content, mut made) = (module.session(RW)?, vec![7; length], Vec::new());
     let refused = loop {
         match module.create(session, &data(length, &content)) {
@@ -93,7 +93,7 @@ fn derive(module: &Module, iterations: CK_ULONG) -> Result<(), CK_RV> {
     module.generate_with(session, with(CKM_PKCS5_PBKD2, parameter), &template).map(drop)
 }
 
-fn answer(result: Result<(), CK_RV>) -> String {
+fn code_as_text(result: Result<(), CK_RV>) -> String {
     result.map_or_else(|code| code.to_string(), |()| "0".into())
 }
 
@@ -103,9 +103,9 @@ fn role_client() {
     let module = Module::load();
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
     let mut held = Vec::new();
-    play(|word, rest| match word {
+    serve_requests(|word, rest| match word {
         "make" => {
-            module.make_token();
+            module.create_token();
             let key = [
                 number(CKA_CLASS, CKO_SECRET_KEY),
                 number(CKA_KEY_TYPE, CKK_GENERIC_SECRET),
@@ -114,7 +114,7 @@ fn role_client() {
                 yes(CKA_TOKEN),
                 yes(CKA_SIGN),
             ];
-            answer(module.create(module.user(), &key).map(drop))
+            code_as_text(module.create(module.user(), &key).map(drop))
         }
         // Switches account. This must precede the first connection, which is when the service identifies the client.
         "become" => {
@@ -122,11 +122,11 @@ fn role_client() {
             // SAFETY: this process gives up root's rights.
             (unsafe { libc::setgid(account) | libc::setuid(account) }).to_string()
         }
-        "fill" => match fill(&module, rest.parse().expect("a number")) {
+        "fill" => match fill_memory_quota(&module, rest.parse().expect("a number")) {
             Ok(made) => made.to_string(),
             Err(code) => code.to_string(),
         },
-        "empty" => answer(check(call!(module, C_CloseAllSessions, 0))),
+        "empty" => code_as_text(check(call!(module, C_CloseAllSessions, 0))),
         // Sends the first part of large requests, and never the rest.
         "begin" => {
             let (socket, count) = rest.split_once('*').expect("a socket and a number");
@@ -147,9 +147,9 @@ fn role_client() {
             );
             "0".into()
         }
-        "mac" => answer(mac(&module)),
-        "reset" => answer(module.init_token(SO_PIN)),
-        "derive" => answer(derive(&module, rest.parse().expect("a number"))),
+        "mac" => code_as_text(mac(&module)),
+        "reset" => code_as_text(module.init_token(SO_PIN)),
+        "derive" => code_as_text(derive(&module, rest.parse().expect("a number"))),
         "rsa" => {
             let session = module.session(RW).expect("a session");
             let public = [number(CKA_MODULUS_BITS, 8192), no(CKA_TOKEN)];
@@ -159,7 +159,7 @@ fn role_client() {
                 &public,
                 &[no(CKA_TOKEN), no(CKA_PRIVATE)],
             );
-            answer(made.map(drop))
+            code_as_text(made.map(drop))
         }
         _ => "unknown".into(),
     });
@@ -167,57 +167,57 @@ fn role_client() {
 
 fn client(service: &Service, account: u32) -> Role {
     let mut client = Role::start(&service.client, "role_client");
-    assert_eq!(client.ask(&format!("become {account}")), "0");
+    assert_eq!(client.request(&format!("become {account}")), "0");
     client
 }
 
 /// Threat model, "A service": the program's account, without a PIN
 #[test]
 #[ignore = "needs root"]
-fn as_root_an_account_that_fills_its_memory_leaves_room_for_others() {
-    let (_folder, config, service) = served("memory_mib = 256");
-    let (mut greedy, mut modest) = (client(&service, GREEDY), client(&service, MODEST));
+fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
+    let (_folder, config, service) = start_service("memory_mib = 256");
+    let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
     for length in [4 * MIB, 20_000] {
-        let made = greedy.number(&format!("fill {length}")) as usize;
+        let made = greedy.request_number(&format!("fill {length}")) as usize;
         assert!((100 * MIB..200 * MIB).contains(&(made * length)), "{made}");
-        assert_eq!(modest.ask("mac it"), "0");
-        assert!(length == 4 * MIB || greedy.number("mac it") == CKR_HOST_MEMORY);
-        assert_eq!((greedy.ask("empty it"), greedy.ask("mac it")), ("0".into(), "0".into()));
+        assert_eq!(modest.request("mac it"), "0");
+        assert!(length == 4 * MIB || greedy.request_number("mac it") == CKR_HOST_MEMORY);
+        assert_eq!((greedy.request("empty it"), greedy.request("mac it")), ("0".into(), "0".into()));
     }
     // Incomplete requests use no more memory than complete ones.
-    assert_eq!(greedy.ask(&format!("begin {}*40", socket(&config).display())), "0");
-    assert!(service.resident() < 400 * MIB, "{}", service.resident());
-    assert_eq!(modest.ask("mac it"), "0");
+    assert_eq!(greedy.request(&format!("begin {}*40", socket(&config).display())), "0");
+    assert!(service.resident_bytes() < 400 * MIB, "{}", service.resident_bytes());
+    assert_eq!(modest.request("mac it"), "0");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn as_root_root_has_a_place_when_others_took_all() {
-    let (_folder, config, service) = served("connections = 8");
-    let (mut greedy, mut modest) = (client(&service, GREEDY), client(&service, MODEST));
+fn as_root_connections_are_reserved_for_root() {
+    let (_folder, config, service) = start_service("connections = 8");
+    let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
     let place = socket(&config).display().to_string();
-    assert_eq!(greedy.ask(&format!("connect {place}*10")), "0");
-    assert_eq!(modest.ask("mac it"), "0", "a quarter stays for others");
-    assert_eq!(modest.ask(&format!("connect {place}*10")), "0");
+    assert_eq!(greedy.request(&format!("connect {place}*10")), "0");
+    assert_eq!(modest.request("mac it"), "0", "a quarter stays for others");
+    assert_eq!(modest.request(&format!("connect {place}*10")), "0");
     let mut root = client(&service, 0);
-    assert_eq!(root.ask("mac it"), "0");
+    assert_eq!(root.request("mac it"), "0");
 }
 
 /// Threat model, "A service": the program's account, without a PIN
 #[test]
 #[ignore = "needs root"]
-fn as_root_a_program_of_another_account_makes_no_token_and_resets_none() {
-    let (folder, config, service) = served("");
-    let mut stranger = client(&service, MODEST);
-    assert_eq!(stranger.number("reset it"), CKR_ACTION_PROHIBITED);
-    assert_eq!(stranger.ask("mac it"), "0");
+fn as_root_other_accounts_cannot_create_or_reset_a_token() {
+    let (folder, config, service) = start_service("");
+    let mut stranger = client(&service, MODEST_UID);
+    assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
+    assert_eq!(stranger.request("mac it"), "0");
     drop(service);
     std::fs::remove_file(folder.path().join("token.db")).expect("the token's end");
     let service = Service::start(&config);
-    let mut stranger = client(&service, MODEST);
-    assert_eq!(stranger.number("reset it"), CKR_ACTION_PROHIBITED);
+    let mut stranger = client(&service, MODEST_UID);
+    assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
     assert!(!folder.path().join("token.db").exists());
-    assert_eq!(client(&service, 0).ask("reset it"), "0", "root could do it anyway");
+    assert_eq!(client(&service, 0).request("reset it"), "0", "root could do it anyway");
 }
 
 /// Returns the output of `serve status`, which has a line for each client.
@@ -228,45 +228,49 @@ fn status(config: &Path) -> String {
 }
 
 /// Counts the service's clients that belong to this test.
-fn clients(config: &Path) -> usize {
+fn count_clients(config: &Path) -> usize {
     status(config).lines().filter(|line| line.contains("service_shares")).count()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn as_root_a_service_in_a_container_knows_the_accounts_of_programs_outside() {
-    let (_folder, config) = prepared("");
-    let service = Service::start_apart(&config);
-    let mut modest = client(&service, MODEST);
-    assert_eq!(modest.ask("mac it"), "0");
+fn as_root_containerized_service_identifies_outside_accounts() {
+    let (_folder, config) = prepare_token("");
+    let service = Service::start_in_pid_namespace(&config);
+    let mut modest = client(&service, MODEST_UID);
+    assert_eq!(modest.request("mac it"), "0");
     let status = status(&config);
-    assert!(status.contains("a program elsewhere") && status.contains(&MODEST.to_string()), "{status}");
-    assert_eq!(client(&service, MODEST - 1).number("mac it"), CKR_TOKEN_NOT_PRESENT, "in no list");
+    assert!(status.contains("a program elsewhere") && status.contains(&MODEST_UID.to_string()), "{status}");
+    assert_eq!(
+        client(&service, MODEST_UID - 1).request_number("mac it"),
+        CKR_TOKEN_NOT_PRESENT,
+        "in no list"
+    );
 }
 
 #[test]
-fn a_calculation_ends_with_its_client_or_has_a_limit() {
-    let (_folder, config, service) = served("");
+fn expensive_computation_is_limited_or_cancelled_on_disconnect() {
+    let (_folder, config, service) = start_service("");
     let mut client = Role::start(&service.client, "role_client");
     assert_eq!(
-        (client.ask("derive 1000"), client.number("derive 4000000000")),
+        (client.request("derive 1000"), client.request_number("derive 4000000000")),
         ("0".into(), CKR_MECHANISM_PARAM_INVALID)
     );
     // Twenty RSA-8192 key generations would take minutes.
     let many: Vec<_> = (0..20).map(|_| Role::start(&service.client, "role_client")).collect();
     let begun = many.into_iter().map(|mut one| {
-        one.begin("rsa it");
+        one.send("rsa it");
         one
     });
     let begun: Vec<_> = begun.collect();
     let start = Instant::now();
-    while clients(&config) < 21 {
-        assert!(start.elapsed() < Duration::from_secs(30), "{} clients", clients(&config));
+    while count_clients(&config) < 21 {
+        assert!(start.elapsed() < Duration::from_secs(30), "{} clients", count_clients(&config));
     }
     begun.into_iter().for_each(Role::kill);
     let start = Instant::now();
-    while clients(&config) > 1 {
-        assert!(start.elapsed() < Duration::from_secs(20), "{} clients", clients(&config));
+    while count_clients(&config) > 1 {
+        assert!(start.elapsed() < Duration::from_secs(20), "{} clients", count_clients(&config));
     }
-    client.end();
+    client.finish();
 }

@@ -21,8 +21,8 @@ mod victim;
 mod work;
 
 use cryptoki_sys::{CK_FLAGS, CK_MECHANISM_INFO, CK_MECHANISM_TYPE, CKR_DEVICE_REMOVED, CKR_OK};
-use life::Life;
-use pkcs11_tests::native::{Call, GREETING, passing, stand_in};
+use life::CallRecorder;
+use pkcs11_tests::native::{Call, GREETING_LENGTH, forward_to, start_mock_service};
 use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, call, cheap_config};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex};
 use victim::Victim;
 
 /// Functions that the client library handles itself: those that involve no token, and those for sessions and searches.
-const LOCAL: [&str; 15] = [
+const LOCAL_FUNCTIONS: [&str; 15] = [
     "C_CloseAllSessions",
     "C_CloseSession",
     "C_Finalize",
@@ -49,7 +49,7 @@ const LOCAL: [&str; 15] = [
 ];
 
 /// Returns the capability flags of each mechanism.
-fn mechanisms(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
+fn mechanism_flags(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
     let (mut kinds, mut count) = ([0; 1000], 1000);
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
     let flags = |kind: &CK_MECHANISM_TYPE| {
@@ -62,26 +62,26 @@ fn mechanisms(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
 
 /// Threat model, "A service": the service's memory
 #[test]
-fn a_service_reaches_nothing_but_results() {
+fn compromised_service_can_write_only_to_output_buffers() {
     let (folder, config) = cheap_config();
     let _service = Service::start(&config);
-    let mut pass = passing(socket(&config));
+    let mut pass = forward_to(socket(&config));
     let (victim, mut seen) = (Arc::new(Victim::new()), BTreeSet::new());
     let repeating = Arc::clone(&victim);
     let found = Arc::new(Mutex::new((BTreeSet::new(), Vec::new())));
     let noted = Arc::clone(&found);
     let place = folder.path().join("stand-in");
-    stand_in(&place, move |message| {
-        if message.len() == GREETING && message[0] == 0x81 {
+    start_mock_service(&place, move |message| {
+        if message.len() == GREETING_LENGTH && message[0] == 0x81 {
             return pass(message);
         }
         let call = Call::read(message);
         // A repeated Init call may be deferred until the next call, when its memory is no longer valid.
         let first =
             call.memory.first().and_then(|(_, _, content)| content.as_ref()?.first_chunk::<8>().copied());
-        let is_programs = call.name.starts_with("C_") && !LOCAL.contains(&&*call.name);
+        let is_programs = call.name.starts_with("C_") && !LOCAL_FUNCTIONS.contains(&&*call.name);
         if is_programs && seen.insert((call.name.clone(), first)) {
-            let reached = repeating.repeat(&call.name, &call.words);
+            let reached = repeating.replay_with_forged_responses(&call.name, &call.words);
             let mut noted = noted.lock().expect("findings");
             noted.0.insert(call.name);
             noted.1.extend(reached);
@@ -90,31 +90,36 @@ fn a_service_reaches_nothing_but_results() {
     });
     std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display())).expect("a slot");
 
-    let life = Life::new((folder, config));
+    let life = CallRecorder::new((folder, config));
     life.begin();
-    work::objects(&life);
-    let keys = work::keys(&life);
-    work::ciphers(&life, &keys);
-    work::digests(&life, &keys);
-    work::signatures(&life, &keys);
-    work::recovery(&life, &keys);
-    work::duals(&life, &keys);
-    messages::ciphers(&life, &keys);
-    messages::signatures(&life, &keys);
-    let calls = parameters::calls(&mechanisms(&life.module));
+    work::call_object_functions(&life);
+    let keys = work::call_key_functions(&life);
+    work::call_cipher_functions(&life, &keys);
+    work::call_digest_functions(&life, &keys);
+    work::call_signature_functions(&life, &keys);
+    work::call_recover_functions(&life, &keys);
+    work::call_dual_functions(&life, &keys);
+    messages::call_cipher_functions(&life, &keys);
+    messages::call_signature_functions(&life, &keys);
+    let calls = parameters::calls(&mechanism_flags(&life.module));
     life.end();
     let mut found = found.lock().expect("findings");
     // Runs in another thread, which has its own heap, so that the heap holding these parameters does not change
     // meanwhile.
-    let repeated = || calls.iter().flat_map(|(name, words)| victim.repeat(name, words)).collect::<Vec<_>>();
+    let repeated = || {
+        calls
+            .iter()
+            .flat_map(|(name, words)| victim.replay_with_forged_responses(name, words))
+            .collect::<Vec<_>>()
+    };
     found.1.extend(std::thread::scope(|scope| scope.spawn(repeated).join().expect("findings")));
     assert!(found.1.is_empty(), "{} findings:\n{}", found.1.len(), found.1.join("\n"));
-    let answers = life.answers();
+    let answers = life.return_codes();
     let missing: Vec<_> = answers.into_keys().filter(|name| !found.0.contains(*name)).collect();
-    assert_eq!(missing, LOCAL);
+    assert_eq!(missing, LOCAL_FUNCTIONS);
 }
 
 #[test]
-fn a_beginning_returns_no_results_of_the_next_call() {
+fn response_to_deferred_init_cannot_write_the_next_calls_output() {
     assert_eq!(Victim::new().sign_twice(), (CKR_DEVICE_REMOVED, [7; 4]));
 }

@@ -10,10 +10,10 @@ mod conversation;
 #[path = "service_versions/program.rs"]
 mod program;
 
-use conversation::{Handles, Pair, parse, text};
+use conversation::{Exchange, HandleMap, parse, text};
 use cryptoki_sys::{CKR_FUNCTION_NOT_SUPPORTED, CKR_TOKEN_NOT_PRESENT};
 use pkcs11_tests::native::{self, Call, greeting, receive, send};
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, cheap_config};
 use std::io::{Read, Write};
@@ -22,16 +22,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Child process: exercises many functions of a remote token, with the same memory addresses in each run.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
     let module = Module::load();
-    play(|word, _| match word {
-        "all" => program::all(&module),
-        _ => program::open(&module).to_string(),
+    serve_requests(|word, _| match word {
+        "all" => program::run_scenario(&module),
+        _ => program::try_open_session(&module).to_string(),
     });
 }
 
@@ -40,7 +40,7 @@ fn folder() -> PathBuf {
 }
 
 /// Loads the recorded conversations of all versions.
-fn conversations() -> Vec<(PathBuf, Vec<Pair>)> {
+fn conversations() -> Vec<(PathBuf, Vec<Exchange>)> {
     let files = std::fs::read_dir(folder()).expect("conversations").map(|file| file.expect("a file").path());
     let all: Vec<_> =
         files.map(|file| (file.clone(), parse(&std::fs::read_to_string(file).expect("text")))).collect();
@@ -51,7 +51,7 @@ fn conversations() -> Vec<(PathBuf, Vec<Pair>)> {
 /// Starts a mock service. Returns the path of a client configuration for it; the client's log is in the same directory.
 fn stand_in(folder: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) -> PathBuf {
     let place = folder.join("stand-in");
-    native::stand_in(&place, answer);
+    native::start_mock_service(&place, answer);
     let config = folder.join("program.toml");
     let text = format!(
         "log = \"{}\"\n[[slot]]\nservice = \"unix:{}\"\n",
@@ -63,44 +63,44 @@ fn stand_in(folder: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static
 }
 
 /// Records the conversation of the current version, if `SNAPSHOTS=overwrite` is set.
-fn record() {
+fn record_conversation() {
     if std::env::var_os("SNAPSHOTS").is_none_or(|word| word != "overwrite") {
         return;
     }
     let (folder, config) = cheap_config();
     let _service = Service::start(&config);
-    let (mut pass, pairs) = (native::passing(socket(&config)), Arc::new(Mutex::new(Vec::new())));
+    let (mut pass, pairs) = (native::forward_to(socket(&config)), Arc::new(Mutex::new(Vec::new())));
     let noted = Arc::clone(&pairs);
     let config = stand_in(folder.path(), move |message| {
         let answer = pass(message);
         noted.lock().expect("pairs").push((message.to_vec(), answer.clone()));
         answer
     });
-    assert_eq!(Role::start(&config, "role_program").ask("all it"), "done");
+    assert_eq!(Role::start(&config, "role_program").request("all it"), "done");
     let file = self::folder().join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
     std::fs::create_dir_all(self::folder()).expect("a folder");
     std::fs::write(file, text(&pairs.lock().expect("pairs"))).expect("a file");
 }
 
 #[test]
-fn older_libraries_are_understood() {
-    record();
+fn service_is_compatible_with_older_libraries() {
+    record_conversation();
     for (file, pairs) in conversations() {
         println!("{}", file.display());
-        an_older_library(&pairs);
+        replay_conversation(&pairs);
     }
 }
 
 /// Replays an older library's recorded requests against the current service, and compares the responses.
-fn an_older_library(pairs: &[Pair]) {
+fn replay_conversation(pairs: &[Exchange]) {
     let (_folder, config) = cheap_config();
     let _service = Service::start(&config);
     let mut stream = UnixStream::connect(socket(&config)).expect("the service");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a limit");
     let ((hello, answered), calls) = pairs.split_first().expect("greetings");
     stream.write_all(hello).expect("a greeting");
     assert_eq!(greeting(&stream).expect("a greeting")[0], answered[0]);
-    let mut handles = Handles::default();
+    let mut handles = HandleMap::default();
     for (message, answer) in calls {
         send(&stream, &handles.translate(message)).expect("a call");
         handles.compare(message, answer, &receive(&stream).expect("an answer"));
@@ -110,24 +110,24 @@ fn an_older_library(pairs: &[Pair]) {
 /// The current library works with a service that supports only the PKCS#11 functions. The replay test above shows that
 /// such a service responds as the current one does.
 #[test]
-fn a_service_without_the_newest_requests_is_good_enough() {
+fn library_works_with_a_service_that_lacks_newer_requests() {
     let (folder, config) = cheap_config();
     let _service = Service::start(&config);
-    let (mut pass, unknown) = (native::passing(socket(&config)), Arc::new(Mutex::new(0)));
+    let (mut pass, unknown) = (native::forward_to(socket(&config)), Arc::new(Mutex::new(0)));
     let counted = Arc::clone(&unknown);
     let config = stand_in(folder.path(), move |message| {
-        if message.len() != native::GREETING && !Call::read(message).name.starts_with("C_") {
+        if message.len() != native::GREETING_LENGTH && !Call::read(message).name.starts_with("C_") {
             *counted.lock().expect("a number") += 1;
-            return native::answer(CKR_FUNCTION_NOT_SUPPORTED, &[]);
+            return native::encode_response(CKR_FUNCTION_NOT_SUPPORTED, &[]);
         }
         pass(message)
     });
-    assert_eq!(Role::start(&config, "role_program").ask("all it"), "done");
+    assert_eq!(Role::start(&config, "role_program").request("all it"), "done");
     assert!(*unknown.lock().expect("a number") > 0, "nothing new was asked");
 }
 
 #[test]
-fn a_library_says_why_it_cannot_talk_to_a_service() {
+fn library_logs_why_a_service_is_incompatible() {
     for (version, why) in [
         (0x83, "it is newer than this library, which must be updated"),
         (0x80, "it is not a Strongroom service"),
@@ -138,20 +138,20 @@ fn a_library_says_why_it_cannot_talk_to_a_service() {
         // The mock sends only its version, and keeps the connection open.
         let config = stand_in(folder.path(), move |_| vec![version]);
         let mut program = Role::start(&config, "role_program");
-        assert_eq!(program.number("open it"), CKR_TOKEN_NOT_PRESENT, "{version:#x}");
-        program.end();
+        assert_eq!(program.request_number("open it"), CKR_TOKEN_NOT_PRESENT, "{version:#x}");
+        program.finish();
         let log = std::fs::read_to_string(folder.path().join("log")).expect("a log");
         assert!(log.contains(why), "{version:#x}: {log}");
     }
 }
 
 #[test]
-fn a_service_speaks_the_older_of_two_versions() {
+fn service_negotiates_the_older_protocol_version() {
     let (_folder, config) = cheap_config();
     let _service = Service::start(&config);
     let connect = |version: u8| {
         let mut stream = UnixStream::connect(socket(&config)).expect("the service");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+        stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a limit");
         stream.write_all(&[&[version][..], &[0; 24]].concat()).expect("a greeting");
         stream
     };
@@ -159,7 +159,7 @@ fn a_service_speaks_the_older_of_two_versions() {
         let stream = connect(newer);
         assert_eq!(greeting(&stream).expect("a greeting")[0], 0x81, "{newer:#x}");
         send(&stream, &[&[7, 0, 0, 0][..], b"C_Sleep", &[0; 8]].concat()).expect("a call");
-        let (code, _) = native::results(&receive(&stream).expect("an answer"));
+        let (code, _) = native::decode_response(&receive(&stream).expect("an answer"));
         assert_eq!(code, CKR_FUNCTION_NOT_SUPPORTED);
     }
     // A client that speaks neither protocol gets the version of p11-kit's protocol, and the service closes the

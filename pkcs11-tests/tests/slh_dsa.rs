@@ -4,17 +4,17 @@
 use cryptoki_sys::*;
 use fips205::traits::{SerDes, Verifier};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
-use pkcs11_tests::{Module, Result, call, check, loosened as fixture};
+use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
 /// Whether a signature with a context is valid for a public key.
-type Check = fn(&[u8], &[u8], &[u8], &[u8]) -> bool;
+type VerifyFn = fn(&[u8], &[u8], &[u8], &[u8]) -> bool;
 
 macro_rules! sets {
     ($($set:ident $name:literal $theirs:ident;)+) => {
         /// Each parameter set with its FIPS 205 name, its public key length, its signature length, and the independent
         /// verifier.
-        const SETS: &[(CK_ULONG, &str, usize, usize, Check)] = &[$((
+        const PARAMETER_SETS: &[(CK_ULONG, &str, usize, usize, VerifyFn)] = &[$((
             $set,
             $name,
             fips205::$theirs::PK_LEN,
@@ -91,14 +91,16 @@ fn read(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE
     fixture().module.attribute(session, object, kind).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"))
 }
 
-const OPEN: fn() -> [Attribute; 2] = || [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
+const READABLE_KEY_ATTRIBUTES: fn() -> [Attribute; 2] = || [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
 
 #[test]
-fn every_set_signs_as_others_verify() {
+fn signatures_of_every_parameter_set_verify_independently() {
     let (module, session) = (&fixture().module, fixture().open());
-    for (set, name, public, signature, good) in SETS {
+    for (set, name, public, signature, good) in PARAMETER_SETS {
         let sets = [number(CKA_PARAMETER_SET, *set)];
-        let pair = module.generate_pair(session, CKM_SLH_DSA_KEY_PAIR_GEN, &sets, &OPEN()).expect(name);
+        let pair = module
+            .generate_pair(session, CKM_SLH_DSA_KEY_PAIR_GEN, &sets, &READABLE_KEY_ATTRIBUTES())
+            .expect(name);
         let value = read(session, pair.public, CKA_VALUE);
         assert_eq!((value.len(), read(session, pair.private, CKA_VALUE).len()), (*public, 2 * public));
         let mut made = sign(module, session, pair.private).expect(name);
@@ -115,7 +117,7 @@ fn every_set_signs_as_others_verify() {
 }
 
 #[test]
-fn keys_are_those_of_the_published_vectors() {
+fn imported_keys_match_the_nist_vectors() {
     let (module, session) = (&fixture().module, fixture().open());
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/vectors/acvp/slh-dsa.json");
     let text = std::fs::read_to_string(path).expect("vectors");
@@ -128,7 +130,8 @@ fn keys_are_those_of_the_published_vectors() {
             let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hex");
             (0..digits.len()).step_by(2).map(byte).collect::<Vec<u8>>()
         };
-        let (set, ..) = *SETS.iter().find(|(_, name, ..)| vector["parameterSet"] == *name).expect("set");
+        let (set, ..) =
+            *PARAMETER_SETS.iter().find(|(_, name, ..)| vector["parameterSet"] == *name).expect("set");
         let create = |value: &[u8]| {
             let own = [
                 number(CKA_CLASS, CKO_PRIVATE_KEY),
@@ -136,7 +139,7 @@ fn keys_are_those_of_the_published_vectors() {
                 number(CKA_PARAMETER_SET, set),
                 bytes(CKA_VALUE, value),
             ];
-            module.create(session, &[&own[..], &OPEN()].concat())
+            module.create(session, &[&own[..], &READABLE_KEY_ATTRIBUTES()].concat())
         };
         let whole = field("sk");
         let seeds = ["skSeed", "skPrf", "pkSeed"].map(field).concat();
@@ -153,16 +156,18 @@ fn keys_are_those_of_the_published_vectors() {
 }
 
 #[test]
-fn wrapped_keys_come_back() {
+fn private_key_survives_wrap_and_unwrap() {
     let (module, session) = (&fixture().module, fixture().open());
     let sets = [number(CKA_PARAMETER_SET, CKP_SLH_DSA_SHAKE_256F)];
-    let pair = module.generate_pair(session, CKM_SLH_DSA_KEY_PAIR_GEN, &sets, &OPEN()).expect("pair");
-    let (wrapping, mut wrapped, mut length) = (module.aes_to_wrap(session), vec![0; 1000], 1000);
+    let pair = module
+        .generate_pair(session, CKM_SLH_DSA_KEY_PAIR_GEN, &sets, &READABLE_KEY_ATTRIBUTES())
+        .expect("pair");
+    let (wrapping, mut wrapped, mut length) = (module.aes_wrapping_key(session), vec![0; 1000], 1000);
     let mut kwp = CK_MECHANISM { mechanism: CKM_AES_KEY_WRAP_KWP, pParameter: null_mut(), ulParameterLen: 0 };
     let out = wrapped.as_mut_ptr();
     assert_eq!(call!(module, C_WrapKey, session, &mut kwp, wrapping, pair.private, out, &mut length), CKR_OK);
     let own = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_SLH_DSA)];
-    let attributes = [&own[..], &OPEN()].concat();
+    let attributes = [&own[..], &READABLE_KEY_ATTRIBUTES()].concat();
     let (mut list, mut back) = (template(&attributes), 0);
     let (count, list, wrapped) = (list.len() as CK_ULONG, list.as_mut_ptr(), wrapped.as_mut_ptr());
     let code =
@@ -175,10 +180,10 @@ fn wrapped_keys_come_back() {
 
 /// The CLI generates a key pair and signs, and the module verifies.
 #[test]
-fn the_command_has_them() {
+fn cli_generates_keys_and_signs() {
     let at = fixture();
     let (module, session) = (&at.module, at.open());
-    let (data, signature) = (at.folder().join("slh-data"), at.folder().join("slh-signature"));
+    let (data, signature) = (at.directory().join("slh-data"), at.directory().join("slh-signature"));
     std::fs::write(&data, b"a message").expect("data");
     let strongroom = |words: &[&str]| {
         let done = std::process::Command::new(pkcs11_tests::tool_path())

@@ -42,7 +42,7 @@ fn init_token(module: &Module, slot: CK_SLOT_ID, label: &str) {
     check(call!(module, C_InitToken, slot, pin, length, field.as_mut_ptr())).expect("C_InitToken");
 }
 
-fn made_with_user(module: &Module, slot: CK_SLOT_ID, label: &str) -> CK_SESSION_HANDLE {
+fn init_token_with_user(module: &Module, slot: CK_SLOT_ID, label: &str) -> CK_SESSION_HANDLE {
     init_token(module, slot, label);
     let session = open(module, slot, RW).expect("session");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
@@ -51,13 +51,13 @@ fn made_with_user(module: &Module, slot: CK_SLOT_ID, label: &str) -> CK_SESSION_
     session
 }
 
-fn state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
     let mut info = CK_SESSION_INFO::default();
     assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
     info.state
 }
 
-fn numbers_are_fixed(module: &Module) {
+fn check_slot_ids(module: &Module) {
     let (mut slots, mut count) = ([0; 4], 4);
     assert_eq!(call!(module, C_GetSlotList, CK_FALSE, slots.as_mut_ptr(), &mut count), CKR_OK);
     assert_eq!(&slots[..count as usize], SLOTS);
@@ -75,9 +75,11 @@ fn numbers_are_fixed(module: &Module) {
     assert_eq!(&slot.manufacturerID, b"Strongroom                      ");
 }
 
-fn tokens_are_apart(module: &Module) {
-    let (first, second) =
-        (made_with_user(module, SLOTS[0], "caf\u{e9}"), made_with_user(module, SLOTS[1], "second"));
+fn check_token_isolation(module: &Module) {
+    let (first, second) = (
+        init_token_with_user(module, SLOTS[0], "caf\u{e9}"),
+        init_token_with_user(module, SLOTS[1], "second"),
+    );
     let (one, two) = (info(module, SLOTS[0]), info(module, SLOTS[1]));
     assert!(one.label.starts_with("caf\u{e9}  ".as_bytes()) && two.label.starts_with(b"second  "));
     assert_ne!(one.serialNumber, two.serialNumber);
@@ -92,9 +94,12 @@ fn tokens_are_apart(module: &Module) {
     assert_eq!(one.utcTime, [b' '; 16], "no clock on the token");
 
     module.login(first, CKU_USER, PIN).expect("login");
-    assert_eq!((state(module, first), state(module, second)), (CKS_RW_USER_FUNCTIONS, CKS_RW_PUBLIC_SESSION));
+    assert_eq!(
+        (session_state(module, first), session_state(module, second)),
+        (CKS_RW_USER_FUNCTIONS, CKS_RW_PUBLIC_SESSION)
+    );
     let read_only = open(module, SLOTS[0], CKF_SERIAL_SESSION).expect("read-only session");
-    assert_eq!(state(module, read_only), CKS_RO_USER_FUNCTIONS);
+    assert_eq!(session_state(module, read_only), CKS_RO_USER_FUNCTIONS);
     let counts = |slot| (info(module, slot).ulSessionCount, info(module, slot).ulRwSessionCount);
     assert_eq!((counts(SLOTS[0]), counts(SLOTS[1])), ((2, 1), (1, 1)));
 
@@ -104,13 +109,13 @@ fn tokens_are_apart(module: &Module) {
     assert_eq!(module.attribute(second, key, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
     assert_eq!(module.destroy(read_only, key), Err(CKR_SESSION_READ_ONLY));
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[0]), CKR_OK);
-    assert_eq!(state(module, second), CKS_RW_PUBLIC_SESSION, "the other slot's session lives");
+    assert_eq!(session_state(module, second), CKS_RW_PUBLIC_SESSION, "the other slot's session lives");
     assert_eq!((counts(SLOTS[0]), counts(SLOTS[1])), ((0, 0), (1, 1)));
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[1]), CKR_OK);
 }
 
 /// Creates a second user with the CLI, and checks that each user sees only their own private objects.
-fn people_are_apart(module: &Module, config: &Path) {
+fn check_user_isolation(module: &Module, config: &Path) {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);
     let made = Command::new(target.join("debug/strongroom"))
@@ -150,7 +155,7 @@ fn people_are_apart(module: &Module, config: &Path) {
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"open")]).expect("find").len(), 1, "public");
 }
 
-fn the_log_tells_no_secret(folder: &Path) {
+fn check_log_has_no_secrets(folder: &Path) {
     let log = std::fs::read_to_string(folder.join("log")).expect("log");
     assert!(log.contains("C_LoginUser: CKR_PIN_INCORRECT"), "calls and their codes:\n{log}");
     assert!(log.contains("C_OpenSession: CKR_SLOT_ID_INVALID"));
@@ -161,7 +166,7 @@ fn the_log_tells_no_secret(folder: &Path) {
 }
 
 #[test]
-fn two_tokens_and_two_users() {
+fn tokens_and_users_are_isolated() {
     let folder = tempfile::tempdir().expect("temporary folder");
     let module = Module::load();
     // An unusable configuration is refused, and a good one is accepted after it.
@@ -170,9 +175,9 @@ fn two_tokens_and_two_users() {
     assert_eq!(module.initialize(&broken), Err(CKR_ARGUMENTS_BAD));
     let config = config(folder.path());
     module.initialize(&config).expect("C_Initialize");
-    numbers_are_fixed(&module);
-    tokens_are_apart(&module);
-    people_are_apart(&module, &config);
+    check_slot_ids(&module);
+    check_token_isolation(&module);
+    check_user_isolation(&module, &config);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    the_log_tells_no_secret(folder.path());
+    check_log_has_no_secrets(folder.path());
 }

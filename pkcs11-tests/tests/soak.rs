@@ -4,8 +4,8 @@
 //! random seed.
 
 use cryptoki_sys::*;
-use pkcs11_tests::chance::{Chance, setting};
 use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, tool_path};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -19,29 +19,29 @@ const PROCESSES: usize = 8;
 const THREADS: usize = 4;
 /// The minimum numbers of killed processes and of created keys. A shorter run proves nothing, so the test continues
 /// until both are reached.
-const LEAST: (usize, usize) = (8, 50);
+const MIN_KILLS_AND_KEYS: (usize, usize) = (8, 50);
 
 /// The prefix of every key's label.
-const LABEL: &str = "storm-";
+const LABEL_PREFIX: &str = "storm-";
 
 /// Reports an event to the parent process. It is a single write, so a kill cannot truncate it.
-fn say(word: &str, label: &str) {
+fn report(word: &str, label: &str) {
     std::io::stdout().write_all(format!("{word} {label}\n").as_bytes()).expect("a pipe");
 }
 
 /// Generates keys in an endless loop, and destroys every third. No other thread uses these labels.
-fn work(module: &Module, name: &str) {
+fn churn_keys(module: &Module, name: &str) {
     let session = module.session(RW).expect("C_OpenSession");
     for round in 0.. {
         let label = format!("{name}-{round}");
         let template = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         let key = module.generate(session, CKM_AES_KEY_GEN, &template).expect("C_GenerateKey");
-        say("made", &label);
+        report("made", &label);
         if round % 3 == 2 {
             // If the process is killed during this call, the key may or may not exist.
-            say("ending", &label);
+            report("ending", &label);
             assert_eq!(module.destroy(session, key), Ok(()));
-            say("ended", &label);
+            report("ended", &label);
         }
     }
 }
@@ -57,23 +57,23 @@ fn role_worker() {
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
             let module = &module;
-            scope.spawn(move || work(module, &format!("{LABEL}{process}-{thread}")));
+            scope.spawn(move || churn_keys(module, &format!("{LABEL_PREFIX}{process}-{thread}")));
         }
     });
 }
 
 /// Starts a worker process. Its output lines are sent to the channel, including those written just before it is killed.
-fn begin(config: &Path, said: &Sender<String>) -> Child {
+fn spawn_worker(config: &Path, sender: &Sender<String>) -> Child {
     let mut child = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", "role_worker", "--ignored", "--nocapture", "--test-threads=1"])
         .env("STRONGROOM_CONFIG", config)
         .stdout(Stdio::piped())
         .spawn()
         .expect("a process");
-    let (output, said) = (child.stdout.take().expect("stdout"), said.clone());
+    let (output, sender) = (child.stdout.take().expect("stdout"), sender.clone());
     std::thread::spawn(move || {
         for line in BufReader::new(output).lines() {
-            said.send(line.expect("text")).expect("the storm");
+            sender.send(line.expect("text")).expect("the storm");
         }
     });
     child
@@ -81,23 +81,23 @@ fn begin(config: &Path, said: &Sender<String>) -> Child {
 
 /// What the processes reported about their keys.
 #[derive(Default)]
-struct Told {
-    made: BTreeSet<String>,
+struct WorkerReports {
+    created: BTreeSet<String>,
     /// Keys whose destruction was in progress, so they may or may not exist.
-    ending: BTreeSet<String>,
-    ended: BTreeSet<String>,
+    destroying: BTreeSet<String>,
+    destroyed: BTreeSet<String>,
 }
 
-impl Told {
-    fn hear(&mut self, lines: impl Iterator<Item = String>) {
+impl WorkerReports {
+    fn record(&mut self, lines: impl Iterator<Item = String>) {
         for line in lines {
             // Other lines come from the test harness.
             let Some((word, label)) = line.split_once(' ') else { continue };
             let label = label.to_owned();
             match word {
-                "made" => drop(self.made.insert(label)),
-                "ending" => drop(self.made.remove(&label) && self.ending.insert(label)),
-                "ended" => drop(self.ending.remove(&label) && self.ended.insert(label)),
+                "made" => drop(self.created.insert(label)),
+                "ending" => drop(self.created.remove(&label) && self.destroying.insert(label)),
+                "ended" => drop(self.destroying.remove(&label) && self.destroyed.insert(label)),
                 _ => assert!(!line.contains("panicked"), "{line}"),
             }
         }
@@ -105,27 +105,30 @@ impl Told {
 }
 
 /// Kills and restarts workers until the time is up. Returns how many were killed.
-fn storm(config: &Path, chance: &mut Chance, told: &mut Told) -> usize {
-    let (said, heard): (Sender<String>, Receiver<String>) = channel();
-    let end = Instant::now() + Duration::from_secs(setting("SOAK_SECONDS", 5));
-    let mut running: Vec<Child> = (0..PROCESSES).map(|_| begin(config, &said)).collect();
+fn run_stress_test(config: &Path, rng: &mut SeededRng, reports: &mut WorkerReports) -> usize {
+    let (sender, receiver): (Sender<String>, Receiver<String>) = channel();
+    let end = Instant::now() + Duration::from_secs(env_setting("SOAK_SECONDS", 5));
+    let mut running: Vec<Child> = (0..PROCESSES).map(|_| spawn_worker(config, &sender)).collect();
     let mut killed = 0;
     let kill = |child: &mut Child| {
         assert!(child.try_wait().expect("its state").is_none(), "a process ended by itself");
         child.kill().expect("kill -9");
         child.wait().expect("its end");
     };
-    while Instant::now() < end || killed < LEAST.0 || told.made.len() < LEAST.1 {
-        std::thread::sleep(Duration::from_millis(chance.below(600) as u64));
-        told.hear(heard.try_iter());
-        let one = &mut running[chance.below(PROCESSES)];
+    while Instant::now() < end
+        || killed < MIN_KILLS_AND_KEYS.0
+        || reports.created.len() < MIN_KILLS_AND_KEYS.1
+    {
+        std::thread::sleep(Duration::from_millis(rng.below(600) as u64));
+        reports.record(receiver.try_iter());
+        let one = &mut running[rng.below(PROCESSES)];
         kill(one);
         killed += 1;
-        *one = begin(config, &said);
+        *one = spawn_worker(config, &sender);
     }
     running.iter_mut().for_each(kill);
-    drop(said);
-    told.hear(heard.iter());
+    drop(sender);
+    reports.record(receiver.iter());
     killed + PROCESSES
 }
 
@@ -137,26 +140,26 @@ fn labels(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
 }
 
 #[test]
-fn killed_processes_lose_nothing_and_lock_nobody() {
-    let seed = setting("SOAK_SEED", 1);
+fn killed_processes_cause_no_data_loss_or_lockout() {
+    let seed = env_setting("SOAK_SEED", 1);
     println!("SOAK_SEED={seed}");
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
-    let mut told = Told::default();
-    let killed = storm(&config, &mut Chance(seed), &mut told);
+    module.create_token();
+    let mut reports = WorkerReports::default();
+    let killed = run_stress_test(&config, &mut SeededRng(seed), &mut reports);
     let session = module.user();
     let there = labels(&module, session);
     let once: BTreeSet<_> = there.iter().cloned().collect();
     assert_eq!(there.len(), once.len(), "a key is there twice");
-    println!("{killed} kills; {} keys made, {} destroyed", told.made.len(), told.ended.len());
-    let lost: Vec<_> = told.made.difference(&once).collect();
+    println!("{killed} kills; {} keys made, {} destroyed", reports.created.len(), reports.destroyed.len());
+    let lost: Vec<_> = reports.created.difference(&once).collect();
     assert!(lost.is_empty(), "keys that were answered with CKR_OK are lost: {lost:?}");
-    let back: Vec<_> = told.ended.intersection(&once).collect();
+    let back: Vec<_> = reports.destroyed.intersection(&once).collect();
     assert!(back.is_empty(), "destroyed keys are there: {back:?}");
     // There may be more keys than were reported: at most one for each thread that was killed before its report.
-    let silent = there.len() - told.made.len() - told.ending.intersection(&once).count();
+    let silent = there.len() - reports.created.len() - reports.destroying.intersection(&once).count();
     assert!(silent <= killed * THREADS, "{silent} keys of nobody");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let verified =

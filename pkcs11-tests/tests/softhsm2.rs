@@ -7,50 +7,53 @@ use pkcs11_tests::{module_path, softhsm2};
 use serde_json::Value as Json;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use vault::Vault;
+use vault::CliFixture;
 
 const IV: &str = "00112233445566778899aabbccddeeff";
 
 /// A Strongroom token, with SoftHSM2 tokens to migrate from in the same directory.
-struct Move {
-    vault: Vault,
+struct Migration {
+    vault: CliFixture,
     library: &'static Path,
 }
 
-impl Move {
-    fn new(tokens: &[&str]) -> Move {
-        let vault = Vault::new();
+impl Migration {
+    fn new(tokens: &[&str]) -> Migration {
+        let vault = CliFixture::new();
         let library = softhsm2(vault.folder());
-        let new = Move { vault, library };
+        let new = Migration { vault, library };
         for token in tokens {
             let pins = ["--so-pin", "5678", "--pin", "1234"];
-            new.there("softhsm2-util", &[&["--init-token", "--free", "--label", token][..], &pins].concat());
+            new.run_on_source(
+                "softhsm2-util",
+                &[&["--init-token", "--free", "--label", token][..], &pins].concat(),
+            );
         }
         new
     }
 
-    fn at_home(&self, command: &mut Command) -> (Option<i32>, String) {
+    fn run_with_softhsm2(&self, command: &mut Command) -> (Option<i32>, String) {
         command.current_dir(self.vault.folder()).env("SOFTHSM2_CONF", "softhsm2.conf").stdin(Stdio::null());
         let ran = command.output().expect("packages softhsm2 and opensc must be installed");
         (ran.status.code(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
     }
 
     /// Runs a tool on the SoftHSM2 token.
-    fn there(&self, tool: &str, words: &[&str]) -> String {
-        let (code, said) = self.at_home(Command::new(tool).args(words));
+    fn run_on_source(&self, tool: &str, words: &[&str]) -> String {
+        let (code, said) = self.run_with_softhsm2(Command::new(tool).args(words));
         assert_eq!(code, Some(0), "{tool} {words:?}: {said}");
         said
     }
 
     fn pkcs11_tool(&self, words: &str) -> String {
         let login = ["--module", self.library.to_str().expect("path"), "--login", "--pin", "1234"];
-        self.there("pkcs11-tool", &[&login[..], &words.split(' ').collect::<Vec<_>>()].concat())
+        self.run_on_source("pkcs11-tool", &[&login[..], &words.split(' ').collect::<Vec<_>>()].concat())
     }
 
     /// Runs `key import pkcs11`. Returns its exit code and its output.
     fn import_from(&self, module: &Path, pin: &str, words: &[&str]) -> (Option<i32>, String) {
         let mut command = self.vault.command(&["key", "import", "pkcs11"]);
-        self.at_home(command.arg(module).args(words).env("STRONGROOM_FROM_PIN", pin))
+        self.run_with_softhsm2(command.arg(module).args(words).env("STRONGROOM_FROM_PIN", pin))
     }
 
     fn import(&self, words: &[&str]) -> (Option<i32>, String) {
@@ -74,8 +77,8 @@ fn rows(said: &str) -> Vec<[String; 4]> {
 }
 
 #[test]
-fn keys_and_certificates_come_over() {
-    let new = Move::new(&["old"]);
+fn keys_and_certificates_are_imported() {
+    let new = Migration::new(&["old"]);
     let vault = &new.vault;
     for (kind, label, id) in [("rsa:2048", "web", "a1"), ("EC:prime256v1", "code", "a2")] {
         new.pkcs11_tool(&format!("--keypairgen --key-type {kind} --label {label} --id {id} --extractable"));
@@ -100,7 +103,7 @@ fn keys_and_certificates_come_over() {
     let (code, said) = new.import(&["--json", "--dry-run"]);
     assert_eq!(code, Some(0), "{said}");
     let planned = rows(&said);
-    assert!(vault.keys().is_empty() && vault.events("create").is_empty());
+    assert!(vault.keys().is_empty() && vault.audit_events("create").is_empty());
 
     let (code, said) = new.import(&["--json"]);
     assert_eq!(code, Some(0), "{said}");
@@ -114,33 +117,33 @@ fn keys_and_certificates_come_over() {
     ];
     assert_eq!(rows(&said), expected);
     assert_eq!(planned, expected.map(|[object, _, label, id]| [object, "would be imported", label, id]));
-    vault.signs("web", "sha256-rsa-pkcs", "web.pub");
-    vault.signs("code", "ecdsa-sha256", "code.pub");
+    vault.assert_signature_verifies("web", "sha256-rsa-pkcs", "web.pub");
+    vault.assert_signature_verifies("code", "ecdsa-sha256", "code.pub");
     let key: String = vault.read("aes").iter().map(|byte| format!("{byte:02x}")).collect();
     vault.write("text", "what the old token encrypted");
     vault.openssl(&format!("enc -aes-256-cbc -K {key} -iv {IV} -in text -out sealed"));
     for label in ["hidden", "plain"] {
         let decrypt = ["crypto", "decrypt", "-m", "aes-cbc-pad", "--key-label", label, "--iv", IV];
-        let opened = vault.said(&[&decrypt[..], &["--data-path", "sealed"]].concat());
+        let opened = vault.checked_output(&[&decrypt[..], &["--data-path", "sealed"]].concat());
         assert_eq!(opened, "what the old token encrypted");
     }
     assert_eq!(vault.json(&["key", "info", "mac"])["size"], 160);
-    vault.said(&["certificate", "export", "web", "--path", "web.pem"]);
+    vault.checked_output(&["certificate", "export", "web", "--path", "web.pem"]);
     vault.openssl("verify -CAfile ca.pem web.pem");
 
-    let (keys, events) = (vault.keys(), vault.events("create").len());
+    let (keys, events) = (vault.keys(), vault.audit_events("create").len());
     for words in [&["--json"][..], &["--json", "--skip-existing"], &["--json", "--dry-run"]] {
         let (code, said) = new.import(words);
         assert_eq!(code, Some(0), "{said}");
         assert!(rows(&said).iter().all(|[_, outcome, ..]| outcome == "there already"), "{said}");
     }
-    assert_eq!((vault.keys(), vault.events("create").len()), (keys, events));
+    assert_eq!((vault.keys(), vault.audit_events("create").len()), (keys, events));
     assert_eq!(new.pkcs11_tool("--list-objects").len(), before.len(), "the old token is as it was");
 }
 
 #[test]
-fn what_may_not_leave_is_named() {
-    let new = Move::new(&["old"]);
+fn non_extractable_keys_are_reported() {
+    let new = Migration::new(&["old"]);
     new.pkcs11_tool("--keypairgen --key-type EC:prime256v1 --label stays --id 01");
     let (code, said) = new.import(&[]);
     assert_eq!(code, Some(1));
@@ -158,25 +161,25 @@ fn what_may_not_leave_is_named() {
 }
 
 #[test]
-fn a_key_that_came_from_a_file_is_imported_from_that_file() {
-    let new = Move::new(&["old"]);
+fn key_that_softhsm2_imported_is_migrated_from_its_original_file() {
+    let new = Migration::new(&["old"]);
     for (label, id, algorithm) in [("ec", "01", "EC -pkeyopt ec_paramgen_curve:P-256"), ("rsa", "02", "RSA")]
     {
         new.vault.openssl(&format!("genpkey -algorithm {algorithm} -out key.pem"));
         let import = ["--import", "key.pem", "--token", "old", "--pin", "1234", "--label", label, "--id", id];
-        new.there("softhsm2-util", &import);
+        new.run_on_source("softhsm2-util", &import);
         let (code, said) = new.import(&[]);
         assert_eq!(code, Some(1), "{said}");
         assert!(said.contains(&format!("`strongroom key import FILE --label {label} --id {id}`")), "{said}");
-        new.vault.said(&["key", "import", "key.pem", "--label", label, "--id", id]);
+        new.vault.checked_output(&["key", "import", "key.pem", "--label", label, "--id", id]);
         let (code, said) = new.import(&[]);
         assert!(code == Some(0) && said.contains("there already"), "{said}");
     }
 }
 
 #[test]
-fn mistakes_are_told_in_words() {
-    let new = Move::new(&["one", "two"]);
+fn usage_errors_have_clear_messages() {
+    let new = Migration::new(&["one", "two"]);
     let refused = |(code, said): (Option<i32>, String), words: &str| {
         assert_eq!(code, Some(1), "{said}");
         assert!(said.contains(words) && said.contains("What to do: "), "{said}");
@@ -193,6 +196,6 @@ fn mistakes_are_told_in_words() {
     refused(new.import_from(Path::new("libc.so.6"), "1234", &[]), "libc.so.6 is no PKCS#11 library");
     let own = module_path().canonicalize().expect("the module: build it first");
     refused(new.import_from(&own, "1234", &[]), "That is Strongroom's own library");
-    refused(Move::new(&[]).import(&[]), "no initialised token");
-    new.vault.said(&["verify"]);
+    refused(Migration::new(&[]).import(&[]), "no initialised token");
+    new.vault.checked_output(&["verify"]);
 }

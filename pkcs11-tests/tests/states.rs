@@ -10,8 +10,8 @@ use std::ptr::null_mut;
 const DATA: &[u8] = &[0x5a; 300];
 
 /// A session for one test.
-struct Run {
-    at: &'static Fixture,
+struct TestSession {
+    fixture: &'static Fixture,
     session: CK_SESSION_HANDLE,
 }
 
@@ -23,24 +23,24 @@ fn output(mut run: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> CK_RV) -> Result<V
     Ok(out)
 }
 
-impl Run {
-    fn new() -> Run {
+impl TestSession {
+    fn new() -> TestSession {
         let at = fixture();
-        Run { at, session: at.open() }
+        TestSession { fixture: at, session: at.open() }
     }
 
     fn digest_init(&self, kind: CK_MECHANISM_TYPE) {
         let mut mechanism = mechanism(kind);
-        check(call!(self.at.module, C_DigestInit, self.session, &mut mechanism)).expect("C_DigestInit");
+        check(call!(self.fixture.module, C_DigestInit, self.session, &mut mechanism)).expect("C_DigestInit");
     }
 
     fn digest_update(&self, data: &[u8]) -> Result<()> {
         let (pointer, length) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
-        check(call!(self.at.module, C_DigestUpdate, self.session, pointer, length))
+        check(call!(self.fixture.module, C_DigestUpdate, self.session, pointer, length))
     }
 
     fn digest_final(&self) -> Result<Vec<u8>> {
-        output(|out, length| call!(self.at.module, C_DigestFinal, self.session, out, length))
+        output(|out, length| call!(self.fixture.module, C_DigestFinal, self.session, out, length))
     }
 
     /// A digest in one call.
@@ -51,12 +51,12 @@ impl Run {
     }
 
     fn save(&self) -> Result<Vec<u8>> {
-        output(|out, length| call!(self.at.module, C_GetOperationState, self.session, out, length))
+        output(|out, length| call!(self.fixture.module, C_GetOperationState, self.session, out, length))
     }
 
     fn restore_with(&self, state: &[u8], encryption: CK_OBJECT_HANDLE, key: CK_OBJECT_HANDLE) -> Result<()> {
         let (pointer, length) = (state.as_ptr().cast_mut(), state.len() as CK_ULONG);
-        check(call!(self.at.module, C_SetOperationState, self.session, pointer, length, encryption, key))
+        check(call!(self.fixture.module, C_SetOperationState, self.session, pointer, length, encryption, key))
     }
 
     fn restore(&self, state: &[u8]) -> Result<()> {
@@ -65,37 +65,39 @@ impl Run {
 
     fn sign_init(&self, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) {
         let mut mechanism = mechanism(kind);
-        check(call!(self.at.module, C_SignInit, self.session, &mut mechanism, key)).expect("C_SignInit");
+        check(call!(self.fixture.module, C_SignInit, self.session, &mut mechanism, key)).expect("C_SignInit");
     }
 
     fn sign_update(&self, data: &[u8]) {
         let (pointer, length) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
-        check(call!(self.at.module, C_SignUpdate, self.session, pointer, length)).expect("C_SignUpdate");
+        check(call!(self.fixture.module, C_SignUpdate, self.session, pointer, length)).expect("C_SignUpdate");
     }
 
     fn sign_final(&self) -> Result<Vec<u8>> {
-        output(|out, length| call!(self.at.module, C_SignFinal, self.session, out, length))
+        output(|out, length| call!(self.fixture.module, C_SignFinal, self.session, out, length))
     }
 
     fn verify_init(&self, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) {
         let mut mechanism = mechanism(kind);
-        check(call!(self.at.module, C_VerifyInit, self.session, &mut mechanism, key)).expect("C_VerifyInit");
+        check(call!(self.fixture.module, C_VerifyInit, self.session, &mut mechanism, key))
+            .expect("C_VerifyInit");
     }
 
     fn verify_update(&self, data: &[u8]) {
         let (pointer, length) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
-        check(call!(self.at.module, C_VerifyUpdate, self.session, pointer, length)).expect("C_VerifyUpdate");
+        check(call!(self.fixture.module, C_VerifyUpdate, self.session, pointer, length))
+            .expect("C_VerifyUpdate");
     }
 
     fn verify_final(&self, signature: &[u8]) -> Result<()> {
         let (pointer, length) = (signature.as_ptr().cast_mut(), signature.len() as CK_ULONG);
-        check(call!(self.at.module, C_VerifyFinal, self.session, pointer, length))
+        check(call!(self.fixture.module, C_VerifyFinal, self.session, pointer, length))
     }
 }
 
-impl Drop for Run {
+impl Drop for TestSession {
     fn drop(&mut self) {
-        call!(self.at.module, C_CloseSession, self.session);
+        call!(self.fixture.module, C_CloseSession, self.session);
     }
 }
 
@@ -115,11 +117,11 @@ fn mechanisms(flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
 }
 
 #[test]
-fn java_message_digest_clone() {
+fn digest_state_can_be_cloned_as_java_does() {
     let digests = mechanisms(CKF_DIGEST);
     assert!(digests.len() >= 11);
     for kind in digests {
-        let (one, two) = (Run::new(), Run::new());
+        let (one, two) = (TestSession::new(), TestSession::new());
         if matches!(
             kind,
             CKM_SHA512_T | CKM_BLAKE2B_160 | CKM_BLAKE2B_256 | CKM_BLAKE2B_384 | CKM_BLAKE2B_512
@@ -144,8 +146,8 @@ fn java_message_digest_clone() {
 }
 
 #[test]
-fn a_state_can_be_used_again_and_takes_the_place_of_what_runs() {
-    let run = Run::new();
+fn saved_state_is_reusable_and_replaces_the_active_operation() {
+    let run = TestSession::new();
     run.digest_init(CKM_SHA256);
     run.digest_update(b"pre").expect("update");
     let state = run.save().expect("save");
@@ -163,9 +165,9 @@ fn a_state_can_be_used_again_and_takes_the_place_of_what_runs() {
 /// pkcs11-provider 1.0 copies each signing operation into another session, and finishes only the original. It then
 /// reuses the session with the copy for the next signature, so a new Init must replace the copy.
 #[test]
-fn a_restored_operation_that_nobody_continued_gives_way() {
-    let (run, other) = (Run::new(), Run::new());
-    let module = &run.at.module;
+fn new_init_replaces_a_restored_operation_that_was_not_continued() {
+    let (run, other) = (TestSession::new(), TestSession::new());
+    let module = &run.fixture.module;
     let (one, two) = (module.ec(run.session, P256), module.ec(run.session, P256));
     let begin = |session, key| call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key);
     run.sign_init(CKM_ECDSA_SHA256, one.private);
@@ -195,11 +197,11 @@ fn a_restored_operation_that_nobody_continued_gives_way() {
 }
 
 #[test]
-fn parts_stay_parts() {
-    let run = Run::new();
+fn restored_multi_part_operation_stays_multi_part() {
+    let run = TestSession::new();
     let one_shot = || {
         output(|out, length| {
-            call!(run.at.module, C_Digest, run.session, DATA.as_ptr().cast_mut(), 5, out, length)
+            call!(run.fixture.module, C_Digest, run.session, DATA.as_ptr().cast_mut(), 5, out, length)
         })
     };
     run.digest_init(CKM_SHA256);
@@ -213,11 +215,11 @@ fn parts_stay_parts() {
 }
 
 #[test]
-fn length_query_and_small_buffer() {
-    let run = Run::new();
+fn get_operation_state_handles_length_query_and_small_buffer() {
+    let run = TestSession::new();
     run.digest_init(CKM_SHA384);
     run.digest_update(DATA).expect("update");
-    let module = &run.at.module;
+    let module = &run.fixture.module;
     let (mut length, mut small) = (CK_ULONG::MAX, [0xee; 20]);
     check(call!(module, C_GetOperationState, run.session, null_mut(), &mut length)).expect("query");
     let needed = length;
@@ -230,11 +232,11 @@ fn length_query_and_small_buffer() {
 }
 
 #[test]
-fn nothing_runs_nothing_is_saved() {
-    let run = Run::new();
+fn saving_fails_without_an_operation_or_a_session() {
+    let run = TestSession::new();
     assert_eq!(run.save(), Err(CKR_OPERATION_NOT_INITIALIZED));
-    let (module, mut length) = (&run.at.module, 0);
-    let closed = run.at.open();
+    let (module, mut length) = (&run.fixture.module, 0);
+    let closed = run.fixture.open();
     check(call!(module, C_CloseSession, closed)).expect("close");
     assert_eq!(
         call!(module, C_GetOperationState, closed, null_mut(), &mut length),
@@ -248,7 +250,7 @@ fn nothing_runs_nothing_is_saved() {
 
 #[test]
 fn altered_states_are_refused() {
-    let run = Run::new();
+    let run = TestSession::new();
     run.digest_init(CKM_SHA256);
     run.digest_update(b"data").expect("update");
     let state = run.save().expect("save");
@@ -265,7 +267,7 @@ fn altered_states_are_refused() {
         let longer = [&state[..], &vec![0; longer]].concat();
         assert_eq!(run.restore(&longer), Err(CKR_SAVED_STATE_INVALID));
     }
-    let module = &run.at.module;
+    let module = &run.fixture.module;
     assert_eq!(call!(module, C_SetOperationState, run.session, null_mut(), 40, 0, 0), CKR_ARGUMENTS_BAD);
     // A refused state does not change the running operation.
     assert_eq!(run.digest_final().expect("final"), run.digest(CKM_SHA256, b"data"));
@@ -273,7 +275,7 @@ fn altered_states_are_refused() {
 
 #[test]
 fn two_states_cannot_be_spliced() {
-    let run = Run::new();
+    let run = TestSession::new();
     let state = |kind, data: &[u8]| {
         run.digest_init(kind);
         run.digest_update(data).expect("update");
@@ -292,16 +294,16 @@ fn two_states_cannot_be_spliced() {
 
 /// Some mechanisms buffer all input, so their state would be as long as the data. SHAKE's state cannot be exported.
 #[test]
-fn what_cannot_be_saved_says_so() {
-    let run = Run::new();
-    let module = &run.at.module;
+fn unsaveable_operations_return_state_unsaveable() {
+    let run = TestSession::new();
+    let module = &run.fixture.module;
     let (aes, ec, ed, rsa) = (
         module.aes(run.session),
         module.ec(run.session, P256),
         module.ed(run.session),
         module.rsa(run.session),
     );
-    let dsa = module.of_set(run.session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44);
+    let dsa = module.pair_with_parameter_set(run.session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44);
     let cases = [
         (CKM_AES_GMAC, aes),
         (CKM_ECDSA, ec.private),
@@ -345,12 +347,12 @@ fn what_cannot_be_saved_says_so() {
 }
 
 #[test]
-fn a_signature_goes_on_with_its_key_named_again() {
-    let (run, other) = (Run::new(), Run::new());
-    let module = &run.at.module;
+fn signature_resumes_when_restored_with_its_key() {
+    let (run, other) = (TestSession::new(), TestSession::new());
+    let module = &run.fixture.module;
     let (ec, rsa) = (module.ec(run.session, P256), module.rsa(run.session));
-    let dsa = module.of_set(run.session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44);
-    let slh = module.of_set(run.session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F);
+    let dsa = module.pair_with_parameter_set(run.session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44);
+    let slh = module.pair_with_parameter_set(run.session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F);
     for (kind, pair) in [
         (CKM_ECDSA_SHA256, ec),
         (CKM_SHA512_RSA_PKCS, rsa),
@@ -384,9 +386,9 @@ fn a_signature_goes_on_with_its_key_named_again() {
 /// For full-length and truncated MACs, the state reveals nothing about the key, and can only be restored with the same
 /// key.
 #[test]
-fn a_mac_goes_on_with_its_key_named_again() {
-    let (run, other) = (Run::new(), Run::new());
-    let module = &run.at.module;
+fn mac_resumes_when_restored_with_its_key() {
+    let (run, other) = (TestSession::new(), TestSession::new());
+    let module = &run.fixture.module;
     let (aes, secret) = (module.aes(run.session), module.secret(run.session));
     let macs = [
         (CKM_SHA_1_HMAC, secret),
@@ -434,9 +436,9 @@ fn a_mac_goes_on_with_its_key_named_again() {
 }
 
 #[test]
-fn keys_are_asked_for_and_must_be_the_same() {
-    let run = Run::new();
-    let module = &run.at.module;
+fn restore_requires_exactly_the_original_key() {
+    let run = TestSession::new();
+    let module = &run.fixture.module;
     let (ec, another) = (module.ec(run.session, P256), module.ec(run.session, P256));
     run.digest_init(CKM_SHA256);
     let digest = run.save().expect("save");
@@ -451,7 +453,7 @@ fn keys_are_asked_for_and_must_be_the_same() {
     assert_eq!(run.restore_with(&both, ec.private, 0), Err(CKR_KEY_NOT_NEEDED));
     assert_eq!(run.restore_with(&both, 0, another.private), Err(CKR_KEY_CHANGED));
     assert_eq!(run.restore_with(&both, 0, ec.public), Err(CKR_KEY_CHANGED));
-    let other = Run::new();
+    let other = TestSession::new();
     other.restore_with(&both, 0, ec.private).expect("restore");
     assert_eq!(other.digest_final().expect("digest"), run.digest_final().expect("digest"));
     let signature = other.sign_final().expect("sign");

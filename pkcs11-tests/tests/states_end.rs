@@ -19,7 +19,7 @@ fn restore(module: &Module, session: CK_SESSION_HANDLE, state: &[u8], key: CK_OB
 }
 
 /// A new session with a running digest.
-fn digesting(module: &Module) -> CK_SESSION_HANDLE {
+fn session_with_active_digest(module: &Module) -> CK_SESSION_HANDLE {
     let session = module.session(RW).expect("C_OpenSession");
     check(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256))).expect("C_DigestInit");
     check(call!(module, C_DigestUpdate, session, b"data".as_ptr().cast_mut(), 4)).expect("C_DigestUpdate");
@@ -27,7 +27,7 @@ fn digesting(module: &Module) -> CK_SESSION_HANDLE {
 }
 
 #[test]
-fn a_state_ends_with_its_slot_login_and_library() {
+fn saved_state_is_bound_to_its_slot_login_and_initialization() {
     let folder = tempfile::tempdir().expect("temporary folder");
     let config = folder.path().join("config.toml");
     let slot = |id| {
@@ -45,7 +45,7 @@ fn a_state_ends_with_its_slot_login_and_library() {
     check(call!(module, C_Logout, officer)).expect("C_Logout");
     module.login(officer, CKU_USER, PIN).expect("user login");
 
-    let session = digesting(&module);
+    let session = session_with_active_digest(&module);
     let digest = save(&module, session);
     restore(&module, session, &digest, 0).expect("where it came from");
     let mut elsewhere = 0;
@@ -63,7 +63,7 @@ fn a_state_ends_with_its_slot_login_and_library() {
 
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     module.initialize(&config).expect("C_Initialize");
-    let session = digesting(&module);
+    let session = session_with_active_digest(&module);
     assert_eq!(restore(&module, session, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "after C_Finalize");
     let again = save(&module, session);
     restore(&module, session, &again, 0).expect("a new one is good");

@@ -4,10 +4,10 @@ mod vault;
 
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-use vault::Vault;
+use vault::CliFixture;
 
 /// Runs a shell command line in a new process session, as a terminal would, with no password in the environment.
-fn at_a_terminal(vault: &Vault, line: &str) -> Output {
+fn run_in_terminal(vault: &CliFixture, line: &str) -> Output {
     let own = vault.command::<&str>(&[]);
     let tool = std::path::Path::new(own.get_program()).parent().expect("its folder").to_owned();
     let path = std::env::var("PATH").unwrap_or_default();
@@ -19,49 +19,63 @@ fn at_a_terminal(vault: &Vault, line: &str) -> Output {
     shell.output().expect("setsid")
 }
 
-fn words(ran: &Output) -> String {
+fn combined_output(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
 /// Returns a shell command that prints the tab completions for the end of this line.
-fn tab(line: &str) -> String {
+fn completion_command(line: &str) -> String {
     let last = line.split(' ').count() - 1;
     format!(
         "_CLAP_COMPLETE_INDEX={last} _CLAP_IFS=$'\\n' STRONGROOM_COMPLETE=bash strongroom -- {line}\"\"\necho"
     )
 }
 
-const LOGIN: &str = "strongroom login alice --password-file password";
+const LOGIN_COMMAND: &str = "strongroom login alice --password-file password";
 
-fn vault() -> Vault {
-    let vault = Vault::new();
+fn vault() -> CliFixture {
+    let vault = CliFixture::new();
     vault.write("password", "battery-staple\n");
     vault
 }
 
 #[test]
-fn a_login_is_for_its_terminal_and_its_time() {
+fn login_is_limited_to_its_terminal_and_duration() {
     let vault = vault();
-    let ran = at_a_terminal(
+    let ran = run_in_terminal(
         &vault,
-        &format!("set -e; {LOGIN}; strongroom key create web; strongroom key info web"),
+        &format!("set -e; {LOGIN_COMMAND}; strongroom key create web; strongroom key info web"),
     );
-    assert!(ran.status.success() && words(&ran).contains("alice"), "{}", words(&ran));
+    assert!(ran.status.success() && combined_output(&ran).contains("alice"), "{}", combined_output(&ran));
     // A second terminal, while the first is still open.
-    let line = format!("{LOGIN}; setsid --wait strongroom key list");
-    let other = at_a_terminal(&vault, &line);
-    assert!(!other.status.success() && words(&other).contains("Password of"), "{}", words(&other));
-    let ended = at_a_terminal(&vault, &format!("{LOGIN}; strongroom logout && ! strongroom key list"));
-    assert!(ended.status.success() && words(&ended).contains("is logged out"), "{}", words(&ended));
-    let late = at_a_terminal(&vault, &format!("{LOGIN} --for 1s; sleep 2.5; ! strongroom key list"));
-    assert!(late.status.success(), "{}", words(&late));
+    let line = format!("{LOGIN_COMMAND}; setsid --wait strongroom key list");
+    let other = run_in_terminal(&vault, &line);
+    assert!(
+        !other.status.success() && combined_output(&other).contains("Password of"),
+        "{}",
+        combined_output(&other)
+    );
+    let ended =
+        run_in_terminal(&vault, &format!("{LOGIN_COMMAND}; strongroom logout && ! strongroom key list"));
+    assert!(
+        ended.status.success() && combined_output(&ended).contains("is logged out"),
+        "{}",
+        combined_output(&ended)
+    );
+    let late =
+        run_in_terminal(&vault, &format!("{LOGIN_COMMAND} --for 1s; sleep 2.5; ! strongroom key list"));
+    assert!(late.status.success(), "{}", combined_output(&late));
     let wrong =
-        at_a_terminal(&vault, "strongroom login bob --password-file strongroom.toml; ! strongroom logout");
-    assert!(wrong.status.success() && words(&wrong).contains("is wrong"), "{}", words(&wrong));
+        run_in_terminal(&vault, "strongroom login bob --password-file strongroom.toml; ! strongroom logout");
+    assert!(
+        wrong.status.success() && combined_output(&wrong).contains("is wrong"),
+        "{}",
+        combined_output(&wrong)
+    );
 }
 
 /// Shell code that requests the password from the process holding this shell's login, as the CLI does.
-const ASK: &str = r#"
+const REQUEST_PASSWORD_SCRIPT: &str = r#"
 name=$(grep -o "strongroom-login-$UID-$$-.*" /proc/net/unix)
 ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); connect(S, pack("S a*", AF_UNIX, "\0$ARGV[0]")) or die $!;
     syswrite(S, "?"); sysread(S, $answer, 4096); print $answer'
@@ -74,9 +88,13 @@ ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); conn
 fn only_programs_of_its_terminal_and_account_get_the_password() {
     let vault = vault();
     let answer = |how: &str| {
-        let ran =
-            at_a_terminal(&vault, &format!("{LOGIN} >&2 || exit\n{ASK}\n{how} perl -e \"$ask\" \"$name\""));
-        assert!(ran.status.success(), "{how}: {}", words(&ran));
+        let ran = run_in_terminal(
+            &vault,
+            &format!(
+                "{LOGIN_COMMAND} >&2 || exit\n{REQUEST_PASSWORD_SCRIPT}\n{how} perl -e \"$ask\" \"$name\""
+            ),
+        );
+        assert!(ran.status.success(), "{how}: {}", combined_output(&ran));
         String::from_utf8_lossy(&ran.stdout).into_owned()
     };
     assert_eq!(answer(""), "alice\nbattery-staple");
@@ -94,31 +112,34 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
         "coproc {{ printf 'a\\nb' | exec {hold}; }}; read -rN 1 -u ${{COPROC[0]}}\n\
          stat -c %u /proc/$(pgrep --session 0 --full '^strongroom login')/mem"
     );
-    let ran = at_a_terminal(&vault, &line);
-    assert_eq!(String::from_utf8_lossy(&ran.stdout), "0\n", "{}", words(&ran));
+    let ran = run_in_terminal(&vault, &line);
+    assert_eq!(String::from_utf8_lossy(&ran.stdout), "0\n", "{}", combined_output(&ran));
 }
 
 /// Shell code that binds the name of the login socket, fills its backlog, and never accepts a connection.
-const SQUAT: &str = r#"
+const SOCKET_SQUATTER_SCRIPT: &str = r#"
 squat='use Socket; $| = 1; $name = pack("S a*", AF_UNIX, "\0$ARGV[0]"); socket(S, AF_UNIX, SOCK_STREAM, 0);
     bind(S, $name) or die $!; listen(S, 0); socket(C, AF_UNIX, SOCK_STREAM, 0); connect(C, $name); print "+"; <STDIN>'
 "#;
 
 #[test]
-fn a_socket_of_somebody_else_does_not_hang_commands() {
+fn squatted_login_socket_does_not_hang_commands() {
     let line = format!(
-        "{LOGIN} || exit\n{ASK}\n{SQUAT}\nstrongroom logout; coproc perl -e \"$squat\" \"$name\"\n\
+        "{LOGIN_COMMAND} || exit\n{REQUEST_PASSWORD_SCRIPT}\n{SOCKET_SQUATTER_SCRIPT}\nstrongroom logout; coproc perl -e \"$squat\" \"$name\"\n\
          read -rN 1 -u ${{COPROC[0]}} || exit\n\
-         timeout 20 strongroom --user alice key list; echo \"listed: $?\"; timeout 20 {LOGIN}"
+         timeout 20 strongroom --user alice key list; echo \"listed: $?\"; timeout 20 {LOGIN_COMMAND}"
     );
-    let said = words(&at_a_terminal(&vault(), &line));
+    let said = combined_output(&run_in_terminal(&vault(), &line));
     assert!(!said.contains("listed: 124") && said.contains("may have taken the name"), "{said}");
 }
 
 #[test]
-fn the_process_with_the_password_ends_with_the_terminal() {
+fn login_process_exits_with_its_terminal() {
     let vault = vault();
-    let ran = at_a_terminal(&vault, &format!("{LOGIN} >&2; pgrep --session 0 --full '^strongroom login'"));
+    let ran = run_in_terminal(
+        &vault,
+        &format!("{LOGIN_COMMAND} >&2; pgrep --session 0 --full '^strongroom login'"),
+    );
     let process = String::from_utf8_lossy(&ran.stdout).trim().to_owned();
     let place = format!("/proc/{}", process.parse::<u32>().expect("one process"));
     let until = Instant::now() + Duration::from_secs(10);
@@ -129,12 +150,12 @@ fn the_process_with_the_password_ends_with_the_terminal() {
 }
 
 #[test]
-fn a_new_password_costs_one_attempt() {
+fn stale_cached_password_is_tried_only_once() {
     let vault = vault();
     vault.write("new", "another-one\n");
     let change = "STRONGROOM_OFFICER_PASSWORD=correct-horse strongroom user set-password alice --new-password-file new";
-    let line = format!("{LOGIN}; {change}; strongroom key list; strongroom key list");
-    let said = words(&at_a_terminal(&vault, &line));
+    let line = format!("{LOGIN_COMMAND}; {change}; strongroom key list; strongroom key list");
+    let said = combined_output(&run_in_terminal(&vault, &line));
     assert!(said.contains("has changed since"), "{said}");
     let users = vault.json(&["user", "list"]);
     let alice = users["users"].as_array().expect("users").iter().find(|user| user["username"] == "alice");
@@ -143,33 +164,38 @@ fn a_new_password_costs_one_attempt() {
 
 /// `user change-password` prompts for the current password, even during a persistent login.
 #[test]
-fn what_asks_for_the_password_itself_asks_again() {
+fn change_password_prompts_despite_a_persistent_login() {
     let vault = vault();
     vault.write("new", "another-one\n");
     let change = "strongroom user change-password --new-password-file new";
-    let ran = at_a_terminal(&vault, &format!("{LOGIN}; {change}"));
-    assert!(!ran.status.success() && words(&ran).contains("Password of alice"), "{}", words(&ran));
+    let ran = run_in_terminal(&vault, &format!("{LOGIN_COMMAND}; {change}"));
+    assert!(
+        !ran.status.success() && combined_output(&ran).contains("Password of alice"),
+        "{}",
+        combined_output(&ran)
+    );
 }
 
 #[test]
-fn tab_names_what_may_be_seen() {
+fn tab_completion_lists_only_visible_names() {
     let vault = vault();
-    vault.said(&["key", "create", "pair", "--user", "alice"]);
-    vault.said(&["key", "create", "secret", "--type", "aes", "--user", "alice"]);
-    vault.said(&["key", "create", "a; touch harm", "--user", "alice"]);
-    let shown = |line: &str| words(&at_a_terminal(&vault, line));
+    vault.checked_output(&["key", "create", "pair", "--user", "alice"]);
+    vault.checked_output(&["key", "create", "secret", "--type", "aes", "--user", "alice"]);
+    vault.checked_output(&["key", "create", "a; touch harm", "--user", "alice"]);
+    let shown = |line: &str| combined_output(&run_in_terminal(&vault, line));
     let lines = |said: String| said.lines().map(str::to_owned).collect::<Vec<_>>();
-    let public = lines(shown(&tab("strongroom crypto sign ")));
+    let public = lines(shown(&completion_command("strongroom crypto sign ")));
     assert!(public.contains(&"pair".into()) && !public.contains(&"secret".into()), "{public:?}");
     assert!(!public.iter().any(|name| name.contains([' ', ';']) || name.starts_with('-')), "{public:?}");
-    let own = lines(shown(&format!("{LOGIN} >/dev/null; {}", tab("strongroom key info "))));
+    let own =
+        lines(shown(&format!("{LOGIN_COMMAND} >/dev/null; {}", completion_command("strongroom key info "))));
     assert!(own.contains(&"secret".into()), "{own:?}");
-    let users = lines(shown(&tab("strongroom user lock ")));
+    let users = lines(shown(&completion_command("strongroom user lock ")));
     assert!(["alice", "bob", "user"].iter().all(|name| users.contains(&(*name).into())), "{users:?}");
     // A wrong password in the environment is tried once, and never locks its user.
     let wrong = format!(
         "export STRONGROOM_PIN=bob:wrong\n{}",
-        format!("{}\n", tab("strongroom key info ")).repeat(7)
+        format!("{}\n", completion_command("strongroom key info ")).repeat(7)
     );
     assert!(shown(&wrong).contains("pair"));
     let users = vault.json(&["user", "list"]);

@@ -11,18 +11,18 @@ use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{call, check, fixture};
 
-const LENGTH: usize = 256;
+const MODULUS_BYTES: usize = 256;
 /// The number of ciphertexts in each class, so that no single value dominates the timing.
-const POOL: usize = 64;
+const CIPHERTEXTS_PER_CLASS: usize = 64;
 /// Two classes differ if their t statistic exceeds this.
-const DIFFERENT: f64 = 4.5;
+const T_THRESHOLD: f64 = 4.5;
 /// The fraction of measurements that is kept. The slowest ones in each class are machine noise.
-const KEPT: f64 = 0.9;
+const KEPT_FRACTION: f64 = 0.9;
 
 /// A non-cryptographic xorshift generator.
-struct Chance(u64);
+struct Xorshift(u64);
 
-impl Chance {
+impl Xorshift {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -35,26 +35,26 @@ impl Chance {
 }
 
 /// A valid block with a premaster secret's length: 00 02, bytes other than zero, 00, 48 bytes.
-fn good(chance: &mut Chance) -> Vec<u8> {
-    let mut block: Vec<u8> = (0..LENGTH).map(|_| chance.byte() | 1).collect();
+fn valid_padded_block(rng: &mut Xorshift) -> Vec<u8> {
+    let mut block: Vec<u8> = (0..MODULUS_BYTES).map(|_| rng.byte() | 1).collect();
     block[..2].copy_from_slice(&[0, 2]);
-    block[LENGTH - 49] = 0;
+    block[MODULUS_BYTES - 49] = 0;
     block
 }
 
-type Spoil = fn(&mut Vec<u8>);
+type CorruptFn = fn(&mut Vec<u8>);
 
-const CLASSES: [(&str, Spoil); 9] = [
+const PADDING_CLASSES: [(&str, CorruptFn); 9] = [
     ("good", |_| {}),
     ("good again", |_| {}),
     ("good and a little work", |_| {}),
     ("first byte not 0", |block| block[0] = 1),
     ("type 1", |block| block[1] = 1),
     ("zero in the first eight", |block| block[6] = 0),
-    ("no end", |block| block[LENGTH - 49] = 1),
+    ("no end", |block| block[MODULUS_BYTES - 49] = 1),
     ("empty message", |block| {
-        block[LENGTH - 49] = 1;
-        block[LENGTH - 1] = 0;
+        block[MODULUS_BYTES - 49] = 1;
+        block[MODULUS_BYTES - 1] = 0;
     }),
     ("noise", |block| {
         block.iter_mut().enumerate().for_each(|(place, byte)| *byte ^= (place * 89) as u8 & 0x7f)
@@ -62,10 +62,10 @@ const CLASSES: [(&str, Spoil); 9] = [
 ];
 
 /// The index of the class with an added delay, and that delay in nanoseconds.
-const WORKS: usize = 2;
-const WORK: u64 = 1_500;
+const DELAYED_CLASS: usize = 2;
+const DELAY_NANOS: u64 = 1_500;
 
-fn now() -> u64 {
+fn thread_cpu_nanos() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: writes the structure given.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
@@ -73,9 +73,9 @@ fn now() -> u64 {
 }
 
 /// Returns the mean and the variance of the mean, after discarding the slowest measurements.
-fn measure(times: &mut [u64]) -> (f64, f64) {
+fn trimmed_mean_and_variance(times: &mut [u64]) -> (f64, f64) {
     times.sort_unstable();
-    let kept = &times[..(times.len() as f64 * KEPT) as usize];
+    let kept = &times[..(times.len() as f64 * KEPT_FRACTION) as usize];
     let count = kept.len() as f64;
     let mean = kept.iter().sum::<u64>() as f64 / count;
     let variance = kept.iter().map(|time| (*time as f64 - mean).powi(2)).sum::<f64>() / (count - 1.0);
@@ -84,63 +84,67 @@ fn measure(times: &mut [u64]) -> (f64, f64) {
 
 #[test]
 #[ignore = "minutes: ci/timing"]
-fn padding_of_pkcs1() {
+fn pkcs1_decryption_time_does_not_reveal_padding() {
     let (module, session) = (&fixture().module, fixture().open());
-    let public = [number(CKA_MODULUS_BITS, 8 * LENGTH as CK_ULONG), yes(CKA_ENCRYPT)];
+    let public = [number(CKA_MODULUS_BITS, 8 * MODULUS_BYTES as CK_ULONG), yes(CKA_ENCRYPT)];
     let pair = module
         .generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &[yes(CKA_DECRYPT)])
         .expect("a pair");
     let raw = |block: &[u8]| {
-        let (mut out, mut length) = ([0; LENGTH], LENGTH as CK_ULONG);
+        let (mut out, mut length) = ([0; MODULUS_BYTES], MODULUS_BYTES as CK_ULONG);
         check(call!(module, C_EncryptInit, session, &mut mechanism(CKM_RSA_X_509), pair.public))
             .expect("init");
         let data = block.as_ptr().cast_mut();
-        let done = call!(module, C_Encrypt, session, data, LENGTH as CK_ULONG, out.as_mut_ptr(), &mut length);
+        let done =
+            call!(module, C_Encrypt, session, data, MODULUS_BYTES as CK_ULONG, out.as_mut_ptr(), &mut length);
         check(done).expect("raw encryption");
         out
     };
-    let mut chance = Chance(0x9e37_79b9_7f4a_7c15);
-    let pools: Vec<Vec<[u8; LENGTH]>> = CLASSES
+    let mut rng = Xorshift(0x9e37_79b9_7f4a_7c15);
+    let pools: Vec<Vec<[u8; MODULUS_BYTES]>> = PADDING_CLASSES
         .iter()
-        .map(|(_, spoil)| {
+        .map(|(_, corrupt)| {
             let mut one = || {
-                let mut block = good(&mut chance);
-                spoil(&mut block);
+                let mut block = valid_padded_block(&mut rng);
+                corrupt(&mut block);
                 // Makes the number smaller than the modulus, whose first bit is set.
                 block[0] &= 0x7f;
                 raw(&block)
             };
-            (0..POOL).map(|_| one()).collect()
+            (0..CIPHERTEXTS_PER_CLASS).map(|_| one()).collect()
         })
         .collect();
     let calls: usize =
         std::env::var("STRONGROOM_TIMING_CALLS").map_or(100_000, |text| text.parse().expect("a number"));
-    let mut times = vec![Vec::new(); CLASSES.len()];
+    let mut times = vec![Vec::new(); PADDING_CLASSES.len()];
     let mut decryption = mechanism(CKM_RSA_PKCS);
     for _ in 0..calls {
-        let class = chance.next() as usize % CLASSES.len();
-        let mut sealed = pools[class][chance.next() as usize % POOL];
-        let (mut out, mut length) = ([0; LENGTH], LENGTH as CK_ULONG);
-        let begun = now();
+        let class = rng.next() as usize % PADDING_CLASSES.len();
+        let mut sealed = pools[class][rng.next() as usize % CIPHERTEXTS_PER_CLASS];
+        let (mut out, mut length) = ([0; MODULUS_BYTES], MODULUS_BYTES as CK_ULONG);
+        let begun = thread_cpu_nanos();
         let init = call!(module, C_DecryptInit, session, &mut decryption, pair.private);
-        let (data, size) = (sealed.as_mut_ptr(), LENGTH as CK_ULONG);
+        let (data, size) = (sealed.as_mut_ptr(), MODULUS_BYTES as CK_ULONG);
         let done = call!(module, C_Decrypt, session, data, size, out.as_mut_ptr(), &mut length);
-        let ended = now();
-        while class == WORKS && now() < ended + WORK {}
-        times[class].push(now() - begun);
-        assert_eq!((init, done), (CKR_OK, CKR_OK), "{}: the code tells", CLASSES[class].0);
+        let ended = thread_cpu_nanos();
+        while class == DELAYED_CLASS && thread_cpu_nanos() < ended + DELAY_NANOS {}
+        times[class].push(thread_cpu_nanos() - begun);
+        assert_eq!((init, done), (CKR_OK, CKR_OK), "{}: the code tells", PADDING_CLASSES[class].0);
     }
-    let measured: Vec<(f64, f64)> = times.iter_mut().map(|times| measure(times)).collect();
+    let measured: Vec<(f64, f64)> = times.iter_mut().map(|times| trimmed_mean_and_variance(times)).collect();
     let (mean, variance) = measured[0];
     let t: Vec<f64> =
         measured[1..].iter().map(|(other, its)| (other - mean) / (variance + its).sqrt()).collect();
     println!("{calls} calls, good {:.1} us", mean / 1000.0);
-    for ((name, _), t) in CLASSES[1..].iter().zip(&t) {
+    for ((name, _), t) in PADDING_CLASSES[1..].iter().zip(&t) {
         println!("{name:24} t = {t:6.2}");
     }
-    assert!(t[0].abs() < DIFFERENT, "the control differs from itself: this machine measures nothing now");
-    assert!(t[WORKS - 1] >= DIFFERENT, "this machine does not notice {WORK} ns now");
-    let telling = CLASSES[WORKS + 1..].iter().zip(&t[WORKS..]).filter(|(_, t)| t.abs() >= DIFFERENT);
+    assert!(t[0].abs() < T_THRESHOLD, "the control differs from itself: this machine measures nothing now");
+    assert!(t[DELAYED_CLASS - 1] >= T_THRESHOLD, "this machine does not notice {DELAY_NANOS} ns now");
+    let telling = PADDING_CLASSES[DELAYED_CLASS + 1..]
+        .iter()
+        .zip(&t[DELAYED_CLASS..])
+        .filter(|(_, t)| t.abs() >= T_THRESHOLD);
     let telling: Vec<_> = telling.map(|((name, _), t)| format!("{name}: {t:.2}")).collect();
     assert!(telling.is_empty(), "time tells: {}", telling.join(", "));
 }

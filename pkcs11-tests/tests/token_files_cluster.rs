@@ -5,13 +5,13 @@
 #[path = "cluster/hosts.rs"]
 mod hosts;
 
-use hosts::{A, B, C, Hosts, soon};
+use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::call;
 use std::ptr::null_mut;
 
 #[test]
-fn a_copy_of_the_file_alone_is_whole_after_the_agents_end() {
-    let mut hosts = Hosts::new();
+fn token_file_is_self_contained_after_the_agent_stops() {
+    let mut hosts = TestCluster::new();
     // From here on, only the agents have the files open for long.
     assert_eq!(call!(hosts.module, C_Finalize, null_mut()), 0);
     let names = ["one", "two", "three", "four"];
@@ -20,8 +20,8 @@ fn a_copy_of_the_file_alone_is_whole_after_the_agents_end() {
         hosts.strongroom(A, &make, "");
     }
     for host in [B, C, A] {
-        let lists = |hosts: &Hosts| hosts.strongroom(host, &["key", "list"], "");
-        soon("the last key is there", || lists(&hosts).contains("four").then_some(()));
+        let lists = |hosts: &TestCluster| hosts.strongroom(host, &["key", "list"], "");
+        poll_until_some("the last key is there", || lists(&hosts).contains("four").then_some(()));
         hosts.stop_agent(host);
         let file = hosts.file(host);
         assert!(!file.with_extension("db-wal").exists(), "host {host} has changes outside of the file");

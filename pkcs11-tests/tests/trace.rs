@@ -2,7 +2,7 @@
 //! must record these calls, but no secrets.
 
 use cryptoki_sys::*;
-use pkcs11_tests::forked::Child;
+use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config};
 use std::os::unix::fs::PermissionsExt;
@@ -11,8 +11,8 @@ use std::process::{Command, Output};
 use std::ptr::null_mut;
 
 const KEY: &[u8; 32] = b"\x01key-bytes-that-must-not-be-seen";
-const PLAIN: &[u8] = b"plaintext-that-must-not-be-seen!";
-const OBJECT: &[u8] = b"a-data-object-that-is-nobodys";
+const PLAINTEXT: &[u8] = b"plaintext-that-must-not-be-seen!";
+const DATA_OBJECT_VALUE: &[u8] = b"a-data-object-that-is-nobodys";
 const IV: &[u8; 12] = b"iv-not-shown";
 
 fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
@@ -20,7 +20,7 @@ fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
 }
 
 /// Runs `role_client` in a child process.
-fn role(config: &Path, trace: Option<&Path>) -> Output {
+fn run_traced_client(config: &Path, trace: Option<&Path>) -> Output {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", "role_client", "--ignored", "--nocapture"]).env("STRONGROOM_CONFIG", config);
     command.env_remove("STRONGROOM_TRACE");
@@ -47,15 +47,15 @@ fn role_client() {
     let mut both = [b"user:", PIN].concat();
     let (pin, length) = (both.as_mut_ptr(), both.len() as CK_ULONG);
     assert_eq!(call!(module, C_Login, session, CKU_USER, pin, length), CKR_OK);
-    objects(&module, session);
-    work(&module, session);
-    forks(&module, session);
+    make_object_calls(&module, session);
+    make_crypto_calls(&module, session);
+    make_calls_in_forked_children(&module, session);
     assert_eq!(call!(module, C_GetSessionInfo, 4711, null_mut()), CKR_SESSION_HANDLE_INVALID);
     assert_eq!(call!(module, C_AsyncGetID, 1, null_mut(), null_mut()), CKR_ARGUMENTS_BAD);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }
 
-fn objects(module: &Module, session: CK_SESSION_HANDLE) {
+fn make_object_calls(module: &Module, session: CK_SESSION_HANDLE) {
     let key = [
         number(CKA_CLASS, CKO_SECRET_KEY),
         number(CKA_KEY_TYPE, CKK_AES),
@@ -68,9 +68,10 @@ fn objects(module: &Module, session: CK_SESSION_HANDLE) {
     let key = module.create(session, &key).expect("imported");
     // The owner may read the value in the clear, but the trace must not contain it.
     assert_eq!(module.attribute(session, key, CKA_VALUE).expect("value"), KEY);
-    let object = [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, OBJECT), bytes(CKA_APPLICATION, b"tests")];
+    let object =
+        [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, DATA_OBJECT_VALUE), bytes(CKA_APPLICATION, b"tests")];
     let object = module.create(session, &object).expect("data object");
-    assert_eq!(module.attribute(session, object, CKA_VALUE).expect("value"), OBJECT);
+    assert_eq!(module.attribute(session, object, CKA_VALUE).expect("value"), DATA_OBJECT_VALUE);
     let wrong = [number(CKA_CLASS, CKO_SECRET_KEY), bytes(0x8000_4711, b"x")];
     assert_eq!(module.create(session, &wrong), Err(CKR_ATTRIBUTE_TYPE_INVALID));
     let explicit = [
@@ -88,7 +89,7 @@ fn objects(module: &Module, session: CK_SESSION_HANDLE) {
         pIv: IV.as_ptr().cast_mut(),
         ulIvLen: 12,
         ulIvBits: 96,
-        pAAD: PLAIN.as_ptr().cast_mut(),
+        pAAD: PLAINTEXT.as_ptr().cast_mut(),
         ulAADLen: 5,
         ulTagBits: 128,
     };
@@ -99,7 +100,7 @@ fn objects(module: &Module, session: CK_SESSION_HANDLE) {
     };
     assert_eq!(call!(module, C_EncryptInit, session, &mut gcm, key), CKR_OK);
     let (mut out, mut length) = ([0u8; 64], 0);
-    let (data, size) = (PLAIN.as_ptr().cast_mut(), PLAIN.len() as CK_ULONG);
+    let (data, size) = (PLAINTEXT.as_ptr().cast_mut(), PLAINTEXT.len() as CK_ULONG);
     assert_eq!(call!(module, C_Encrypt, session, data, size, null_mut(), &mut length), CKR_OK);
     length = 3;
     assert_eq!(
@@ -110,7 +111,7 @@ fn objects(module: &Module, session: CK_SESSION_HANDLE) {
     println!("secret {:02x?}", &out[..8]);
 }
 
-fn work(module: &Module, session: CK_SESSION_HANDLE) {
+fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
     let pair = module.ec(session, P256);
     let (mut signature, mut length) = ([0u8; 64], 64);
     let mut pss = CK_RSA_PKCS_PSS_PARAMS { hashAlg: CKM_SHA256, mgf: CKG_MGF1_SHA256, sLen: 20 };
@@ -128,7 +129,7 @@ fn work(module: &Module, session: CK_SESSION_HANDLE) {
         call!(module, C_VerifyRecoverInit, session, &mut mechanism(CKM_RSA_PKCS), pair.public),
         CKR_KEY_TYPE_INCONSISTENT
     );
-    let data = PLAIN.as_ptr().cast_mut();
+    let data = PLAINTEXT.as_ptr().cast_mut();
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA), pair.private), CKR_OK);
     assert_eq!(call!(module, C_Sign, session, data, 32, signature.as_mut_ptr(), &mut length), CKR_OK);
     assert_eq!(call!(module, C_VerifyInit, session, &mut mechanism(CKM_ECDSA), pair.public), CKR_OK);
@@ -149,16 +150,16 @@ fn work(module: &Module, session: CK_SESSION_HANDLE) {
 }
 
 /// Runs `f` in a forked child, where it must return true. Returns the child's process ID.
-fn in_child(work: impl FnOnce() -> bool) -> i32 {
-    let child = Child::start(work);
-    let number = child.number();
-    assert!(child.ends_well());
+fn in_child(f: impl FnOnce() -> bool) -> i32 {
+    let child = ForkedChild::start(f);
+    let number = child.pid();
+    assert!(child.wait_for_success());
     number
 }
 
 /// A forked child's calls are traced too, with its own process ID. Daemons close every descriptor after a fork, so one
 /// of their files may reuse the trace's descriptor number: nothing may be written to it.
-fn forks(module: &Module, session: CK_SESSION_HANDLE) {
+fn make_calls_in_forked_children(module: &Module, session: CK_SESSION_HANDLE) {
     let child = in_child(|| call!(module, C_SessionCancel, session, CKF_DIGEST) == CKR_OK);
     println!("child {child}");
     let daemon = in_child(|| {
@@ -182,8 +183,8 @@ fn contains(text: &[u8], secret: &[u8]) -> bool {
 }
 
 /// Asserts that the text contains no secret, either raw or in hexadecimal.
-fn tells_no_secret(text: &[u8]) {
-    for secret in [SO_PIN, PIN, b"wrong-pin-1", &KEY[1..], &PLAIN[..8], OBJECT, IV] {
+fn assert_no_secrets(text: &[u8]) {
+    for secret in [SO_PIN, PIN, b"wrong-pin-1", &KEY[1..], &PLAINTEXT[..8], DATA_OBJECT_VALUE, IV] {
         let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         let name = String::from_utf8_lossy(secret);
         assert!(!contains(text, secret), "{name} is in the trace");
@@ -202,7 +203,7 @@ fn calls(text: &str) -> Vec<&str> {
         .collect()
 }
 
-const LINES: &[&str] = &[
+const EXPECTED_TRACE_FRAGMENTS: &[&str] = &[
     "C_GetInterface(pInterfaceName=Some(\"PKCS 11\"), pVersion=3.2, ppInterface=*, flags=0x0) = CKR_OK",
     "C_Initialize(pInitArgs=NULL) = CKR_OK",
     "C_InitToken(slotID=0, pPin=*, ulPinLen=*, pLabel=\"test                            \") = CKR_OK",
@@ -235,17 +236,17 @@ const LINES: &[&str] = &[
 ];
 
 #[test]
-fn the_trace_says_what_was_done_and_no_secret() {
+fn trace_records_calls_but_no_secrets() {
     let (folder, config) = cheap_config();
     let trace = folder.path().join("trace");
-    let ran = role(&config, Some(&trace));
+    let ran = run_traced_client(&config, Some(&trace));
     let mode = std::fs::metadata(&trace).expect("the trace").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let text = std::fs::read(&trace).expect("the trace");
-    tells_no_secret(&text);
+    assert_no_secrets(&text);
     let text = String::from_utf8(text).expect("text");
     let calls = calls(&text);
-    for line in LINES {
+    for line in EXPECTED_TRACE_FRAGMENTS {
         assert!(calls.iter().any(|call| call.contains(line)), "not in the trace: {line}\n{text}");
     }
     let said = String::from_utf8_lossy(&ran.stdout).into_owned();
@@ -258,24 +259,24 @@ fn the_trace_says_what_was_done_and_no_secret() {
 }
 
 #[test]
-fn the_configuration_can_ask_and_several_processes_append() {
+fn configured_trace_is_appended_to_by_several_processes() {
     let (folder, config) = cheap_config();
     let text = std::fs::read_to_string(&config).expect("configuration");
     std::fs::write(&config, format!("trace = \"calls\"\n{text}")).expect("configuration");
     let lines = || std::fs::read_to_string(folder.path().join("calls")).expect("the trace").lines().count();
-    role(&config, None);
+    run_traced_client(&config, None);
     let once = lines();
     assert!(once > 30, "{once} lines");
     std::fs::remove_file(folder.path().join("token.db")).expect("a new start");
-    role(&config, None);
+    run_traced_client(&config, None);
     assert_eq!(lines(), 2 * once);
 }
 
 /// If the trace cannot be written, one message says so, and all calls still work.
 #[test]
-fn a_trace_without_a_place_is_said_once() {
+fn unwritable_trace_is_reported_once() {
     let (folder, config) = cheap_config();
-    let ran = role(&config, Some(&folder.path().join("no/such/folder")));
+    let ran = run_traced_client(&config, Some(&folder.path().join("no/such/folder")));
     let words = String::from_utf8_lossy(&ran.stderr);
     assert_eq!(words.matches("strongroom: trace ").count(), 1, "{words}");
 }

@@ -18,17 +18,17 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The directory and exported variables in which one page's commands run.
-struct Page {
+struct PageEnvironment {
     folder: tempfile::TempDir,
     exports: String,
 }
 
-impl Page {
-    fn new() -> Page {
+impl PageEnvironment {
+    fn new() -> PageEnvironment {
         let folder = tempfile::tempdir().expect("temporary folder");
         let config = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
         std::fs::write(folder.path().join("strongroom.toml"), config).expect("configuration");
-        Page { folder, exports: String::new() }
+        PageEnvironment { folder, exports: String::new() }
     }
 
     /// Runs a line, and returns the output of bash and the commands.
@@ -65,36 +65,36 @@ impl Page {
 
 /// Returns the current output of each command of a page. The result is cached, because many pages have the same
 /// commands in several releases.
-fn outputs(parts: &[Part<'_>]) -> Vec<String> {
+fn outputs(parts: &[PagePart<'_>]) -> Vec<String> {
     type Outputs = Arc<OnceLock<Vec<String>>>;
     static BY_COMMANDS: Mutex<BTreeMap<Vec<String>, Outputs>> = Mutex::new(BTreeMap::new());
     let lines: Vec<_> = commands(parts).map(|command| command.joined.clone()).collect();
     let outputs = Arc::clone(BY_COMMANDS.lock().expect("the cache").entry(lines.clone()).or_default());
     let run = || {
-        let mut page = Page::new();
+        let mut page = PageEnvironment::new();
         lines.iter().map(|line| page.run(line)).collect()
     };
     outputs.get_or_init(run).clone()
 }
 
 /// Returns the page with each recorded output replaced by the current one.
-fn replayed(text: &str) -> String {
+fn replay_page(text: &str) -> String {
     let parts = parse(text);
     let mut outputs = outputs(&parts).into_iter();
     let replay = |part| match part {
-        Part::Text(line) => format!("{line}\n"),
-        Part::Command(command) => command.source + &outputs.next().expect("an output for each command"),
+        PagePart::Text(line) => format!("{line}\n"),
+        PagePart::Command(command) => command.source + &outputs.next().expect("an output for each command"),
     };
     parts.into_iter().map(replay).collect()
 }
 
-enum Part<'a> {
+enum PagePart<'a> {
     Text(&'a str),
-    Command(Recorded),
+    Command(RecordedCommand),
 }
 
 /// A command of a page, with the output that the page shows.
-struct Recorded {
+struct RecordedCommand {
     line_number: usize,
     /// The command's lines, as written on the page.
     source: String,
@@ -103,12 +103,12 @@ struct Recorded {
     output: String,
 }
 
-fn parse(text: &str) -> Vec<Part<'_>> {
+fn parse(text: &str) -> Vec<PagePart<'_>> {
     let (mut parts, mut console, mut lines) = (Vec::new(), false, text.lines().zip(1..));
     while let Some((line, line_number)) = lines.next() {
         if line.starts_with("```") || !console {
             console = line == "```console";
-            parts.push(Part::Text(line));
+            parts.push(PagePart::Text(line));
         } else if let Some(command) = line.strip_prefix("$ ") {
             let (mut source, mut joined) = (format!("{line}\n"), command.to_owned());
             while joined.ends_with('\\') {
@@ -116,16 +116,21 @@ fn parse(text: &str) -> Vec<Part<'_>> {
                 source += &format!("{more}\n");
                 joined = format!("{}{more}", joined.trim_end_matches('\\'));
             }
-            parts.push(Part::Command(Recorded { line_number, source, joined, output: String::new() }));
-        } else if let Some(Part::Command(command)) = parts.last_mut() {
+            parts.push(PagePart::Command(RecordedCommand {
+                line_number,
+                source,
+                joined,
+                output: String::new(),
+            }));
+        } else if let Some(PagePart::Command(command)) = parts.last_mut() {
             command.output += &format!("{line}\n");
         }
     }
     parts
 }
 
-fn commands<'a>(parts: &'a [Part<'_>]) -> impl Iterator<Item = &'a Recorded> {
-    parts.iter().filter_map(|part| if let Part::Command(command) = part { Some(command) } else { None })
+fn commands<'a>(parts: &'a [PagePart<'_>]) -> impl Iterator<Item = &'a RecordedCommand> {
+    parts.iter().filter_map(|part| if let PagePart::Command(command) = part { Some(command) } else { None })
 }
 
 fn sorted_entries(folder: &Path) -> Vec<PathBuf> {
@@ -176,13 +181,13 @@ fn redactions() -> Redactions {
 }
 
 #[test]
-fn the_pages_say_what_happens() {
+fn transcripts_match_the_current_output() {
     start_session();
     let assert = Assert::new().action_env("SNAPSHOTS").redact_with(redactions()).normalize_paths(false);
     for path in pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts")) {
         let page = Data::read_from(&path, None);
         let text = page.render().expect("text");
-        let said = replayed(&text);
+        let said = replay_page(&text);
         assert!(text.contains("\n$ strongroom"), "{}: no command", path.display());
         assert.eq(said, page);
     }
@@ -193,7 +198,9 @@ fn differences_of(release: &str, path: &Path, redactions: &Redactions) -> Vec<(S
     let text = std::fs::read_to_string(path).expect("a page");
     let name = path.file_name().expect("a name").display();
     let (parts, mut found) = (parse(&text), Vec::new());
-    for (Recorded { line_number, source, joined, output }, today) in commands(&parts).zip(outputs(&parts)) {
+    for (RecordedCommand { line_number, source, joined, output }, today) in
+        commands(&parts).zip(outputs(&parts))
+    {
         let today = redactions.redact(&today);
         for difference in released_scripts::differences(joined, &redactions.redact(output), &today) {
             let details = format!("{source}--- {release}\n{output}--- today\n{today}");
@@ -219,7 +226,7 @@ fn scripts_of_released_builds_keep_working() {
         threads.into_iter().flat_map(|thread| thread.join().expect("a release's pages")).collect()
     });
     let list = std::fs::read_to_string(folder.join("differences.txt")).expect("the list of differences");
-    let listed = released_scripts::listed(&list);
+    let listed = released_scripts::known_differences(&list);
     let unlisted: Vec<_> = found.iter().filter(|(difference, _)| !listed.contains(*difference)).collect();
     unlisted.iter().for_each(|(difference, details)| println!("{difference}\n{details}"));
     let stale: Vec<_> = listed.iter().filter(|difference| !found.contains_key(*difference)).collect();

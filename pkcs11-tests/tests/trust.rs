@@ -3,7 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, set, template, yes};
-use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, make_user};
+use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, create_crypto_user};
 
 const ISSUER: &[u8] = b"\x30\x0d\x31\x0b\x30\x09\x06\x03\x55\x04\x03\x0c\x02CA";
 const SERIAL: &[u8] = b"\x02\x01\x07";
@@ -15,14 +15,14 @@ macro_rules! trusts {
 trusts! { CKT_TRUST_UNKNOWN CKT_TRUSTED CKT_TRUST_ANCHOR CKT_NOT_TRUSTED CKT_TRUST_MUST_VERIFY_TRUST }
 
 /// Returns the template with which NSS (since 3.114) searches for a certificate's trust object.
-fn sought() -> Vec<Attribute> {
+fn search_template() -> Vec<Attribute> {
     vec![number(CKA_CLASS, CKO_TRUST), bytes(CKA_ISSUER, ISSUER), bytes(CKA_SERIAL_NUMBER, SERIAL)]
 }
 
 /// Returns the template of the trust object that NSS creates for `certutil -t C,,`.
-fn anchor() -> Vec<Attribute> {
+fn trust_anchor_template() -> Vec<Attribute> {
     let mut made = vec![yes(CKA_TOKEN)];
-    made.extend(sought());
+    made.extend(search_template());
     made.extend([
         bytes(CKA_HASH_OF_CERTIFICATE, &[9; 32]),
         number(CKA_NAME_HASH_ALGORITHM, CKM_SHA256),
@@ -45,12 +45,12 @@ fn without(mut base: Vec<Attribute>, kind: CK_ATTRIBUTE_TYPE) -> Vec<Attribute> 
     base
 }
 
-struct At {
+struct TrustSession {
     module: Module,
     session: CK_SESSION_HANDLE,
 }
 
-impl At {
+impl TrustSession {
     fn log_in(&self, user: CK_USER_TYPE, pin: &[u8]) {
         call!(self.module, C_Logout, self.session);
         self.module.login(self.session, user, pin).expect("login");
@@ -60,8 +60,8 @@ impl At {
         self.module.create(self.session, attributes)
     }
 
-    fn found(&self) -> usize {
-        self.module.find(self.session, &sought()).expect("search").len()
+    fn count_trust_objects(&self) -> usize {
+        self.module.find(self.session, &search_template()).expect("search").len()
     }
 
     fn trust(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> CK_TRUST {
@@ -70,19 +70,25 @@ impl At {
     }
 }
 
-fn bad_input(at: &At) {
-    let hashless = without(anchor(), CKA_HASH_OF_CERTIFICATE);
+fn check_invalid_templates(at: &TrustSession) {
+    let hashless = without(trust_anchor_template(), CKA_HASH_OF_CERTIFICATE);
     for (attributes, code) in [
-        (without(anchor(), CKA_ISSUER), CKR_TEMPLATE_INCOMPLETE),
-        (without(anchor(), CKA_SERIAL_NUMBER), CKR_TEMPLATE_INCOMPLETE),
+        (without(trust_anchor_template(), CKA_ISSUER), CKR_TEMPLATE_INCOMPLETE),
+        (without(trust_anchor_template(), CKA_SERIAL_NUMBER), CKR_TEMPLATE_INCOMPLETE),
         (hashless.clone(), CKR_TEMPLATE_INCOMPLETE),
-        (with(anchor(), number(CKA_TRUST_IPSEC_IKE, 5)), CKR_ATTRIBUTE_VALUE_INVALID),
-        (with(anchor(), number(CKA_TRUST_OCSP_SIGNING, CK_ULONG::MAX)), CKR_ATTRIBUTE_VALUE_INVALID),
-        (with(anchor(), bytes(CKA_TRUST_SERVER_AUTH, b"x")), CKR_ATTRIBUTE_VALUE_INVALID),
-        (with(anchor(), bytes(CKA_HASH_OF_CERTIFICATE, &[9; 20])), CKR_ATTRIBUTE_VALUE_INVALID),
-        (with(anchor(), bytes(CKA_VALUE, b"x")), CKR_ATTRIBUTE_TYPE_INVALID),
+        (with(trust_anchor_template(), number(CKA_TRUST_IPSEC_IKE, 5)), CKR_ATTRIBUTE_VALUE_INVALID),
+        (
+            with(trust_anchor_template(), number(CKA_TRUST_OCSP_SIGNING, CK_ULONG::MAX)),
+            CKR_ATTRIBUTE_VALUE_INVALID,
+        ),
+        (with(trust_anchor_template(), bytes(CKA_TRUST_SERVER_AUTH, b"x")), CKR_ATTRIBUTE_VALUE_INVALID),
+        (
+            with(trust_anchor_template(), bytes(CKA_HASH_OF_CERTIFICATE, &[9; 20])),
+            CKR_ATTRIBUTE_VALUE_INVALID,
+        ),
+        (with(trust_anchor_template(), bytes(CKA_VALUE, b"x")), CKR_ATTRIBUTE_TYPE_INVALID),
         // Only an officer can create a public trust object.
-        (with(anchor(), no(CKA_PRIVATE)), CKR_ATTRIBUTE_READ_ONLY),
+        (with(trust_anchor_template(), no(CKA_PRIVATE)), CKR_ATTRIBUTE_READ_ONLY),
     ] {
         assert_eq!(at.make(&attributes), Err(code));
     }
@@ -98,21 +104,21 @@ fn bad_input(at: &At) {
 }
 
 #[test]
-fn trust_is_ones_own_or_the_officers() {
+fn trust_objects_are_private_unless_created_by_an_officer() {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    module.make_token();
-    make_user(&config, "bob", b"bobs-pin");
+    module.create_token();
+    create_crypto_user(&config, "bob", b"bobs-pin");
     let session = module.session(RW).expect("C_OpenSession");
-    let at = At { module, session };
+    let at = TrustSession { module, session };
     let module = &at.module;
-    assert_eq!(at.make(&anchor()), Err(CKR_USER_NOT_LOGGED_IN));
+    assert_eq!(at.make(&trust_anchor_template()), Err(CKR_USER_NOT_LOGGED_IN));
 
     at.log_in(CKU_USER, PIN);
-    bad_input(&at);
-    let own = at.make(&anchor()).expect("as NSS makes it");
-    assert_eq!(module.find(session, &sought()), Ok(vec![own]));
+    check_invalid_templates(&at);
+    let own = at.make(&trust_anchor_template()).expect("as NSS makes it");
+    assert_eq!(module.find(session, &search_template()), Ok(vec![own]));
     assert_eq!(at.trust(own, CKA_TRUST_SERVER_AUTH), CKT_TRUST_ANCHOR);
     assert_eq!(at.trust(own, CKA_TRUST_EMAIL_PROTECTION), CKT_NOT_TRUSTED);
     assert_eq!(at.trust(own, CKA_TRUST_TIME_STAMPING), CKT_TRUST_UNKNOWN, "what nobody said");
@@ -125,7 +131,7 @@ fn trust_is_ones_own_or_the_officers() {
     }
     // A session object may be public, because only this program sees it. It can be copied to the token only as a
     // private one.
-    let here = at.make(&without(anchor(), CKA_TOKEN)).expect("for the session");
+    let here = at.make(&without(trust_anchor_template(), CKA_TOKEN)).expect("for the session");
     assert_eq!(module.attribute(session, here, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     let copied = |attributes: &[Attribute]| {
         let (mut list, mut copy) = (template(attributes), 0);
@@ -141,18 +147,18 @@ fn trust_is_ones_own_or_the_officers() {
     // Other users do not see this trust, and neither does a session without a login. An officer's trust is seen by
     // everybody, and only an officer can change it.
     at.log_in(CKU_USER, b"bob:bobs-pin");
-    assert_eq!(at.found(), 0);
+    assert_eq!(at.count_trust_objects(), 0);
     at.log_in(CKU_SO, SO_PIN);
-    assert_eq!(at.found(), 0);
-    let common = at.make(&anchor()).expect("the officer's");
+    assert_eq!(at.count_trust_objects(), 0);
+    let common = at.make(&trust_anchor_template()).expect("the officer's");
     assert_eq!(module.attribute(session, common, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     at.log_in(CKU_USER, b"bob:bobs-pin");
-    let common = module.find(session, &sought()).expect("search");
+    let common = module.find(session, &search_template()).expect("search");
     assert_eq!(common.len(), 1);
     let raised = set(module, session, common[0], CKA_TRUST_EMAIL_PROTECTION, &CKT_TRUSTED.to_ne_bytes());
     assert_eq!(raised, CKR_ACTION_PROHIBITED);
     check(call!(module, C_Logout, session)).expect("logout");
-    assert_eq!(at.found(), 1, "readable before the login");
+    assert_eq!(at.count_trust_objects(), 1, "readable before the login");
     at.log_in(CKU_USER, PIN);
-    assert_eq!(at.found(), 2);
+    assert_eq!(at.count_trust_objects(), 2);
 }

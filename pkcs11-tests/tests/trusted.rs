@@ -8,12 +8,12 @@ use pkcs11_tests::{Fixture, PIN, SO_PIN, call, fixture, tool_path};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-struct At {
+struct KeySession {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
 }
 
-impl At {
+impl KeySession {
     fn aes(&self, attributes: &[Attribute]) -> CK_OBJECT_HANDLE {
         let all = [&[number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)], attributes].concat();
         self.at.module.generate(self.session, CKM_AES_KEY_GEN, &all).expect("a key")
@@ -38,7 +38,7 @@ impl At {
 
     /// Runs `strongroom key set-attribute KEY --name trusted`. `password` is the name and value of the environment
     /// variable.
-    fn trust(&self, key: &str, value: &str, password: (&str, &[u8])) -> Output {
+    fn set_trusted(&self, key: &str, value: &str, password: (&str, &[u8])) -> Output {
         Command::new(tool_path())
             .args(["key", "set-attribute", key, "--name", "trusted", "--value", value, "--config"])
             .arg(&self.at.config)
@@ -47,34 +47,38 @@ impl At {
             .expect("strongroom")
     }
 
-    fn officer(&self, key: &str, value: &str) -> Output {
-        self.trust(key, value, ("STRONGROOM_OFFICER_PASSWORD", SO_PIN))
+    fn set_trusted_as_officer(&self, key: &str, value: &str) -> Output {
+        self.set_trusted(key, value, ("STRONGROOM_OFFICER_PASSWORD", SO_PIN))
     }
 }
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 #[test]
-fn an_officer_trusts_a_key_that_he_does_not_see() {
-    let at = At { at: fixture(), session: fixture().open() };
+fn officer_can_trust_a_users_key_by_its_id() {
+    let at = KeySession { at: fixture(), session: fixture().open() };
     let (module, session) = (&at.at.module, at.session);
     let wrapping = at.aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP), bytes(CKA_LABEL, b"outwards")]);
     let kept = at.aes(&[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)]);
     assert_eq!(at.wrap(wrapping, kept), CKR_KEY_NOT_WRAPPABLE);
     // The owner cannot mark the key as trusted, not even by posing as the officer. The officer must give the ID of an
     // existing key.
-    let own = at.trust(&at.id(wrapping), "true", ("STRONGROOM_OFFICER_PASSWORD", PIN));
-    assert!(!own.status.success(), "{}", said(&own));
-    let none = at.officer("00000000-0000-4000-8000-000000000000", "true");
-    assert!(!none.status.success() && said(&none).contains("There is no secret key"), "{}", said(&none));
-    let by_label = at.officer("outwards", "true");
-    assert!(!by_label.status.success(), "{}", said(&by_label));
+    let own = at.set_trusted(&at.id(wrapping), "true", ("STRONGROOM_OFFICER_PASSWORD", PIN));
+    assert!(!own.status.success(), "{}", combined_output(&own));
+    let none = at.set_trusted_as_officer("00000000-0000-4000-8000-000000000000", "true");
+    assert!(
+        !none.status.success() && combined_output(&none).contains("There is no secret key"),
+        "{}",
+        combined_output(&none)
+    );
+    let by_label = at.set_trusted_as_officer("outwards", "true");
+    assert!(!by_label.status.success(), "{}", combined_output(&by_label));
     assert!(!at.is_trusted(wrapping));
 
-    let done = at.officer(&at.id(wrapping), "true");
-    assert!(done.status.success(), "{}", said(&done));
+    let done = at.set_trusted_as_officer(&at.id(wrapping), "true");
+    assert!(done.status.success(), "{}", combined_output(&done));
     assert!(at.is_trusted(wrapping), "seen by a program that runs");
     assert_eq!(at.wrap(wrapping, kept), CKR_OK);
     // A trusted key cannot gain usage flags, and stays trusted when its owner changes other attributes.
@@ -83,8 +87,8 @@ fn an_officer_trusts_a_key_that_he_does_not_see() {
     assert_eq!(set(module, session, wrapping, CKA_LABEL, b"renamed"), CKR_OK);
     assert!(at.is_trusted(wrapping));
 
-    let done = at.officer(&at.id(wrapping), "false");
-    assert!(done.status.success(), "{}", said(&done));
+    let done = at.set_trusted_as_officer(&at.id(wrapping), "false");
+    assert!(done.status.success(), "{}", combined_output(&done));
     // A program that uses the key notices it within 50 ms.
     let until = Instant::now() + Duration::from_secs(60);
     while at.wrap(wrapping, kept) == CKR_OK {
@@ -98,8 +102,8 @@ fn an_officer_trusts_a_key_that_he_does_not_see() {
 /// Officers cannot see the key, so they cannot vet it. A key whose value may be known outside the token (imported or
 /// extractable) therefore does not become trusted by its ID.
 #[test]
-fn his_trust_counts_of_keys_that_nobody_knows() {
-    let at = At { at: fixture(), session: fixture().open() };
+fn imported_or_extractable_key_does_not_become_trusted() {
+    let at = KeySession { at: fixture(), session: fixture().open() };
     let known = [
         number(CKA_CLASS, CKO_SECRET_KEY),
         number(CKA_KEY_TYPE, CKK_AES),
@@ -110,14 +114,14 @@ fn his_trust_counts_of_keys_that_nobody_knows() {
     let known = at.at.module.create(at.session, &known).expect("a key from outside");
     let leaves = at.aes(&[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]);
     for key in [known, leaves] {
-        let done = at.officer(&at.id(key), "true");
-        assert!(done.status.success(), "{}", said(&done));
+        let done = at.set_trusted_as_officer(&at.id(key), "true");
+        assert!(done.status.success(), "{}", combined_output(&done));
         assert!(!at.is_trusted(key));
     }
     let pair = at.at.module.ec(at.session, pkcs11_tests::keys::P256);
-    let private = at.officer(&at.id(pair.private), "true");
-    assert!(!private.status.success(), "a session's key is no record: {}", said(&private));
+    let private = at.set_trusted_as_officer(&at.id(pair.private), "true");
+    assert!(!private.status.success(), "a session's key is no record: {}", combined_output(&private));
     let verified =
         Command::new(tool_path()).arg("verify").arg("--config").arg(&at.at.config).output().expect("verify");
-    assert!(verified.status.success(), "{}", said(&verified));
+    assert!(verified.status.success(), "{}", combined_output(&verified));
 }

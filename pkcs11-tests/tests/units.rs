@@ -3,7 +3,7 @@
 
 mod vault;
 
-use pkcs11_tests::network::{address, soon};
+use pkcs11_tests::network::{address, wait_until};
 use pkcs11_tests::{copy_tool, module_path};
 use regex::Regex;
 use std::fs::{self, Permissions};
@@ -14,13 +14,13 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use vault::Vault;
+use vault::CliFixture;
 
 /// Each command that prints a service unit, and the option that makes it do so.
 const SERVICES: [(&str, &str); 3] =
     [("serve", "--print-unit service"), ("agent", "--print-unit"), ("kms serve", "--print-unit")];
 /// A file name with each character that is special to systemd.
-const AWKWARD: &str = "a b%n$HOME\"'\\;";
+const SPECIAL_FILE_NAME: &str = "a b%n$HOME\"'\\;";
 
 fn split(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
@@ -40,7 +40,7 @@ fn exec_start(unit: &str) -> Vec<String> {
 
 /// Builds the unit's command as systemd runs it: in `/`, with only the unit's environment. `runner` is a wrapper
 /// command to prepend.
-fn start(unit: &str, runner: &[&str]) -> Command {
+fn unit_command(unit: &str, runner: &[&str]) -> Command {
     let words: Vec<String> = runner.iter().map(|word| (*word).to_owned()).chain(exec_start(unit)).collect();
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).current_dir("/").env_clear().env("PATH", "/usr/bin:/bin");
@@ -53,16 +53,16 @@ fn is_restarted(unit: &str, code: Option<i32>) -> bool {
     !split(settings(unit, "RestartPreventExitStatus")[0]).contains(&&*code.expect("an exit code").to_string())
 }
 
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn verify(vault: &Vault, units: &[(&str, &str)]) {
+fn verify_with_systemd(vault: &CliFixture, units: &[(&str, &str)]) {
     units.iter().for_each(|(name, text)| vault.write(name, format!("{text}\n")));
     let mut command = Command::new("systemd-analyze");
     command.arg("verify").args(units.iter().map(|(name, _)| vault.path(name)));
@@ -74,12 +74,12 @@ fn verify(vault: &Vault, units: &[(&str, &str)]) {
 /// The options are read from `--help`, so that new ones are covered automatically.
 #[test]
 fn a_unit_keeps_every_option_or_refuses_it_by_name() {
-    let vault = Vault::new();
-    vault.write(AWKWARD, vault.read("strongroom.toml"));
-    let absolute = vault.path(AWKWARD).display().to_string();
+    let vault = CliFixture::new();
+    vault.write(SPECIAL_FILE_NAME, vault.read("strongroom.toml"));
+    let absolute = vault.path(SPECIAL_FILE_NAME).display().to_string();
     let option = Regex::new(r"(?m)^ +(--[a-z-]+)(?: <([^>]+)>)?").expect("a pattern");
     for (command, print) in SERVICES {
-        let help = vault.said(&split(&format!("{command} --help")));
+        let help = vault.checked_output(&split(&format!("{command} --help")));
         let options: Vec<_> = option.captures_iter(&help).collect();
         assert!(options.len() > 10, "{help}");
         for option in options {
@@ -87,11 +87,11 @@ fn a_unit_keeps_every_option_or_refuses_it_by_name() {
             let (given, kept) = match (name, option.get(2).map(|kind| kind.as_str())) {
                 ("--print-unit" | "--json" | "--help", _) => continue,
                 (_, None) => (None, None),
-                (_, Some("FILE" | "PATH")) => (Some(AWKWARD), Some(&*absolute)),
+                (_, Some("FILE" | "PATH")) => (Some(SPECIAL_FILE_NAME), Some(&*absolute)),
                 (_, Some("ADDRESS")) => (Some("localhost:9"), Some("localhost:9")),
                 (_, Some("NUMBER")) => (Some("0"), Some("0")),
                 (_, Some("WHERE")) => (Some("quorum"), Some("quorum")),
-                (_, Some(_)) => (Some(AWKWARD), Some(AWKWARD)),
+                (_, Some(_)) => (Some(SPECIAL_FILE_NAME), Some(SPECIAL_FILE_NAME)),
             };
             let required = match name {
                 "--metrics-from-network" => "--metrics 0.0.0.0:9465",
@@ -101,10 +101,10 @@ fn a_unit_keeps_every_option_or_refuses_it_by_name() {
             let line = format!("{command} {print} {required} {name}");
             let words: Vec<&str> = split(&line).into_iter().chain(given).collect();
             if name.ends_with("-fd") {
-                assert!(vault.refused(2, &words).contains(name), "{line}");
+                assert!(vault.expect_failure(2, &words).contains(name), "{line}");
                 continue;
             }
-            let started = exec_start(&vault.said(&words));
+            let started = exec_start(&vault.checked_output(&words));
             let expected: Vec<&str> = [name].into_iter().chain(kept).collect();
             assert!(started.windows(expected.len()).any(|words| words == expected), "{line}: {started:?}");
         }
@@ -112,111 +112,118 @@ fn a_unit_keeps_every_option_or_refuses_it_by_name() {
 }
 
 #[test]
-fn the_service_listens_where_the_options_said() {
-    let vault = Vault::new();
+fn service_unit_listens_on_the_requested_addresses() {
+    let vault = CliFixture::new();
     let (listen, metrics) = (address(), address());
     let options = ["serve", "--socket", "my 100%/socket", "--listen", &listen, "--metrics", &metrics];
-    let [service, socket] =
-        ["service", "socket"].map(|unit| vault.said(&[&options[..], &["--print-unit", unit]].concat()));
-    verify(&vault, &[("strongroom-serve.service", &service), ("strongroom-serve.socket", &socket)]);
+    let [service, socket] = ["service", "socket"]
+        .map(|unit| vault.checked_output(&[&options[..], &["--print-unit", unit]].concat()));
+    verify_with_systemd(
+        &vault,
+        &[("strongroom-serve.service", &service), ("strongroom-serve.socket", &socket)],
+    );
     assert_eq!(settings(&socket, "ListenStream"), [vault.path("my 100%%/socket").display().to_string()]);
     assert!(settings(&service, "PrivateNetwork").is_empty(), "{service}");
     assert_eq!(settings(&service, "RestrictAddressFamilies"), ["AF_UNIX AF_INET AF_INET6"]);
     assert!(settings(&service, "After").contains(&"network-online.target"), "{service}");
     assert_eq!(settings(&service, "CapabilityBoundingSet"), [""]);
 
-    let _service = Running(start(&service, &[]).spawn().expect("the service"));
-    soon("its socket", || UnixStream::connect(vault.path("my 100%/socket")).is_ok());
-    soon("its ports", || TcpStream::connect(&listen).is_ok() && TcpStream::connect(&metrics).is_ok());
+    let _service = KillOnDrop(unit_command(&service, &[]).spawn().expect("the service"));
+    wait_until("its socket", || UnixStream::connect(vault.path("my 100%/socket")).is_ok());
+    wait_until("its ports", || TcpStream::connect(&listen).is_ok() && TcpStream::connect(&metrics).is_ok());
 }
 
 #[test]
 fn the_kms_proxy_starts_with_the_files_that_the_options_named() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.openssl("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout k.pem -out c.pem");
-    vault.write(AWKWARD, "battery-staple");
+    vault.write(SPECIAL_FILE_NAME, "battery-staple");
     let listen = address();
     let line = format!(
         "kms serve --print-unit --address {listen} --certificate c.pem --private-key k.pem --user alice"
     );
-    let unit = vault.said(&[&split(&line)[..], &["--password-file", AWKWARD]].concat());
-    let agent = vault.said(&split("agent --print-unit --standby --metrics localhost:999"));
-    verify(&vault, &[("strongroom-kms.service", &unit), ("strongroom-agent.service", &agent)]);
-    let proxy = Running(start(&unit, &[]).spawn().expect("the proxy"));
-    soon("its port", || TcpStream::connect(&listen).is_ok());
+    let unit = vault.checked_output(&[&split(&line)[..], &["--password-file", SPECIAL_FILE_NAME]].concat());
+    let agent = vault.checked_output(&split("agent --print-unit --standby --metrics localhost:999"));
+    verify_with_systemd(&vault, &[("strongroom-kms.service", &unit), ("strongroom-agent.service", &agent)]);
+    let proxy = KillOnDrop(unit_command(&unit, &[]).spawn().expect("the proxy"));
+    wait_until("its port", || TcpStream::connect(&listen).is_ok());
     drop(proxy);
 
-    vault.write(AWKWARD, "not the password");
-    assert!(!is_restarted(&unit, start(&unit, &[]).output().expect("the proxy").status.code()));
+    vault.write(SPECIAL_FILE_NAME, "not the password");
+    assert!(!is_restarted(&unit, unit_command(&unit, &[]).output().expect("the proxy").status.code()));
 }
 
 #[test]
 fn the_sandbox_allows_what_the_options_and_the_configuration_need() {
-    let vault = Vault::new();
-    let plain = vault.said(&split("serve --print-unit service"));
+    let vault = CliFixture::new();
+    let plain = vault.checked_output(&split("serve --print-unit service"));
     assert!(plain.contains("\nPrivateNetwork=yes\n") && !plain.contains("network-online"), "{plain}");
     for line in ["serve --print-unit service --listen [::]:443", "agent --print-unit --metrics localhost:80"]
     {
-        assert_eq!(settings(&vault.said(&split(line)), "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
+        assert_eq!(
+            settings(&vault.checked_output(&split(line)), "AmbientCapabilities"),
+            ["CAP_NET_BIND_SERVICE"]
+        );
     }
-    let unit =
-        vault.said(&split("kms serve --print-unit --certificate /var/tmp/c.pem --private-key /home/a/k.pem"));
+    let unit = vault.checked_output(&split(
+        "kms serve --print-unit --certificate /var/tmp/c.pem --private-key /home/a/k.pem",
+    ));
     assert!(!unit.contains("PrivateTmp=") && !unit.contains("ProtectHome="), "{unit}");
 
     vault.configure("seal.credential = \"seal\"");
     for (command, print) in SERVICES {
-        let unit = vault.said(&split(&format!("{command} {print}")));
+        let unit = vault.checked_output(&split(&format!("{command} {print}")));
         assert_eq!(settings(&unit, "LoadCredentialEncrypted"), ["seal"]);
         let open = format!("{command} {print} --metrics 0.0.0.0:9465");
-        assert!(vault.refused(2, &split(&open)).contains("--metrics-from-network"));
+        assert!(vault.expect_failure(2, &split(&open)).contains("--metrics-from-network"));
     }
     let long = format!("serve --print-unit socket --socket {}", "s".repeat(107));
-    assert!(vault.refused(1, &split(&long)).contains("107 bytes"));
+    assert!(vault.expect_failure(1, &split(&long)).contains("107 bytes"));
 }
 
 #[test]
 fn the_backup_timer_keeps_the_global_options_but_no_password() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     vault.write("password", "correct-horse");
-    let key = vault.said(&split("backup recovery-key generate --out recovery.key"));
+    let key = vault.checked_output(&split("backup recovery-key generate --out recovery.key"));
     let schedule =
         format!("backup schedule --systemd . --recipient {}", key.lines().next().expect("the key"));
-    vault.said(&split(&schedule));
-    vault.said(&split(&format!("{schedule} --durability local --officer-password-file password")));
+    vault.checked_output(&split(&schedule));
+    vault.checked_output(&split(&format!("{schedule} --durability local --officer-password-file password")));
     let [unit, timer] = ["service", "timer"]
         .map(|kind| fs::read_to_string(vault.path(&format!("strongroom-backup.{kind}"))).expect("a unit"));
     assert!(unit.contains(" --durability local ") && !unit.contains("password"), "{unit}");
-    verify(&vault, &[("strongroom-backup.service", &unit), ("strongroom-backup.timer", &timer)]);
-    assert!(start(&unit, &[]).status().expect("the backup").success());
+    verify_with_systemd(&vault, &[("strongroom-backup.service", &unit), ("strongroom-backup.timer", &timer)]);
+    assert!(unit_command(&unit, &[]).status().expect("the backup").success());
 }
 
 #[test]
 fn a_wrong_configuration_is_not_retried_and_a_missing_account_is() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     for (command, print) in SERVICES {
         vault.configure("");
-        let unit = vault.said(&split(&format!("{command} {print}")));
+        let unit = vault.checked_output(&split(&format!("{command} {print}")));
         for wrong in ["[[slot]]\nservice = \"unix:socket\"", "colour = 1"] {
             vault.write("strongroom.toml", wrong);
-            let code = start(&unit, &[]).output().expect("the service").status.code();
+            let code = unit_command(&unit, &[]).output().expect("the service").status.code();
             assert!(!is_restarted(&unit, code), "{command}: {wrong}");
         }
         // Outside a unit, the exit code is the normal 1.
-        vault.refused(1, &split(command));
+        vault.expect_failure(1, &split(command));
     }
     vault.configure("");
-    let unit = vault.said(&split("serve --print-unit service"));
+    let unit = vault.checked_output(&split("serve --print-unit service"));
     vault.write(
         "strongroom.toml",
         "[[slot]]\npath = \"token.db\"\n[[service.client]]\naccount = \"not-yet\"\n",
     );
-    assert!(is_restarted(&unit, start(&unit, &[]).output().expect("the service").status.code()));
+    assert!(is_restarted(&unit, unit_command(&unit, &[]).output().expect("the service").status.code()));
 }
 
 #[test]
-fn a_service_that_cannot_start_leaves_no_program_waiting() {
-    let vault = Vault::new();
-    let unit = vault.said(&split("serve --print-unit service"));
+fn failed_socket_activation_does_not_hang_clients() {
+    let vault = CliFixture::new();
+    let unit = vault.checked_output(&split("serve --print-unit service"));
     vault.write("strongroom.toml", "colour = 1");
     vault.write("client.toml", "[[slot]]\nservice = \"unix:socket\"\n");
     // Like systemd, this keeps the socket open after the service has ended.
@@ -224,7 +231,8 @@ fn a_service_that_cannot_start_leaves_no_program_waiting() {
     let activate = ["sh", "-c", r#"LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3<&0 </dev/null"#, "sh"];
     let run = || {
         let inherited = std::os::fd::OwnedFd::from(socket.try_clone().expect("a copy"));
-        let code = start(&unit, &activate).stdin(inherited).output().expect("the service").status.code();
+        let code =
+            unit_command(&unit, &activate).stdin(inherited).output().expect("the service").status.code();
         assert!(!is_restarted(&unit, code));
     };
     let mut waiting = UnixStream::connect(vault.path("socket")).expect("a connection");
@@ -235,7 +243,7 @@ fn a_service_that_cannot_start_leaves_no_program_waiting() {
     // Each connection starts the service again, and the library must give up instead of reconnecting for ever.
     let mut tool = Command::new("pkcs11-tool");
     tool.arg("--module").arg(module_path()).arg("-L").env("STRONGROOM_CONFIG", vault.path("client.toml"));
-    let mut tool = Running(tool.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("pkcs11-tool"));
+    let mut tool = KillOnDrop(tool.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("pkcs11-tool"));
     let has_ended = (0..20).any(|_| {
         run();
         tool.0.try_wait().expect("its status").is_some()
@@ -248,7 +256,7 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     fs::set_permissions(vault.folder(), Permissions::from_mode(0o755)).expect("a mode");
     copy_tool(&vault.path("strongroom"));
     fs::create_dir(vault.path("closed")).expect("a folder");
@@ -273,8 +281,8 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
 }
 
 #[test]
-fn localhost_is_an_address_and_other_names_get_an_example() {
-    let vault = Vault::new();
+fn listen_address_accepts_localhost_but_no_other_host_name() {
+    let vault = CliFixture::new();
     for (table, setting) in
         [("service", "listen"), ("service", "metrics"), ("kms", "address"), ("kms", "metrics")]
     {
@@ -285,11 +293,11 @@ fn localhost_is_an_address_and_other_names_get_an_example() {
             );
         };
         configure("hsm-a:1234");
-        assert!(vault.refused(1, &["status"]).contains("0.0.0.0:1234"), "{setting}");
+        assert!(vault.expect_failure(1, &["status"]).contains("0.0.0.0:1234"), "{setting}");
         configure("localhost:1234");
-        vault.said(&["status"]);
+        vault.checked_output(&["status"]);
     }
     for line in ["serve --listen 1234", "agent --metrics :1234", "kms serve --address hsm-a:1234"] {
-        assert!(vault.refused(2, &split(line)).contains("127.0.0.1:1234"), "{line}");
+        assert!(vault.expect_failure(2, &split(line)).contains("127.0.0.1:1234"), "{line}");
     }
 }

@@ -5,7 +5,9 @@ use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, SUSPENDED, bytes, no, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{Fixture, Module, PIN, RW, call, check, loosened as fixture, make_user, tool_path};
+use pkcs11_tests::{
+    Fixture, Module, PIN, RW, call, check, create_crypto_user, relaxed_fixture as fixture, tool_path,
+};
 use std::process::Command;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
@@ -13,10 +15,10 @@ use std::time::{Duration, Instant};
 const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 const BOB: &[u8] = b"bob:bob-9876";
-const NO: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
+const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
 /// The keys under test, and a helper key that wraps them and is wrapped by them.
-struct Keys {
+struct TestKeys {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
     secret: CK_OBJECT_HANDLE,
@@ -26,11 +28,11 @@ struct Keys {
     wrapped: Vec<u8>,
 }
 
-type Begin = unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV;
+type InitFn = unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV;
 
-impl Keys {
+impl TestKeys {
     /// Generates keys with all usage flags. The tests then set attributes on all of them.
-    fn new() -> Keys {
+    fn new() -> TestKeys {
         let (at, session) = (fixture(), fixture().open());
         let all =
             [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_EXTRACTABLE].map(yes);
@@ -39,8 +41,8 @@ impl Keys {
         let pair =
             at.module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &[yes(CKA_TOKEN)]).expect("pair");
         let secret = at.module.generate(session, CKM_AES_KEY_GEN, &secret).expect("AES");
-        let other = at.module.aes_of_all_uses(session);
-        let mut keys = Keys {
+        let other = at.module.aes_with_all_usages(session);
+        let mut keys = TestKeys {
             at,
             session,
             secret,
@@ -101,7 +103,7 @@ impl Keys {
     }
 
     /// Calls a `C_…Init` function and returns its code. Cancels the operation if it started.
-    fn begin(&self, begin: Option<Begin>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
+    fn begin(&self, begin: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
         let begin = begin.expect("function");
         // SAFETY: the function is the module's.
         let code = unsafe { begin(self.session, &mut mechanism(kind), key) };
@@ -122,7 +124,7 @@ impl Keys {
 
     /// Tries every operation. Returns its name, whether it only processes previously protected data, and its return
     /// code.
-    fn uses(&self) -> Vec<(&'static str, bool, CK_RV)> {
+    fn try_all_operations(&self) -> Vec<(&'static str, bool, CK_RV)> {
         // SAFETY: the table is the module's.
         let list = unsafe { &*self.at.module.list };
         let code = |wrapped: Result<Vec<u8>, CK_RV>| wrapped.err().unwrap_or(CKR_OK);
@@ -142,17 +144,17 @@ impl Keys {
 
     /// Checks the return codes of operations that protect new data, and of those that process existing data. Runs
     /// twice, to cover the module's cached key as well.
-    fn assert_uses(&self, when: &str, new_work: CK_RV, reading: CK_RV) {
+    fn assert_uses(&self, when: &str, protect_code: CK_RV, process_code: CK_RV) {
         for _ in 0..2 {
-            for (name, reads, code) in self.uses() {
-                assert_eq!(code, if reads { reading } else { new_work }, "{when}: {name}");
+            for (name, reads, code) in self.try_all_operations() {
+                assert_eq!(code, if reads { process_code } else { protect_code }, "{when}: {name}");
             }
         }
     }
 }
 
 /// Returns the date `days` days from today, as YYYYMMDD.
-fn day(days: i32) -> Vec<u8> {
+fn date_from_today(days: i32) -> Vec<u8> {
     let wanted = format!("{days} days");
     let output = Command::new("date").args(["-u", "+%Y%m%d", "-d", &wanted]).output().expect("date");
     assert!(output.status.success());
@@ -160,33 +162,33 @@ fn day(days: i32) -> Vec<u8> {
 }
 
 #[test]
-fn dates_are_kept() {
+fn start_and_end_dates_are_enforced() {
     for audited in [false, true] {
-        let keys = Keys::new();
+        let keys = TestKeys::new();
         if audited {
             keys.set(&[yes(AUDIT_USE)]);
         }
         let dates =
             |start: &[u8], end: &[u8]| keys.set(&[bytes(CKA_START_DATE, start), bytes(CKA_END_DATE, end)]);
         keys.assert_uses("no dates", CKR_OK, CKR_OK);
-        dates(&day(-2), &day(2));
+        dates(&date_from_today(-2), &date_from_today(2));
         keys.assert_uses("between", CKR_OK, CKR_OK);
-        dates(&day(2), &day(3));
-        keys.assert_uses("before", NO, NO);
-        dates(&day(-3), &day(-2));
-        keys.assert_uses("after", NO, CKR_OK);
+        dates(&date_from_today(2), &date_from_today(3));
+        keys.assert_uses("before", NOT_PERMITTED, NOT_PERMITTED);
+        dates(&date_from_today(-3), &date_from_today(-2));
+        keys.assert_uses("after", NOT_PERMITTED, CKR_OK);
         // The key may still leave the token, because wrapping a key does not count as its use.
         assert!(keys.wrap(keys.other, keys.secret).is_ok());
-        dates(b"", &day(-2));
-        keys.assert_uses("after, without a start", NO, CKR_OK);
+        dates(b"", &date_from_today(-2));
+        keys.assert_uses("after, without a start", NOT_PERMITTED, CKR_OK);
         dates(b"", b"");
         keys.assert_uses("no dates again", CKR_OK, CKR_OK);
     }
 }
 
 #[test]
-fn dates_that_are_none_are_refused() {
-    let keys = Keys::new();
+fn invalid_dates_are_rejected() {
+    let keys = TestKeys::new();
     let module = &keys.at.module;
     let aes = |more: &[Attribute]| {
         module.generate(keys.session, CKM_AES_KEY_GEN, &[&[number(CKA_VALUE_LEN, 16)], more].concat()).err()
@@ -204,13 +206,13 @@ fn dates_that_are_none_are_refused() {
 }
 
 #[test]
-fn a_suspended_key_has_no_use() {
-    let keys = Keys::new();
+fn suspended_key_cannot_be_used() {
+    let keys = TestKeys::new();
     let module = &keys.at.module;
     keys.assert_uses("at first", CKR_OK, CKR_OK);
     keys.set(&[yes(SUSPENDED)]);
-    keys.assert_uses("suspended", NO, NO);
-    assert_eq!(keys.wrap(keys.other, keys.secret), Err(NO), "it does not leave the token");
+    keys.assert_uses("suspended", NOT_PERMITTED, NOT_PERMITTED);
+    assert_eq!(keys.wrap(keys.other, keys.secret), Err(NOT_PERMITTED), "it does not leave the token");
     assert_eq!(module.attribute(keys.session, keys.secret, SUSPENDED), Ok(vec![1]));
     assert!(module.find(keys.session, &[yes(SUSPENDED)]).expect("find").contains(&keys.secret));
     keys.set(&[no(SUSPENDED)]);
@@ -226,7 +228,7 @@ fn role_bob() {
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, BOB).expect("bob");
-    role::play(|label, milliseconds| {
+    role::serve_requests(|label, milliseconds| {
         let wanted = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)];
         let key = module.find(session, &wanted).expect("find")[0];
         let (begun, most) = (Instant::now(), Duration::from_millis(milliseconds.parse().expect("number")));
@@ -252,9 +254,9 @@ fn role_bob() {
 /// The command suspends a key while another user's process signs with it. The signing ends, and works again after the
 /// key is resumed.
 #[test]
-fn suspended_by_the_command_everywhere() {
+fn suspension_by_cli_takes_effect_in_other_processes() {
     let at = fixture();
-    make_user(&at.config, "bob", b"bob-9876");
+    create_crypto_user(&at.config, "bob", b"bob-9876");
     let session = at.open();
     let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"shared"), bytes(SHARED_WITH, b"bob")];
     let public = [yes(CKA_TOKEN), bytes(CKA_EC_PARAMS, P256)];
@@ -266,18 +268,18 @@ fn suspended_by_the_command_everywhere() {
         command.output().expect("strongroom")
     };
     let mut bob = Role::start(&at.config, "role_bob");
-    assert_eq!(bob.number("shared 0"), CKR_OK);
-    bob.begin("shared 60000");
+    assert_eq!(bob.request_number("shared 0"), CKR_OK);
+    bob.send("shared 60000");
     std::thread::sleep(Duration::from_millis(200));
     assert!(!strongroom(&["key", "suspend", "shared"], BOB).status.success(), "a sharer does not");
     let suspended = strongroom(&["key", "suspend", "shared"], PIN);
     assert!(suspended.status.success(), "{}", String::from_utf8_lossy(&suspended.stderr));
     // The key is suspended while bob's process is signing. Otherwise the process would sign until its time is up, and
     // reply `CKR_OK`.
-    assert_eq!(bob.number("shared 0"), NO);
-    assert_eq!(bob.answer(), NO.to_string());
+    assert_eq!(bob.request_number("shared 0"), NOT_PERMITTED);
+    assert_eq!(bob.read_response(), NOT_PERMITTED.to_string());
     assert!(strongroom(&["key", "resume", "shared"], PIN).status.success());
     std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(bob.number("shared 0"), CKR_OK);
-    bob.end();
+    assert_eq!(bob.request_number("shared 0"), CKR_OK);
+    bob.finish();
 }

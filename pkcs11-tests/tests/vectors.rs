@@ -28,20 +28,20 @@ mod wycheproof {
     pub mod signatures;
 }
 
-use crate::wycheproof::sample::Count;
+use crate::wycheproof::sample::VectorCounts;
 use crate::wycheproof::{ciphers, secrets, signatures};
 use cryptoki_sys::*;
 use nist::file::Vector;
 use nist::{asymmetric, derivation, digests, ike, symmetric, tls12};
-use pkcs11_tests::{call, loosened as fixture};
+use pkcs11_tests::{call, relaxed_fixture as fixture};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
 /// Runs one vector. Returns false if the module does not support what the vector tests.
-type Run = fn(&Vector) -> bool;
+type VectorRunner = fn(&Vector) -> bool;
 
-fn runner(folder: &str, file: &str) -> Run {
+fn runner(folder: &str, file: &str) -> VectorRunner {
     match (folder, file) {
         ("ECB" | "CBC", _) => symmetric::block,
         ("CFB", name) if name.starts_with("CFB128") => symmetric::cfb128,
@@ -72,8 +72,8 @@ fn runner(folder: &str, file: &str) -> Run {
         ("KBKDF", _) => derivation::chained,
         ("TLS12", "tls.fax") => tls12::keys,
         ("TLS12", _) => tls12::extended_master_secret,
-        ("IKE", "ikev2.fax") => ike::version_2,
-        ("IKE", _) => ike::version_1,
+        ("IKE", "ikev2.fax") => ike::ikev2,
+        ("IKE", _) => ike::ikev1,
         _ => panic!("nobody knows how to run {folder}/{file}"),
     }
 }
@@ -85,7 +85,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn every_file_holds() {
+fn run_all_vector_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors/nist");
     // For each directory: (vectors that passed, negative vectors among them).
     let mut counts: BTreeMap<String, (usize, usize)> = BTreeMap::new();
@@ -102,13 +102,13 @@ fn every_file_holds() {
                 if run(&vector) {
                     let count = counts.get_mut(&name).expect("just made");
                     count.0 += 1;
-                    count.1 += usize::from(vector.refused);
+                    count.1 += usize::from(vector.must_fail);
                 }
             }
             assert!(counts[&name].0 > before, "{}: no vector was run", path.display());
         }
     }
-    let least = [
+    let minimum = [
         ("3DES", 20, 0),
         ("CBC", 300, 0),
         ("CFB", 130, 0),
@@ -135,32 +135,32 @@ fn every_file_holds() {
         ("blake2", 36, 0),
         ("keywrap", 250, 100),
     ];
-    assert_eq!(counts.keys().map(String::as_str).collect::<Vec<_>>(), least.map(|(name, ..)| name));
-    for (name, all, refused) in least {
+    assert_eq!(counts.keys().map(String::as_str).collect::<Vec<_>>(), minimum.map(|(name, ..)| name));
+    for (name, all, refused) in minimum {
         let count = counts[name];
         assert!(count.0 >= all && count.1 >= refused, "{name}: {count:?}");
     }
 }
 
-type Walk = fn(&mut Count);
+type SetRunner = fn(&mut VectorCounts);
 
 /// The vector sets of Project Wycheproof and NIST's ACVP: name, runner, minimum number of vectors, and minimum number
 /// of negative vectors.
-const WALKS: [(&str, Walk, usize, usize); 20] = [
+const VECTOR_SETS: [(&str, SetRunner, usize, usize); 20] = [
     ("ML-DSA of ACVP", acvp::signatures::ml_dsa, 70, 40),
     ("SLH-DSA of ACVP", acvp::signatures::slh_dsa, 40, 20),
-    ("HSS", published::others::hss, 6, 4),
-    ("Diffie-Hellman", published::others::dh, 2, 0),
+    ("HSS", published::others::run_hss_vectors, 6, 4),
+    ("Diffie-Hellman", published::others::run_dh_vectors, 2, 0),
     ("ECDSA", signatures::ecdsa, 100, 50),
     ("EdDSA", signatures::eddsa, 8, 4),
     ("RSA PKCS#1", signatures::rsa_pkcs1, 50, 20),
     ("RSA-PSS", signatures::rsa_pss, 50, 20),
     ("ML-DSA", signatures::ml_dsa, 10, 5),
-    ("AEAD", ciphers::authenticated, 15, 8),
-    ("ciphers", ciphers::unauthenticated, 3, 2),
-    ("key wrap", ciphers::key_wrap, 15, 8),
-    ("MAC", ciphers::macs, 50, 10),
-    ("GMAC", ciphers::gmac, 3, 1),
+    ("AEAD", ciphers::run_aead_vectors, 15, 8),
+    ("ciphers", ciphers::run_cipher_vectors, 3, 2),
+    ("key wrap", ciphers::run_key_wrap_vectors, 15, 8),
+    ("MAC", ciphers::run_mac_vectors, 50, 10),
+    ("GMAC", ciphers::run_gmac_vectors, 3, 1),
     ("ECDH", secrets::ecdh, 20, 5),
     ("XDH", secrets::xdh, 5, 0),
     ("HKDF", secrets::hkdf, 20, 5),
@@ -169,15 +169,15 @@ const WALKS: [(&str, Walk, usize, usize); 20] = [
     ("RSA-OAEP", secrets::rsa_oaep, 50, 20),
 ];
 
-fn every_set_holds() {
-    for (name, walk, least, refused) in WALKS {
-        let mut count = Count::default();
+fn run_all_vector_sets() {
+    for (name, walk, minimum, refused) in VECTOR_SETS {
+        let mut count = VectorCounts::default();
         let begun = std::time::Instant::now();
         walk(&mut count);
         println!("{name}: {} vectors, {} to refuse, {:.1?}", count.0, count.1, begun.elapsed());
-        assert!(count.0 >= least && count.1 >= refused, "{name}: {}, {}", count.0, count.1);
+        assert!(count.0 >= minimum && count.1 >= refused, "{name}: {}, {}", count.0, count.1);
     }
-    let mut count = Count::default();
+    let mut count = VectorCounts::default();
     secrets::rsa_pkcs1(&mut count);
     assert!(count.0 > 20, "{}", count.0);
 }
@@ -208,16 +208,16 @@ const WITHOUT: &[(&str, &[CK_MECHANISM_TYPE])] = &[
 ];
 
 #[test]
-fn every_vector_holds_and_no_mechanism_is_without() {
+fn all_vectors_pass_and_cover_every_mechanism() {
     std::thread::scope(|scope| {
-        scope.spawn(every_file_holds);
-        scope.spawn(every_set_holds);
+        scope.spawn(run_all_vector_files);
+        scope.spawn(run_all_vector_sets);
     });
     let (module, mut count) = (&fixture().module, 0);
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
-    let passed = published::calls::passed();
+    let passed = published::calls::passed_mechanisms();
     let excused = |kind| WITHOUT.iter().any(|(_, kinds)| kinds.contains(&kind));
     let mut missing = Vec::new();
     for kind in kinds {

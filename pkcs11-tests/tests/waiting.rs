@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// Whether this thread sleeps, according to the kernel.
-fn sleeps(thread: libc::pid_t) -> bool {
+fn is_sleeping(thread: libc::pid_t) -> bool {
     let state = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).expect("a living thread");
     state.rsplit(") ").next().is_some_and(|rest| rest.starts_with('S'))
 }
@@ -31,7 +31,7 @@ fn blocking_wait_for_slot_event_freed_by_finalize() {
     }
     let limit = Instant::now() + Duration::from_secs(60);
     for thread in threads.iter().take(WAITERS) {
-        while !sleeps(thread) {
+        while !is_sleeping(thread) {
             assert!(Instant::now() < limit, "a waiter never waits");
             std::thread::yield_now();
         }

@@ -3,26 +3,26 @@
 //! The nesting depth of a value is determined by its type, never by the message, so no message can overflow the stack.
 //! serde is not used because it would read a value tagged with a `kind` to any depth.
 
-use crate::RoomFor;
+use crate::AllocationCheck;
 use crate::error::{Error, Result as Answer};
 use minicbor::{Decoder, Encoder};
 use std::cell::Cell;
 
 /// The reason why a message cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Fault {
-    Nonsense,
+pub enum DecodeError {
+    Malformed,
     /// The message has a name that only the peer knows, because the peer is newer.
     Unknown(String),
     /// There is not enough memory to decode it.
     TooLarge,
 }
 
-pub type Read<T> = Result<T, Fault>;
+pub type DecodeResult<T> = Result<T, DecodeError>;
 
-impl From<minicbor::decode::Error> for Fault {
-    fn from(_: minicbor::decode::Error) -> Fault {
-        Fault::Nonsense
+impl From<minicbor::decode::Error> for DecodeError {
+    fn from(_: minicbor::decode::Error) -> DecodeError {
+        DecodeError::Malformed
     }
 }
 
@@ -30,7 +30,7 @@ impl From<minicbor::decode::Error> for Fault {
 pub trait Field {
     fn write(&self, to: &mut Writer);
 
-    fn read(from: &mut Reader<'_>) -> Read<Self>
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self>
     where
         Self: Sized;
 
@@ -53,7 +53,7 @@ macro_rules! put {
 
 impl Writer {
     /// Creates a writer that appends to `start`, such as a frame header.
-    pub fn after(start: Vec<u8>) -> Writer {
+    pub fn with_prefix(start: Vec<u8>) -> Writer {
         Writer(Encoder::new(start))
     }
 
@@ -79,15 +79,15 @@ impl Writer {
 }
 
 /// Resource limits for decoding one message.
-pub struct Limits {
+pub struct DecodeLimits {
     /// The remaining number of list items and fields. An item takes more memory than its encoding does.
     items: Cell<usize>,
-    room_for: RoomFor,
+    room_for: AllocationCheck,
 }
 
-impl Limits {
-    pub fn new(items: usize, room_for: RoomFor) -> Limits {
-        Limits { items: Cell::new(items), room_for }
+impl DecodeLimits {
+    pub fn new(items: usize, room_for: AllocationCheck) -> DecodeLimits {
+        DecodeLimits { items: Cell::new(items), room_for }
     }
 }
 
@@ -95,77 +95,82 @@ impl Limits {
 #[derive(Clone)]
 pub struct Reader<'a> {
     decoder: Decoder<'a>,
-    limits: &'a Limits,
+    limits: &'a DecodeLimits,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(message: &'a [u8], limits: &'a Limits) -> Reader<'a> {
+    pub fn new(message: &'a [u8], limits: &'a DecodeLimits) -> Reader<'a> {
         Reader { decoder: Decoder::new(message), limits }
     }
 
-    pub fn text(&mut self) -> Read<&'a str> {
+    pub fn text(&mut self) -> DecodeResult<&'a str> {
         Ok(self.decoder.str()?)
     }
 
-    pub fn bytes(&mut self) -> Read<&'a [u8]> {
+    pub fn bytes(&mut self) -> DecodeResult<&'a [u8]> {
         let bytes = self.decoder.bytes()?;
-        (self.limits.room_for)(bytes.len()).map_err(|_| Fault::TooLarge)?;
+        (self.limits.room_for)(bytes.len()).map_err(|_| DecodeError::TooLarge)?;
         Ok(bytes)
     }
 
     /// Checks the length of a list or a map, and charges it against the item limit.
-    fn items(&self, count: Option<u64>) -> Read<usize> {
-        let count = count.and_then(|count| usize::try_from(count).ok()).ok_or(Fault::Nonsense)?;
-        self.limits.items.set(self.limits.items.get().checked_sub(count).ok_or(Fault::Nonsense)?);
+    fn items(&self, count: Option<u64>) -> DecodeResult<usize> {
+        let count = count.and_then(|count| usize::try_from(count).ok()).ok_or(DecodeError::Malformed)?;
+        self.limits.items.set(self.limits.items.get().checked_sub(count).ok_or(DecodeError::Malformed)?);
         Ok(count)
     }
 
     /// Reads a map with exactly one field, and returns the field's name. Its value comes next.
-    pub fn only_field(&mut self) -> Read<&'a str> {
+    pub fn only_field(&mut self) -> DecodeResult<&'a str> {
         if self.decoder.map()? != Some(1) {
-            return Err(Fault::Nonsense);
+            return Err(DecodeError::Malformed);
         }
         self.text()
     }
 
     /// Fails if there are trailing bytes.
-    pub fn end(&self) -> Read<()> {
-        if self.decoder.position() == self.decoder.input().len() { Ok(()) } else { Err(Fault::Nonsense) }
+    pub fn end(&self) -> DecodeResult<()> {
+        if self.decoder.position() == self.decoder.input().len() {
+            Ok(())
+        } else {
+            Err(DecodeError::Malformed)
+        }
     }
 }
 
 /// The named fields of a map, which can be decoded in any order.
 pub struct Fields<'a> {
     fields: Vec<(&'a str, &'a [u8])>,
-    limits: &'a Limits,
+    limits: &'a DecodeLimits,
 }
 
 impl<'a> Fields<'a> {
-    pub fn read(from: &mut Reader<'a>) -> Read<Fields<'a>> {
+    pub fn read(from: &mut Reader<'a>) -> DecodeResult<Fields<'a>> {
         let count = from.decoder.map()?;
         let mut fields = Vec::new();
         for _ in 0..from.items(count)? {
             let name = from.decoder.str()?;
             let start = from.decoder.position();
             from.decoder.skip()?;
-            let value = from.decoder.input().get(start..from.decoder.position()).ok_or(Fault::Nonsense)?;
+            let value =
+                from.decoder.input().get(start..from.decoder.position()).ok_or(DecodeError::Malformed)?;
             fields.push((name, value));
         }
         Ok(Fields { fields, limits: from.limits })
     }
 
-    pub fn take<T: Field>(&mut self, name: &str) -> Read<T> {
-        let Some(place) = self.fields.iter().position(|(known, _)| *known == name) else {
-            return T::missing().ok_or(Fault::Nonsense);
+    pub fn take<T: Field>(&mut self, name: &str) -> DecodeResult<T> {
+        let Some(index) = self.fields.iter().position(|(known, _)| *known == name) else {
+            return T::missing().ok_or(DecodeError::Malformed);
         };
-        let mut reader = Reader::new(self.fields.swap_remove(place).1, self.limits);
+        let mut reader = Reader::new(self.fields.swap_remove(index).1, self.limits);
         let value = T::read(&mut reader)?;
         reader.end().map(|()| value)
     }
 
     /// Fails if any field has not been consumed, because ignoring an unknown field could be wrong.
-    pub fn end(&self) -> Read<()> {
-        self.fields.first().map_or(Ok(()), |(name, _)| Err(Fault::Unknown((*name).to_owned())))
+    pub fn end(&self) -> DecodeResult<()> {
+        self.fields.first().map_or(Ok(()), |(name, _)| Err(DecodeError::Unknown((*name).to_owned())))
     }
 }
 
@@ -175,8 +180,8 @@ macro_rules! plain {
             fn write(&self, to: &mut Writer) {
                 put!(to.0.$name(*self as $sent));
             }
-            fn read(from: &mut Reader<'_>) -> Read<Self> {
-                from.decoder.$name()?.try_into().map_err(|_| Fault::Nonsense)
+            fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+                from.decoder.$name()?.try_into().map_err(|_| DecodeError::Malformed)
             }
         }
     )*};
@@ -193,7 +198,7 @@ impl Field for () {
     fn write(&self, to: &mut Writer) {
         put!(to.0.null());
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         Ok(from.decoder.null()?)
     }
 }
@@ -202,7 +207,7 @@ impl Field for String {
     fn write(&self, to: &mut Writer) {
         to.text(self);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         from.text().map(str::to_owned)
     }
 }
@@ -211,7 +216,7 @@ impl Field for Vec<u8> {
     fn write(&self, to: &mut Writer) {
         to.bytes(self);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         from.bytes().map(<[u8]>::to_vec)
     }
 }
@@ -220,8 +225,8 @@ impl<const N: usize> Field for [u8; N] {
     fn write(&self, to: &mut Writer) {
         to.bytes(self);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
-        from.bytes()?.try_into().map_err(|_| Fault::Nonsense)
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        from.bytes()?.try_into().map_err(|_| DecodeError::Malformed)
     }
 }
 
@@ -232,7 +237,7 @@ impl<T: Field> Field for Option<T> {
             None => ().write(to),
         }
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         match from.decoder.datatype()? {
             minicbor::data::Type::Null => <()>::read(from).map(|()| None),
             _ => T::read(from).map(Some),
@@ -248,7 +253,7 @@ impl<T: Field> Field for Vec<T> {
         put!(to.0.array(self.len() as u64));
         self.iter().for_each(|item| item.write(to));
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let count = from.decoder.array()?;
         let count = from.items(count)?;
         (0..count).map(|_| T::read(from)).collect()
@@ -261,10 +266,10 @@ impl<A: Field, B: Field> Field for (A, B) {
         self.0.write(to);
         self.1.write(to);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         match from.decoder.array()? {
             Some(2) => Ok((A::read(from)?, B::read(from)?)),
-            _ => Err(Fault::Nonsense),
+            _ => Err(DecodeError::Malformed),
         }
     }
 }
@@ -274,7 +279,7 @@ impl Field for Error {
         self.code().write(to);
     }
     /// An unknown code is decoded as `GeneralError`.
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let code = u64::read(from)?;
         Ok(Error::of(code))
     }
@@ -288,7 +293,7 @@ impl<T: Field> Field for Answer<T> {
             Err(error) => to.fields(&[("error", error)]),
         }
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let mut ahead = from.clone();
         if ahead.only_field() != Ok("error") {
             return T::read(from).map(Ok);

@@ -16,44 +16,44 @@ pub struct Descriptor {
     pub inode: u64,
 }
 
-static OPEN: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
+static REGISTRY: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
 
 pub fn lock() -> MutexGuard<'static, Vec<Descriptor>> {
-    locked(&OPEN)
+    locked(&REGISTRY)
 }
 
 /// Empties the registry. In a forked child, the result is the inherited descriptors that it must close.
-pub fn of_parent() -> Vec<Descriptor> {
-    std::mem::take(&mut locked(&OPEN))
+pub fn take_inherited() -> Vec<Descriptor> {
+    std::mem::take(&mut locked(&REGISTRY))
 }
 
 /// Keeps a descriptor in the registry until dropped. Must be dropped before the descriptor.
-pub struct Entry(Descriptor);
+pub struct DescriptorRegistration(Descriptor);
 
-impl Entry {
-    pub fn of(open: &(impl AsFd + AsRawFd)) -> io::Result<Entry> {
+impl DescriptorRegistration {
+    pub fn register(open: &(impl AsFd + AsRawFd)) -> io::Result<DescriptorRegistration> {
         let found = rustix::fs::fstat(open)?;
         let entry = Descriptor { number: open.as_raw_fd(), device: found.st_dev, inode: found.st_ino };
-        locked(&OPEN).push(entry);
-        Ok(Entry(entry))
+        locked(&REGISTRY).push(entry);
+        Ok(DescriptorRegistration(entry))
     }
 
     /// Removes the descriptor from the registry, so that forked children keep it open.
-    pub fn leave_to_children(&self) {
-        locked(&OPEN).retain(|open| *open != self.0);
+    pub fn keep_open_in_children(&self) {
+        locked(&REGISTRY).retain(|open| *open != self.0);
     }
 
     /// Whether the descriptor still refers to the same file. A program that closes all descriptors may have reused the
     /// number.
-    pub fn is_still(&self, open: &impl AsFd) -> bool {
+    pub fn is_same_file(&self, open: &impl AsFd) -> bool {
         rustix::fs::fstat(open)
             .is_ok_and(|found| (found.st_dev, found.st_ino) == (self.0.device, self.0.inode))
     }
 }
 
-impl Drop for Entry {
+impl Drop for DescriptorRegistration {
     fn drop(&mut self) {
-        locked(&OPEN).retain(|open| *open != self.0);
+        locked(&REGISTRY).retain(|open| *open != self.0);
     }
 }
 
@@ -62,13 +62,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_open_is_in_the_list() {
+    fn descriptor_is_registered_until_dropped() {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let entry = Entry::of(&socket).unwrap();
-        let is = entry.0;
-        assert_eq!(is.number, socket.as_raw_fd());
-        assert!(locked(&OPEN).contains(&is));
+        let entry = DescriptorRegistration::register(&socket).unwrap();
+        let descriptor = entry.0;
+        assert_eq!(descriptor.number, socket.as_raw_fd());
+        assert!(locked(&REGISTRY).contains(&descriptor));
         drop(entry);
-        assert!(!locked(&OPEN).contains(&is));
+        assert!(!locked(&REGISTRY).contains(&descriptor));
     }
 }

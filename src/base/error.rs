@@ -381,9 +381,9 @@ pub type Reasons = Vec<(Error, String)>;
 
 /// Runs `f`, and returns its result with the causes that [`Error::because`] logged during it. An enclosing call
 /// receives them too.
-pub fn with_reasons<T>(work: impl FnOnce() -> T) -> (T, Reasons) {
+pub fn with_reasons<T>(f: impl FnOnce() -> T) -> (T, Reasons) {
     let mut outer = REASONS.with_borrow_mut(|reasons| reasons.replace(Vec::new()));
-    let result = work();
+    let result = f();
     let own = REASONS.with_borrow_mut(|reasons| reasons.take()).unwrap_or_default();
     if let Some(outer) = &mut outer {
         outer.extend_from_slice(&own);
@@ -393,23 +393,23 @@ pub fn with_reasons<T>(work: impl FnOnce() -> T) -> (T, Reasons) {
 }
 
 /// Restores [`QUIET`] when dropped, even after a panic.
-struct QuietBefore(bool);
+struct QuietGuard(bool);
 
-impl Drop for QuietBefore {
+impl Drop for QuietGuard {
     fn drop(&mut self) {
         QUIET.set(self.0);
     }
 }
 
 /// Whether `f` succeeds. A failure is expected here, so neither the log nor the trace shows its cause.
-pub fn succeeds<T>(work: impl FnOnce() -> Result<T>) -> bool {
-    quietly(work).is_ok()
+pub fn succeeds<T>(f: impl FnOnce() -> Result<T>) -> bool {
+    quietly(f).is_ok()
 }
 
 /// Runs `f` without logging the causes of its errors.
-pub fn quietly<T>(work: impl FnOnce() -> T) -> T {
-    let _before = QuietBefore(QUIET.replace(true));
-    work()
+pub fn quietly<T>(f: impl FnOnce() -> T) -> T {
+    let _before = QuietGuard(QUIET.replace(true));
+    f()
 }
 
 impl Display for Error {

@@ -4,9 +4,9 @@ use std::time::{Duration, SystemTime};
 
 /// Clamps a time to the years 1970 to 9999. `humantime` panics outside this range, and a host's clock can show any time
 /// after its battery has run out.
-pub fn writable(at: SystemTime) -> SystemTime {
-    const LAST: Duration = Duration::from_secs(253_402_300_799);
-    at.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LAST)
+pub fn clamp_to_printable_time(at: SystemTime) -> SystemTime {
+    const MAX_TIMESTAMP: Duration = Duration::from_secs(253_402_300_799);
+    at.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + MAX_TIMESTAMP)
 }
 
 /// Encodes bytes as lower-case hex.

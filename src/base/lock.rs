@@ -165,14 +165,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rising_ranks_pass() {
+    fn locking_in_ascending_rank_succeeds() {
         let (a, b) = (Mutex::new(Rank::Session, 1), RwLock::new(Rank::Store, 2));
         let first = a.lock();
         assert_eq!(*first + *b.read(), 3);
     }
 
     #[test]
-    fn a_panic_poisons_nothing() {
+    fn panic_does_not_poison_locks() {
         let (one, many) = (Mutex::new(Rank::Session, 1), RwLock::new(Rank::Store, 2));
         let panics = std::thread::scope(|threads| {
             let held = || {
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     #[cfg(debug_assertions)]
     #[should_panic(expected = "taken while")]
-    fn falling_ranks_panic() {
+    fn locking_in_descending_rank_panics() {
         let (a, b) = (Mutex::new(Rank::Session, 1), RwLock::new(Rank::Store, 2));
         let _second = b.read();
         let _first = a.lock();

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 /// The directory that contains a file: `.` for a bare file name.
-pub fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+pub fn parent_directory(path: &Path) -> &Path {
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Quotes a path for a POSIX shell.

@@ -70,10 +70,10 @@ pub fn escape_json(json: &str) -> Cow<'_, str> {
 /// Reads a configuration file, or a file that the configuration names. Fails if it exceeds 1 MiB: such a file is not
 /// valid, and could exhaust the memory of the program that loads this library.
 pub fn read_small(path: &Path) -> io::Result<Vec<u8>> {
-    const MOST: usize = 1 << 20;
+    const MAX_FILE_SIZE: usize = 1 << 20;
     let mut bytes = Vec::new();
-    File::open(path)?.take(MOST as u64 + 1).read_to_end(&mut bytes)?;
-    let is_small = bytes.len() <= MOST;
+    File::open(path)?.take(MAX_FILE_SIZE as u64 + 1).read_to_end(&mut bytes)?;
+    let is_small = bytes.len() <= MAX_FILE_SIZE;
     if is_small {
         Ok(bytes)
     } else {
@@ -128,26 +128,26 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_end_takes_no_memory() {
+    fn endless_file_is_rejected_at_the_size_limit() {
         assert_eq!(read_small("/dev/zero".as_ref()).unwrap_err().to_string(), "it is longer than 1 MiB");
         assert_eq!(read_small("/dev/null".as_ref()).unwrap(), b"");
     }
 
     #[test]
-    fn every_encoding_is_the_same_text() {
-        let said = "log = \"ü\"\n";
-        let little: Vec<u8> = said.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = said.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    fn all_encodings_decode_to_the_same_text() {
+        let expected = "log = \"ü\"\n";
+        let little: Vec<u8> = expected.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = expected.encode_utf16().flat_map(u16::to_be_bytes).collect();
         let marked = |mark: &[u8], bytes: &[u8]| [mark, bytes].concat();
         for bytes in [
-            said.into(),
-            marked(b"\xef\xbb\xbf", said.as_bytes()),
+            expected.into(),
+            marked(b"\xef\xbb\xbf", expected.as_bytes()),
             marked(b"\xff\xfe", &little),
             marked(b"\xfe\xff", &big),
             little,
             big,
         ] {
-            assert_eq!(text(&bytes).as_deref(), Ok(said), "{bytes:x?}");
+            assert_eq!(text(&bytes).as_deref(), Ok(expected), "{bytes:x?}");
         }
         assert_eq!(text(b"a\nb\n\xfc"), Err(3));
         assert_eq!(text(b""), Ok(String::new()));

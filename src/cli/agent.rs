@@ -4,17 +4,17 @@ mod metrics;
 
 use crate::Run;
 use crate::context::Context;
-use crate::members::engine;
-use crate::output::{self, Answer, Failure, Outcome};
-use crate::service::metrics::Options;
-use crate::service::{
-    AFTER_NETWORK, TypedOptions, UnitCommand, WALLS, begin, exec_start, has_privileged_port, hidden_folders,
-    misconfigured, restart_exceptions, seal_credentials, user,
+use crate::members::etcd_config;
+use crate::output::{self, CommandResult, Failure, Output};
+use crate::systemd::metrics::Options;
+use crate::systemd::{
+    AFTER_NETWORK, HARDENING, TypedOptions, UnitCommand, common_unit_lines, exec_start, has_privileged_port,
+    hidden_directories, misconfigured, restart_exceptions, seal_credentials, user_line,
 };
 use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom_base::error::Error;
 use strongroom_replication as sync;
-use strongroom_server::supervision::STAYS_DOWN;
+use strongroom_server::supervision::EXIT_NO_RESTART;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Replicate this host's token with the other members, until SIGTERM.
@@ -35,78 +35,79 @@ pub struct Agent {
 }
 
 impl Run for Agent {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if self.print_unit {
-            return Ok(Answer::text(self.unit(context)?));
+            return Ok(Output::text(self.unit(context)?));
         }
-        let engine = engine(context).map_err(misconfigured)?;
+        let engine = etcd_config(context).map_err(misconfigured)?;
         let token = context.ready_token()?;
-        let service = Service::default();
-        self.metrics.serve(engine.metrics, metrics::Source { token, numbers: service.numbers.clone() })?;
-        output::log_at_once();
+        let service = SystemdNotifier::default();
+        self.metrics
+            .serve(engine.metrics, metrics::AgentMetricsSource { token, numbers: service.numbers.clone() })?;
+        output::start_service_log();
         sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
             Error::ActionProhibited if token.was_removed().unwrap_or(false) => {
                 Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
                     "none required; disable its agent. To rejoin, run `strongroom cluster join` with a slot that \
                      has no token.",
                 )
-                .code(STAYS_DOWN)
+                .code(EXIT_NO_RESTART)
             }
             Error::ActionProhibited => Failure::new("This token is not a member of a cluster.")
                 .next("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
-                .code(STAYS_DOWN),
+                .code(EXIT_NO_RESTART),
             Error::CantLock => Failure::new("Another agent is already replicating this token.")
                 .next("none required; or stop that agent first; or use --standby to take over when it exits."),
             other => other.into(),
         })?;
-        Ok(Answer::silence())
+        Ok(Output::silent())
     }
 }
 
 const UNKNOWN: u8 = 0;
 const CONNECTED: u8 = 1;
-const CUT_OFF: u8 = 2;
-const READING: u8 = 3;
+const PARTITIONED: u8 = 2;
+const CATCHING_UP: u8 = 3;
 
 /// Reports the agent's state to the service manager. The library itself writes the log lines about it.
 #[derive(Default)]
-struct Service {
-    told: AtomicU8,
-    numbers: metrics::Latest,
+struct SystemdNotifier {
+    last_state: AtomicU8,
+    numbers: metrics::LatestMetrics,
 }
 
-impl Service {
+impl SystemdNotifier {
     /// Sends a status line to the service manager; the first call also reports readiness. Programs can use the token
     /// while the agent is partitioned or catching up, so any first state counts as ready.
-    fn tell(&self, now: u8, words: &str) {
-        let mut states = vec![sd_notify::NotifyState::Status(words)];
-        if self.told.swap(now, Ordering::Relaxed) == UNKNOWN {
+    fn notify(&self, now: u8, status: &str) {
+        let mut states = vec![sd_notify::NotifyState::Status(status)];
+        if self.last_state.swap(now, Ordering::Relaxed) == UNKNOWN {
             states.push(sd_notify::NotifyState::Ready);
         }
         let _ = sd_notify::notify(&states);
     }
 }
 
-impl sync::Agent for Service {
-    fn changed(&self, connected: bool, why: &str) {
+impl sync::AgentHooks for SystemdNotifier {
+    fn on_state_change(&self, connected: bool, reason: &str) {
         match connected {
-            true => self.tell(CONNECTED, "in sync with the cluster"),
-            false => self.tell(CUT_OFF, &format!("cut off: {why}")),
+            true => self.notify(CONNECTED, "in sync with the cluster"),
+            false => self.notify(PARTITIONED, &format!("cut off: {reason}")),
         }
     }
 
-    fn reading(&self, done: u64, all: u64) {
-        self.tell(READING, &format!("reading what this host missed: {done} of {all} records"));
+    fn on_progress(&self, done: u64, all: u64) {
+        self.notify(CATCHING_UP, &format!("reading what this host missed: {done} of {all} records"));
     }
 
-    fn numbers(&self, now: &sync::Numbers) {
+    fn on_metrics(&self, now: &sync::ReplicationMetrics) {
         self.numbers.set(*now);
     }
 
-    fn waits(&self, why: &str) {
-        output::say(&format!("strongroom agent: {why}"));
+    fn on_lock_wait(&self, reason: &str) {
+        output::log_line(&format!("strongroom agent: {reason}"));
         // A waiting agent is healthy. Report readiness so that dependent units can start.
-        let states = [sd_notify::NotifyState::Status(why), sd_notify::NotifyState::Ready];
+        let states = [sd_notify::NotifyState::Status(reason), sd_notify::NotifyState::Ready];
         let _ = sd_notify::notify(&states);
     }
 
@@ -139,13 +140,13 @@ impl Agent {
              {AFTER_NETWORK}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
              # A restart does not help after a wrong configuration, or on a host that is no member of a cluster.\n{}\
              {capabilities}ProtectSystem=full\n{}\
-             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}\n[Install]\nWantedBy=multi-user.target\n",
-            begin(context)?,
-            user(&slot.path)?,
+             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING}\n[Install]\nWantedBy=multi-user.target\n",
+            common_unit_lines(context)?,
+            user_line(&slot.path)?,
             exec_start(command.words()),
             seal_credentials(std::slice::from_ref(&slot)),
             restart_exceptions(),
-            hidden_folders(context, &command)?,
+            hidden_directories(context, &command)?,
         ))
     }
 }

@@ -1,23 +1,23 @@
 //! Interactive prompts on the terminal.
 
-use crate::output::tell;
+use crate::output::print_stderr;
 use std::fmt::Display;
 use std::io::{IsTerminal, Write, stderr, stdin};
 
 /// Returns whether standard input is a terminal, so that the user can be prompted.
-pub fn is_somebody_there() -> bool {
+pub fn is_interactive() -> bool {
     stdin().is_terminal()
 }
 
 /// Prompts for a line and returns it trimmed. Returns an empty string if nothing can be read.
-pub fn answer(question: impl Display) -> String {
-    let mut answer = String::new();
-    tell(question);
-    let read = stderr().flush().and_then(|()| stdin().read_line(&mut answer));
-    read.map(|_| answer.trim().to_owned()).unwrap_or_default()
+pub fn prompt_line(question: impl Display) -> String {
+    let mut prompt_line = String::new();
+    print_stderr(question);
+    let read = stderr().flush().and_then(|()| stdin().read_line(&mut prompt_line));
+    read.map(|_| prompt_line.trim().to_owned()).unwrap_or_default()
 }
 
 /// Prompts for confirmation. Anything but `yes` or `y` counts as no.
-pub fn agrees(question: impl Display) -> bool {
-    matches!(&*answer(question), "yes" | "y")
+pub fn confirm(question: impl Display) -> bool {
+    matches!(&*prompt_line(question), "yes" | "y")
 }

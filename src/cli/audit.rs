@@ -3,8 +3,8 @@
 
 use crate::Run;
 use crate::context::{self, Context, unusable};
-use crate::draft::{Contents, create_new};
-use crate::output::{Answer, Failure, Outcome, check_written, notice, print, tell};
+use crate::output::{CommandResult, Failure, Output, check_written, notice, print, print_stderr};
+use crate::output_file::{Contents, create_new};
 use clap::builder::PossibleValue;
 use serde::Serialize;
 use serde_json::json;
@@ -16,19 +16,19 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_base::text::escape_json;
 use strongroom_keyfile::pem;
-use strongroom_token::audit::chain::{Findings, check_export};
-use strongroom_token::audit::{Entry, Event, Person, time};
-use strongroom_token::{Access, Filter, Named, Token};
+use strongroom_token::audit::chain::{AuditChainReport, check_export};
+use strongroom_token::audit::{AuditEntry, AuditPrincipal, Event, time};
+use strongroom_token::{Access, AuditFilter, AuditUserFilter, Token};
 
 /// How often `follow` polls for new entries.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn events() -> Vec<PossibleValue> {
-    Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.meaning())).collect()
+    Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.description())).collect()
 }
 
 #[derive(clap::Args)]
-pub struct Wanted {
+pub struct FilterOptions {
     /// Only entries from this time on, in UTC: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or how long ago:
     /// 30min, 12h, 7d.
     #[arg(long)]
@@ -49,7 +49,7 @@ pub enum Command {
     /// Show the audit log, the newest entry last; with --json a line each, as it is stored. Needs an officer.
     List {
         #[command(flatten)]
-        wanted: Wanted,
+        wanted: FilterOptions,
         /// How many entries, counted from the newest [default: all].
         #[arg(long)]
         last: Option<usize>,
@@ -57,7 +57,7 @@ pub enum Command {
     /// Show new entries as they are recorded, until you stop it; --json as for `list`. Needs an officer.
     Follow {
         #[command(flatten)]
-        wanted: Wanted,
+        wanted: FilterOptions,
     },
     /// Sign the audit log and write it out as it is stored, for keeping elsewhere. Needs an officer.
     Export {
@@ -94,7 +94,7 @@ pub enum Command {
 
 /// The result of `audit verify`.
 #[derive(Serialize)]
-struct Verified {
+struct VerifyReport {
     entries: u64,
     first: u64,
     last: u64,
@@ -104,9 +104,9 @@ struct Verified {
     faults: Vec<String>,
 }
 
-impl From<Findings> for Verified {
-    fn from(found: Findings) -> Verified {
-        Verified {
+impl From<AuditChainReport> for VerifyReport {
+    fn from(found: AuditChainReport) -> VerifyReport {
+        VerifyReport {
             entries: found.entries,
             first: found.first,
             last: found.tip.sequence,
@@ -118,7 +118,7 @@ impl From<Findings> for Verified {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::List { wanted, last } => list(context, wanted, *last),
             Command::Follow { wanted } => follow(context, wanted),
@@ -128,16 +128,18 @@ impl Run for Command {
             }
             Command::Verify { export: Some(path), key, .. } => {
                 let key = match key {
-                    Some(path) => pem::read(path)?,
+                    Some(path) => pem::read_ed25519_public_key(path)?,
                     None => public_key(context.present_token()?)?,
                 };
-                shown_verified(check(path, key)?.into())
+                report_verification(verify_export(path, key)?.into())
             }
             Command::Verify { against, .. } => {
-                shown_verified(verify(context.present_token()?, against.as_deref())?)
+                report_verification(verify(context.present_token()?, against.as_deref())?)
             }
             Command::Prune { before, exported } => prune(context, before, exported),
-            Command::Key => Ok(Answer::text(pem::write(&public_key(context.present_token()?)?))),
+            Command::Key => {
+                Ok(Output::text(pem::encode_ed25519_public_key(&public_key(context.present_token()?)?)))
+            }
         }
     }
 }
@@ -151,7 +153,7 @@ fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
 }
 
 /// Parses an absolute or relative time. Days begin at midnight UTC, because the audit log uses UTC throughout.
-fn moment(text: &str) -> Result<SystemTime, Failure> {
+fn parse_time(text: &str) -> Result<SystemTime, Failure> {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let (now, trimmed) = (SystemTime::now(), text.trim());
     let today = || humantime::parse_rfc3339(&format!("{}T00:00:00Z", time(now).get(..10)?)).ok();
@@ -162,13 +164,13 @@ fn moment(text: &str) -> Result<SystemTime, Failure> {
         let forms = [trimmed.to_owned(), format!("{without_zone}:00"), format!("{trimmed}T00:00:00")];
         forms.iter().find_map(|form| humantime::parse_rfc3339_weak(form).ok())
     };
-    let moment = match trimmed.to_ascii_lowercase().as_str() {
+    let parse_time = match trimmed.to_ascii_lowercase().as_str() {
         "now" => Some(now),
         "today" => today(),
         "yesterday" => today().and_then(|today| today.checked_sub(DAY)),
         _ => ago(trimmed.trim_end_matches(" ago")).or_else(absolute),
     };
-    moment.ok_or_else(|| {
+    parse_time.ok_or_else(|| {
         Failure::usage(format!(
             "{text} is not a valid time; use today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or 12h for \
              twelve hours ago."
@@ -176,55 +178,59 @@ fn moment(text: &str) -> Result<SystemTime, Failure> {
     })
 }
 
-fn prune(context: &mut Context, before: &str, exported: &Path) -> Outcome {
-    let before = time(moment(before)?);
+fn prune(context: &mut Context, before: &str, exported: &Path) -> CommandResult {
+    let before = time(parse_time(before)?);
     let file = File::open(exported).map_err(|e| Failure::new(format!("{}: {e}.", exported.display())))?;
     let officer = context.officer(false)?;
     let pruned = context.ready_token()?.audit_prune(officer.access(), &before, BufReader::new(file));
     let pruned = pruned.map_err(|error| match error {
-        Error::ActionProhibited => Failure::new("The audit log was not pruned.")
-            .next("export the entries first with `strongroom audit export --out FILE`; they can then be removed."),
+        Error::ActionProhibited => Failure::new("The audit log was not pruned.").next(
+            "export the entries first with `strongroom audit export --out FILE`; they can then be removed.",
+        ),
         other => other.into(),
     })?;
     let sentence =
         format!("{} entries were removed; the audit log begins with entry {}.", pruned.removed, pruned.first);
-    Ok(Answer::done(sentence, json!({ "removed": pruned.removed, "first": pruned.first })))
+    Ok(Output::message(sentence, json!({ "removed": pruned.removed, "first": pruned.first })))
 }
 
 /// Logs in an officer and builds the entry filter from the options.
-fn filter(context: &mut Context, wanted: &Wanted) -> Result<(Filter, context::Person), Failure> {
-    let since = wanted.since.as_deref().map(moment).transpose()?.map(time);
+fn filter(
+    context: &mut Context,
+    wanted: &FilterOptions,
+) -> Result<(AuditFilter, context::LocalLogin), Failure> {
+    let since = wanted.since.as_deref().map(parse_time).transpose()?.map(time);
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    let people = |name: &String| token.audit_people(officer.access(), name).map_err(unreadable);
+    let people = |name: &String| token.resolve_audit_user(officer.access(), name).map_err(read_failure);
     let user = wanted.about.as_ref().map(people).transpose()?;
-    Ok((Filter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
+    Ok((AuditFilter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
 }
 
 /// Returns the ID of a different user with the requested name, if this entry mentions one.
-fn namesake(named: &Named, entry: &Entry) -> Option<String> {
-    let same = |person: &&Person| person.name == named.name && !named.means(person);
-    entry.people().find(same).map(|person| person.id.clone())
+fn other_user_with_name(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> {
+    let same = |person: &&AuditPrincipal| person.name == named.name && !named.matches(person);
+    entry.principals().find(same).map(|person| person.id.clone())
 }
 
-fn unreadable(error: Error) -> Failure {
+fn read_failure(error: Error) -> Failure {
     Failure::new(format!("The audit log cannot be read further ({error})."))
         .next("`strongroom audit verify` says what is wrong with it.")
 }
 
-fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome {
+fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> CommandResult {
     let (filter, officer) = filter(context, wanted)?;
     let (json, token) = (context.options.json, context.ready_token()?);
     let (mut kept, mut namesakes) = (VecDeque::new(), BTreeSet::new());
     // Output is buffered. If the pipe is closed (`| head`), the next write fails and ends the listing.
     let mut out = BufWriter::new(std::io::stdout().lock());
-    let mut whole = true;
+    let mut is_output_open = true;
     let read = token.audit_lines(officer.access(), 1, |entry, line| {
-        namesakes.extend(filter.user.as_ref().and_then(|named| namesake(named, &entry)));
-        if filter.wants(&entry) {
-            let text = shown(&entry, line, json);
+        namesakes.extend(filter.user.as_ref().and_then(|named| other_user_with_name(named, &entry)));
+        if filter.matches(&entry) {
+            let text = format_entry(&entry, line, json);
             match last {
-                None => whole = check_written(writeln!(out, "{text}")),
+                None => is_output_open = check_written(writeln!(out, "{text}")),
                 Some(last) => {
                     kept.push_back(text);
                     if kept.len() > last {
@@ -233,11 +239,11 @@ fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome 
                 }
             }
         }
-        whole
+        is_output_open
     });
     check_written(kept.iter().try_for_each(|text| writeln!(out, "{text}")).and_then(|()| out.flush()));
     drop(out);
-    read.map_err(unreadable)?;
+    read.map_err(read_failure)?;
     if let Some(named) = &filter.user {
         for id in namesakes {
             notice(format!(
@@ -247,39 +253,39 @@ fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome 
             ));
         }
     }
-    Ok(Answer::silence())
+    Ok(Output::silent())
 }
 
-fn follow(context: &mut Context, wanted: &Wanted) -> Outcome {
+fn follow(context: &mut Context, wanted: &FilterOptions) -> CommandResult {
     let (filter, officer) = filter(context, wanted)?;
     let (json, token) = (context.options.json, context.ready_token()?);
     let mut next = 1;
     // Entries from before the start are skipped, unless --since asks for them.
-    let mut passed = wanted.since.is_some();
+    let mut is_past_backlog = wanted.since.is_some();
     loop {
-        let mut whole = true;
+        let mut is_output_open = true;
         next = token
             .audit_lines(officer.access(), next, |entry, line| {
-                if passed && filter.wants(&entry) {
-                    whole = print(format!("{}\n", shown(&entry, line, json)).as_bytes());
+                if is_past_backlog && filter.matches(&entry) {
+                    is_output_open = print(format!("{}\n", format_entry(&entry, line, json)).as_bytes());
                 }
-                whole
+                is_output_open
             })
-            .map_err(unreadable)?;
-        if !whole {
-            return Ok(Answer::silence());
+            .map_err(read_failure)?;
+        if !is_output_open {
+            return Ok(Output::silent());
         }
-        passed = true;
-        std::thread::sleep(LOOK);
+        is_past_backlog = true;
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -> Outcome {
+fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -> CommandResult {
     let name = |path: &Path| path.display().to_string();
     match token.audit_checkpoint(access) {
         Ok(()) => {}
         Err(Error::TokenWriteProtected) => {
-            tell(format_args!(
+            print_stderr(format_args!(
                 "strongroom: the token's file cannot be written: the end of this export is not signed\n"
             ));
         }
@@ -290,7 +296,7 @@ fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -
             .next(error.remedy()));
         }
     }
-    let (place, mut out): (String, Box<dyn Write>) = match output {
+    let (destination, mut out): (String, Box<dyn Write>) = match output {
         Some(path) => {
             // Only officers may read the audit log.
             let file = create_new(path, Contents::Secret)?;
@@ -304,15 +310,15 @@ fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -
         failed = written.err();
         failed.is_none()
     });
-    read.map_err(unreadable)?;
+    read.map_err(read_failure)?;
     match failed.map_or_else(|| out.flush(), Err) {
-        Ok(()) => Ok(Answer::silence()),
-        Err(error) => Err(Failure::new(format!("{place}: {error}; the export is not complete."))),
+        Ok(()) => Ok(Output::silent()),
+        Err(error) => Err(Failure::new(format!("{destination}: {error}; the export is not complete."))),
     }
 }
 
 /// Verifies an exported file with the token's public key.
-fn check(path: &Path, key: [u8; 32]) -> Result<Findings, Failure> {
+fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure> {
     let unread = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
     let mut found = check_export(BufReader::new(File::open(path).map_err(unread)?), key).map_err(unread)?;
     if found.entries > 0 {
@@ -329,15 +335,15 @@ fn check(path: &Path, key: [u8; 32]) -> Result<Findings, Failure> {
     Err(Failure::new(format!("{} holds no entries.", path.display())))
 }
 
-fn verify(token: &Token, against: Option<&Path>) -> Result<Verified, Failure> {
-    let remembered = against.map(|path| check(path, public_key(token)?)).transpose()?;
+fn verify(token: &Token, against: Option<&Path>) -> Result<VerifyReport, Failure> {
+    let remembered = against.map(|path| verify_export(path, public_key(token)?)).transpose()?;
     let tip = remembered.as_ref().map(|found| found.tip);
     let verification = token.audit_verify(tip).map_err(|error| unusable(token, error))?;
-    let mut verified = Verified::from(verification.found);
+    let mut verified = VerifyReport::from(verification.chain_report);
     if let Some(remembered) = remembered {
         let faults = remembered.faults.into_iter().map(|fault| format!("the earlier export: {fault}"));
         verified.faults.extend(faults);
-        if verification.holds == Some(false) {
+        if verification.contains_remembered == Some(false) {
             verified.faults.push(format!(
                 "the earlier export ends with an entry {} that this log does not have: the log was truncated, \
                  forked or restored from an older copy",
@@ -348,7 +354,7 @@ fn verify(token: &Token, against: Option<&Path>) -> Result<Verified, Failure> {
     Ok(verified)
 }
 
-fn shown_verified(verified: Verified) -> Outcome {
+fn report_verification(verified: VerifyReport) -> CommandResult {
     let sentence = format!(
         "{} entries, {} to {}; {} checkpoints, signed up to {}; {} faults",
         verified.entries,
@@ -359,24 +365,25 @@ fn shown_verified(verified: Verified) -> Outcome {
         verified.faults.len()
     );
     if verified.faults.is_empty() {
-        return Ok(Answer::done(sentence, verified));
+        return Ok(Output::message(sentence, verified));
     }
     let failure = Failure::new(format!("The audit log failed verification: {sentence}."))
         .next("compare it with an earlier export or the system's log.");
     Err(verified.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
 }
 
-fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
+fn format_entry(entry: &AuditEntry, line: &[u8], json: bool) -> String {
     if json {
         // Entries of earlier releases are stored unescaped.
         return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
     // The user name of a failed login and the program name are untrusted. Escape them so that they cannot inject
     // fields.
-    let word = |text: &str| visible(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}");
-    let who = |person: &Option<Person>| person.as_ref().map_or("-".to_owned(), |person| word(&person.name));
+    let word = |text: &str| escape_untrusted(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}");
+    let who =
+        |person: &Option<AuditPrincipal>| person.as_ref().map_or("-".to_owned(), |person| word(&person.name));
     let process = &entry.process;
-    let (program, place) = match &process.client {
+    let (program, origin) = match &process.client {
         Some(client) => (client, process.program.clone()),
         None => (&process.program, process.pid.to_string()),
     };
@@ -384,25 +391,25 @@ fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
         "{:>6}  {}  {:<17} {:<12} {}[{}]",
         entry.sequence,
         entry.time,
-        visible(&entry.event),
+        escape_untrusted(&entry.event),
         who(&entry.actor),
-        visible(program).replace('=', "\\u{3d}"),
-        visible(&place)
+        escape_untrusted(program).replace('=', "\\u{3d}"),
+        escape_untrusted(&origin)
     );
     if entry.user.is_some() {
         text += &format!("  user={}", who(&entry.user));
     }
     for object in &entry.objects {
-        text += &format!("  object={}", visible(object));
+        text += &format!("  object={}", escape_untrusted(object));
     }
     for (name, value) in entry.details.iter().filter(|(name, _)| !matches!(&***name, "signature" | "key")) {
-        text += &format!("  {}={}", visible(name), visible(value));
+        text += &format!("  {}={}", escape_untrusted(name), escape_untrusted(value));
     }
     text
 }
 
 /// Escapes untrusted text, so that it cannot move the terminal's cursor or change the text direction.
-fn visible(text: &str) -> String {
+fn escape_untrusted(text: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || (c.is_ascii() && !c.is_ascii_control()) || c == '…';
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {

@@ -8,26 +8,28 @@ pub mod secrets;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
-use secrets::{For, With};
+use secrets::{BackupSecretOptions, RecipientOptions};
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use strongroom_base::error::Error;
-use strongroom_token::backup::{BackupFile, Listed, Made, Maker, Newest, Place};
+use strongroom_token::backup::{
+    BackupDestination, BackupFile, BackupOrigin, CreatedBackup, ListedBackup, NewestBackups,
+};
 use strongroom_token::{Access, Token};
 
 /// Access for operations that need no login.
-const NOBODY: Access<'static> = Access { login: None, write: true, session: 0 };
+const NO_LOGIN: Access<'static> = Access { login: None, write: true, session: 0 };
 
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// Create a backup. Programs can keep using the token. Needs an officer.
     Create {
         #[command(flatten)]
-        recipients: For,
+        recipients: RecipientOptions,
         /// The file to make [default: a name with label and time, in the folder].
         #[arg(long, value_name = "FILE", conflicts_with = "folder")]
         out: Option<PathBuf>,
@@ -52,12 +54,12 @@ pub enum Command {
         /// The backup's file, or its name in `backup list`.
         file: PathBuf,
         #[command(flatten)]
-        secret: With,
+        secret: BackupSecretOptions,
     },
     /// Restore a backup. Needs its passphrase or recovery key, and an officer if there is a token already.
     Restore(restore::Restore),
     /// Schedule backups. Needs an officer.
-    Schedule(schedule::Scheduling),
+    Schedule(schedule::ScheduleArgs),
     /// Remove this token's old backups, never the last good one. Needs an officer.
     Prune(schedule::Prune),
     /// Manage recovery keys, which decrypt backups and are stored off this machine.
@@ -66,7 +68,7 @@ pub enum Command {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Create { scheduled: true, .. } => create_scheduled(context),
             Command::Create { recipients, out, folder, .. } => {
@@ -83,7 +85,7 @@ impl Run for Command {
 }
 
 /// Returns the backup directory: the one specified, else the schedule's, else `backups` beside the token's file.
-pub fn folder_of(token: &Token, folder: Option<&Path>) -> PathBuf {
+pub fn backup_directory(token: &Token, folder: Option<&Path>) -> PathBuf {
     let beside = || token.path().with_file_name("backups");
     match folder {
         Some(folder) => folder.to_owned(),
@@ -93,79 +95,88 @@ pub fn folder_of(token: &Token, folder: Option<&Path>) -> PathBuf {
 
 /// Resolves the path of a backup. `backup list` prints bare file names, so the token's backup directory is searched
 /// too.
-pub fn named(token: &Token, file: &Path) -> PathBuf {
-    let listed = folder_of(token, None).join(file);
+pub fn resolve_backup_path(token: &Token, file: &Path) -> PathBuf {
+    let listed = backup_directory(token, None).join(file);
     if !file.exists() && listed.exists() { listed } else { file.to_owned() }
 }
 
 /// One line for `status`: the schedule, and when the last backup was made.
-pub fn described(token: &Token) -> Result<String, Error> {
+pub fn status_line(token: &Token) -> Result<String, Error> {
     let schedule = match token.schedule()? {
         Some(schedule) => format!("every {} hours", schedule.every_hours),
         None => "not scheduled".to_owned(),
     };
-    let folder = folder_of(token, None);
+    let folder = backup_directory(token, None);
     // `status` must also work for users who cannot read the backup directory.
     let last = match token.newest_backup(&folder, SystemTime::now()) {
-        Ok(Newest { file: Some(file), .. }) => format!("last backup {}", file.header.made),
-        Ok(Newest { ahead: Some(_), .. }) => format!("the backups in {} are dated in the future", folder.display()),
+        Ok(NewestBackups { file: Some(file), .. }) => format!("last backup {}", file.header.made),
+        Ok(NewestBackups { future_dated: Some(_), .. }) => {
+            format!("the backups in {} are dated in the future", folder.display())
+        }
         Ok(_) => format!("none in {}", folder.display()),
         Err(_) => format!("{} cannot be read", folder.display()),
     };
     Ok(format!("{schedule}; {last}"))
 }
 
-fn not_made(error: Error) -> Failure {
+fn create_failure(error: Error) -> Failure {
     let next = match error {
         Error::DeviceMemory => "free some disk space, or choose another directory with --folder.",
-        Error::DeviceError => "`strongroom verify` shows what is wrong with the token; no backup file was left behind.",
+        Error::DeviceError => {
+            "`strongroom verify` shows what is wrong with the token; no backup file was left behind."
+        }
         Error::UserNotLoggedIn => "specify the user with --user NAME; a schedule needs recovery keys.",
         _ => "fix the error above; no file was left behind.",
     };
     Failure::new("No backup was created.").next(next)
 }
 
-fn create(context: &mut Context, recipients: &For, out: Option<&Path>, folder: Option<&Path>) -> Outcome {
+fn create(
+    context: &mut Context,
+    recipients: &RecipientOptions,
+    out: Option<&Path>,
+    folder: Option<&Path>,
+) -> CommandResult {
     let recipients = recipients.read()?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     let place = match out {
-        Some(file) => Place::File(file.to_owned()),
-        None => Place::Folder(folder_of(token, folder)),
+        Some(file) => BackupDestination::File(file.to_owned()),
+        None => BackupDestination::Directory(backup_directory(token, folder)),
     };
     let mut progress = Progress::new("rows");
-    let watch = &mut |done, all| progress.at(done, all);
+    let watch = &mut |done, all| progress.update(done, all);
     let made = token.back_up(officer.access(), &place, &recipients, SystemTime::now(), watch);
     progress.end();
-    Ok(backup_answer(&made.map_err(not_made)?, &[]))
+    Ok(backup_output(&made.map_err(create_failure)?, &[]))
 }
 
-fn create_scheduled(context: &mut Context) -> Outcome {
+fn create_scheduled(context: &mut Context) -> CommandResult {
     let token = context.ready_token()?;
     let mut progress = Progress::new("rows");
-    let watch = &mut |done, all| progress.at(done, all);
-    let made = token.back_up_as_scheduled(NOBODY, SystemTime::now(), watch);
+    let watch = &mut |done, all| progress.update(done, all);
+    let made = token.back_up_as_scheduled(NO_LOGIN, SystemTime::now(), watch);
     progress.end();
     let made = made.map_err(|error| match error {
         Error::ArgumentsBad => Failure::new("No backup was created.")
             .next("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
-        other => not_made(other),
+        other => create_failure(other),
     })?;
-    let gone = token.prune_as_scheduled(NOBODY, SystemTime::now()).map_err(|_| {
+    let pruned = token.prune_as_scheduled(NO_LOGIN, SystemTime::now()).map_err(|_| {
         Failure::new(format!("{} was created; old backups were not removed.", made.path.display()))
             .next("check the directory's permissions, or run `strongroom backup prune`.")
     })?;
-    Ok(backup_answer(&made, &gone))
+    Ok(backup_output(&made, &pruned))
 }
 
 /// Formats the message that lists pruned backups.
-fn removed(backups: &[PathBuf]) -> String {
+fn pruned_message(backups: &[PathBuf]) -> String {
     let names: Vec<_> = backups.iter().map(|path| path.display().to_string()).collect();
     format!("{} backups are removed:\n{}", names.len(), names.join("\n"))
 }
 
-fn backup_answer(made: &Made, gone: &[PathBuf]) -> Answer {
-    let recipients: Vec<_> = made.header.recipients.iter().map(|slot| slot.listed_name()).collect();
+fn backup_output(made: &CreatedBackup, pruned: &[PathBuf]) -> Output {
+    let recipients: Vec<_> = made.header.recipients.iter().map(|slot| slot.display_name()).collect();
     let sentence = format!(
         "{}\n{} records and {} audit entries, for: {}.\n{}Next: run `strongroom backup verify` with the secret, \
          and copy the backup to another machine.",
@@ -173,17 +184,17 @@ fn backup_answer(made: &Made, gone: &[PathBuf]) -> Answer {
         made.records,
         made.header.sequence,
         recipients.join(", "),
-        if gone.is_empty() { String::new() } else { removed(gone) + "\n" }
+        if pruned.is_empty() { String::new() } else { pruned_message(pruned) + "\n" }
     );
     let data = json!({
         "file": made.path, "bytes": made.bytes, "records": made.records, "entries": made.header.sequence,
-        "made": made.header.made, "recipients": recipients, "removed": gone,
+        "made": made.header.made, "recipients": recipients, "removed": pruned,
     });
-    Answer::done(sentence, data)
+    Output::message(sentence, data)
 }
 
 #[derive(Serialize)]
-struct Row {
+struct BackupRow {
     file: String,
     made: String,
     token: String,
@@ -193,54 +204,56 @@ struct Row {
     state: &'static str,
 }
 
-fn row(listed: Listed) -> Row {
-    let is_ahead = listed.is_ahead(SystemTime::now());
-    let state = match (&listed.header, listed.intact, listed.maker) {
+fn row(listed: ListedBackup) -> BackupRow {
+    let is_ahead = listed.is_future_dated(SystemTime::now());
+    let state = match (&listed.header, listed.intact, listed.origin) {
         (None, ..) => "no backup",
         (Some(_), false, _) => "damaged",
-        (Some(_), true, Some(Maker::Own | Maker::Earlier)) if is_ahead => "good, with a wrong date",
-        (Some(_), true, Some(Maker::Own | Maker::Earlier)) => "good",
-        (Some(_), true, Some(Maker::Clone)) => "of a clone",
-        (Some(_), true, Some(Maker::Stranger) | None) => "of another token",
+        (Some(_), true, Some(BackupOrigin::Own | BackupOrigin::Ancestor)) if is_ahead => {
+            "good, with a wrong date"
+        }
+        (Some(_), true, Some(BackupOrigin::Own | BackupOrigin::Ancestor)) => "good",
+        (Some(_), true, Some(BackupOrigin::Clone)) => "of a clone",
+        (Some(_), true, Some(BackupOrigin::OtherToken) | None) => "of another token",
     };
     let header = listed.header.as_ref();
-    Row {
+    BackupRow {
         file: listed.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         made: header.map(|header| header.made.clone()).unwrap_or_default(),
         token: header.map(|header| header.label.clone()).unwrap_or_default(),
         bytes: listed.bytes,
         audit_entries: header.map(|header| header.sequence),
         recipients: header
-            .map(|header| header.recipients.iter().map(|slot| slot.listed_name()).collect())
+            .map(|header| header.recipients.iter().map(|slot| slot.display_name()).collect())
             .unwrap_or_default(),
         state,
     }
 }
 
-fn list(context: &mut Context, folder: Option<&Path>) -> Outcome {
+fn list(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     let token = context.token()?;
-    let (named, folder) = (folder.is_some(), folder_of(token, folder));
+    let (named, folder) = (folder.is_some(), backup_directory(token, folder));
     if !folder.is_dir() {
         return match named || token.schedule().is_ok_and(|schedule| schedule.is_some()) {
             true => Err(Failure::new(format!("There is no directory {}.", folder.display()))
                 .next("specify the directory with the backups: --folder FOLDER.")),
-            false => Ok(Answer::done(
+            false => Ok(Output::message(
                 format!("No backups yet: there is no directory {}.", folder.display()),
                 json!({ "backups": [] }),
             )),
         };
     }
     let mut progress = Progress::new("backups");
-    let listed = token.list_backups(&folder, &mut |done, all| progress.at(done, all));
+    let listed = token.list_backups(&folder, &mut |done, all| progress.update(done, all));
     progress.end();
     let listed = listed
         .map_err(|_| Failure::new(format!("{} cannot be listed.", folder.display())).next("look at it."))?;
-    Ok(Answer::rows("backups", listed.into_iter().map(row).collect()))
+    Ok(Output::rows("backups", listed.into_iter().map(row).collect()))
 }
 
 /// Builds the failure for a backup that cannot be used. The library logs the cause; `consequence` states the effect on
 /// the command.
-pub fn unusable(file: &Path, error: Error, done: &str) -> Failure {
+pub fn unusable_backup(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
             .next("`strongroom backup list` shows the backups of this token.");
@@ -261,28 +274,26 @@ pub fn unusable(file: &Path, error: Error, done: &str) -> Failure {
         Error::ArgumentsBad => {
             "`strongroom backup list --folder FOLDER` shows which files are backups, and of which token."
         }
-        Error::ActionProhibited => {
-            "see the reason above; if it is newer data, --force overwrites it."
-        }
+        Error::ActionProhibited => "see the reason above; if it is newer data, --force overwrites it.",
         Error::DeviceMemory => "free some disk space, and try again.",
         other => other.remedy(),
     };
-    Failure::new(format!("{}: {done}", file.display())).next(next)
+    Failure::new(format!("{}: {consequence}", file.display())).next(next)
 }
 
-fn verify(context: &mut Context, file: &Path, secret: &With) -> Outcome {
+fn verify(context: &mut Context, file: &Path, secret: &BackupSecretOptions) -> CommandResult {
     let token = context.token()?;
-    let file = &named(token, file);
+    let file = &resolve_backup_path(token, file);
     // Reject a file that is not a backup before prompting for a secret.
-    let failed = |error| unusable(file, error, "the backup failed verification.");
+    let failed = |error| unusable_backup(file, error, "the backup failed verification.");
     BackupFile::open(file).map_err(failed)?;
     let secret = secret.read()?;
     let mut progress = Progress::new("bytes");
-    let verified = token.verify_backup(file, &secret, &mut |done, all| progress.at(done, all));
+    let verified = token.verify_backup(file, &secret, &mut |done, all| progress.update(done, all));
     progress.end();
     let verified = verified.map_err(failed)?;
     let (header, counts) = (&verified.contents.header, &verified.contents.counts);
-    let over = match &verified.over_present {
+    let over = match &verified.restorable_over_current {
         None => "there is none".to_owned(),
         Some(Ok(())) => "would be accepted".to_owned(),
         Some(Err(why)) => format!("refused: {why}"),
@@ -295,5 +306,5 @@ fn verify(context: &mut Context, file: &Path, secret: &With) -> Outcome {
         "other_objects": counts.other_objects, "shares": counts.shares,
         "members": counts.members, "audit_entries": counts.entries, "audit_key": verified.contents.fingerprint(), "over_the_present_token": over,
     });
-    Ok(Answer::record(record))
+    Ok(Output::record(record))
 }

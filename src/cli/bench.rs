@@ -2,8 +2,8 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::mechanism::named;
-use crate::output::{Answer, Failure, Outcome};
+use crate::mechanism::find_mechanism;
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use std::num::NonZeroUsize;
@@ -15,10 +15,10 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::Params;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
-use strongroom_token::session::{Library, Output};
+use strongroom_token::session::{Library, OperationOutput};
 
 /// The number of token keys created to measure write throughput.
-const STORED: usize = 20;
+const STORED_KEY_COUNT: usize = 20;
 
 #[derive(clap::Args)]
 pub struct Bench {
@@ -38,19 +38,19 @@ struct Row {
 }
 
 /// One kind of operation to measure, called the way programs call it.
-struct Task {
+struct Benchmark {
     work: &'static str,
     /// The key generation mechanism and template; `None` for a digest, which has no key.
-    makes: Option<(&'static str, Template)>,
+    key_generation: Option<(&'static str, Template)>,
     purpose: Purpose,
     mechanism: &'static str,
     size: usize,
 }
 
-fn tasks() -> Vec<Task> {
-    let sign = |work, makes, kind, mechanism| Task {
+fn tasks() -> Vec<Benchmark> {
+    let sign = |work, key_generation, kind, mechanism| Benchmark {
         work,
-        makes: Some((makes, vec![kind])),
+        key_generation: Some((key_generation, vec![kind])),
         purpose: Purpose::Sign,
         mechanism,
         size: 32,
@@ -60,9 +60,9 @@ fn tasks() -> Vec<Task> {
     let (p256, p384) = (curve(Curve::P256.oid_der()), curve(Curve::P384.oid_der()));
     let set = (CKA_PARAMETER_SET, Value::Ulong(CKP_ML_DSA_65));
     let length = vec![(CKA_VALUE_LEN, Value::Ulong(32))];
-    let aes = |work, size| Task {
+    let aes = |work, size| Benchmark {
         work,
-        makes: Some(("aes-key-gen", length.clone())),
+        key_generation: Some(("aes-key-gen", length.clone())),
         purpose: Purpose::Encrypt,
         mechanism: "aes-gcm",
         size,
@@ -76,9 +76,9 @@ fn tasks() -> Vec<Task> {
         sign("ML-DSA-65 sign", "ml-dsa-key-pair-gen", set, "ml-dsa"),
         aes("AES-256-GCM 1 KiB", 1 << 10),
         aes("AES-256-GCM 16 KiB", 16 << 10),
-        Task {
+        Benchmark {
             work: "SHA-256 1 KiB",
-            makes: None,
+            key_generation: None,
             purpose: Purpose::Digest,
             mechanism: "sha256",
             size: 1 << 10,
@@ -86,20 +86,22 @@ fn tasks() -> Vec<Task> {
     ]
 }
 
-impl Task {
+impl Benchmark {
     /// Makes a session key that signs or encrypts.
     fn key(&self, library: &Library, session: u64) -> std::result::Result<Option<Handle>, Failure> {
-        let Some((makes, kind)) = &self.makes else { return Ok(None) };
+        let Some((key_generation, kind)) = &self.key_generation else { return Ok(None) };
         let with = |more: &[(u64, Value)]| [&kind[..], more].concat();
-        let (makes, used) =
-            (named(makes)?, [(CKA_SIGN, Value::Bool(true)), (CKA_PRIVATE, Value::Bool(true))]);
+        let (key_generation, used) = (
+            find_mechanism(key_generation)?,
+            [(CKA_SIGN, Value::Bool(true)), (CKA_PRIVATE, Value::Bool(true))],
+        );
         let made = match self.purpose {
             Purpose::Sign => {
-                library.generate_key_pair(session, makes, Params::None, with(&[]), used.to_vec())?.1
+                library.generate_key_pair(session, key_generation, Params::None, with(&[]), used.to_vec())?.1
             }
             _ => library.generate_key(
                 session,
-                makes,
+                key_generation,
                 Params::None,
                 with(&[(CKA_ENCRYPT, Value::Bool(true))]),
             )?,
@@ -109,7 +111,8 @@ impl Task {
 
     /// Repeats the operation until `stop` is set, and returns the count.
     fn repeat(&self, library: &Library, session: u64, key: Option<Handle>, stop: &AtomicBool) -> Result<u64> {
-        let mechanism = named(self.mechanism).map_err(|_| strongroom_base::error::Error::MechanismInvalid)?;
+        let mechanism =
+            find_mechanism(self.mechanism).map_err(|_| strongroom_base::error::Error::MechanismInvalid)?;
         let (data, mut out, mut count) = (vec![5; self.size], vec![0; self.size + 4096], 0u64);
         while !stop.load(Ordering::Relaxed) {
             let mut params = match self.purpose {
@@ -120,7 +123,7 @@ impl Task {
                 _ => Params::None,
             };
             library.start(session, self.purpose, mechanism, &mut params, key)?;
-            let mut output = Output { buffer: Some(&mut out), length: 0 };
+            let mut output = OperationOutput { buffer: Some(&mut out), length: 0 };
             library.one_shot(session, self.purpose, &data, &mut output)?;
             count += 1;
         }
@@ -135,7 +138,7 @@ impl Task {
         key: Option<Handle>,
         length: Duration,
     ) -> Result<u64> {
-        let (stop, begun) = (AtomicBool::new(false), Instant::now());
+        let (stop, start) = (AtomicBool::new(false), Instant::now());
         let counts: Result<Vec<u64>> = std::thread::scope(|scope| {
             let work = |session: &u64| {
                 let (session, stop) = (*session, &stop);
@@ -147,31 +150,32 @@ impl Task {
             let ended = threads.into_iter().map(|thread| thread.join());
             ended.map(|count| count.unwrap_or(Err(strongroom_base::error::Error::GeneralError))).collect()
         });
-        Ok((counts?.iter().sum::<u64>() as f64 / begun.elapsed().as_secs_f64()) as u64)
+        Ok((counts?.iter().sum::<u64>() as f64 / start.elapsed().as_secs_f64()) as u64)
     }
 }
 
 /// Measures how many AES token keys are created per second, each durable when its call returns. Destroys them
 /// afterwards.
-fn stored(library: &Library, session: u64) -> std::result::Result<Row, Failure> {
+fn measure_key_storage(library: &Library, session: u64) -> std::result::Result<Row, Failure> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_LABEL, Value::Bytes(b"strongroom bench".to_vec())),
     ];
-    let (begun, makes) = (Instant::now(), named("aes-key-gen")?);
-    let made: Result<Vec<Handle>> =
-        (0..STORED).map(|_| library.generate_key(session, makes, Params::None, template.clone())).collect();
-    let spent = begun.elapsed();
+    let (start, key_generation) = (Instant::now(), find_mechanism("aes-key-gen")?);
+    let made: Result<Vec<Handle>> = (0..STORED_KEY_COUNT)
+        .map(|_| library.generate_key(session, key_generation, Params::None, template.clone()))
+        .collect();
+    let spent = start.elapsed();
     for key in made? {
         library.destroy_object(session, key)?;
     }
-    let per_second = (STORED as f64 / spent.as_secs_f64()) as u64;
+    let per_second = (STORED_KEY_COUNT as f64 / spent.as_secs_f64()) as u64;
     Ok(Row { work: "new AES key on the token", per_second, by_all_threads: None })
 }
 
 impl Run for Bench {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let length = Duration::try_from_secs_f32(self.seconds)
             .map_err(|_| Failure::usage("--seconds must be a number of seconds."))?;
         let threads = self.threads.or(std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
@@ -189,10 +193,10 @@ impl Run for Bench {
             rows.push(Row { work: task.work, per_second, by_all_threads: all });
             key.map_or(Ok(()), |key| library.destroy_object(own, key))?;
         }
-        rows.push(stored(library, own)?);
+        rows.push(measure_key_storage(library, own)?);
         for session in &sessions[1..] {
             library.close_session(*session)?;
         }
-        Ok(Answer::rows("rates", rows))
+        Ok(Output::rows("rates", rows))
     }
 }

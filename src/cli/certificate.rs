@@ -5,9 +5,9 @@ mod algorithm;
 pub mod expiry;
 mod file;
 mod lookup;
-mod made;
 pub mod names;
 mod request;
+mod self_signed;
 mod show;
 pub mod sign;
 pub mod signer;
@@ -17,8 +17,8 @@ mod verify;
 use crate::context::Context;
 use crate::key::import;
 use crate::key::import::options::KeyPassword;
-use crate::key::import::place::Placing;
-use crate::output::{Answer, Failure, Outcome, moment};
+use crate::key::import::plan::ImportOptions;
+use crate::output::{CommandResult, Failure, Output, format_timestamp};
 use crate::{Run, ask};
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -29,7 +29,7 @@ use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;
-use strongroom_keyfile::read::{self, Kind};
+use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
 use x509_parser::certificate::X509Certificate;
@@ -46,7 +46,7 @@ pub enum Command {
         #[command(flatten)]
         password: KeyPassword,
         #[command(flatten)]
-        placing: Placing,
+        placing: ImportOptions,
     },
     /// List the certificates. Private ones need a login: --user NAME.
     List,
@@ -67,12 +67,12 @@ pub enum Command {
     },
     /// Create a certificate signing request (PKCS#10).
     #[command(override_usage = "strongroom certificate request <KEY> [OPTIONS]")]
-    Request(made::Holder),
+    Request(self_signed::SubjectOptions),
     /// Create a self-signed certificate, such as a root CA's.
     #[command(override_usage = "strongroom certificate self-sign <KEY> [OPTIONS]")]
     SelfSign {
         #[command(flatten)]
-        holder: made::Holder,
+        holder: self_signed::SubjectOptions,
         /// How many days it is valid.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
         days: u64,
@@ -95,7 +95,7 @@ pub enum Command {
 }
 
 #[derive(Clone, Serialize)]
-struct Row {
+struct CertificateRow {
     label: String,
     subject: String,
     issuer: String,
@@ -114,54 +114,56 @@ pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8
 }
 
 /// Returns the certificate's expiry date as YYYY-MM-DD.
-pub fn last_day(certificate: &X509Certificate<'_>) -> String {
+pub fn expiry_date(certificate: &X509Certificate<'_>) -> String {
     let end = certificate.validity().not_after.timestamp().try_into().unwrap_or_default();
-    moment(end).chars().take(10).collect()
+    format_timestamp(end).chars().take(10).collect()
 }
 
 /// Returns a certificate's row for JSON and for the table. The latter's state includes the remaining time.
-fn rows(session: &Session, certificate: Handle) -> Result<(Row, Row), Failure> {
+fn rows(session: &Session, certificate: Handle) -> Result<(CertificateRow, CertificateRow), Failure> {
     let text =
         |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let value = bytes(session, certificate, CKA_VALUE)?;
     let parsed = parse_x509_certificate(&value).ok().map(|(_, certificate)| certificate);
     let key_id = bytes(session, certificate, CKA_ID)?;
     let now = SystemTime::now();
-    let row = Row {
+    let row = CertificateRow {
         label: text(CKA_LABEL)?,
         subject: parsed.as_ref().map(|parsed| names::rfc4514(parsed.subject().as_raw())).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::rfc4514(parsed.issuer().as_raw())).unwrap_or_default(),
-        not_after: parsed.as_ref().map(last_day).unwrap_or_default(),
+        not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
         state: parsed.as_ref().map(|parsed| validity::state(parsed, now)).unwrap_or_default().into(),
         key_id: hex(&key_id),
         id: text(CKA_UNIQUE_ID)?,
     };
-    let state = match expiry::Lifetime::of_certificate(&value).filter(|time| time.is_ending(now)) {
+    let state = match expiry::Lifetime::of_certificate(&value).filter(|time| time.expires_soon(now)) {
         Some(time) if row.state == validity::EXPIRES_SOON => {
             format!("{}, {}", row.state, time.relative_end(now))
         }
         Some(time) => format!("{}, expires {}", row.state, time.relative_end(now)),
         None => row.state.clone(),
     };
-    Ok((row.clone(), Row { state, ..row }))
+    Ok((row.clone(), CertificateRow { state, ..row }))
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if let Command::Import { files, password, placing } = self {
             let mut passwords = password.reader();
             return import::files(context, files, &["pem", "crt", "cer", "der"], placing, |path| {
                 let items = read::keys(path, &mut passwords)?;
-                match items.iter().all(|item| matches!(item.kind, Kind::Certificate(_))) {
+                match items.iter().all(|item| matches!(item.kind, KeyFileContent::Certificate(_))) {
                     true => Ok(items),
-                    false => Err(read::damaged(path, "it contains keys")
+                    false => Err(read::import_error(path, "it contains keys")
                         .next("`strongroom key import pem` imports keys with their certificates.")),
                 }
             });
         }
         match self {
-            Command::Request(holder) => return made::request(context, holder),
-            Command::SelfSign { holder, days, ca } => return made::self_sign(context, holder, *days, *ca),
+            Command::Request(holder) => return self_signed::request(context, holder),
+            Command::SelfSign { holder, days, ca } => {
+                return self_signed::self_sign(context, holder, *days, *ca);
+            }
             Command::Sign(order) => return sign::sign(context, order),
             Command::Show { certificate } => return show::show(context, certificate),
             _ => {}
@@ -179,7 +181,7 @@ impl Run for Command {
                 let mut both = both.collect::<Result<Vec<_>, _>>()?;
                 both.sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
                 let (for_programs, for_people): (Vec<_>, Vec<_>) = both.into_iter().unzip();
-                Ok(Answer::rows_for_people("certificates", for_programs, for_people))
+                Ok(Output::rows_with_table("certificates", for_programs, for_people))
             }
             Command::Export { certificate, chain, out } => {
                 let (session, found) =
@@ -192,8 +194,8 @@ impl Run for Command {
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
                 let found = lookup::by_name_or_only_of_key(&session, certificate)?;
-                if ask::is_somebody_there()
-                    && ask::answer(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
+                if ask::is_interactive()
+                    && ask::prompt_line(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
                 {
                     return Err(Failure::new("Nothing was deleted."));
                 }
@@ -203,7 +205,10 @@ impl Run for Command {
                     }
                     other => other.into(),
                 })?;
-                Ok(Answer::done(format!("{certificate} is deleted."), json!({ "certificate": certificate })))
+                Ok(Output::message(
+                    format!("{certificate} is deleted."),
+                    json!({ "certificate": certificate }),
+                ))
             }
         }
     }

@@ -1,11 +1,13 @@
 //! `strongroom cluster clone`: creates an independent cluster with the same keys, but separate members and etcd.
 
 use crate::Run;
-use crate::backup::secrets::With;
-use crate::backup::unusable;
+use crate::backup::secrets::BackupSecretOptions;
+use crate::backup::unusable_backup;
 use crate::context::Context;
-use crate::members::{answered, bad_name, engine, is_free, name_or_host, stopped};
-use crate::output::{Answer, Failure, Outcome};
+use crate::members::{
+    await_approval, etcd_config, invalid_name_error, name_or_host, replication_failure, require_unused_prefix,
+};
+use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -13,8 +15,8 @@ use strongroom_base::error::Error;
 use strongroom_keyfile::pem;
 use strongroom_model::config::{ClusterConfig, Config, SlotConfig};
 use strongroom_replication::join;
-use strongroom_token::backup::{BackupFile, id_of};
-use strongroom_token::{Joining, Token};
+use strongroom_token::backup::{BackupFile, parse_id};
+use strongroom_token::{PendingJoin, Token};
 
 /// Make this host, which has no token, the first member of a copy of a cluster, at the etcd of its configuration.
 ///
@@ -27,7 +29,7 @@ pub struct Clone {
           conflicts_with_all = ["from_config", "from_slot"])]
     from_backup: Option<PathBuf>,
     #[command(flatten)]
-    secret: With,
+    secret: BackupSecretOptions,
     /// The public key that the log in the backup must be signed with: a file that `audit key` wrote.
     #[arg(long, value_name = "FILE", requires = "from_backup")]
     audit_key: Option<PathBuf>,
@@ -47,16 +49,16 @@ pub struct Clone {
 }
 
 impl Run for Clone {
-    fn run(&self, context: &mut Context) -> Outcome {
-        let (slot, etcd) = (context.slot()?, engine(context)?);
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let (slot, etcd) = (context.slot()?, etcd_config(context)?);
         if context.token()?.path().exists() {
             return Err(Failure::new(format!("There is a token already at {}.", slot.path.display()))
                 .next("set a different `path` for the clone's slot."));
         }
         let name = name_or_host(self.name.clone());
         match &self.from_backup {
-            Some(file) => self.of_backup(context, &etcd, file, &name)?,
-            None => self.of_cluster(context, &etcd, &slot, &name)?,
+            Some(file) => self.clone_from_backup(context, &etcd, file, &name)?,
+            None => self.clone_from_cluster(context, &etcd, &slot, &name)?,
         }
         let info = context.ready_token()?.info()?;
         let sentence = format!(
@@ -65,12 +67,12 @@ impl Run for Clone {
              a copy of its seal key in a safe place.",
             info.serial, etcd.prefix
         );
-        Ok(Answer::done(sentence, json!({ "name": name, "serial": info.serial })))
+        Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
     }
 }
 
 impl Clone {
-    fn of_backup(
+    fn clone_from_backup(
         &self,
         context: &mut Context,
         etcd: &ClusterConfig,
@@ -78,25 +80,25 @@ impl Clone {
         name: &str,
     ) -> Result<(), Failure> {
         let failed = |error| match error {
-            Error::ArgumentsBad => bad_name(error),
-            error => unusable(file, error, "no clone was created."),
+            Error::ArgumentsBad => invalid_name_error(error),
+            error => unusable_backup(file, error, "no clone was created."),
         };
-        let no_backup = |error| unusable(file, error, "no clone was created.");
-        let audit_key = self.audit_key.as_deref().map(pem::read).transpose()?;
+        let no_backup = |error| unusable_backup(file, error, "no clone was created.");
+        let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let header = BackupFile::open(file).map_err(no_backup)?.header;
         // The header is not authenticated yet: reading the backup does that.
-        let id = id_of(&header.token).ok_or_else(|| no_backup(Error::EncryptedDataInvalid))?;
-        is_free(etcd, id)?;
+        let id = parse_id(&header.token).ok_or_else(|| no_backup(Error::EncryptedDataInvalid))?;
+        require_unused_prefix(etcd, id)?;
         let secret = self.secret.read()?;
         let token = context.token()?;
         let mut progress = Progress::new("bytes");
-        let watch = &mut |done, all| progress.at(done, all);
+        let watch = &mut |done, all| progress.update(done, all);
         let made = token.clone_from_backup((file, &secret), name, audit_key, watch);
         progress.end();
         made.map(drop).map_err(failed)
     }
 
-    fn of_cluster(
+    fn clone_from_cluster(
         &self,
         context: &mut Context,
         etcd: &ClusterConfig,
@@ -104,28 +106,30 @@ impl Clone {
         name: &str,
     ) -> Result<(), Failure> {
         let source = self.source(context)?;
-        let joining = Joining::new(name).map_err(bad_name)?;
-        let joined = answered(&joining, &source, self.wait, " --as-clone")?;
-        if joined.as_member() {
+        let joining = PendingJoin::new(name).map_err(invalid_name_error)?;
+        let joined = await_approval(&joining, &source, self.wait, " --as-clone")?;
+        if joined.is_member() {
             return Err(Failure::new(
                 "The officer approved a member, but this host requested a clone; nothing was created.",
             )
             .next("have it approved with --as-clone; `cluster list` on the source cluster now shows a member that does \
              not exist."));
         }
-        is_free(etcd, joined.token())?;
+        require_unused_prefix(etcd, joined.token())?;
         // Download the records into a temporary token that belongs to the source cluster. The slot's file is created
         // only once they are complete.
-        let draft = Draft(slot.path.with_extension("clone-draft"));
-        draft.remove();
-        let config = SlotConfig { path: draft.0.clone(), cluster: None, ..slot.clone() };
-        joined.make(&config)?;
+        let temporary = TemporaryToken(slot.path.with_extension("clone-draft"));
+        temporary.remove();
+        let config = SlotConfig { path: temporary.0.clone(), cluster: None, ..slot.clone() };
+        joined.create_token(&config)?;
         let reading = Token::new(config);
         let mut progress = Progress::new("records");
-        let read = join::read_everything(&reading, &source, &mut |done, all| progress.at(done, all));
+        let read = join::initial_sync(&reading, &source, &mut |done, all| progress.update(done, all));
         progress.end();
-        read.map_err(|stop| stopped("The cluster could not be read; no clone was created.", stop))?;
-        context.token()?.clone_of(&reading, name)?;
+        read.map_err(|stop| {
+            replication_failure("The cluster could not be read; no clone was created.", stop)
+        })?;
+        context.token()?.create_as_clone_of(&reading, name)?;
         reading.close();
         Ok(())
     }
@@ -147,19 +151,19 @@ impl Clone {
 }
 
 /// A temporary token file, removed when dropped.
-struct Draft(PathBuf);
+struct TemporaryToken(PathBuf);
 
-impl Draft {
+impl TemporaryToken {
     fn remove(&self) {
-        for more in ["", "-wal", "-shm", "-reserve"] {
+        for suffix in ["", "-wal", "-shm", "-reserve"] {
             let mut name = self.0.clone().into_os_string();
-            name.push(more);
+            name.push(suffix);
             let _ = std::fs::remove_file(name);
         }
     }
 }
 
-impl Drop for Draft {
+impl Drop for TemporaryToken {
     fn drop(&mut self) {
         self.remove();
     }

@@ -1,8 +1,8 @@
 //! `strongroom cluster`: activates and describes the token, and dispatches the cloning and membership commands.
 
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome, notice};
-use crate::token::described;
+use crate::output::{CommandResult, Failure, Output, notice};
+use crate::token::local_status;
 use crate::{Run, clone, members, wording};
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -43,8 +43,8 @@ pub enum PolicyName {
 }
 
 pub fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
-    let (least, most) = ResetPolicy::THRESHOLDS.into_inner();
-    clap::value_parser!(u32).range(i64::from(least)..=i64::from(most))
+    let (min, max) = ResetPolicy::THRESHOLDS.into_inner();
+    clap::value_parser!(u32).range(i64::from(min)..=i64::from(max))
 }
 
 /// The reset policy that the options name; `None` if they name none.
@@ -68,7 +68,7 @@ pub fn label(text: &str) -> Result<String, String> {
 }
 
 /// Warns if the label contains a colon, which NSS treats as a separator.
-pub fn tell_colon(label: &str) {
+pub fn warn_about_colon(label: &str) {
     if label.contains(':') {
         let sentence = "Firefox and other NSS programs cannot find certificates by name in a token whose label contains a colon.";
         notice(sentence.to_owned());
@@ -76,12 +76,12 @@ pub fn tell_colon(label: &str) {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Activate { label, reset_policy, reset_threshold } => {
                 activate(context, label, policy(*reset_policy, *reset_threshold)?)
             }
-            Command::Info => described(context),
+            Command::Info => local_status(context),
             Command::Clone(command) => command.run(context),
             Command::Members(command) => command.run(context),
         }
@@ -89,7 +89,7 @@ impl Run for Command {
 }
 
 /// Initialises the token with its first officer's password.
-pub fn activated(
+pub fn initialize_token(
     context: &mut Context,
     label: &str,
     policy: ResetPolicy,
@@ -97,16 +97,16 @@ pub fn activated(
 ) -> Result<&'static Token, Failure> {
     let (slot, token) = (context.slot()?, context.token()?);
     token.initialize_with(password, label, policy).map_err(|error| match error {
-        Error::PinLenRange => wording::bad_length(slot.min_pin_length),
+        Error::PinLenRange => wording::password_length_error(slot.min_pin_length),
         other => other.into(),
     })?;
-    tell_colon(label);
+    warn_about_colon(label);
     Ok(token)
 }
 
-fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> Outcome {
+fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> CommandResult {
     let slot = context.slot()?;
-    context.must_be_absent()?;
+    context.ensure_no_token()?;
     let password = context.options.identity.first_password(&slot)?;
     let policy = policy.unwrap_or(slot.reset_policy);
     activate_without_user(context, label, policy, &password)
@@ -118,9 +118,9 @@ pub fn activate_without_user(
     label: &str,
     policy: ResetPolicy,
     password: &Secret,
-) -> Outcome {
+) -> CommandResult {
     let slot = context.slot()?;
-    let token = activated(context, label, policy, password)?;
+    let token = initialize_token(context, label, policy, password)?;
     let officer = slot.default_officer;
     let first = match policy {
         ResetPolicy::Quorum { threshold } => format!(
@@ -138,5 +138,5 @@ pub fn activate_without_user(
     let data = json!({
         "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::reset_policy(policy)
     });
-    Ok(Answer::done(sentence, data))
+    Ok(Output::message(sentence, data))
 }

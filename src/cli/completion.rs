@@ -20,14 +20,14 @@ use std::time::Duration;
 use strongroom_model::object::Value;
 
 /// The environment variable that the shell script sets to request completions.
-const VARIABLE: &str = "STRONGROOM_COMPLETE";
+const COMPLETION_VARIABLE: &str = "STRONGROOM_COMPLETE";
 
 /// The timeout for looking up names.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints completions and exits, if the shell requested them.
-pub fn answer() {
-    CompleteEnv::with_factory(|| with_names(Arguments::command(), "")).var(VARIABLE).complete();
+pub fn complete_if_requested() {
+    CompleteEnv::with_factory(|| with_names(Arguments::command(), "")).var(COMPLETION_VARIABLE).complete();
 }
 
 /// Returns the script that registers completion with a shell.
@@ -37,7 +37,7 @@ pub fn script(shell: Shell) -> Result<String, Failure> {
     let writer = Shells::builtins();
     let writer = writer.completer(&name).ok_or_else(failed)?;
     writer
-        .write_registration(VARIABLE, "strongroom", "strongroom", "strongroom", &mut script)
+        .write_registration(COMPLETION_VARIABLE, "strongroom", "strongroom", "strongroom", &mut script)
         .map_err(|_| failed())?;
     let mut script = String::from_utf8_lossy(&script).trim_start().to_owned();
     if shell == Shell::Zsh {
@@ -49,7 +49,7 @@ pub fn script(shell: Shell) -> Result<String, Failure> {
 
 /// The kind of name that an argument takes.
 #[derive(Clone, Copy)]
-enum Named {
+enum NameKind {
     Key,
     Certificate,
     User,
@@ -81,17 +81,17 @@ const KEY_TYPES: [&str; 20] = [
 ];
 
 /// The kind of name that an argument of a command takes, unless clap knows its values itself.
-fn named(group: &str, argument: &Arg) -> Option<Named> {
+fn name_kind(group: &str, argument: &Arg) -> Option<NameKind> {
     let is_text = argument.get_value_parser().type_id() == ValueParser::string().type_id();
     let value = argument.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
     match (argument.get_id().as_str(), group, value.as_deref()) {
         ("user" | "share_with" | "names" | "with" | "about" | "to" | "only_user", ..) if is_text => {
-            Some(Named::User)
+            Some(NameKind::User)
         }
-        ("name" | "who", "user" | "reset" | "login" | "serve", _) if is_text => Some(Named::User),
-        (_, "key", Some("TYPE")) => Some(Named::KeyType),
-        ("certificate", "certificate", _) => Some(Named::Certificate),
-        (_, _, Some("KEY")) | ("key", ..) if is_text => Some(Named::Key),
+        ("name" | "who", "user" | "reset" | "login" | "serve", _) if is_text => Some(NameKind::User),
+        (_, "key", Some("TYPE")) => Some(NameKind::KeyType),
+        ("certificate", "certificate", _) => Some(NameKind::Certificate),
+        (_, _, Some("KEY")) | ("key", ..) if is_text => Some(NameKind::Key),
         _ => None,
     }
 }
@@ -104,7 +104,7 @@ fn with_names(command: Command, group: &str) -> Command {
     let begins_option = std::env::args().next_back().is_some_and(|word| word.starts_with('-'));
     let command = command.disable_help_flag(!begins_option).mut_args(|argument| {
         let is_hidden = argument.is_hide_set() || !begins_option && !argument.is_positional();
-        match named(&group, &argument) {
+        match name_kind(&group, &argument) {
             Some(kind) => argument.add(ArgValueCandidates::new(move || candidates(kind))),
             None => argument,
         }
@@ -113,11 +113,11 @@ fn with_names(command: Command, group: &str) -> Command {
     command.mut_subcommands(|command| with_names(command, below))
 }
 
-fn candidates(kind: Named) -> Vec<CompletionCandidate> {
-    if matches!(kind, Named::KeyType) {
+fn candidates(kind: NameKind) -> Vec<CompletionCandidate> {
+    if matches!(kind, NameKind::KeyType) {
         return KEY_TYPES.map(CompletionCandidate::new).into();
     }
-    identity::ask_nobody();
+    identity::disable_prompts();
     let (done, found) = channel();
     // If the thread blocks on a locked file or an unresponsive service, it ends with the process.
     std::thread::spawn(move || {
@@ -126,7 +126,7 @@ fn candidates(kind: Named) -> Vec<CompletionCandidate> {
         context.close();
         let _ = done.send(names);
     });
-    let mut names = found.recv_timeout(PATIENCE).unwrap_or_default();
+    let mut names = found.recv_timeout(LOOKUP_TIMEOUT).unwrap_or_default();
     names.sort();
     names.dedup();
     names.into_iter().map(CompletionCandidate::new).collect()
@@ -144,23 +144,23 @@ fn options() -> Options {
 }
 
 /// Returns whether a name needs no shell quoting. A label can contain any text, including shell commands.
-fn is_plain(name: &str) -> bool {
+fn is_shell_safe(name: &str) -> bool {
     !name.is_empty()
         && name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+' | '/'))
 }
 
-fn names(context: &mut Context, kind: Named) -> Result<Vec<String>, Failure> {
-    if matches!(kind, Named::User) {
+fn names(context: &mut Context, kind: NameKind) -> Result<Vec<String>, Failure> {
+    if matches!(kind, NameKind::User) {
         let users = context.ready_token()?.users()?;
-        return Ok(users.into_iter().map(|user| user.name).filter(|name| is_plain(name)).collect());
+        return Ok(users.into_iter().map(|user| user.name).filter(|name| is_shell_safe(name)).collect());
     }
     let session = context.session()?;
-    if context.terminal().is_some() || is_password_good(context) {
+    if context.terminal().is_some() || can_try_password(context) {
         // Without a login there are still public objects.
         let _ = context.log_in(None);
     }
     let classes = match kind {
-        Named::Certificate => vec![CKO_CERTIFICATE],
+        NameKind::Certificate => vec![CKO_CERTIFICATE],
         _ => CLASSES.iter().map(|(_, class)| *class).collect(),
     };
     let mut names = Vec::new();
@@ -168,20 +168,20 @@ fn names(context: &mut Context, kind: Named) -> Result<Vec<String>, Failure> {
         let of_class = vec![(CKA_CLASS, Value::Ulong(class))];
         for values in session.list(of_class, [CKA_LABEL, CKA_UNIQUE_ID], 1000)?.0 {
             let texts = values.iter().flatten().filter_map(Value::bytes).map(String::from_utf8_lossy);
-            names.extend(texts.map(String::from).find(|text| is_plain(text)));
+            names.extend(texts.map(String::from).find(|text| is_shell_safe(text)));
         }
     }
     Ok(names)
 }
 
 /// Returns whether the environment has a password whose user has no failed attempts since the last login.
-fn is_password_good(context: &mut Context) -> bool {
+fn can_try_password(context: &mut Context) -> bool {
     let identity = context.options.identity.clone();
-    if !identity.is_at_hand() || context.remote_slot().is_ok_and(|slot| slot.is_some()) {
+    if !identity.has_credentials() || context.remote_slot().is_ok_and(|slot| slot.is_some()) {
         return false;
     }
     let Ok(slot) = context.slot() else { return false };
-    let name = identity.given_name().unwrap_or(slot.default_user);
+    let name = identity.explicit_user_name().unwrap_or(slot.default_user);
     let user = context.ready_token().ok().and_then(|token| token.user(&name).ok().flatten());
     user.is_some_and(|user| user.failures == 0 && !user.locked)
 }

@@ -6,19 +6,19 @@ mod near;
 mod windows;
 
 #[cfg(unix)]
-pub use near::{Person, unusable};
+pub use near::{LocalLogin, unusable};
 #[cfg(windows)]
 use windows as near;
 
-use crate::identity::{self, Identity};
+use crate::identity::{self, IdentityOptions};
 use crate::ignored;
 use crate::output::Failure;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::error::Error;
-use strongroom_client::admin::{Session, Unreached};
-use strongroom_client::transport::tls::Distrust;
+use strongroom_client::admin::{ConnectError, Session};
+use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
 use strongroom_model::token::{Role, User};
@@ -41,7 +41,7 @@ pub struct Options {
     #[arg(long, global = true, value_name = "WHERE", value_parser = ["local", "quorum"], hide_short_help = true)]
     pub durability: Option<String>,
     #[command(flatten)]
-    pub identity: Identity,
+    pub identity: IdentityOptions,
 }
 
 /// The state shared by commands. It lives as long as the process, so in interactive mode a login persists between
@@ -118,7 +118,7 @@ impl Context {
                 (wanted == "local", "this slot has no [slot.cluster], so changes are stored on one host only")
             }
         };
-        ignored::unless(is_used, "--durability", reason);
+        ignored::warn_unless(is_used, "--durability", reason);
     }
 
     /// The number of the slot that --slot names, or 0.
@@ -144,7 +144,7 @@ impl Context {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
         // Created on every call: this checks the token but opens nothing yet.
         let near = remote.is_none().then(|| self.near_session()).transpose()?;
-        self.sessions.retain(|(_, session)| !session.is_over());
+        self.sessions.retain(|(_, session)| !session.is_closed());
         if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
             return Ok(Rc::clone(session));
         }
@@ -153,7 +153,7 @@ impl Context {
                 return Err(Failure::usage("--durability applies only to a local token.")
                     .next("leave it out: the service's configuration determines durability."));
             }
-            Some(remote) => Session::connect(&remote).map_err(|why| unreached(&remote, &why))?,
+            Some(remote) => Session::connect(&remote).map_err(|cause| connection_failure(&remote, &cause))?,
             None => near.ok_or(Error::GeneralError)?,
         };
         let session = Rc::new(session);
@@ -164,7 +164,7 @@ impl Context {
     /// The user who logged in earlier in the interactive mode.
     pub fn logged_in(&mut self) -> Result<Option<User>, Failure> {
         let id = self.slot_id();
-        match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_over()) {
+        match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_closed()) {
             Some((_, session)) => Ok(session.logged_in()?),
             None => Ok(None),
         }
@@ -182,13 +182,13 @@ impl Context {
         let User { name, role } = &login.user;
         // `user create --role` is another option, so the command line cannot tell whether this one was given.
         if self.options.identity.role.is_some_and(|given| Role::from(given) != *role) {
-            ignored::unless(
+            ignored::warn_unless(
                 false,
                 "--role",
-                &format!("{name} runs this command, and is {}", identity::noun(*role)),
+                &format!("{name} runs this command, and is {}", identity::role_description(*role)),
             );
         }
-        let is_from_pin = identity::pin_of("STRONGROOM_PIN").is_some_and(|(pin_name, password)| {
+        let is_from_pin = identity::pin_from_env("STRONGROOM_PIN").is_some_and(|(pin_name, password)| {
             pin_name.is_none_or(|pin_name| pin_name == *name) && login.password == Some(password)
         });
         for (option, is_for_login) in [
@@ -197,7 +197,7 @@ impl Context {
             ("--officer-password-file", *role == Role::Officer),
             ("--officer-password-fd", *role == Role::Officer),
         ] {
-            ignored::unless(!(is_from_pin && is_for_login), option, "STRONGROOM_PIN takes precedence");
+            ignored::warn_unless(!(is_from_pin && is_for_login), option, "STRONGROOM_PIN takes precedence");
         }
         Ok(login)
     }
@@ -210,7 +210,7 @@ impl Context {
     ) -> Result<(Rc<Session>, T), Failure> {
         let session = self.session()?;
         if session.logged_in()?.is_none()
-            && !self.options.identity.is_at_hand()
+            && !self.options.identity.has_credentials()
             && self.terminal().is_none()
             && let Ok(found) = find(&session)
         {
@@ -228,48 +228,48 @@ impl Context {
 }
 
 /// Builds the failure for a service on which no session could be opened.
-pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
-    let (id, place) = (slot.id, slot.place());
-    match why {
-        Unreached::NoService(error) if slot.is_at_hosts() => {
-            let next = match (Distrust::of(error), error.kind()) {
-                (Some(Distrust::UnknownHost), _) => {
+pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
+    let (id, address) = (slot.id, slot.display_addresses());
+    match cause {
+        ConnectError::NoService(error) if slot.uses_tls() => {
+            let next = match (TlsAuthError::from_io_error(error), error.kind()) {
+                (Some(TlsAuthError::UnknownHost), _) => {
                     "if it is new in the cluster, run `strongroom enroll --update`; if its key was renewed, run \
                      the line that `serve host-key` prints on that host; otherwise check which machine has this \
                      address."
                 }
-                (Some(Distrust::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
+                (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
                 (Some(_), _) => "enrol it again: run `strongroom serve enroll` on one of the hosts.",
                 (None, ErrorKind::InvalidInput) => "let this account read the file, or enrol this machine again.",
                 (None, _) => "check the network connection, and that `strongroom serve` is running with `listen` in [service].",
             };
-            Failure::new(format!("The token of slot {id} cannot be reached at {place}: {error}.")).next(next)
+            Failure::new(format!("The token of slot {id} cannot be reached at {address}: {error}.")).next(next)
         }
-        Unreached::TurnedAway if slot.is_at_hosts() => Failure::new(format!("The service at {place} closed the connection."))
+        ConnectError::ConnectionRejected if slot.uses_tls() => Failure::new(format!("The service at {address} closed the connection."))
             .next("its log says why: there may be too many connections."),
-        Unreached::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
-            "This account may not connect to the service {place}, which has the token of slot {id}."
+        ConnectError::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
+            "This account may not connect to the service {address}, which has the token of slot {id}."
         ))
         .next(
             "put the account into the socket's group (packages: strongroom-clients), and log in to the system again.",
         ),
-        Unreached::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
-            "The service {place}, which has the token of slot {id}, is not trusted: {error}."
+        ConnectError::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
+            "The service {address}, which has the token of slot {id}, is not trusted: {error}."
         ))
         .next("check who may write to the socket's directory, or correct service_account."),
-        Unreached::NoService(error) => Failure::new(format!(
-            "There is no service at {place}, which has the token of slot {id}: {error}."
+        ConnectError::NoService(error) => Failure::new(format!(
+            "There is no service at {address}, which has the token of slot {id}: {error}."
         ))
         .next("start it there: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
-        Unreached::TurnedAway => Failure::new(format!("The service {place} rejected this account.")).next(
+        ConnectError::ConnectionRejected => Failure::new(format!("The service {address} rejected this account.")).next(
             "its log says why: the account is not in any [[service.client]], or there are too many connections.",
         ),
-        Unreached::Older => Failure::new(format!("The service {place} is older than this command."))
+        ConnectError::UnsupportedProtocol => Failure::new(format!("The service {address} is older than this command."))
             .next("restart it with the installed version, or run the command as the service's account."),
-        Unreached::Refused(Error::SlotIdInvalid) => {
-            Failure::new(format!("The service {place} has no slot {}.", slot.theirs))
+        ConnectError::Refused(Error::SlotIdInvalid) => {
+            Failure::new(format!("The service {address} has no slot {}.", slot.service_slot))
                 .next("correct service_slot in the configuration.")
         }
-        Unreached::Refused(error) => (*error).into(),
+        ConnectError::Refused(error) => (*error).into(),
     }
 }

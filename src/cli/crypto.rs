@@ -3,23 +3,24 @@
 
 mod choice;
 mod data;
+pub mod default_mechanism;
 mod result;
 pub mod signature;
 mod task;
-pub mod usual;
 mod versions;
 
 use crate::Run;
 use crate::context::Context;
-use crate::draft::Contents;
 use crate::key::names::argument;
-use crate::mechanism::named;
-use crate::output::{Answer, Failure, Outcome, reasons};
+use crate::mechanism::find_mechanism;
+use crate::output::{CommandResult, Failure, Output, reasons};
+use crate::output_file::Contents;
 use crate::parameters::Parameters;
 use choice::KeyChoice;
 use cryptoki_sys::*;
-pub use data::Source;
-use data::{Data, file, from_base64};
+pub use data::InputSource;
+use data::{InputOptions, file, from_base64};
+use default_mechanism::MechanismChoice;
 use result::Sink;
 use serde_json::{Value as Json, json};
 use signature::Format;
@@ -32,15 +33,14 @@ use strongroom_crypto::Curve;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Value;
-use task::Task;
-use usual::Usage;
+use task::CryptoTask;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// Sign a file, or make a MAC of it.
     Sign {
         #[command(flatten)]
-        work: Work,
+        work: OperationOptions,
         /// How an ECDSA signature is written.
         #[arg(long, value_enum, default_value = "raw")]
         signature_format: Format,
@@ -48,7 +48,7 @@ pub enum Command {
     /// Verify a signature or a MAC.
     Verify {
         #[command(flatten)]
-        work: Work,
+        work: OperationOptions,
         /// Accept an ECDSA signature only in this format [default: either].
         #[arg(long, value_enum)]
         signature_format: Option<Format>,
@@ -63,9 +63,9 @@ pub enum Command {
         signature_path: Option<PathBuf>,
     },
     /// Encrypt a file. The random IV that it needs is put before the ciphertext.
-    Encrypt(Work),
+    Encrypt(OperationOptions),
     /// Decrypt the output of `crypto encrypt`, including that of earlier versions of the key.
-    Decrypt(Work),
+    Decrypt(OperationOptions),
     /// Hash a file. Needs no login and no key.
     #[command(alias = "digest")]
     Hash {
@@ -73,19 +73,19 @@ pub enum Command {
         #[arg(long, short, default_value = "sha256")]
         mechanism: String,
         #[command(flatten)]
-        data: Data,
+        data: InputOptions,
     },
 }
 
 #[derive(clap::Args)]
-pub struct Work {
+pub struct OperationOptions {
     /// The algorithm, such as ecdsa-sha256; `strongroom mechanism list` shows all [default: depends on the key].
     #[arg(long, short)]
     mechanism: Option<String>,
     #[command(flatten)]
     key: KeyChoice,
     #[command(flatten)]
-    data: Data,
+    data: InputOptions,
     #[command(flatten)]
     parameters: Parameters,
     /// Write the result into this file [default: standard output].
@@ -98,19 +98,19 @@ pub fn sign_document(
     context: &mut Context,
     session: &Session,
     key: u64,
-    usage: Usage,
+    usage: MechanismChoice,
     document: &[u8],
 ) -> Result<Vec<u8>, Failure> {
     let started = session.start(Purpose::Sign, usage.mechanism, usage.params(), Some(key));
-    started.map_err(|error| task::refused(session, key, error))?;
-    task::confirm(context, session, key, Purpose::Sign)?;
-    let (mut raw, mut document) = (Vec::new(), usage.input(Source::from(document.to_vec()))?);
-    task::run(session, Purpose::Sign, &mut document, &mut into(&mut raw))?;
+    started.map_err(|error| task::start_failure(session, key, error))?;
+    task::reauthenticate(context, session, key, Purpose::Sign)?;
+    let (mut raw, mut document) = (Vec::new(), usage.input(InputSource::from(document.to_vec()))?);
+    task::run(session, Purpose::Sign, &mut document, &mut append_to(&mut raw))?;
     Ok(if signature::is_ecdsa(usage.mechanism) { signature::to_der(&raw) } else { raw })
 }
 
 /// Returns a callback that appends output chunks to a buffer.
-fn into(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
+fn append_to(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
     |part| {
         all.extend_from_slice(part);
         Ok(())
@@ -118,21 +118,25 @@ fn into(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
 }
 
 /// A key handle and the session in which it was found.
-type Found = (Rc<Session>, u64);
+type FoundKey = (Rc<Session>, u64);
 
-impl Work {
+impl OperationOptions {
     /// Returns the mechanism named by `--mechanism`, or the key's default. In the latter case the key is looked up and
     /// returned too.
-    fn usage(&self, context: &mut Context, purpose: Purpose) -> Result<(Usage, Option<Found>), Failure> {
+    fn usage(
+        &self,
+        context: &mut Context,
+        purpose: Purpose,
+    ) -> Result<(MechanismChoice, Option<FoundKey>), Failure> {
         if let Some(name) = &self.mechanism {
-            return Ok((Usage::of_data(named(name)?), None));
+            return Ok((MechanismChoice::without_prehash(find_mechanism(name)?), None));
         }
         let (session, key) = self.key(context, purpose)?;
-        Ok((usual::of(&session, key, purpose)?, Some((session, key))))
+        Ok((default_mechanism::for_key(&session, key, purpose)?, Some((session, key))))
     }
 
     /// Finds the key. Verifying needs no login, because public keys are visible to all.
-    fn key(&self, context: &mut Context, purpose: Purpose) -> Result<Found, Failure> {
+    fn key(&self, context: &mut Context, purpose: Purpose) -> Result<FoundKey, Failure> {
         let find = |session: &Session| self.key.find(session, purpose);
         if purpose == Purpose::Verify {
             return context.find(find);
@@ -147,44 +151,44 @@ impl Work {
         &self,
         context: &mut Context,
         purpose: Purpose,
-        (usage, found): (Usage, Option<Found>),
-    ) -> Result<Task, Failure> {
+        (usage, found): (MechanismChoice, Option<FoundKey>),
+    ) -> Result<CryptoTask, Failure> {
         let (mechanism, mut source) = (usage.mechanism, usage.input(self.data.open()?)?);
-        signature::must_be_hash(mechanism, source.length())?;
+        signature::check_digest_length(mechanism, source.length())?;
         let token_ivs = context.session()?.rules()?.token_ivs;
         let started = self.parameters.of(mechanism, purpose, &mut source, token_ivs)?;
         let (session, key) = found.map_or_else(|| self.key(context, purpose), Ok)?;
-        Ok(Task { purpose, mechanism, session, key, source, started })
+        Ok(CryptoTask { purpose, mechanism, session, key, source, started })
     }
 
-    fn encrypt(&self, context: &mut Context) -> Outcome {
+    fn encrypt(&self, context: &mut Context) -> CommandResult {
         let usage = self.usage(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Encrypt, usage)?;
         let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context)?;
         task.run(context, &mut |part| sink.write(part))?;
-        sink.answer("ciphertext", self.fields(mechanism, "ciphertext"), "")
+        sink.finish("ciphertext", self.fields(mechanism, "ciphertext"), "")
     }
 
-    fn decrypt(&self, context: &mut Context) -> Outcome {
+    fn decrypt(&self, context: &mut Context) -> CommandResult {
         let usage = self.usage(context, Purpose::Decrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Decrypt, usage)?;
         let mut sink = Sink::new(self.out.as_deref(), Contents::Secret, context)?;
-        let version = task.open(context, &mut |part| sink.write(part))?;
-        let mut told = self.fields(mechanism, "plaintext");
+        let version = task.decrypt_with_any_version(context, &mut |part| sink.write(part))?;
+        let mut fields = self.fields(mechanism, "plaintext");
         if let Some(version) = version {
-            told["version"] = version.into();
+            fields["version"] = version.into();
         }
-        sink.answer("plaintext", told, "")
+        sink.finish("plaintext", fields, "")
     }
 
-    fn sign(&self, context: &mut Context, format: Format) -> Outcome {
+    fn sign(&self, context: &mut Context, format: Format) -> CommandResult {
         let usage = self.usage(context, Purpose::Sign)?;
         let mechanism = usage.0.mechanism;
         format.check(mechanism)?;
         let mut raw = Vec::new();
-        self.task(context, Purpose::Sign, usage)?.run(context, &mut into(&mut raw))?;
+        self.task(context, Purpose::Sign, usage)?.run(context, &mut append_to(&mut raw))?;
         let (result, remark) = match (format, signature::is_ecdsa(mechanism)) {
             (Format::Der, _) => (signature::to_der(&raw), ""),
             (Format::Raw, true) => (
@@ -195,7 +199,7 @@ impl Work {
         };
         let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context)?;
         sink.write(&result)?;
-        sink.answer("signature", self.fields(mechanism, "signature"), remark)
+        sink.finish("signature", self.fields(mechanism, "signature"), remark)
     }
 
     /// Builds the JSON output, with a null placeholder in the field `name` for the result.
@@ -213,21 +217,26 @@ fn curve(session: &Session, key: u64) -> Curve {
     curve.unwrap_or(Curve::P521)
 }
 
-fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Format>) -> Outcome {
+fn verify(
+    context: &mut Context,
+    work: &OperationOptions,
+    supplied: &[u8],
+    format: Option<Format>,
+) -> CommandResult {
     let usage = work.usage(context, Purpose::Verify)?;
     let mechanism = usage.0.mechanism;
     format.map(|format| format.check(mechanism)).transpose()?;
     let mut task = work.task(context, Purpose::Verify, usage)?;
     let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
     let as_der = match signature::is_ecdsa(mechanism) {
-        true => signature::from_der(given, curve(&session, task.key)),
+        true => signature::from_der(supplied, curve(&session, task.key)),
         false => None,
     };
     // The length decides first: a raw signature may happen to be valid DER.
-    let is_der = as_der.as_ref().is_some_and(|raw| raw.len() != given.len());
+    let is_der = as_der.as_ref().is_some_and(|raw| raw.len() != supplied.len());
     let format = format.unwrap_or(if is_der { Format::Der } else { Format::Raw });
     let signature = match format {
-        Format::Raw => given,
+        Format::Raw => supplied,
         Format::Der => as_der.as_deref().ok_or_else(|| {
             Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
                 .next("leave --signature-format out for a signature in the raw PKCS#11 format.")
@@ -238,7 +247,7 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Forma
             Err(Failure::new("This signature is in DER, not in the raw PKCS#11 format.")
                 .next("use --signature-format der, or leave the option out."))
         }
-        Ok(()) => Ok(Answer::done(
+        Ok(()) => Ok(Output::message(
             "The signature is valid.",
             json!({ "key": work.key.to_json(), "mechanism": mechanism.name, "valid": true }),
         )),
@@ -267,18 +276,18 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Forma
     }
 }
 
-fn hash(context: &mut Context, mechanism: &str, data: &Data) -> Outcome {
-    let mechanism = named(mechanism)?;
+fn hash(context: &mut Context, mechanism: &str, data: &InputOptions) -> CommandResult {
+    let mechanism = find_mechanism(mechanism)?;
     let (mut source, mut digest) = (data.open()?, Vec::new());
     let session = context.session()?;
     session.start(Purpose::Digest, mechanism, Params::None, None)?;
-    task::run(&session, Purpose::Digest, &mut source, &mut into(&mut digest))?;
+    task::run(&session, Purpose::Digest, &mut source, &mut append_to(&mut digest))?;
     let digest = format::hex(&digest);
-    Ok(Answer::done(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
+    Ok(Output::message(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Sign { work, signature_format } => work.sign(context, *signature_format),
             Command::Encrypt(work) => work.encrypt(context),

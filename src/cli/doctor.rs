@@ -22,7 +22,7 @@ mod services;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{self, Answer, Failure, Outcome};
+use crate::output::{self, CommandResult, Failure, Output};
 use serde::Serialize;
 use serde_json::json;
 #[cfg(unix)]
@@ -74,7 +74,7 @@ impl Finding {
     }
 
     /// Creates a warning: something works but needs attention.
-    pub fn look(
+    pub fn warning(
         check: impl Into<String>,
         found: impl Into<String>,
         what_to_do: impl Into<String>,
@@ -82,7 +82,7 @@ impl Finding {
         Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Look, found) }
     }
 
-    pub fn wrong(
+    pub fn error(
         check: impl Into<String>,
         found: impl Into<String>,
         what_to_do: impl Into<String>,
@@ -91,7 +91,7 @@ impl Finding {
     }
 
     #[cfg(unix)]
-    fn is_wrong(&self) -> bool {
+    fn is_error(&self) -> bool {
         self.state == State::Wrong
     }
 }
@@ -105,7 +105,7 @@ impl Doctor {
             files::slots(context, self.quick, &mut findings)?;
             findings.extend(log::recent_errors(context)?);
             findings.extend(context.config()?.remote.iter().flat_map(services::service));
-            findings.extend(services::walls(context.config()?));
+            findings.extend(services::isolation(context.config()?));
         }
         findings.extend(clients::all());
         Ok(findings)
@@ -128,27 +128,27 @@ impl Doctor {
 }
 
 impl Run for Doctor {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let findings = self.findings(context)?;
         let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
         let all = findings.len();
-        let people: Vec<Line> = findings.iter().flat_map(lines).collect();
+        let table_rows: Vec<TableRow> = findings.iter().flat_map(lines).collect();
         let answer = match output::has_colours() {
-            true => Answer::bytes(coloured_table(&people), json!({ "findings": findings })),
-            false => Answer::rows_for_people("findings", findings, people),
+            true => Output::bytes(coloured_table(&table_rows), json!({ "findings": findings })),
+            false => Output::rows_with_table("findings", findings, table_rows),
         };
         if wrong.is_empty() {
             return Ok(answer);
         }
         let failure = Failure::new(format!("{} of {all} checks found a problem.", wrong.len()));
         let reasons = wrong.iter().map(|f| format!("{}: {}. {}", f.check, f.found, f.what_to_do));
-        Err(reasons.fold(failure, Failure::because).showing(answer))
+        Err(reasons.fold(failure, Failure::because).with_output(answer))
     }
 }
 
 /// Tests whether this user can create a file beside this path. The test file is removed.
 #[cfg(unix)]
-fn probe(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+fn probe_write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let path = path.with_extension(format!("{}.probe", std::process::id()));
     let written = File::create_new(&path).and_then(|mut file| file.write_all(bytes));
     let removed = std::fs::remove_file(path);
@@ -158,15 +158,15 @@ fn probe(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 /// A row of the human-readable table. A warning's remedy gets an extra row below it. Errors are repeated after the
 /// table with their remedies.
 #[derive(Serialize)]
-struct Line {
+struct TableRow {
     check: String,
     state: Option<State>,
     found: String,
 }
 
 /// The table, with `wrong` in red and `look` in yellow. The colours are added last, because a table escapes control characters.
-fn coloured_table(lines: &[Line]) -> Vec<u8> {
-    let table = Answer::rows("findings", lines.iter().collect()).for_people();
+fn coloured_table(lines: &[TableRow]) -> Vec<u8> {
+    let table = Output::rows("findings", lines.iter().collect()).render_text();
     let mut rows: Vec<String> =
         String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
     for (row, line) in rows.iter_mut().skip(1).zip(lines) {
@@ -182,11 +182,11 @@ fn coloured_table(lines: &[Line]) -> Vec<u8> {
     rows.concat().into_bytes()
 }
 
-fn lines(finding: &Finding) -> Vec<Line> {
+fn lines(finding: &Finding) -> Vec<TableRow> {
     let Finding { check, state, found, what_to_do } = finding.clone();
-    let mut lines = vec![Line { check, state: Some(state), found }];
+    let mut lines = vec![TableRow { check, state: Some(state), found }];
     if state == State::Look {
-        lines.push(Line { check: String::new(), state: None, found: format!("-> {what_to_do}") });
+        lines.push(TableRow { check: String::new(), state: None, found: format!("-> {what_to_do}") });
     }
     lines
 }

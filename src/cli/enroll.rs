@@ -4,22 +4,22 @@ pub mod checksum;
 mod files;
 mod pasted;
 
-use crate::context::{Context, Options, unreached};
-use crate::output::{Answer, Failure, Outcome, notice, quoted, tell};
+use crate::context::{Context, Options, connection_failure};
+use crate::output::{CommandResult, Failure, Output, notice, print_stderr, quoted};
 use crate::system::usual_configuration;
 use crate::{Run, hosts};
-use checksum::Verdict;
-use files::{Plan, unwritten, write_key};
-use pasted::Line;
+use checksum::ChecksumVerdict;
+use files::{EnrolmentPlan, write_error, write_key};
+use pasted::EnrolmentLine;
 use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
-use strongroom_base::path::folder_of;
-use strongroom_client::admin::Unreached;
-use strongroom_client::transport::identity::Identity;
-use strongroom_client::transport::tls::{Distrust, PublicKey};
-use strongroom_model::config::{Address, Config, MOST_HOSTS, RemoteSlot};
+use strongroom_base::path::parent_directory;
+use strongroom_client::admin::ConnectError;
+use strongroom_client::transport::identity::ClientIdentity;
+use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
+use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
 
 /// Make this machine a client of a token on other hosts.
 ///
@@ -52,7 +52,7 @@ pub struct Enroll {
 }
 
 impl Run for Enroll {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if !self.machine {
             return self.run_in(context);
         }
@@ -83,18 +83,20 @@ pub fn address(text: &str) -> Result<Address, &'static str> {
 
 /// Checks that a slot can have these hosts.
 pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
-    if hosts.len() > MOST_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
-        return Err(Failure::usage(format!("A client can have at most {MOST_HOSTS} hosts, with no duplicates."))
-            .next("name them with --hosts."));
+    if hosts.len() > MAX_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
+        return Err(Failure::usage(format!(
+            "A client can have at most {MAX_HOSTS} hosts, with no duplicates."
+        ))
+        .next("name them with --hosts."));
     }
     Ok(())
 }
 
-const NAME_THE_HOSTS: &str =
+const HOSTS_ADVICE: &str =
     "copy all of the line again, or name the addresses with --hosts. The line is still valid.";
 
 impl Enroll {
-    fn run_in(&self, context: &mut Context) -> Outcome {
+    fn run_in(&self, context: &mut Context) -> CommandResult {
         if !self.trust.is_empty() {
             return trust(context, pasted::host_keys(&pasted::text(&self.trust)?)?, self.force);
         }
@@ -111,13 +113,13 @@ impl Enroll {
         };
         check_host_list(&line.invitation.hosts)?;
         let file = context.options.config.clone().unwrap_or_else(usual_configuration);
-        let plan = Plan::prepare(&file, context.options.slot, &line.invitation)?;
+        let plan = EnrolmentPlan::prepare(&file, context.options.slot, &line.invitation)?;
         for host in &line.invitation.hosts[..unconfirmed] {
             line.invitation.probe(host).map_err(|error| {
                 Failure::new(format!(
                     "No host responds at {host}, so this address may have a typo, or it was truncated: {error}."
                 ))
-                .next(NAME_THE_HOSTS)
+                .next(HOSTS_ADVICE)
             })?;
         }
         let (slot, identity) = (plan.slot.clone(), accept(&line, &plan.slot)?);
@@ -129,14 +131,20 @@ impl Enroll {
                 file.display()
             ));
         }
-        Ok(self.answer(context, &file, &slot, &written))
+        Ok(self.success_output(context, &file, &slot, &written))
     }
 
-    fn answer(&self, context: &Context, file: &Path, slot: &RemoteSlot, written: &files::Written) -> Answer {
+    fn success_output(
+        &self,
+        context: &Context,
+        file: &Path,
+        slot: &RemoteSlot,
+        written: &files::WrittenFiles,
+    ) -> Output {
         let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
         // The output already repeats the options that the user typed, so add only the others.
         let mut options = String::new();
-        if self.machine && Config::place().as_deref() != Some(file) {
+        if self.machine && Config::default_path().as_deref() != Some(file) {
             options += &format!(" --config {}", quoted(file));
         }
         if id != 0 && context.options.slot.is_none() {
@@ -145,21 +153,21 @@ impl Enroll {
         let sentence = format!(
             "This machine is a client of the token at {}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
              to read that file when they start.\nNext: `strongroom serve status{options}` shows the hosts.",
-            slot.place()
+            slot.display_addresses()
         );
         let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
-        let answer = Answer::done(
+        let success_output = Output::message(
             sentence,
             json!({ "slot": id, "configuration": config, "identity": key, "hosts": hosts }),
         );
         let Some(previous) = written.previous_key.as_ref().map(|path| path.display().to_string()) else {
-            return answer;
+            return success_output;
         };
         notice(format!(
             "Warning: slot {id} was enrolled already, and its programs are now the new client. The previous key is in \
              {previous}: delete it if you do not need it. To have both clients, use another --slot or --config."
         ));
-        answer.with("previous_identity", previous.into())
+        success_output.with("previous_identity", previous.into())
     }
 }
 
@@ -167,15 +175,15 @@ impl Enroll {
 /// addresses.
 ///
 /// Scripts may replace addresses, which a checksum cannot distinguish from a typo. A mistyped address does not respond.
-fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
+fn unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
-        Verdict::OtherAddresses(printed) if count < printed => Err(Failure::usage(format!(
+        ChecksumVerdict::OtherAddresses(printed) if count < printed => Err(Failure::usage(format!(
             "This line has only {count} of the {printed} hosts that it was printed with: it was truncated."
         ))
-        .next(NAME_THE_HOSTS)),
-        Verdict::OtherAddresses(_) => {
-            tell(
+        .next(HOSTS_ADVICE)),
+        ChecksumVerdict::OtherAddresses(_) => {
+            print_stderr(
                 "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have \
                  a typo, so each must be reachable.\n",
             );
@@ -186,35 +194,35 @@ fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
 }
 
 /// Redeems the single-use invitation.
-fn accept(line: &Line, slot: &RemoteSlot) -> Result<Identity, Failure> {
+fn accept(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
     let another = "get a new one: `strongroom serve enroll` on one of the hosts.";
-    let or_typo = if line.verdict == Verdict::Unchecked { " It may also have a typo." } else { "" };
+    let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " It may also have a typo." } else { "" };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
-    line.invitation.accept().map_err(|why| match why {
-        Unreached::Refused(Error::PinIncorrect) => {
+    line.invitation.accept().map_err(|cause| match cause {
+        ConnectError::Refused(Error::PinIncorrect) => {
             Failure::new(format!("This line was used already, or was replaced by a newer one.{or_typo}")).next(another)
         }
-        Unreached::Refused(Error::PinExpired) => Failure::new("This line has expired.").next(another),
-        Unreached::NoService(ref error) if matches!(Distrust::of(error), Some(Distrust::UnknownHost)) => unreached(&slot, &why)
+        ConnectError::Refused(Error::PinExpired) => Failure::new("This line has expired.").next(another),
+        ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => connection_failure(&slot, &cause)
             .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
-        why => unreached(&slot, &why),
+        cause => connection_failure(&slot, &cause),
     })
 }
 
 /// Pins the host keys that all responding hosts agree on. A removed host therefore cannot keep itself trusted, as long
 /// as another host responds.
-fn update(context: &mut Context) -> Outcome {
+fn update(context: &mut Context) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
-    for (_, answer) in hosts::ask(slot) {
+    for (_, answer) in hosts::probe_all(slot) {
         let trouble = match answer {
             // A partitioned host has a stale list, but it may still exclude a removed host.
             Ok(answer) => {
-                let trouble = answer.trouble();
+                let trouble = answer.problem();
                 lists.push(answer.hosts.keys);
                 trouble
             }
-            Err(why) => Some(why),
+            Err(cause) => Some(cause),
         };
         is_current |= trouble.is_none();
         failure = failure.or(trouble);
@@ -231,17 +239,17 @@ fn update(context: &mut Context) -> Outcome {
          list them in `service` of slot {}, and restart the programs.",
         slot.id
     );
-    Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+    Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
 /// Pins host keys that an operator supplied out of band. They cannot be fetched from a host: anyone with the old key
 /// could substitute others.
-fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
+fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
-    if !force && !is_answered_by(slot, path, &hosts)? {
+    if !force && !is_accepted_by(slot, path, &hosts)? {
         return Err(Failure::new(format!(
             "No host at {} has one of these keys and knows this client. Nothing was changed.",
-            slot.place()
+            slot.display_addresses()
         ))
         .next("check the line and --slot. If the host is down, or another machine responds at its address, add --force."));
     }
@@ -250,18 +258,18 @@ fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
         "This client trusts {count} host key(s): {added} new, {removed} removed.\nNext: restart the programs that use slot {}.",
         slot.id
     );
-    Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+    Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
 /// Returns whether a host with one of these keys accepts this client. Pinning another token's keys would lock the
 /// client out.
-fn is_answered_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
+fn is_accepted_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
     let mut identity = read(path)?;
     identity.hosts = hosts.to_vec();
-    let mut trial = tempfile::NamedTempFile::new_in(folder_of(path)).map_err(unwritten(path))?;
-    trial.write_all(identity.text().as_bytes()).map_err(unwritten(path))?;
+    let mut trial = tempfile::NamedTempFile::new_in(parent_directory(path)).map_err(write_error(path))?;
+    trial.write_all(identity.pem().as_bytes()).map_err(write_error(path))?;
     let slot = RemoteSlot { identity: Some(trial.path().to_owned()), ..slot.clone() };
-    Ok(hosts::ask(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
+    Ok(hosts::probe_all(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
 }
 
 /// The chosen slot, and the file with this client's key for it.
@@ -273,8 +281,8 @@ fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure
     })
 }
 
-fn read(path: &Path) -> Result<Identity, Failure> {
-    Identity::read(path).map_err(|error| Failure::new(format!("{error}.")))
+fn read(path: &Path) -> Result<ClientIdentity, Failure> {
+    ClientIdentity::read(path).map_err(|error| Failure::new(format!("{error}.")))
 }
 
 /// Replaces the pinned host keys in the identity file. Returns the total, added and removed counts.

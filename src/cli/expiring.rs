@@ -1,9 +1,9 @@
 //! `strongroom expiring`: everything in the configured slots that expires within a given time, with an exit code for timers.
 
 use crate::Run;
-use crate::certificate::expiry::{self, Item, Kind, Lifetime, field, unix_seconds};
+use crate::certificate::expiry::{self, ExpiringItem, Kind, Lifetime, field, unix_seconds};
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome, moment, notice};
+use crate::output::{CommandResult, Failure, Output, format_timestamp, notice};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -47,9 +47,9 @@ struct Row {
 
 /// The results of checking all slots.
 #[derive(Default)]
-struct Survey {
+struct ScanResult {
     /// The items, each with its slot ID.
-    items: Vec<(u64, Item)>,
+    items: Vec<(u64, ExpiringItem)>,
     /// The slots whose private objects were not visible.
     without_login: Vec<String>,
     /// Why a slot could not be checked.
@@ -57,9 +57,9 @@ struct Survey {
 }
 
 impl Run for Expiring {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let (now, Horizon(duration, within)) = (SystemTime::now(), &self.within);
-        let Survey { mut items, without_login, errors } = survey(context, now)?;
+        let ScanResult { mut items, without_login, errors } = scan(context, now)?;
         items.retain(|(_, item)| item.lifetime.end <= unix_seconds(now).saturating_add(duration.as_secs()));
         items.sort_by_key(|(slot, item)| (item.lifetime.end, *slot, item.name.clone()));
         let due = items.iter().filter(|(_, item)| !item.is_replaced).count();
@@ -70,16 +70,16 @@ impl Run for Expiring {
             )
         });
         if items.is_empty() && errors.is_empty() {
-            let answer = Answer::done(format!("Nothing expires within {within}."), json!({ "items": [] }));
-            return Ok(unchecked.into_iter().fold(answer, Answer::and));
+            let answer = Output::message(format!("Nothing expires within {within}."), json!({ "items": [] }));
+            return Ok(unchecked.into_iter().fold(answer, Output::append_line));
         }
         unchecked.into_iter().for_each(notice);
         let answer =
-            Answer::rows("items", items.into_iter().map(|(slot, item)| row(slot, item, now)).collect());
+            Output::rows("items", items.into_iter().map(|(slot, item)| row(slot, item, now)).collect());
         let count = match due {
             _ if !errors.is_empty() => {
                 let failure = Failure::new("The list is incomplete: a slot could not be checked.");
-                return Err(errors.iter().fold(failure, Failure::because).showing(answer));
+                return Err(errors.iter().fold(failure, Failure::because).with_output(answer));
             }
             0 => return Ok(answer),
             1 => "1 item has expired or expires".to_owned(),
@@ -91,17 +91,29 @@ impl Run for Expiring {
                  set-validity`, and invite a client again with `serve enroll` on a host.",
             )
             .code(EXIT_EXPIRING)
-            .showing(answer))
+            .with_output(answer))
     }
 }
 
-fn row(slot: u64, Item { kind, name, id, lifetime, is_replaced }: Item, now: SystemTime) -> Row {
-    let state = match (is_replaced, lifetime.has_ended(now)) {
+fn row(
+    slot: u64,
+    ExpiringItem { kind, name, id, lifetime, is_replaced }: ExpiringItem,
+    now: SystemTime,
+) -> Row {
+    let state = match (is_replaced, lifetime.has_expired(now)) {
         (true, _) => "replaced",
         (false, true) => "expired",
         (false, false) => "expiring",
     };
-    Row { slot, kind, name, state, expires: moment(lifetime.end), when: lifetime.relative_end(now), id }
+    Row {
+        slot,
+        kind,
+        name,
+        state,
+        expires: format_timestamp(lifetime.end),
+        when: lifetime.relative_end(now),
+        id,
+    }
 }
 
 /// Returns the slot named by `--slot`, or else all slots that have a token.
@@ -112,7 +124,7 @@ fn slots(context: &mut Context) -> Result<Vec<u64>, Failure> {
     let mut slots: Vec<_> = context.config()?.remote.iter().map(|slot| slot.id).collect();
     #[cfg(unix)]
     for id in context.config()?.slots.iter().map(|slot| slot.id).collect::<Vec<_>>() {
-        if context.library()?.token(id)?.is_made() {
+        if context.library()?.token(id)?.file_exists() {
             slots.push(id);
         }
     }
@@ -121,9 +133,9 @@ fn slots(context: &mut Context) -> Result<Vec<u64>, Failure> {
     Ok(if slots.is_empty() { vec![context.slot_id()] } else { slots })
 }
 
-fn survey(context: &mut Context, now: SystemTime) -> Result<Survey, Failure> {
+fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
     let (slots, given, selected) = (slots(context)?, context.options.slot, context.slot_id());
-    let mut survey = Survey::default();
+    let mut scan = ScanResult::default();
     for &slot in &slots {
         let mut items = Vec::new();
         context.options.slot = Some(slot);
@@ -131,18 +143,18 @@ fn survey(context: &mut Context, now: SystemTime) -> Result<Survey, Failure> {
         let checked = check_slot(context, slot == selected, now, &mut items);
         context.options.slot = given;
         let is_locked_out =
-            items.iter().any(|item| item.kind == Kind::Enrolment && item.lifetime.has_ended(now));
+            items.iter().any(|item| item.kind == Kind::Enrolment && item.lifetime.has_expired(now));
         match checked {
             Ok(true) => {}
-            Ok(false) => survey.without_login.push(slot.to_string()),
+            Ok(false) => scan.without_login.push(slot.to_string()),
             // The expired enrolment is the cause, and is listed.
-            Err(failure) if is_locked_out => notice(format!("{}.", failure.words().0)),
+            Err(failure) if is_locked_out => notice(format!("{}.", failure.message_and_advice().0)),
             Err(failure) if slots.len() == 1 && items.is_empty() => return Err(failure),
-            Err(failure) => survey.errors.push(format!("Slot {slot}: {}", failure.in_a_line())),
+            Err(failure) => scan.errors.push(format!("Slot {slot}: {}", failure.to_single_line())),
         }
-        survey.items.extend(items.into_iter().map(|item| (slot, item)));
+        scan.items.extend(items.into_iter().map(|item| (slot, item)));
     }
-    Ok(survey)
+    Ok(scan)
 }
 
 /// Adds everything with an end date in the context's slot, and returns whether somebody is logged in there. Logs in only
@@ -151,7 +163,7 @@ fn check_slot(
     context: &mut Context,
     may_log_in: bool,
     now: SystemTime,
-    items: &mut Vec<Item>,
+    items: &mut Vec<ExpiringItem>,
 ) -> Result<bool, Failure> {
     match context.remote_slot()? {
         Some(slot) => items.extend(expiry::enrolment(&slot)?),
@@ -167,9 +179,9 @@ fn check_slot(
 }
 
 /// Adds the keys that have an end date; a pair counts once. Returns the SubjectPublicKeyInfo of each retired key.
-fn add_keys(session: &Session, items: &mut Vec<Item>) -> Result<Vec<Vec<u8>>, Failure> {
+fn add_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Result<Vec<Vec<u8>>, Failure> {
     let attributes = [CKA_LABEL, CKA_UNIQUE_ID, CKA_PUBLIC_KEY_INFO, CKA_END_DATE, CKA_STRONGROOM_RETIRED];
-    let (mut retired, mut private_halves) = (Vec::new(), HashSet::new());
+    let (mut retired, mut private_keys) = (Vec::new(), HashSet::new());
     for class in [CKO_SECRET_KEY, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
         for key in session.list([(CKA_CLASS, Value::Ulong(class))], attributes, usize::MAX)?.0 {
             let (info, is_replaced) = (field(&key, 2).to_vec(), key.get(4) == Some(&Ok(Value::Bool(true))));
@@ -178,15 +190,15 @@ fn add_keys(session: &Session, items: &mut Vec<Item>) -> Result<Vec<Vec<u8>>, Fa
             }
             let Some(Ok(Value::Date(Some(day)))) = key.get(3) else { continue };
             let Some(lifetime) = Lifetime::until_day(day) else { continue };
-            let half = (info, *day);
-            if class == CKO_PUBLIC_KEY && private_halves.contains(&half) {
+            let identity = (info, *day);
+            if class == CKO_PUBLIC_KEY && private_keys.contains(&identity) {
                 continue;
             }
             if class == CKO_PRIVATE_KEY {
-                private_halves.insert(half);
+                private_keys.insert(identity);
             }
             let [name, id] = [0, 1].map(|at| String::from_utf8_lossy(field(&key, at)).into_owned());
-            items.push(Item { kind: Kind::Key, name, id, lifetime, is_replaced });
+            items.push(ExpiringItem { kind: Kind::Key, name, id, lifetime, is_replaced });
         }
     }
     Ok(retired)

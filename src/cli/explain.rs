@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use serde::Serialize;
 use strongroom_base::error::Error;
 use strongroom_model::key_rule::Rule;
@@ -50,12 +50,12 @@ fn find_within(text: &str) -> Option<Error> {
         .filter(|word| !word.is_empty())
         .collect();
     let plain = |name: &str| name.trim_start_matches("CKR_").replace('_', "");
-    let said = format!("_{}_", words.join("_").to_ascii_uppercase());
+    let normalized = format!("_{}_", words.join("_").to_ascii_uppercase());
     let is_named = |error: &&Error| {
         let name = error.name().trim_start_matches("CKR_");
         // The name may be one word, as in Python's PinIncorrect, or several, or have underscores.
         let is_word = words.iter().any(|word| plain(&word.to_ascii_uppercase()) == plain(name));
-        is_word || name.contains('_') && said.contains(&format!("_{name}_"))
+        is_word || name.contains('_') && normalized.contains(&format!("_{name}_"))
     };
     // The longest name wins: CKR_WRAPPING_KEY_HANDLE_INVALID contains the name of another code.
     let named = Error::ALL.iter().filter(is_named).max_by_key(|error| error.name().len()).copied();
@@ -75,65 +75,66 @@ const RULES: [(Error, &[Rule]); 5] = [
 ];
 
 #[derive(Serialize)]
-struct Broken {
+struct RuleRow {
     rule: &'static str,
     /// The switch in `[slot.allow]`.
     loosened_by: &'static str,
 }
 
 /// Describes one code, with the rules that may have caused it.
-fn one(error: Error) -> Answer {
+fn explain_code(error: Error) -> Output {
     let rules = RULES.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
-    let broken = rules.iter().map(|rule| Broken { rule: rule.says(), loosened_by: rule.switch().name() });
-    let broken: Vec<Broken> = broken.collect();
-    let row = Answer::record(Row::from(error));
+    let broken =
+        rules.iter().map(|rule| RuleRow { rule: rule.description(), loosened_by: rule.switch().name() });
+    let broken: Vec<RuleRow> = broken.collect();
+    let row = Output::record(Row::from(error));
     if broken.is_empty() {
         return row;
     }
-    let mut shown = row.for_people();
+    let mut shown = row.render_text();
     shown.extend(b"\nOften one of these rules is the cause; STRONGROOM_TRACE=stderr says which one:\n");
     let data = WithRules { row: error.into(), rules: broken };
-    shown.extend(Answer::rows("rules", data.rules.iter().collect()).for_people());
-    Answer::bytes(shown, data)
+    shown.extend(Output::rows("rules", data.rules.iter().collect()).render_text());
+    Output::bytes(shown, data)
 }
 
 #[derive(Serialize)]
 struct WithRules {
     #[serde(flatten)]
     row: Row,
-    rules: Vec<Broken>,
+    rules: Vec<RuleRow>,
 }
 
 /// A row in a list of codes. It omits the remedy to fit a terminal; the output for a single code includes it.
 #[derive(Serialize)]
-struct Line {
+struct SummaryRow {
     name: &'static str,
     number: String,
     meaning: &'static str,
 }
 
-fn all(errors: &[Error]) -> Answer {
+fn list_codes(errors: &[Error]) -> Output {
     let line = |error: &Error| {
         let Row { name, number, meaning, .. } = Row::from(*error);
-        Line { name, number, meaning }
+        SummaryRow { name, number, meaning }
     };
     let rows = errors.iter().copied().map(Row::from).collect();
-    Answer::rows_for_people("codes", rows, errors.iter().map(line).collect())
+    Output::rows_with_table("codes", rows, errors.iter().map(line).collect())
 }
 
 impl Run for Explain {
-    fn run(&self, _: &mut Context) -> Outcome {
+    fn run(&self, _: &mut Context) -> CommandResult {
         if self.words.is_empty() {
-            return Ok(all(Error::ALL));
+            return Ok(list_codes(Error::ALL));
         }
         let code = &self.words.join(" ");
         let part = code.to_ascii_uppercase().replace('-', "_");
         let named: Vec<Error> =
             Error::ALL.iter().filter(|error| error.name().contains(&part)).copied().collect();
         match (find(code), find_within(code)) {
-            (Some(error), _) => Ok(one(error)),
-            (None, _) if !named.is_empty() => Ok(all(&named)),
-            (None, Some(error)) => Ok(one(error)),
+            (Some(error), _) => Ok(explain_code(error)),
+            (None, _) if !named.is_empty() => Ok(list_codes(&named)),
+            (None, Some(error)) => Ok(explain_code(error)),
             (None, None) => Err(Failure::new(format!("Strongroom never returns {code}."))
                 .next("`strongroom explain` lists all codes that it returns; this code may come from another module.")),
         }
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_is_found_in_what_programs_print() {
+    fn error_code_is_found_in_program_output() {
         for (text, error) in [
             ("error: PKCS11 function C_Login failed: rv = CKR_PIN_INCORRECT (0xa0)", Error::PinIncorrect),
             ("pkcs11.exceptions.PinIncorrect", Error::PinIncorrect),

@@ -3,7 +3,7 @@
 
 use crate::completion;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use crate::{Arguments, Run};
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -25,18 +25,18 @@ pub struct Man {
 }
 
 impl Run for Completions {
-    fn run(&self, _: &mut Context) -> Outcome {
-        Ok(Answer::text(completion::script(self.shell)?))
+    fn run(&self, _: &mut Context) -> CommandResult {
+        Ok(Output::text(completion::script(self.shell)?))
     }
 }
 
 impl Run for Man {
-    fn run(&self, _: &mut Context) -> Outcome {
+    fn run(&self, _: &mut Context) -> CommandResult {
         let Some(folder) = &self.out else {
             let mut page = Vec::new();
             let rendered = clap_mangen::Man::new(Arguments::command()).render(&mut page);
             rendered.map_err(|e| Failure::new(format!("The page cannot be generated: {e}.")))?;
-            return Ok(Answer::text(String::from_utf8_lossy(&page)));
+            return Ok(Output::text(String::from_utf8_lossy(&page)));
         };
         let made = std::fs::create_dir_all(folder)
             .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
@@ -44,6 +44,6 @@ impl Run for Man {
             Failure::new(format!("{}: {e}.", folder.display())).next("specify a writable directory.")
         })?;
         let folder = folder.display().to_string();
-        Ok(Answer::done(format!("The manual pages are in {folder}."), json!({ "folder": folder })))
+        Ok(Output::message(format!("The manual pages are in {folder}."), json!({ "folder": folder })))
     }
 }

@@ -1,55 +1,57 @@
 //! Client-side health check of a slot's hosts: reachability, round-trip time and partition state.
 
-use crate::context::unreached;
-use crate::output::{Answer, Failure, Outcome};
+use crate::context::connection_failure;
+use crate::output::{CommandResult, Failure, Output};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 use strongroom_client::admin::Session;
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_model::token::Hosts;
+use strongroom_model::token::HostsInfo;
 
 /// The number of timed calls per host. The fastest is reported.
-const TRIPS: usize = 5;
+const LATENCY_SAMPLES: usize = 5;
 
 /// The status of a host that responded.
-pub struct Answering {
-    pub hosts: Hosts,
+pub struct HostHealth {
+    pub hosts: HostsInfo,
     /// The round-trip time of a trivial call.
-    pub trip: Duration,
+    pub round_trip: Duration,
 }
 
 /// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
-pub fn ask(slot: &RemoteSlot) -> Vec<(&Address, Result<Answering, Failure>)> {
+pub fn probe_all(slot: &RemoteSlot) -> Vec<(&Address, Result<HostHealth, Failure>)> {
     std::thread::scope(|scope| {
-        let asked =
-            slot.service.iter().map(|address| (address, scope.spawn(|| ask_one(&slot.only_at(address)))));
-        let asked: Vec<_> = asked.collect();
+        let probes = slot
+            .service
+            .iter()
+            .map(|address| (address, scope.spawn(|| probe_host(&slot.with_single_address(address)))));
+        let probes: Vec<_> = probes.collect();
         let answer = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         };
-        asked.into_iter().map(|(address, thread)| (address, answer(thread))).collect()
+        probes.into_iter().map(|(address, thread)| (address, answer(thread))).collect()
     })
 }
 
-fn ask_one(slot: &RemoteSlot) -> Result<Answering, Failure> {
-    let session = Session::connect(slot).map_err(|why| unreached(slot, &why))?;
-    let mut trip = Duration::MAX;
-    for _ in 0..TRIPS {
+fn probe_host(slot: &RemoteSlot) -> Result<HostHealth, Failure> {
+    let session = Session::connect(slot).map_err(|cause| connection_failure(slot, &cause))?;
+    let mut round_trip = Duration::MAX;
+    for _ in 0..LATENCY_SAMPLES {
         let begun = Instant::now();
         session.rules()?;
-        trip = trip.min(begun.elapsed());
+        round_trip = round_trip.min(begun.elapsed());
     }
-    Ok(Answering { hosts: session.hosts()?, trip })
+    Ok(HostHealth { hosts: session.hosts()?, round_trip })
 }
 
-impl Answering {
+impl HostHealth {
     pub fn milliseconds(&self) -> f64 {
-        self.trip.as_micros() as f64 / 1000.0
+        self.round_trip.as_micros() as f64 / 1000.0
     }
 
     /// Returns a failure if the host responds but is partitioned from its cluster.
-    pub fn trouble(&self) -> Option<Failure> {
-        self.hosts.is_cut_off.then(|| {
+    pub fn problem(&self) -> Option<Failure> {
+        self.hosts.is_partitioned.then(|| {
             Failure::new(
                 "It is cut off (partitioned) from its cluster's majority: keys still work there, but it receives \
                  no changes.",
@@ -60,7 +62,7 @@ impl Answering {
 }
 
 #[derive(Serialize)]
-struct Host {
+struct HostRow {
     host: String,
     /// The host's member name in its cluster.
     member: String,
@@ -70,23 +72,23 @@ struct Host {
 }
 
 /// Implements `serve status` on a client. Fails if any host is unreachable or partitioned.
-pub fn status(slot: &RemoteSlot) -> Outcome {
-    let (mut rows, mut troubles) = (Vec::new(), Vec::new());
-    for (address, answer) in ask(slot) {
-        let (member, state, milliseconds, trouble) = match answer {
+pub fn status(slot: &RemoteSlot) -> CommandResult {
+    let (mut rows, mut problems) = (Vec::new(), Vec::new());
+    for (address, answer) in probe_all(slot) {
+        let (member, state, milliseconds, problem) = match answer {
             Ok(host) => {
-                let state = if host.hosts.is_cut_off { "cut off" } else { "answers" };
-                (host.hosts.name.clone(), state, Some(host.milliseconds()), host.trouble())
+                let state = if host.hosts.is_partitioned { "cut off" } else { "answers" };
+                (host.hosts.name.clone(), state, Some(host.milliseconds()), host.problem())
             }
-            Err(why) => (String::new(), "no answer", None, Some(why)),
+            Err(cause) => (String::new(), "no answer", None, Some(cause)),
         };
-        rows.push(Host { host: address.to_string(), member, state, milliseconds });
-        troubles.extend(trouble.map(|why| format!("{address}: {}", why.in_a_line())));
+        rows.push(HostRow { host: address.to_string(), member, state, milliseconds });
+        problems.extend(problem.map(|cause| format!("{address}: {}", cause.to_single_line())));
     }
-    let (count, all, answer) = (troubles.len(), rows.len(), Answer::rows("hosts", rows));
-    if troubles.is_empty() {
+    let (count, all, answer) = (problems.len(), rows.len(), Output::rows("hosts", rows));
+    if problems.is_empty() {
         return Ok(answer);
     }
     let failure = Failure::new(format!("Something is wrong with {count} of {all} hosts."));
-    Err(troubles.into_iter().fold(failure, Failure::because).showing(answer))
+    Err(problems.into_iter().fold(failure, Failure::because).with_output(answer))
 }

@@ -14,10 +14,10 @@
 //! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
 #[cfg(unix)]
-use crate::context::Person;
+use crate::context::LocalLogin;
 use crate::context::{Context, LoggedIn};
 #[cfg(unix)]
-use crate::output::tell;
+use crate::output::print_stderr;
 use crate::output::{Failure, notice};
 use cryptoki_sys::CKF_WRITE_PROTECTED;
 #[cfg(unix)]
@@ -37,7 +37,7 @@ use strongroom_token::MAX_PIN_LENGTH;
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]
-pub struct Identity {
+pub struct IdentityOptions {
     /// Who runs the command [default: the slot's default officer or user, as the command needs].
     #[arg(long, alias = "officer", global = true, value_name = "NAME")]
     pub user: Option<String>,
@@ -79,13 +79,13 @@ impl From<RoleName> for Role {
 }
 
 /// The credentials that `strongroom login` stored for this terminal.
-pub struct Held {
+pub struct TerminalLogin {
     pub name: String,
     pub password: Secret,
 }
 
 /// Returns a role's name for use in messages.
-pub fn noun(role: Role) -> &'static str {
+pub fn role_description(role: Role) -> &'static str {
     match role {
         Role::User => "a crypto user (CU)",
         Role::Officer => "an officer (CO)",
@@ -93,7 +93,7 @@ pub fn noun(role: Role) -> &'static str {
     }
 }
 
-pub fn variable(name: &str) -> Option<Secret> {
+pub fn secret_from_env(name: &str) -> Option<Secret> {
     std::env::var_os(name)
         .filter(|value| !value.is_empty())
         .map(|value| Secret::from(value.into_encoded_bytes()))
@@ -101,12 +101,12 @@ pub fn variable(name: &str) -> Option<Secret> {
 
 /// The name, if there is one, and the password in `STRONGROOM_PIN`.
 fn pin() -> Option<(Option<String>, Secret)> {
-    pin_of("STRONGROOM_PIN")
+    pin_from_env("STRONGROOM_PIN")
 }
 
 /// The `name:password`, or the password alone, in a variable.
-pub fn pin_of(variable_name: &str) -> Option<(Option<String>, Secret)> {
-    let pin = variable(variable_name)?;
+pub fn pin_from_env(variable_name: &str) -> Option<(Option<String>, Secret)> {
+    let pin = secret_from_env(variable_name)?;
     match pin.iter().position(|byte| *byte == b':') {
         Some(colon) => {
             let name = String::from_utf8_lossy(&pin[..colon]).into_owned();
@@ -120,12 +120,13 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
     let Some(value) = std::env::var_os("STRONGROOM_ROLE") else { return Ok(None) };
     let role = value.to_str().and_then(|value| <RoleName as clap::ValueEnum>::from_str(value, true).ok());
     role.map(|role| Some(role.into())).ok_or_else(|| {
-        Failure::usage(format!("STRONGROOM_ROLE is {value:?}, which is not a role.")).next("set it to CU or CO.")
+        Failure::usage(format!("STRONGROOM_ROLE is {value:?}, which is not a role."))
+            .next("set it to CU or CO.")
     })
 }
 
 /// Reads a password from a file, which may be a pipe. An empty file is an error: it is usually a secret that failed to mount.
-pub fn of_file(path: &Path) -> Result<Secret, Failure> {
+pub fn password_from_file(path: &Path) -> Result<Secret, Failure> {
     let password = read_password(path)?;
     if password.is_empty() {
         return Err(Failure::new(format!(
@@ -141,7 +142,7 @@ fn read_password(path: &Path) -> Result<Secret, Failure> {
     let bytes = read_small(path).map_err(|e| {
         Failure::new(format!("No password: {}: {e}.", path.display())).next("name a file you can read.")
     })?;
-    let password = Secret::from(config::password_in(bytes));
+    let password = Secret::from(config::parse_password_file(bytes));
     if password.trim_ascii().len() != password.len() {
         let file = path.display();
         notice(format!(
@@ -163,21 +164,21 @@ fn file_of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result
     }
 }
 
-fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
-    file_of_option(file, descriptor).map(|path| of_file(&path?))
+fn password_from_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
+    file_of_option(file, descriptor).map(|path| password_from_file(&path?))
 }
 
 /// Whether password prompts are disabled, as during shell completion.
-static IS_SILENT: AtomicBool = AtomicBool::new(false);
+static PROMPTS_DISABLED: AtomicBool = AtomicBool::new(false);
 
 /// Disables prompts, so that a missing password is an error.
 #[cfg(unix)]
-pub fn ask_nobody() {
-    IS_SILENT.store(true, Ordering::Relaxed);
+pub fn disable_prompts() {
+    PROMPTS_DISABLED.store(true, Ordering::Relaxed);
 }
 
-pub fn ask(prompt: &str, instead: &str) -> Result<Secret, Failure> {
-    if IS_SILENT.load(Ordering::Relaxed) {
+pub fn prompt_password(prompt: &str, instead: &str) -> Result<Secret, Failure> {
+    if PROMPTS_DISABLED.load(Ordering::Relaxed) {
         return Err(Failure::new("Password prompts are disabled here."));
     }
     let typed = rpassword::prompt_password(format!("{prompt}: "));
@@ -190,16 +191,20 @@ pub fn ask(prompt: &str, instead: &str) -> Result<Secret, Failure> {
 /// Prompts for a new password with a length in `lengths` bytes, and for its confirmation. Retries after a mistake.
 /// `instead` names the non-interactive alternatives.
 #[cfg(unix)]
-pub fn ask_new(prompt: &str, instead: &str, lengths: RangeInclusive<usize>) -> Result<Secret, Failure> {
+pub fn prompt_new_password(
+    prompt: &str,
+    instead: &str,
+    lengths: RangeInclusive<usize>,
+) -> Result<Secret, Failure> {
     const MAX_ATTEMPTS: usize = 3;
     let mut attempt = 1;
     loop {
-        let password = ask(prompt, instead)?;
+        let password = prompt_password(prompt, instead)?;
         let mistake = if password.len() < *lengths.start() {
             format!("That is too short: it needs at least {} bytes", lengths.start())
         } else if password.len() > *lengths.end() {
             format!("That is too long: it may have at most {} bytes", lengths.end())
-        } else if ask(&format!("{prompt}, again"), instead)? != password {
+        } else if prompt_password(&format!("{prompt}, again"), instead)? != password {
             "The two entries do not match".to_owned()
         } else {
             return Ok(password);
@@ -207,7 +212,7 @@ pub fn ask_new(prompt: &str, instead: &str, lengths: RangeInclusive<usize>) -> R
         if attempt == MAX_ATTEMPTS {
             return Err(Failure::new(format!("{mistake}; nothing was changed.")));
         }
-        tell(format_args!("{mistake}. Try again.\n"));
+        print_stderr(format_args!("{mistake}. Try again.\n"));
         attempt += 1;
     }
 }
@@ -219,7 +224,7 @@ pub fn password_lengths(slot: &SlotConfig) -> RangeInclusive<usize> {
 }
 
 /// Returns the password of a key file, and whether it was typed at a prompt.
-pub fn password_of_keys(
+pub fn key_file_password(
     file: Option<&Path>,
     descriptor: Option<u32>,
     keys: &Path,
@@ -233,35 +238,39 @@ pub fn password_of_keys(
         Some(value) => Ok((Secret::from(value.into_encoded_bytes()), false)),
         None => {
             let instead = format!("{name}, or give --key-password-file");
-            Ok((ask(&format!("Password of {}", keys.display()), &instead)?, true))
+            Ok((prompt_password(&format!("Password of {}", keys.display()), &instead)?, true))
         }
     }
 }
 
-impl Identity {
-    fn own(&self) -> Option<Result<Secret, Failure>> {
-        of_option(self.password_file.as_deref(), self.password_fd)
+impl IdentityOptions {
+    fn user_password_option(&self) -> Option<Result<Secret, Failure>> {
+        password_from_option(self.password_file.as_deref(), self.password_fd)
     }
 
-    fn officers(&self) -> Option<Result<Secret, Failure>> {
-        of_option(self.officer_password_file.as_deref(), self.officer_password_fd)
+    fn officer_password_option(&self) -> Option<Result<Secret, Failure>> {
+        password_from_option(self.officer_password_file.as_deref(), self.officer_password_fd)
     }
 
     /// The password of the user who acts, from everywhere but `STRONGROOM_PIN`.
     fn password(&self, role: Role, name: &str, new_password: bool) -> Result<Secret, Failure> {
-        let own = || if new_password { None } else { self.own() };
-        let (given, variable_name, option) = match role {
-            Role::Officer => {
-                (self.officers().or_else(own), "STRONGROOM_OFFICER_PASSWORD", "--officer-password-file")
-            }
+        let own = || if new_password { None } else { self.user_password_option() };
+        let (supplied, variable_name, option) = match role {
+            Role::Officer => (
+                self.officer_password_option().or_else(own),
+                "STRONGROOM_OFFICER_PASSWORD",
+                "--officer-password-file",
+            ),
             _ => (own(), "STRONGROOM_PASSWORD", "--password-file"),
         };
-        if let Some(given) = given {
-            return given;
+        if let Some(supplied) = supplied {
+            return supplied;
         }
-        match variable(variable_name) {
+        match secret_from_env(variable_name) {
             Some(password) => Ok(password),
-            None => ask(&format!("Password of {name}"), &format!("{variable_name}, or give {option}")),
+            None => {
+                prompt_password(&format!("Password of {name}"), &format!("{variable_name}, or give {option}"))
+            }
         }
     }
 
@@ -269,20 +278,20 @@ impl Identity {
     fn source(&self, role: Role, new_password: bool) -> Option<&'static str> {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some() || self.officer_password_fd.is_some();
-        let (given, name) = match role {
+        let (supplied, name) = match role {
             Role::Officer => (own || officers, "STRONGROOM_OFFICER_PASSWORD"),
             _ => (own, "STRONGROOM_PASSWORD"),
         };
-        Some(name).filter(|name| !given && variable(name).is_some())
+        Some(name).filter(|name| !supplied && secret_from_env(name).is_some())
     }
 
     /// Returns whether an option or variable supplies the acting user's password.
-    pub fn gives_password(&self, needed: Option<Role>, new_password: bool) -> bool {
+    pub fn has_password(&self, needed: Option<Role>, new_password: bool) -> bool {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some()
             || self.officer_password_fd.is_some()
-            || variable("STRONGROOM_OFFICER_PASSWORD").is_some();
-        let users = variable("STRONGROOM_PASSWORD").is_some();
+            || secret_from_env("STRONGROOM_OFFICER_PASSWORD").is_some();
+        let users = secret_from_env("STRONGROOM_PASSWORD").is_some();
         let of_role = match needed {
             Some(Role::Officer) => officers,
             Some(_) => users,
@@ -293,54 +302,59 @@ impl Identity {
 
     /// Returns whether the options or environment name a user, or supply the default user's password. The default is a
     /// crypto user unless a role is specified, so an exported officer password alone does not count.
-    pub fn is_at_hand(&self) -> bool {
+    pub fn has_credentials(&self) -> bool {
         let role = self.role.map(Role::from).or_else(|| role_of_environment().ok().flatten());
-        self.user.is_some() || self.gives_password(role.or(Some(Role::User)), false)
+        self.user.is_some() || self.has_password(role.or(Some(Role::User)), false)
     }
 
     /// The name of the acting user, if an option or `STRONGROOM_PIN` gives one.
-    pub fn given_name(&self) -> Option<String> {
+    pub fn explicit_user_name(&self) -> Option<String> {
         self.user.clone().or_else(|| pin()?.0)
     }
 
     /// The present password of the user who is logged in.
     #[cfg(unix)]
-    pub fn present_password(&self, person: &Person) -> Result<Secret, Failure> {
+    pub fn current_password(&self, person: &LocalLogin) -> Result<Secret, Failure> {
         self.password_again(&person.password, person.login.role, &person.login.name)
     }
 
     /// Returns a logged-in user's password: `supplied` if this command already read it, else from an option, variable
     /// or prompt.
-    pub fn password_again(&self, given: &Option<Secret>, role: Role, name: &str) -> Result<Secret, Failure> {
-        given.clone().map_or_else(|| self.password(role, name, false), Ok)
+    pub fn password_again(
+        &self,
+        supplied: &Option<Secret>,
+        role: Role,
+        name: &str,
+    ) -> Result<Secret, Failure> {
+        supplied.clone().map_or_else(|| self.password(role, name, false), Ok)
     }
 
     /// Reads the initial password of a token's first officer.
     #[cfg(unix)]
     pub fn first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         // Each descriptor is read only once: it is empty afterwards.
-        let given = self.officers().or_else(|| self.own());
-        given.unwrap_or_else(|| self.officers_first_password(slot))
+        let supplied = self.officer_password_option().or_else(|| self.user_password_option());
+        supplied.unwrap_or_else(|| self.officers_first_password(slot))
     }
 
     /// The first officer's password for `strongroom init`, where --password-file is the first user's.
     #[cfg(unix)]
     pub fn officers_first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
-        if let Some(given) = self.officers() {
-            return given;
+        if let Some(supplied) = self.officer_password_option() {
+            return supplied;
         }
-        if let Some(password) = variable("STRONGROOM_OFFICER_PASSWORD") {
+        if let Some(password) = secret_from_env("STRONGROOM_OFFICER_PASSWORD") {
             return Ok(password);
         }
         let name = &slot.default_officer;
-        if crate::ask::is_somebody_there() {
-            tell(format_args!(
+        if crate::ask::is_interactive() {
+            print_stderr(format_args!(
                 "The token gets an administrator, the officer \"{name}\", who manages users, backups and the audit log, and \
                  uses no keys.\n"
             ));
         }
         let instead = "STRONGROOM_OFFICER_PASSWORD, or give --officer-password-file";
-        ask_new(&format!("Password for the officer {name}"), instead, password_lengths(slot))
+        prompt_new_password(&format!("Password for the officer {name}"), instead, password_lengths(slot))
     }
 
     /// Reads a new password. `own` means that users change their own password; the options and variables without `new`
@@ -354,20 +368,22 @@ impl Identity {
         own: bool,
     ) -> Result<Secret, Failure> {
         if let Some(path) = file {
-            return of_file(path);
+            return password_from_file(path);
         }
-        if let Some(given) = self.own().filter(|_| !own) {
-            return given;
+        if let Some(supplied) = self.user_password_option().filter(|_| !own) {
+            return supplied;
         }
         let present = || {
-            let password = variable("STRONGROOM_PASSWORD").filter(|_| !own)?;
+            let password = secret_from_env("STRONGROOM_PASSWORD").filter(|_| !own)?;
             notice(format!("{name} gets the password that is set in STRONGROOM_PASSWORD."));
             Some(password)
         };
-        let of_variable = variable("STRONGROOM_NEW_PASSWORD").or_else(present);
+        let of_variable = secret_from_env("STRONGROOM_NEW_PASSWORD").or_else(present);
         let instead = "STRONGROOM_NEW_PASSWORD, or give --new-password-file";
-        of_variable
-            .map_or_else(|| ask_new(&format!("New password for {name}"), instead, password_lengths(slot)), Ok)
+        of_variable.map_or_else(
+            || prompt_new_password(&format!("New password for {name}"), instead, password_lengths(slot)),
+            Ok,
+        )
     }
 }
 
@@ -380,9 +396,9 @@ struct Actor {
 }
 
 /// Returns the default user for a role.
-fn usual(session: &Session, role: Role) -> Result<String, Failure> {
-    session.usual_user(role)?.ok_or_else(|| {
-        Failure::new(format!("The service does not let this account log in as {}.", noun(role)))
+fn default_user(session: &Session, role: Role) -> Result<String, Failure> {
+    session.default_user(role)?.ok_or_else(|| {
+        Failure::new(format!("The service does not let this account log in as {}.", role_description(role)))
             .next("its [[service.client]] lists the allowed users; specify one with --user NAME.")
     })
 }
@@ -390,45 +406,52 @@ fn usual(session: &Session, role: Role) -> Result<String, Failure> {
 /// Resolves the acting user from the options, the environment or the terminal login, for a command that needs this
 /// role.
 fn actor(
-    identity: &Identity,
+    identity: &IdentityOptions,
     session: &Session,
     needed: Option<Role>,
-    held: Option<&Held>,
+    terminal_login: Option<&TerminalLogin>,
 ) -> Result<Actor, Failure> {
-    let said = match identity.role {
+    let requested_role = match identity.role {
         Some(role) => Some(Role::from(role)),
         None => role_of_environment()?,
     };
-    let default = |role| usual(session, role);
+    let default = |role| default_user(session, role);
     // `STRONGROOM_PIN` may be set for other commands: a user of another role in it is ignored.
     let fits = |role: Role| needed.is_none_or(|needed| needed == role);
-    let (mut name, mut password, mut misfit) = (identity.user.clone(), None, None);
-    let of_terminal = || held.map(|held| (Some(held.name.clone()), held.password.clone()));
+    let (mut name, mut password, mut wrong_role_user) = (identity.user.clone(), None, None);
+    let of_terminal = || {
+        terminal_login
+            .map(|terminal_login| (Some(terminal_login.name.clone()), terminal_login.password.clone()))
+    };
     if let Some((pin_name, pin_password)) = pin().or_else(of_terminal) {
         let pin_name = match pin_name {
             Some(name) => name,
-            None => default(said.or(needed).unwrap_or(Role::User))?,
+            None => default(requested_role.or(needed).unwrap_or(Role::User))?,
         };
         let role = session.user(&*pin_name)?.map(|user| user.role);
         if name.as_ref().is_none_or(|name| *name == pin_name) && role.is_none_or(fits) {
             (name, password) = (Some(pin_name), Some(pin_password));
         } else {
-            misfit = role.map(|role| (pin_name, role));
+            wrong_role_user = role.map(|role| (pin_name, role));
         }
     }
     let name = match name {
         Some(name) => name,
-        None => default(needed.or(said).unwrap_or(Role::User))?,
+        None => default(needed.or(requested_role).unwrap_or(Role::User))?,
     };
     if name == APPLIANCE_NAME {
         return Err(Failure::new("appliance is this host's own account (AU): nobody can log in as it.")
             .next("specify the user with --user NAME."));
     }
     let wrong_role = |name: &str, role, needed| {
-        Failure::new(format!("{name} is {}, and this needs {}.", noun(role), noun(needed)))
-            .next("specify the user with --user NAME.")
+        Failure::new(format!(
+            "{name} is {}, and this needs {}.",
+            role_description(role),
+            role_description(needed)
+        ))
+        .next("specify the user with --user NAME.")
     };
-    let user = session.user(&*name)?.ok_or_else(|| match (misfit, needed) {
+    let user = session.user(&*name)?.ok_or_else(|| match (wrong_role_user, needed) {
         (Some((pin_name, role)), Some(needed)) if role != needed => wrong_role(&pin_name, role, needed),
         _ => Failure::new(format!("There is no user {name}."))
             .next("`strongroom user list` shows the users; specify one with --user NAME."),
@@ -448,16 +471,18 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
             && named.as_ref().is_none_or(|name| *name == user.name);
         return match fits {
             true => Ok(LoggedIn { session, user, password: context.password.clone() }),
-            false => {
-                Err(Failure::new(format!("You are logged in as {} ({}).", user.name, user.role.short()))
-                    .next("`logout`, then `login NAME` as a user who may do this."))
-            }
+            false => Err(Failure::new(format!(
+                "You are logged in as {} ({}).",
+                user.name,
+                user.role.abbreviation()
+            ))
+            .next("`logout`, then `login NAME` as a user who may do this.")),
         };
     }
     let identity = context.options.identity.clone();
-    let held = if identity.gives_password(needed, new_password) { None } else { context.terminal() };
-    let Actor { name, role, password } = actor(&identity, &session, needed, held.as_deref())?;
-    let is_held = held.is_some() && password.is_some();
+    let terminal_login = if identity.has_password(needed, new_password) { None } else { context.terminal() };
+    let Actor { name, role, password } = actor(&identity, &session, needed, terminal_login.as_deref())?;
+    let is_terminal_login = terminal_login.is_some() && password.is_some();
     let source = match password {
         Some(_) => Some("STRONGROOM_PIN"),
         None => identity.source(role, new_password),
@@ -470,14 +495,14 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
     }
     session.login(role, &*name, password.clone()).map_err(|error| match error {
-        Error::PinIncorrect if is_held => {
+        Error::PinIncorrect if is_terminal_login => {
             // Discard the stale login, so that it causes only one failed attempt.
             context.end_terminal_login();
             Failure::new(format!("The password of {name} has changed since `strongroom login`. This terminal is logged out."))
                 .next("run `strongroom login` with the new password.")
         }
         Error::PinIncorrect => {
-            let is_named = identity.given_name().is_some();
+            let is_named = identity.explicit_user_name().is_some();
             wrong_password(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }
         Error::PinLocked if role == Role::Officer => locked_officer(&session, &name),
@@ -486,7 +511,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
              user set-password {name}`.")),
         other => other.into(),
     })?;
-    let password = Some(password).filter(|_| !is_held);
+    let password = Some(password).filter(|_| !is_terminal_login);
     if !context.interactive {
         context.password = password.clone();
     }
@@ -518,17 +543,17 @@ fn wrong_password(
         let why = "the attempt was not counted, because the token's file cannot be written";
         return Ok(Failure::new(format!("The password of {name} is wrong; {why}.")).next("try again."));
     }
-    let most = session.rules()?.max_failures;
-    let is_named = is_named || !session.has_others(name, role).unwrap_or(false);
+    let max_failures = session.rules()?.max_failures;
+    let is_named = is_named || !session.has_other_users(name, role).unwrap_or(false);
     Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
         .next(match (is_named, source) {
             (true, Some(source)) => format!(
-                "it is from {source}: unset that to be prompted; after {most} different wrong passwords the user \
+                "it is from {source}: unset that to be prompted; after {max_failures} different wrong passwords the user \
                  is locked."
             ),
-            (true, None) => format!("try again; after {most} different wrong passwords the user is locked."),
+            (true, None) => format!("try again; after {max_failures} different wrong passwords the user is locked."),
             (false, _) => format!(
-                "if it is another user's, specify that user with --user NAME; after {most} different wrong \
+                "if it is another user's, specify that user with --user NAME; after {max_failures} different wrong \
                  passwords {name} is locked."
             ),
         }))

@@ -1,10 +1,10 @@
 //! Warns of options that were given and have no effect.
 //!
 //! Scripts written for earlier releases pass such options, so none is refused here. [`RULES`] lists the cases that follow from
-//! the command line alone. A command that finds out only while it runs calls [`unless`]. Options that every command takes are
+//! the command line alone. A command that finds out only while it runs calls [`warn_unless`]. Options that every command takes are
 //! accepted silently where they mislead nobody, such as `--password-file` on a command that needs no login.
 
-use crate::output::tell;
+use crate::output::print_stderr;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Command};
 use std::collections::BTreeMap;
@@ -257,7 +257,7 @@ pub fn begin(line: &CommandLine) {
     *locked(&OPTIONS) = line.arguments.keys().map(|name| (name.clone(), Status::Given)).collect();
     for rule in RULES {
         if (rule.commands.is_empty() || rule.commands.contains(&&*line.command)) && (rule.applies)(line) {
-            rule.options.iter().for_each(|option| unless(false, option, rule.reason));
+            rule.options.iter().for_each(|option| warn_unless(false, option, rule.reason));
         }
     }
     report();
@@ -265,7 +265,7 @@ pub fn begin(line: &CommandLine) {
 
 /// Records whether an option such as `--aad` had an effect. [`report`] warns if it was passed and no call marked it as
 /// used, so an option that applies to one of several files causes no warning.
-pub fn unless(is_used: bool, option: &str, reason: &str) {
+pub fn warn_unless(is_used: bool, option: &str, reason: &str) {
     match locked(&OPTIONS).get_mut(option) {
         Some(status) if is_used => *status = Status::Settled,
         Some(status @ Status::Given) => *status = Status::Ignored(reason.to_owned()),
@@ -277,7 +277,7 @@ pub fn unless(is_used: bool, option: &str, reason: &str) {
 pub fn report() {
     for (option, status) in locked(&OPTIONS).iter_mut() {
         if let Status::Ignored(reason) = status {
-            tell(format_args!("strongroom: {option} has no effect: {reason}.\n"));
+            print_stderr(format_args!("strongroom: {option} has no effect: {reason}.\n"));
             *status = Status::Settled;
         }
     }

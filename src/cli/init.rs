@@ -1,10 +1,10 @@
 //! `strongroom init`: creates a token with an officer and a crypto user in one step, and suggests first commands.
 
-use crate::cluster::{PolicyName, activate_without_user, activated, label, policy, threshold};
+use crate::cluster::{PolicyName, activate_without_user, initialize_token, label, policy, threshold};
 use crate::context::Context;
-use crate::identity::{Identity, password_lengths, variable};
-use crate::output::{Answer, Failure, Outcome, tell};
-use crate::wording::{self, bad_length};
+use crate::identity::{IdentityOptions, password_lengths, secret_from_env};
+use crate::output::{CommandResult, Failure, Output, print_stderr};
+use crate::wording::{self, password_length_error};
 use crate::{Run, ask};
 use clap::ValueEnum;
 use cryptoki_sys::CKU_SO;
@@ -39,7 +39,7 @@ pub struct Init {
     skip_existing: bool,
 }
 
-const POLICIES: &str = "\
+const RESET_POLICY_HELP: &str = "\
 Who may give a user a new password, and what happens to the user's keys? This cannot be changed later.
   keeps     Any one officer. The keys stay, so that officer can then use them.
   quorum    Two officers together. The keys stay. You create more officers before the first user.
@@ -47,14 +47,14 @@ Who may give a user a new password, and what happens to the user's keys? This ca
 ";
 
 /// The first commands suggested to a new user.
-const NEXT: &str = "\
+const NEXT_STEPS: &str = "\
 strongroom key create signing
 strongroom crypto sign signing --data \"a contract\" --out contract.sig
 strongroom crypto verify signing --data \"a contract\" --signature-path contract.sig";
 
 impl Init {
     /// Handles an existing token: returns the output for `--skip-existing`, and fails without that option.
-    fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
+    fn existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let token = context.token()?;
         let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
         let sentence = format!(
@@ -68,7 +68,7 @@ impl Init {
                  add a [[slot]] to the configuration.",
             ));
         }
-        Ok(Some(Answer::done(
+        Ok(Some(Output::message(
             sentence,
             json!({ "label": info.label, "serial": info.serial, "skipped": true }),
         )))
@@ -76,7 +76,7 @@ impl Init {
 }
 
 impl Run for Init {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let slot = context.slot()?;
         let given_policy = policy(self.reset_policy, self.reset_threshold)?;
         if let Some(answer) = self.existing(context)? {
@@ -88,26 +88,28 @@ impl Run for Init {
             ))
             .next("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
         }
-        context.must_be_absent()?;
+        context.ensure_no_token()?;
         let (officer, user) = (&slot.default_officer, &slot.default_user);
         let identity = context.options.identity.clone();
         // Each password is checked before the next one is asked for, and before anything is made.
         let fits = |password: Secret| match password_lengths(&slot).contains(&password.len()) {
             true => Ok(password),
-            false => Err(bad_length(slot.min_pin_length)),
+            false => Err(password_length_error(slot.min_pin_length)),
         };
         let officer_password = identity.officers_first_password(&slot).and_then(fits)?;
         if let Some(quorum @ ResetPolicy::Quorum { .. }) = given_policy {
             return activate_without_user(context, &self.label, quorum, &officer_password);
         }
-        if ask::is_somebody_there() && !has_user_password(&identity) {
-            tell(format_args!(
+        if ask::is_interactive() && !has_user_password(&identity) {
+            print_stderr(format_args!(
                 "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
             ));
         }
         let password = identity.new_password(&slot, None, user, false).and_then(fits)?;
         // Ask after the passwords, so that input prepared for their prompts is not consumed by this one.
-        let asks = slot.reset_policy == ResetPolicy::Keeps && !context.options.json && is_typing(&identity);
+        let asks = slot.reset_policy == ResetPolicy::Keeps
+            && !context.options.json
+            && prompts_for_password(&identity);
         let reset_policy = match given_policy {
             Some(given) => given,
             None if asks => ask_reset_policy()?,
@@ -115,15 +117,15 @@ impl Run for Init {
         };
         if matches!(reset_policy, ResetPolicy::Quorum { .. }) {
             let answer = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
-            return Ok(
-                answer.and(format!("The user {user} was not created: a quorum needs its officers first."))
-            );
+            return Ok(answer.append_line(format!(
+                "The user {user} was not created: a quorum needs its officers first."
+            )));
         }
-        activated(context, &self.label, reset_policy, &officer_password)?;
+        initialize_token(context, &self.label, reset_policy, &officer_password)?;
         let session = context.session()?.handle()?;
         let (library, token) = (context.library()?, context.ready_token()?);
         library.login(session, CKU_SO, Some(officer), &officer_password)?;
-        let login = library.logged_in(slot.id)?.ok_or(Error::UserNotLoggedIn)?;
+        let login = library.current_login(slot.id)?.ok_or(Error::UserNotLoggedIn)?;
         let access = Access { login: Some(&login), write: true, session };
         let made = token.create_user(access, user, Role::User, &password);
         library.logout(session)?;
@@ -132,33 +134,33 @@ impl Run for Init {
             "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:\n{}",
             self.label,
             wording::seal_advice(&slot.seal),
-            NEXT.lines().map(|line| format!("  {line}\n")).collect::<String>()
+            NEXT_STEPS.lines().map(|line| format!("  {line}\n")).collect::<String>()
         );
-        let next: Vec<_> = NEXT.lines().collect();
+        let next: Vec<_> = NEXT_STEPS.lines().collect();
         let data = json!({
             "label": self.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,
             "reset_policy": wording::reset_policy(reset_policy)
         });
-        Ok(Answer::done(sentence, data))
+        Ok(Output::message(sentence, data))
     }
 }
 
 /// Returns whether at least one password is typed at a prompt. A script that supplies both is never prompted, even on a
 /// terminal.
-fn is_typing(identity: &Identity) -> bool {
-    ask::is_somebody_there()
-        && !(has_user_password(identity) && identity.gives_password(Some(Role::Officer), true))
+fn prompts_for_password(identity: &IdentityOptions) -> bool {
+    ask::is_interactive()
+        && !(has_user_password(identity) && identity.has_password(Some(Role::Officer), true))
 }
 
-fn has_user_password(identity: &Identity) -> bool {
-    identity.gives_password(Some(Role::User), false) || variable("STRONGROOM_NEW_PASSWORD").is_some()
+fn has_user_password(identity: &IdentityOptions) -> bool {
+    identity.has_password(Some(Role::User), false) || secret_from_env("STRONGROOM_NEW_PASSWORD").is_some()
 }
 
 /// Prompts for the reset policy. An empty line or end of input selects the default.
 fn ask_reset_policy() -> Result<ResetPolicy, Failure> {
-    tell(POLICIES);
+    print_stderr(RESET_POLICY_HELP);
     loop {
-        let answer = ask::answer("Reset policy (keeps, quorum or destroys) [keeps]: ");
+        let answer = ask::prompt_line("Reset policy (keeps, quorum or destroys) [keeps]: ");
         let name = PolicyName::from_str(&answer, true).ok();
         if name.is_some() || answer.is_empty() {
             return Ok(policy(name, None)?.unwrap_or(ResetPolicy::Keeps));

@@ -2,7 +2,7 @@
 //! logout. No command takes a password as part of its line, so the history has none.
 
 use crate::context::{Context, Options};
-use crate::output::{self, Answer, Failure, Outcome};
+use crate::output::{self, CommandResult, Failure, Output};
 use crate::{Arguments, Run, ask};
 use clap::CommandFactory;
 use rustyline::completion::{Completer, Pair};
@@ -26,19 +26,19 @@ pub struct Interactive {
     no_history: bool,
 }
 
-struct Words {
+struct CommandCompleter {
     command: clap::Command,
 }
 
-impl Helper for Words {}
-impl Highlighter for Words {}
-impl Validator for Words {}
+impl Helper for CommandCompleter {}
+impl Highlighter for CommandCompleter {}
+impl Validator for CommandCompleter {}
 
-impl Hinter for Words {
+impl Hinter for CommandCompleter {
     type Hint = String;
 }
 
-impl Completer for Words {
+impl Completer for CommandCompleter {
     type Candidate = Pair;
 
     fn complete(
@@ -54,7 +54,7 @@ impl Completer for Words {
 }
 
 /// The commands, options and values that may come next.
-fn candidates(root: &clap::Command, before: &str, begun: &str) -> Vec<Pair> {
+fn candidates(root: &clap::Command, before: &str, prefix: &str) -> Vec<Pair> {
     let mut command = root;
     let mut last = None;
     for word in before.split_whitespace() {
@@ -72,7 +72,7 @@ fn candidates(root: &clap::Command, before: &str, begun: &str) -> Vec<Pair> {
     };
     let mut words: Vec<String> = match valued {
         Some(argument) => values(argument),
-        None if begun.starts_with('-') => {
+        None if prefix.starts_with('-') => {
             options().filter_map(|argument| Some(format!("--{}", argument.get_long()?))).collect()
         }
         None => {
@@ -80,7 +80,7 @@ fn candidates(root: &clap::Command, before: &str, begun: &str) -> Vec<Pair> {
             names.chain(command.get_positionals().flat_map(values)).collect()
         }
     };
-    words.retain(|word| word.starts_with(begun));
+    words.retain(|word| word.starts_with(prefix));
     words.sort();
     words.dedup();
     words.into_iter().map(|word| Pair { display: word.clone(), replacement: word + " " }).collect()
@@ -95,27 +95,27 @@ fn history() -> Option<PathBuf> {
 }
 
 /// Whether a line may go into the history. Data to sign or encrypt may be secret, so a line with --data may not.
-fn may_be_kept(words: &[String]) -> bool {
+fn is_safe_for_history(words: &[String]) -> bool {
     !words.iter().any(|word| word == "--data" || word.starts_with("--data="))
 }
 
 fn prompt(context: &mut Context) -> String {
     match context.logged_in() {
-        Ok(Some(login)) => format!("{} ({})> ", login.name, login.role.short()),
+        Ok(Some(login)) => format!("{} ({})> ", login.name, login.role.abbreviation()),
         _ => "strongroom> ".into(),
     }
 }
 
 impl Run for Interactive {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if context.interactive {
             return Err(Failure::usage("You are already in interactive mode."));
         }
         context.interactive = true;
         let failed = |e: ReadlineError| Failure::new(format!("The terminal does not work: {e}."));
         let config = Config::builder().history_ignore_space(true).auto_add_history(false).build();
-        let mut editor = Editor::<Words, FileHistory>::with_config(config).map_err(failed)?;
-        editor.set_helper(Some(Words { command: built() }));
+        let mut editor = Editor::<CommandCompleter, FileHistory>::with_config(config).map_err(failed)?;
+        editor.set_helper(Some(CommandCompleter { command: command_tree() }));
         let history = history().filter(|_| !self.no_history);
         if let Some(path) = &history {
             // Fails the first time, when there is no history yet.
@@ -127,7 +127,7 @@ impl Run for Interactive {
             match editor.readline(&prompt(context)) {
                 Ok(line) => {
                     let words = shlex::split(&line);
-                    if words.as_ref().is_some_and(|words| may_be_kept(words)) {
+                    if words.as_ref().is_some_and(|words| is_safe_for_history(words)) {
                         let _ = editor.add_history_entry(&line);
                     }
                     let Some(code) = run_line(context, &base, words) else { break };
@@ -144,12 +144,12 @@ impl Run for Interactive {
             let _ = editor.save_history(path);
         }
         // An interactive user has already seen each failure. A script has only the exit code.
-        if any_failed && !ask::is_somebody_there() { Err(Failure::reported()) } else { Ok(Answer::silence()) }
+        if any_failed && !ask::is_interactive() { Err(Failure::reported()) } else { Ok(Output::silent()) }
     }
 }
 
 /// Builds the clap command tree, for completion.
-fn built() -> clap::Command {
+fn command_tree() -> clap::Command {
     let mut command = Arguments::command();
     command.build();
     command
@@ -166,17 +166,17 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
         Some(_) => {}
     }
     let words: Vec<_> = words.into_iter().skip_while(|word| word == "strongroom").collect();
-    match Arguments::from_words(&mut Arguments::command(), ["strongroom".to_owned()].iter().chain(&words)) {
+    match Arguments::parse_args(&mut Arguments::command(), ["strongroom".to_owned()].iter().chain(&words)) {
         Ok(arguments) => {
-            context.options = merged(base, arguments.options.clone());
-            output::name_token(context.options.config.as_deref(), context.options.slot);
+            context.options = merge_options(base, arguments.options.clone());
+            output::set_token_options(context.options.config.as_deref(), context.options.slot);
             Some(output::show(&command_outcome(&arguments, context, base), context.options.json))
         }
         Err(error) => Some(output::show_usage(error, &words, base.json)),
     }
 }
 
-fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> Outcome {
+fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> CommandResult {
     if context.options.config != base.config {
         return Err(Failure::usage("The configuration is chosen when the interactive mode starts."));
     }
@@ -184,7 +184,7 @@ fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options)
 }
 
 /// Merges a line's options with those that `strongroom interactive` was started with. The line's take precedence.
-fn merged(base: &Options, mut line: Options) -> Options {
+fn merge_options(base: &Options, mut line: Options) -> Options {
     line.config = line.config.or_else(|| base.config.clone());
     line.slot = line.slot.or(base.slot);
     line.json |= base.json;

@@ -22,20 +22,20 @@ mod transport;
 mod versions;
 mod wrap;
 
-pub use result::written;
+pub use result::write_public;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Outcome};
-use find::{find_one, the_one};
+use crate::output::{CommandResult, Output};
+use find::{find_one, find_private_or_secret};
 use list::list;
-use refusal::refused_to;
+use refusal::key_change_error_for;
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
-use versions::Only;
+use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -107,7 +107,7 @@ pub enum Command {
         #[arg(long, value_name = "NAME")]
         to: String,
         #[command(flatten)]
-        only: Only,
+        only: VersionScope,
     },
     /// Copy a key to a clone of this token, a cluster that was made as a copy of this one.
     ///
@@ -120,7 +120,7 @@ pub enum Command {
         /// The key's label or its id.
         key: String,
         #[command(flatten)]
-        to: replicate::KeyTo,
+        to: replicate::ReplicateKeyOptions,
     },
     #[command(flatten)]
     Lifecycle(lifecycle::Command),
@@ -138,7 +138,7 @@ pub struct Sharing {
     #[arg(long, hide = true, num_args = 1.., value_name = "NAME")]
     with: Vec<String>,
     #[command(flatten)]
-    only: Only,
+    only: VersionScope,
 }
 
 impl Sharing {
@@ -153,7 +153,7 @@ pub enum FileEncoding {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Create(command) => command.run(context),
             Command::GenerateSymmetric(command) => command.run(context),
@@ -169,14 +169,14 @@ impl Run for Command {
             Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
                 describe::export(context, key, path.as_deref())
             }
-            custody => custody.of_person(context),
+            custody => custody.run_as_user(context),
         }
     }
 }
 
 impl Command {
     /// Runs the subcommands that need a crypto user's session.
-    fn of_person(&self, context: &mut Context) -> Outcome {
+    fn run_as_user(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
         let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
         match self {
@@ -185,20 +185,22 @@ impl Command {
             Command::Info { key, class } => {
                 let found = match class {
                     Some(class) => find_one(&session, key, &[*class])?,
-                    None => the_one(&session, key)?,
+                    None => find_private_or_secret(&session, key)?,
                 };
                 describe::info(&session, found)
             }
             Command::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
-                let found = the_one(&session, key)?;
+                let found = find_private_or_secret(&session, key)?;
                 let owner = state::text(&session, found, CKA_STRONGROOM_OWNER)?;
                 if names.iter().all(|name| *name == owner) {
-                    return Ok(key_answer(format!("{key} is {owner}'s own."), key, &names));
+                    return Ok(key_output(format!("{key} is {owner}'s own."), key, &names));
                 }
-                let meant = sharing.only.of(&session, found)?;
-                session.share(found, &*names).map_err(|error| refused_to(&session, found, error, key))?;
-                Ok(meant.with_versions(key_answer(
+                let selection = sharing.only.select(&session, found)?;
+                session
+                    .share(found, &*names)
+                    .map_err(|error| key_change_error_for(&session, found, error, key))?;
+                Ok(selection.with_versions(key_output(
                     format!("{key} may be used by {}.", names.join(", ")),
                     key,
                     &names,
@@ -206,20 +208,24 @@ impl Command {
             }
             Command::Unshare(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
-                let found = the_one(&session, key)?;
-                let meant = sharing.only.of(&session, found)?;
-                session.unshare(found, &*names).map_err(|error| refused_to(&session, found, error, key))?;
-                Ok(meant.with_versions(key_answer(
+                let found = find_private_or_secret(&session, key)?;
+                let selection = sharing.only.select(&session, found)?;
+                session
+                    .unshare(found, &*names)
+                    .map_err(|error| key_change_error_for(&session, found, error, key))?;
+                Ok(selection.with_versions(key_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),
                     key,
                     &names,
                 )))
             }
             Command::Transfer { key, to, only } => {
-                let found = the_one(&session, key)?;
-                let meant = only.of(&session, found)?;
-                session.transfer(found, to).map_err(|error| refused_to(&session, found, error, key))?;
-                Ok(meant.with_versions(key_answer(
+                let found = find_private_or_secret(&session, key)?;
+                let selection = only.select(&session, found)?;
+                session
+                    .transfer(found, to)
+                    .map_err(|error| key_change_error_for(&session, found, error, key))?;
+                Ok(selection.with_versions(key_output(
                     format!("{key} is {to}'s now."),
                     key,
                     std::slice::from_ref(to),
@@ -230,6 +236,6 @@ impl Command {
     }
 }
 
-fn key_answer(sentence: String, key: &str, names: &[String]) -> Answer {
-    Answer::done(sentence, json!({ "key": key, "usernames": names }))
+fn key_output(sentence: String, key: &str, names: &[String]) -> Output {
+    Output::message(sentence, json!({ "key": key, "usernames": names }))
 }

@@ -9,21 +9,21 @@ mod serve;
 mod unit;
 
 use crate::Run;
-use crate::context::{Context, Person};
-use crate::draft::{Contents, write_new};
+use crate::context::{Context, LocalLogin};
 use crate::key::{names, state};
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
+use crate::output_file::{Contents, write_new};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
-use strongroom_model::key_store::Settings;
+use strongroom_model::key_store::KeyStoreSettings;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
 use strongroom_xks::credentials;
-use strongroom_xks::store::{Store, View};
-use strongroom_xks::work;
+use strongroom_xks::operations;
+use strongroom_xks::store::{UserView, XksKeyStore};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -86,16 +86,16 @@ pub enum Command {
 }
 
 /// Checks that `text` has 1 to `max_length` characters, each a letter, a digit or one of `others`.
-fn plain(text: &str, most: usize, others: &str) -> Result<String, String> {
+fn parse_identifier(text: &str, max_length: usize, others: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
-    match (1..=most).contains(&text.len()) && text.chars().all(allowed) {
+    match (1..=max_length).contains(&text.len()) && text.chars().all(allowed) {
         true => Ok(text.to_owned()),
-        false => Err(format!("1 to {most} letters, digits and {others}")),
+        false => Err(format!("1 to {max_length} letters, digits and {others}")),
     }
 }
 
 fn store_name(text: &str) -> Result<String, String> {
-    plain(text, 64, "-_")
+    parse_identifier(text, 64, "-_")
 }
 
 /// Parses an external key id. KMS signs the normalised path (RFC 3986 §5.2.4) but sends the original, so a path with a
@@ -103,7 +103,7 @@ fn store_name(text: &str) -> Result<String, String> {
 fn key_id(text: &str) -> Result<String, String> {
     match text {
         "." | ".." => Err("AWS treats it as a directory; choose another name".into()),
-        _ => plain(text, 128, "-._"),
+        _ => parse_identifier(text, 128, "-._"),
     }
 }
 
@@ -113,7 +113,7 @@ fn prefix(text: &str) -> Result<String, String> {
         return Err("AWS treats // as /; remove one slash".into());
     }
     // The whole path, up to `v1`, has at most 128 characters.
-    plain(text, 116, "/-_")
+    parse_identifier(text, 116, "/-_")
 }
 
 fn region(text: &str) -> Result<String, String> {
@@ -121,12 +121,12 @@ fn region(text: &str) -> Result<String, String> {
     if is_one { Ok(text.into()) } else { Err("expected a region such as eu-central-1".into()) }
 }
 
-fn view(context: &mut Context) -> Result<View, Failure> {
-    let Person { login, session, .. } = context.crypto_user()?;
-    Ok(View { library: context.library()?, token: context.ready_token()?, login, session })
+fn view(context: &mut Context) -> Result<UserView, Failure> {
+    let LocalLogin { login, session, .. } = context.crypto_user()?;
+    Ok(UserView { library: context.library()?, token: context.ready_token()?, login, session })
 }
 
-fn found(view: &View, name: &str) -> Result<Store, Failure> {
+fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
     view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
         Failure::new(format!("You have no key store {name}."))
             .next("`strongroom kms list` shows them; `strongroom kms create-store` creates one.")
@@ -134,24 +134,33 @@ fn found(view: &View, name: &str) -> Result<Store, Failure> {
 }
 
 /// Generates credentials, stores them in the token, and writes the file for the KMS console.
-fn new_credentials(view: &View, store: &mut Store, out: Option<PathBuf>) -> Result<PathBuf, Failure> {
-    let made = credentials::Credentials::new()?;
+fn new_credentials(
+    view: &UserView,
+    store: &mut XksKeyStore,
+    out: Option<PathBuf>,
+) -> Result<PathBuf, Failure> {
+    let generated = credentials::SigV4Credentials::new()?;
     let first = store.settings.credentials.is_empty();
-    let usual = match first {
+    let default_name = match first {
         true => format!("{}.json", store.name),
-        false => format!("{}-{}.json", store.name, made.access_key_id),
+        false => format!("{}-{}.json", store.name, generated.access_key_id),
     };
-    let path = out.unwrap_or_else(|| usual.into());
+    let path = out.unwrap_or_else(|| default_name.into());
     // Write the file before changing the token: this fails if the file exists.
-    write_new(&path, Contents::Secret, made.console_file(&store.settings.uri_path()).as_bytes())?;
-    let stored = view.add_credentials(store, &made);
+    write_new(&path, Contents::Secret, generated.console_file(&store.settings.uri_path()).as_bytes())?;
+    let stored = view.add_credentials(store, &generated);
     if stored.is_err() {
         let _ = std::fs::remove_file(&path);
     }
     stored.map(|()| path).map_err(Failure::from)
 }
 
-fn create(context: &mut Context, name: &str, settings: Settings, out: &Option<PathBuf>) -> Outcome {
+fn create(
+    context: &mut Context,
+    name: &str,
+    settings: KeyStoreSettings,
+    out: &Option<PathBuf>,
+) -> CommandResult {
     let view = view(context)?;
     let path = settings.uri_path();
     for other in view.stores()? {
@@ -162,12 +171,12 @@ fn create(context: &mut Context, name: &str, settings: Settings, out: &Option<Pa
         }
     }
     let region = settings.region.clone();
-    let mut store = Store { name: name.to_owned(), settings, object: 0 };
+    let mut store = XksKeyStore { name: name.to_owned(), settings, object: 0 };
     let file = new_credentials(&view, &mut store, out.clone())?;
-    let place = file.display();
-    Ok(Answer::done(
+    let display_path = file.display();
+    Ok(Output::message(
         format!(
-            "Created the key store {name}. Its credentials are in {place}: upload that file in the KMS console, \
+            "Created the key store {name}. Its credentials are in {display_path}: upload that file in the KMS console, \
              then delete it.\nNext: `strongroom kms add-key {name} KEY_ID`, and `strongroom kms serve`."
         ),
         json!({
@@ -181,20 +190,20 @@ fn create(context: &mut Context, name: &str, settings: Settings, out: &Option<Pa
     ))
 }
 
-fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: bool) -> Outcome {
+fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: bool) -> CommandResult {
     let view = view(context)?;
-    let mut store = found(&view, name)?;
+    let mut store = find_store(&view, name)?;
     if end_old {
-        view.keep_credentials(&mut store, 1)?;
+        view.retain_newest_credentials(&mut store, 1)?;
         let newest = &store.settings.credentials[0];
         let sentence = format!("Only the credentials {newest} are valid now.");
-        return Ok(Answer::done(sentence, json!({ "store": name, "access_key_id": newest })));
+        return Ok(Output::message(sentence, json!({ "store": name, "access_key_id": newest })));
     }
     let file = new_credentials(&view, &mut store, out.clone())?;
-    let (newest, place) = (&store.settings.credentials[0], file.display());
-    Ok(Answer::done(
+    let (newest, display_path) = (&store.settings.credentials[0], file.display());
+    Ok(Output::message(
         format!(
-            "{place} has new credentials for KMS (update-custom-key-store). The previous ones stay valid.\nWhen \
+            "{display_path} has new credentials for KMS (update-custom-key-store). The previous ones stay valid.\nWhen \
              KMS has the new ones: `strongroom kms rotate-credentials {name} --end-old`."
         ),
         json!({ "store": name, "access_key_id": newest, "file": file }),
@@ -202,7 +211,11 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
 }
 
 /// Returns the reason and the remedy if KMS cannot use this key, or could not be its only user.
-fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, String)>, Failure> {
+fn unsuitable_reason(
+    view: &UserView,
+    key: Handle,
+    name: &str,
+) -> Result<Option<(&'static str, String)>, Failure> {
     let versions = view.token.versions(view.access(), key)?;
     let Some(active) = view.encrypting_version(versions.into_iter().rev())? else {
         let next = "ask its owner to share the active version, or to finish the rotation.";
@@ -229,7 +242,7 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
         Some("it can leave the token (CKA_EXTRACTABLE)")
     } else if is(6, Value::Bool(true)) {
         Some("it asks for the password at each use (CKA_ALWAYS_AUTHENTICATE)")
-    } else if !work::allows_gcm(values.last()) {
+    } else if !operations::allows_gcm(values.last()) {
         Some("its CKA_ALLOWED_MECHANISMS lack CKM_AES_GCM")
     } else {
         None
@@ -243,7 +256,7 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
             names::argument(name)
         )
     };
-    Ok(match state::state_of(&attributes(&state::STATE)?, state::day(0)) {
+    Ok(match state::state_of(&attributes(&state::STATE_ATTRIBUTES)?, state::date_in_days(0)) {
         "suspended" => Some(("it is suspended", state::suspension_advice(name))),
         "not yet valid" => Some(("it is not valid yet", dates())),
         "expired" => Some(("it has expired", dates())),
@@ -251,16 +264,16 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
     })
 }
 
-fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&str>) -> Outcome {
+fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&str>) -> CommandResult {
     let view = view(context)?;
-    let store = found(&view, store)?;
-    if view.listed(&store, key_id)?.is_some() {
+    let store = find_store(&view, store)?;
+    if view.find_listed_key(&store, key_id)?.is_some() {
         return Err(Failure::new(format!("The key store {} has a key {key_id} already.", store.name)));
     }
     let key = match existing {
         Some(name) => {
             let key = view.secret_key(name)?;
-            if let Some((reason, next)) = misfit(&view, key, name)? {
+            if let Some((reason, next)) = unsuitable_reason(&view, key, name)? {
                 return Err(Failure::new(format!("{name} cannot be used as a KMS key: {reason}.")).next(next));
             }
             key
@@ -281,12 +294,12 @@ fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&s
                 (CKA_DERIVE, false),
             ];
             template.extend(flags.map(|(kind, value)| (kind, Value::Bool(value))));
-            view.make_key(template)?
+            view.generate_key(template)?
         }
     };
     let id = view.add_key(&store, key_id, key)?;
     let name = &store.name;
-    Ok(Answer::done(
+    Ok(Output::message(
         format!("KMS can use the key {key_id} of the key store {name}."),
         json!({ "store": name, "key_id": key_id, "id": id }),
     ))
@@ -301,22 +314,22 @@ struct Row {
     credentials: Vec<String>,
 }
 
-fn list(view: &View) -> Outcome {
-    let row = |store: Store| {
+fn list(view: &UserView) -> CommandResult {
+    let row = |store: XksKeyStore| {
         let keys = view.keys(&store)?;
-        let Settings { prefix, region, credentials, .. } = store.settings;
+        let KeyStoreSettings { prefix, region, credentials, .. } = store.settings;
         Ok(Row { store: store.name, prefix, region, keys, credentials })
     };
     let rows = view.stores()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
-    Ok(Answer::rows("key_stores", rows))
+    Ok(Output::rows("key_stores", rows))
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Serve(serve) => serve.run(context),
             Command::CreateStore { name, region, prefix, out, opens_sample_proxy } => {
-                let settings = Settings {
+                let settings = KeyStoreSettings {
                     prefix: prefix.as_ref().unwrap_or(name).clone(),
                     region: region.clone(),
                     opens_sample_proxy: *opens_sample_proxy,
@@ -328,23 +341,23 @@ impl Run for Command {
             Command::AddKey { store, key_id, key } => add_key(context, store, key_id, key.as_deref()),
             Command::RemoveKey { store, key_id } => {
                 let view = view(context)?;
-                let store = found(&view, store)?;
+                let store = find_store(&view, store)?;
                 if !view.remove_key(&store, key_id)? {
                     let name = &store.name;
                     return Err(Failure::new(format!("The key store {name} has no key {key_id}."))
                         .next("`strongroom kms list` shows its keys."));
                 }
                 let sentence = format!("KMS cannot use {key_id} any more. The key is still in the token.");
-                Ok(Answer::done(sentence, json!({ "store": store.name, "key_id": key_id })))
+                Ok(Output::message(sentence, json!({ "store": store.name, "key_id": key_id })))
             }
             Command::List => list(&view(context)?),
             Command::DeleteStore { store } => {
                 let view = view(context)?;
-                let store = found(&view, store)?;
+                let store = find_store(&view, store)?;
                 view.delete_store(&store)?;
                 let sentence =
                     format!("The key store {} is deleted. Its keys are still in the token.", store.name);
-                Ok(Answer::done(sentence, json!({ "store": store.name })))
+                Ok(Output::message(sentence, json!({ "store": store.name })))
             }
         }
     }

@@ -3,15 +3,15 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::draft::Draft;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
+use crate::output_file::PendingFile;
 use rustix::process::geteuid;
 use serde_json::json;
 use std::fs::Permissions;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use strongroom_model::config::base;
+use strongroom_model::config::base_directory;
 
 #[cfg(not(strongroom_workspace))]
 const LIBRARY: Option<&[u8]> = Some(include_bytes!(env!("LIBRARY")));
@@ -27,35 +27,36 @@ pub struct InstallLibrary {
 }
 
 impl Run for InstallLibrary {
-    fn run(&self, _: &mut Context) -> Outcome {
+    fn run(&self, _: &mut Context) -> CommandResult {
         let library = LIBRARY.ok_or_else(|| {
             Failure::new("This build does not embed the library; it is installed as a separate file.")
                 .next("`strongroom doctor` shows where the library is.")
         })?;
-        let usual = match geteuid().is_root() {
+        let default_prefix = match geteuid().is_root() {
             true => PathBuf::from("/usr/local"),
             false => std::env::home_dir().unwrap_or_default().join(".local"),
         };
-        let prefix = std::path::absolute(self.prefix.as_ref().unwrap_or(&usual)).unwrap_or(usual);
+        let prefix =
+            std::path::absolute(self.prefix.as_ref().unwrap_or(&default_prefix)).unwrap_or(default_prefix);
         let path = prefix.join("lib/pkcs11/libstrongroom.so");
         // p11-kit looks for modules in only two directories: a system-wide one, and one per user.
         let modules = match prefix.starts_with("/usr") {
             true => PathBuf::from("/etc/pkcs11/modules"),
-            false => base("XDG_CONFIG_HOME", ".config").unwrap_or_default().join("pkcs11/modules"),
+            false => base_directory("XDG_CONFIG_HOME", ".config").unwrap_or_default().join("pkcs11/modules"),
         };
         write(&path, library)?;
         write(&modules.join("strongroom.module"), format!("module: {}\n", path.display()).as_bytes())?;
         let path = path.display().to_string();
-        Ok(Answer::done(format!("The PKCS#11 library is installed: {path}"), json!({ "library": path })))
+        Ok(Output::message(format!("The PKCS#11 library is installed: {path}"), json!({ "library": path })))
     }
 }
 
 fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
     let written = || -> std::io::Result<()> {
         std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-        let mut draft = Draft::new(path)?;
-        draft.write_all(contents)?;
-        draft.keep()?;
+        let mut file = PendingFile::new(path)?;
+        file.write_all(contents)?;
+        file.commit()?;
         std::fs::set_permissions(path, Permissions::from_mode(0o644))
     };
     written().map_err(|error| {

@@ -4,13 +4,13 @@ pub mod terminal;
 
 use crate::Run;
 use crate::context::Context;
-use crate::identity::{Held, RoleName};
-use crate::output::{Answer, Failure, Outcome};
+use crate::identity::{RoleName, TerminalLogin};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use std::time::Duration;
 
 /// The maximum duration of a terminal login: a working day.
-const LONGEST: Duration = Duration::from_secs(12 * 3600);
+const MAX_LOGIN_DURATION: Duration = Duration::from_secs(12 * 3600);
 
 #[derive(clap::Args)]
 pub struct LogIn {
@@ -29,7 +29,7 @@ pub struct LogIn {
 
 fn time(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|_| "expected a duration such as 15m or 8h")?;
-    let fits = (Duration::from_secs(1)..=LONGEST).contains(&time);
+    let fits = (Duration::from_secs(1)..=MAX_LOGIN_DURATION).contains(&time);
     if fits { Ok(time) } else { Err("a login lasts from 1s to 12h".into()) }
 }
 
@@ -37,9 +37,9 @@ fn time(text: &str) -> Result<Duration, String> {
 pub struct LogOut {}
 
 impl Run for LogIn {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(token) = &self.hold {
-            return terminal::serve(token, self.time).map(|()| Answer::silence()).map_err(|error| {
+            return terminal::serve(token, self.time).map(|()| Output::silent()).map_err(|error| {
                 Failure::new(format!("The login cannot be kept: {error}.")).next("use `strongroom login`.")
             });
         }
@@ -50,30 +50,30 @@ impl Run for LogIn {
         context.options.identity.role = self.role.or(context.options.identity.role);
         context.ignore_terminal();
         let login = context.log_in(None)?;
-        let (name, role) = (login.user.name, login.user.role.short());
-        let told = json!({ "username": name, "role": role });
+        let (name, role) = (login.user.name, login.user.role.abbreviation());
+        let data = json!({ "username": name, "role": role });
         let Some(password) = login.password.filter(|_| !context.interactive) else {
-            return Ok(Answer::done(format!("Logged in as {name} ({role})."), told));
+            return Ok(Output::message(format!("Logged in as {name} ({role})."), data));
         };
-        terminal::hold(&context.token_name()?, &Held { name: name.clone(), password }, self.time)?;
+        terminal::hold(&context.token_name()?, &TerminalLogin { name: name.clone(), password }, self.time)?;
         let time = humantime::format_duration(self.time);
         let sentence = format!(
             "This terminal is logged in as {name} ({role}) for {time}, or until `strongroom logout`."
         );
-        Ok(Answer::done(sentence, told))
+        Ok(Output::message(sentence, data))
     }
 }
 
 impl Run for LogOut {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let nobody = || Failure::new("Nobody is logged in.");
         if !context.interactive {
             let ended = terminal::end(&context.token_name()?);
             let sentence = "This terminal is logged out.";
-            return if ended { Ok(Answer::done(sentence, json!({}))) } else { Err(nobody()) };
+            return if ended { Ok(Output::message(sentence, json!({}))) } else { Err(nobody()) };
         }
         let Some(login) = context.logged_in()? else { return Err(nobody()) };
         context.session()?.logout()?;
-        Ok(Answer::done(format!("{} is logged out.", login.name), json!({ "username": login.name })))
+        Ok(Output::message(format!("{} is logged out.", login.name), json!({ "username": login.name })))
     }
 }

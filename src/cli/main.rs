@@ -21,15 +21,12 @@ mod certificate;
 #[cfg(unix)]
 mod clone;
 #[cfg(unix)]
-mod closed;
-#[cfg(unix)]
 mod cluster;
 #[cfg(unix)]
 mod completion;
 mod context;
 mod crypto;
 mod doctor;
-mod draft;
 mod enroll;
 mod expiring;
 mod explain;
@@ -49,12 +46,14 @@ mod kms;
 mod library;
 #[cfg(unix)]
 mod login;
-mod meant;
 mod mechanism;
 #[cfg(unix)]
 mod members;
 mod output;
+mod output_file;
 mod parameters;
+#[cfg(unix)]
+mod permission_denied;
 mod progress;
 #[cfg(unix)]
 mod replicate;
@@ -64,12 +63,13 @@ mod reset;
 mod seal;
 #[cfg(unix)]
 mod serve;
-#[cfg(unix)]
-mod service;
 mod slot;
 mod status;
+mod suggestions;
 #[cfg(unix)]
 mod system;
+#[cfg(unix)]
+mod systemd;
 #[cfg(unix)]
 mod token;
 #[cfg(unix)]
@@ -82,7 +82,7 @@ mod wording;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use context::{Context, Options};
 use ignored::CommandLine;
-use output::Outcome;
+use output::CommandResult;
 use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
@@ -107,18 +107,18 @@ pub struct Arguments {
 
 impl Arguments {
     /// Parses a command line that begins with the program's name.
-    fn from_words(
+    fn parse_args(
         description: &mut clap::Command,
-        words: impl IntoIterator<Item = impl Into<OsString>>,
+        args: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Arguments, clap::Error> {
-        let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
-        let parsed = description.try_get_matches_from_mut(&words).and_then(|mut matches| {
+        let mut args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+        let parsed = description.try_get_matches_from_mut(&args).and_then(|mut matches| {
             let line = CommandLine::new(description, &matches);
             if !line.misplaced.is_empty() {
                 // `key import --label a pem FILE` means `key import pem FILE --label a`.
-                let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
-                words.splice(end..end, line.misplaced.iter().cloned());
-                matches = description.try_get_matches_from_mut(&words)?;
+                let end = args.iter().position(|word| word == "--").unwrap_or(args.len());
+                args.splice(end..end, line.misplaced.iter().cloned());
+                matches = description.try_get_matches_from_mut(&args)?;
             }
             Ok(Arguments { line, ..Arguments::from_arg_matches_mut(&mut matches)? })
         });
@@ -126,7 +126,7 @@ impl Arguments {
     }
 
     /// Runs the command, and adds the warnings that several commands share.
-    fn execute(&self, context: &mut Context) -> Outcome {
+    fn execute(&self, context: &mut Context) -> CommandResult {
         ignored::begin(&self.line);
         let outcome = self.command.run(context);
         context.check_durability();
@@ -140,7 +140,7 @@ impl Arguments {
 
 /// The interface that every command implements.
 pub trait Run {
-    fn run(&self, context: &mut Context) -> Outcome;
+    fn run(&self, context: &mut Context) -> CommandResult;
 }
 
 macro_rules! commands {
@@ -151,7 +151,7 @@ macro_rules! commands {
         pub enum Command { $($(#[cfg($system)])? $(#[$meta])* $name($group),)* }
 
         impl Run for Command {
-            fn run(&self, context: &mut Context) -> Outcome {
+            fn run(&self, context: &mut Context) -> CommandResult {
                 match self { $($(#[cfg($system)])? Command::$name(group) => group.run(context),)* }
             }
         }
@@ -243,14 +243,14 @@ fn main() -> ExitCode {
     strongroom_replication::register();
     output::collect_reasons();
     #[cfg(unix)]
-    completion::answer();
+    completion::complete_if_requested();
     // Argument errors must be shown as JSON too, so look for the flag before parsing.
     let json = std::env::args_os().any(|word| word == "--json");
     // Never freed: the allocator wipes freed memory, which would take as long as a short command.
     let mut description = ManuallyDrop::new(Arguments::command());
-    match Arguments::from_words(&mut description, std::env::args_os()) {
+    match Arguments::parse_args(&mut description, std::env::args_os()) {
         Ok(arguments) => {
-            output::name_token(arguments.options.config.as_deref(), arguments.options.slot);
+            output::set_token_options(arguments.options.config.as_deref(), arguments.options.slot);
             let mut context = Context::new(arguments.options.clone());
             let outcome = arguments.execute(&mut context);
             context.close();
@@ -268,26 +268,26 @@ mod tests {
     use super::*;
 
     /// Adds each command and argument below `command` that has no help text.
-    fn without_help(command: &clap::Command, path: &str, found: &mut Vec<String>) {
+    fn collect_missing_help(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         let path = format!("{path} {}", command.get_name());
         if command.get_about().is_none() {
             found.push(path.clone());
         }
-        let is_silent =
+        let lacks_help =
             |argument: &&clap::Arg| argument.get_help().is_none_or(|help| help.to_string().starts_with('['));
         found.extend(
             command
                 .get_arguments()
-                .filter(is_silent)
+                .filter(lacks_help)
                 .map(|argument| format!("{path}: {}", argument.get_id())),
         );
-        command.get_subcommands().for_each(|command| without_help(command, &path, found));
+        command.get_subcommands().for_each(|command| collect_missing_help(command, &path, found));
     }
 
     #[test]
-    fn everything_that_can_be_typed_has_a_help_text() {
+    fn every_command_and_argument_has_help() {
         let mut found = Vec::new();
-        without_help(&Arguments::command(), "", &mut found);
+        collect_missing_help(&Arguments::command(), "", &mut found);
         assert!(found.is_empty(), "{}", found.join("\n"));
     }
 }

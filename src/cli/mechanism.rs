@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use strongroom_model::mechanism::{Mechanism, all, table};
@@ -46,10 +46,10 @@ impl From<&'static Mechanism> for Row {
         Row {
             mechanism: row.name,
             number: format!("{:#x}", row.id),
-            can: table::abilities(row),
+            can: table::operations(row),
             key_sizes: table::sizes(row),
             fips_approved: row.approved,
-            needs: table::needs(row),
+            needs: table::required_switch(row),
         }
     }
 }
@@ -90,42 +90,42 @@ const KEY_TYPES: [(&str, u64); 31] = [
 ];
 
 /// The names of the larger curve, for key types that cover two curves.
-const LARGER: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
+const LARGER_CURVES: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
 
 /// Returns the names of a key type. The larger curve comes last.
-pub fn key_types(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
-    let words = KEY_TYPES.iter().chain(&LARGER).filter(move |(_, known)| *known == number);
+pub fn key_type_names(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
+    let words = KEY_TYPES.iter().chain(&LARGER_CURVES).filter(move |(_, known)| *known == number);
     words.map(|(word, _)| *word)
 }
 
 /// Parses a name from [`key_type_names`], ignoring case.
 pub fn key_type(word: &str) -> Option<u64> {
-    let found = KEY_TYPES.iter().chain(&LARGER).find(|(known, _)| known.eq_ignore_ascii_case(word));
+    let found = KEY_TYPES.iter().chain(&LARGER_CURVES).find(|(known, _)| known.eq_ignore_ascii_case(word));
     found.map(|(_, number)| *number)
 }
 
 /// The mechanism with this name or number: `CKM_SHA256`, `sha256`, `rsa-pkcs-pss`, `0x250`.
-pub fn named(name: &str) -> Result<&'static Mechanism, Failure> {
-    let plain =
+pub fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
+    let normalize =
         |name: &str| name.to_ascii_lowercase().replace('-', "_").trim_start_matches("ckm_").to_owned();
     let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let found = all().find(|row| plain(row.name) == plain(name) || Some(row.id) == number);
+    let found = all().find(|row| normalize(row.name) == normalize(name) || Some(row.id) == number);
     found.ok_or_else(|| {
         Failure::new(format!("There is no mechanism {name}.")).next("`strongroom mechanism list` shows them.")
     })
 }
 
 impl Run for Command {
-    fn run(&self, _: &mut Context) -> Outcome {
+    fn run(&self, _: &mut Context) -> CommandResult {
         match self {
-            Command::List { markdown: true } => Ok(Answer::text(table::markdown())),
+            Command::List { markdown: true } => Ok(Output::text(table::markdown())),
             Command::List { markdown: false } => {
-                Ok(Answer::rows("mechanisms", all().map(Row::from).collect()))
+                Ok(Output::rows("mechanisms", all().map(Row::from).collect()))
             }
             Command::Info { name } => {
-                let found = named(name)?;
-                let key_types = found.keys.iter().flat_map(|number| key_types(*number)).collect();
-                Ok(Answer::record(Info { row: found.into(), key_types }))
+                let found = find_mechanism(name)?;
+                let key_types = found.keys.iter().flat_map(|number| key_type_names(*number)).collect();
+                Ok(Output::record(Info { row: found.into(), key_types }))
             }
         }
     }
@@ -136,9 +136,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_type_has_a_word() {
+    fn every_key_type_has_a_name() {
         for number in all().flat_map(|row| row.keys) {
-            assert!(key_types(*number).next().is_some(), "{number:#x}");
+            assert!(key_type_names(*number).next().is_some(), "{number:#x}");
         }
     }
 }

@@ -9,7 +9,7 @@ pub mod versions;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome, tell};
+use crate::output::{CommandResult, Failure, Output, print_stderr};
 use crate::progress::Progress;
 use serde::Serialize;
 use serde_json::json;
@@ -18,9 +18,9 @@ use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_replication::status::Observer;
-use strongroom_replication::{Stop, join};
-use strongroom_token::{JoinRequest, Joined, Joining};
+use strongroom_replication::status::ClusterObserver;
+use strongroom_replication::{ReplicationError, join};
+use strongroom_token::{ApprovedJoin, JoinRequest, PendingJoin};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -77,10 +77,10 @@ pub enum Command {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Init { name } => init(context, name.clone()),
-            Command::Join { name, wait } => ask_to_join(context, name.clone(), *wait),
+            Command::Join { name, wait } => join_cluster(context, name.clone(), *wait),
             Command::Approve { fingerprint, as_clone } => approve(context, fingerprint, *as_clone),
             Command::Remove { member } => epochs::remove(context, member),
             Command::Rotate => epochs::rotate(context),
@@ -93,7 +93,7 @@ impl Run for Command {
 }
 
 /// Returns the etcd settings of this slot.
-pub fn engine(context: &mut Context) -> Result<ClusterConfig, Failure> {
+pub fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
     context.slot()?.cluster.ok_or_else(|| {
         Failure::new("The configuration names no etcd for this slot.").next(
             "write [slot.cluster] with endpoints, ca, certificate and key; docs/configuration.md has an example.",
@@ -102,19 +102,20 @@ pub fn engine(context: &mut Context) -> Result<ClusterConfig, Failure> {
 }
 
 /// Converts an etcd error or a local error into a `Failure`.
-pub fn stopped(what: &str, stop: Stop) -> Failure {
+pub fn replication_failure(what: &str, stop: ReplicationError) -> Failure {
     match stop {
-        Stop::Host(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
-        Stop::Engine(fault) => Failure::new(what)
+        ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
+        ReplicationError::Etcd(fault) => Failure::new(what)
             .because(fault)
             .next("check [slot.cluster] in the configuration, and check etcd."),
-        Stop::Removed | Stop::Stranger(_) | Stop::WrongEpoch(..) | Stop::WrongCluster(_) => {
-            Failure::new(what).because(stop)
-        }
+        ReplicationError::Removed
+        | ReplicationError::NotRecognised(_)
+        | ReplicationError::WrongEpoch(..)
+        | ReplicationError::WrongCluster(_) => Failure::new(what).because(stop),
     }
 }
 
-fn no_member(error: Error) -> Failure {
+fn not_a_member_error(error: Error) -> Failure {
     match error {
         Error::ActionProhibited => {
             Failure::new("This token is no member of a cluster, or was removed from it.")
@@ -129,7 +130,7 @@ pub fn name_or_host(name: Option<String>) -> String {
     name.unwrap_or_else(|| of_host().trim().to_owned())
 }
 
-pub fn bad_name(error: Error) -> Failure {
+pub fn invalid_name_error(error: Error) -> Failure {
     match error {
         Error::ArgumentsBad => {
             Failure::new("A host's name has 1 to 64 visible ASCII characters and no spaces.")
@@ -141,9 +142,11 @@ pub fn bad_name(error: Error) -> Failure {
 
 /// Fails if etcd already has data of this token under the configured prefix. Two clusters of one token must not share a
 /// prefix.
-pub fn is_free(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
-    let failed = |stop| stopped("Could not check whether etcd already has this token; nothing was created.", stop);
-    if !join::holds(etcd, token).map_err(failed)? {
+pub fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
+    let failed = |stop| {
+        replication_failure("Could not check whether etcd already has this token; nothing was created.", stop)
+    };
+    if !join::has_token_data(etcd, token).map_err(failed)? {
         return Ok(());
     }
     Err(Failure::new(format!(
@@ -155,66 +158,70 @@ pub fn is_free(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
     ))
 }
 
-fn init(context: &mut Context, name: Option<String>) -> Outcome {
-    let (name, etcd) = (name_or_host(name), engine(context)?);
+fn init(context: &mut Context, name: Option<String>) -> CommandResult {
+    let (name, etcd) = (name_or_host(name), etcd_config(context)?);
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     if token.member_id()?.is_none() {
-        is_free(&etcd, token.id()?)?;
+        require_unused_prefix(&etcd, token.id()?)?;
     }
     token.found_cluster(officer.access(), &name).map_err(|error| match error {
         Error::ActionProhibited => Failure::new("This token is a member of a cluster already.")
             .next("`strongroom cluster list` shows the members."),
-        other => bad_name(other),
+        other => invalid_name_error(other),
     })?;
     let sentence = format!(
         "{name} is the first member of a new cluster.\nNext: `strongroom agent` on this host, as a service; \
          then `strongroom cluster join` on the others."
     );
-    Ok(Answer::done(sentence, json!({ "name": name, "peer": token.member_id()?.map(|id| id.to_string()) })))
+    Ok(Output::message(
+        sentence,
+        json!({ "name": name, "peer": token.member_id()?.map(|id| id.to_string()) }),
+    ))
 }
 
-fn ask_to_join(context: &mut Context, name: Option<String>, wait: u64) -> Outcome {
-    let (slot, engine) = (context.slot()?, engine(context)?);
+fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> CommandResult {
+    let (slot, etcd_config) = (context.slot()?, etcd_config(context)?);
     if context.token()?.path().exists() {
-        if is_half_joined(context)? {
-            return read_everything(context, &engine);
+        if is_join_incomplete(context)? {
+            return initial_sync(context, &etcd_config);
         }
         return Err(Failure::new(format!("There is a token already at {}.", slot.path.display()))
             .next("nothing, if it is the cluster's; else give the slot another `path`."));
     }
-    let joining = Joining::new(&name_or_host(name)).map_err(bad_name)?;
-    let joined = answered(&joining, &engine, wait, "")?;
-    if !joined.as_member() {
+    let joining = PendingJoin::new(&name_or_host(name)).map_err(invalid_name_error)?;
+    let joined = await_approval(&joining, &etcd_config, wait, "")?;
+    if !joined.is_member() {
         return Err(Failure::new(
             "The officer approved a clone, but this host requested to join; nothing was created.",
         )
         .next("join again, and have it approved without --as-clone."));
     }
-    wait_until_known(&joined, &engine, (joining.request.member.id, wait))?;
-    joined.make(&slot)?;
-    read_everything(context, &engine)
+    wait_until_known(&joined, &etcd_config, (joining.request.member.id, wait))?;
+    joined.create_token(&slot)?;
+    initial_sync(context, &etcd_config)
 }
 
 /// Whether an earlier `cluster join` made the token's file, but was interrupted before it had read all records.
-fn is_half_joined(context: &mut Context) -> Result<bool, Failure> {
+fn is_join_incomplete(context: &mut Context) -> Result<bool, Failure> {
     let token = context.ready_token()?;
     let is_member = token.member_id()?.is_some() && !token.was_removed()? && token.members()?.len() > 1;
-    Ok(is_member && strongroom_replication::measured(token)?.revision == 0)
+    Ok(is_member && strongroom_replication::current_host_status(token)?.revision == 0)
 }
 
 /// Waits until the other members know this host. Until then they would reject its records.
 fn wait_until_known(
-    joined: &Joined<'_>,
+    joined: &ApprovedJoin<'_>,
     etcd: &ClusterConfig,
     (host, wait): (Id, u64),
 ) -> Result<(), Failure> {
-    let failed = |stop| stopped("This host did not join; nothing was created.", stop);
-    let is_known = |patience| join::is_known(etcd, joined.token(), host, Duration::from_secs(patience));
+    let failed = |stop| replication_failure("This host did not join; nothing was created.", stop);
+    let is_known =
+        |timeout| join::wait_until_admitted(etcd, joined.token(), host, Duration::from_secs(timeout));
     if let Ok(true) = is_known(0) {
         return Ok(());
     }
-    tell(format_args!("Waiting for the member that approved this host to notify the others.\n"));
+    print_stderr(format_args!("Waiting for the member that approved this host to notify the others.\n"));
     if is_known(wait).map_err(failed)? {
         return Ok(());
     }
@@ -223,15 +230,14 @@ fn wait_until_known(
 }
 
 /// The last step of joining: reads all records of the cluster.
-fn read_everything(context: &mut Context, engine: &ClusterConfig) -> Outcome {
+fn initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> CommandResult {
     let token = context.ready_token()?;
     let mut progress = Progress::new("records");
-    let read = join::read_everything(token, engine, &mut |done, all| progress.at(done, all));
+    let read = join::initial_sync(token, etcd_config, &mut |done, all| progress.update(done, all));
     progress.end();
-    let what =
-        "This host joined, but the initial sync is incomplete. Start the agent or repeat this command to finish \
+    let what = "This host joined, but the initial sync is incomplete. Start the agent or repeat this command to finish \
          it.";
-    read.map_err(|stop| stopped(what, stop))?;
+    read.map_err(|stop| replication_failure(what, stop))?;
     let (own, info) = (token.member_id()?, token.info()?);
     let name = token.members()?.into_iter().find(|member| Some(member.id) == own);
     let name = name.map(|member| member.name).unwrap_or_default();
@@ -240,47 +246,49 @@ fn read_everything(context: &mut Context, engine: &ClusterConfig) -> Outcome {
          host, as a service, and keep a copy of its seal key in a safe place.",
         info.serial
     );
-    Ok(Answer::done(sentence, json!({ "name": name, "serial": info.serial })))
+    Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
 }
 
 /// Prints this host's fingerprint, and waits until an officer approves it on a member, with `option`. The confirmation
 /// code that the officer reads out then proves that the response came from that member.
-pub fn answered<'a>(
-    joining: &'a Joining,
+pub fn await_approval<'a>(
+    joining: &'a PendingJoin,
     etcd: &ClusterConfig,
     wait: u64,
     option: &str,
-) -> Result<Joined<'a>, Failure> {
+) -> Result<ApprovedJoin<'a>, Failure> {
     let fingerprint = joining.request.fingerprint();
-    tell(format_args!("This host's fingerprint is\n\n    {fingerprint}\n\n"));
-    tell(format_args!(
+    print_stderr(format_args!("This host's fingerprint is\n\n    {fingerprint}\n\n"));
+    print_stderr(format_args!(
         "On a member, an officer compares it and runs `strongroom cluster approve {fingerprint}{option}`.\n"
     ));
-    let failed = |stop| stopped("This host did not join; nothing was created.", stop);
-    let sealed = join::ask(etcd, &joining.request, Duration::from_secs(wait)).map_err(failed)?;
+    let failed = |stop| replication_failure("This host did not join; nothing was created.", stop);
+    let sealed = join::request_to_join(etcd, &joining.request, Duration::from_secs(wait)).map_err(failed)?;
     let sealed = sealed.ok_or_else(|| {
         Failure::new("Nobody approved this host in time; nothing was created.")
             .next("try again, with a longer --wait; the fingerprint will be different.")
     })?;
     let foreign = || {
-        Failure::new("The response is not from the expected cluster; nothing was created.")
-            .next("find out who wrote to etcd: somebody tried to make this host join a token that they control.")
+        Failure::new("The response is not from the expected cluster; nothing was created.").next(
+            "find out who wrote to etcd: somebody tried to make this host join a token that they control.",
+        )
     };
     let joined = joining.open(&sealed).map_err(|_| foreign())?;
-    if !same(&asked_code()?, &joined.code()) {
+    if !hex_digits_match(&prompt_for_code()?, &joined.confirmation_code()) {
         return Err(foreign());
     }
     Ok(joined)
 }
 
 /// Asks for the code that the officer reads out.
-fn asked_code() -> Result<String, Failure> {
-    tell(format_args!("Approved. The code that `cluster approve` showed: "));
+fn prompt_for_code() -> Result<String, Failure> {
+    print_stderr(format_args!("Approved. The code that `cluster approve` showed: "));
     let _ = std::io::stderr().flush();
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
     let none = || {
-        Failure::new("No code was entered; nothing was created.").next("ask the officer for it, and join again.")
+        Failure::new("No code was entered; nothing was created.")
+            .next("ask the officer for it, and join again.")
     };
     match read {
         Ok(length) if length > 0 => Ok(line),
@@ -288,27 +296,29 @@ fn asked_code() -> Result<String, Failure> {
     }
 }
 
-fn same(given: &str, wanted: &str) -> bool {
+fn hex_digits_match(actual: &str, wanted: &str) -> bool {
     let digits = |text: &str| -> String {
         text.chars().filter(|c| c.is_ascii_hexdigit()).map(|c| c.to_ascii_lowercase()).collect()
     };
-    digits(given) == digits(wanted)
+    digits(actual) == digits(wanted)
 }
 
-fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome {
-    let engine = engine(context)?;
+fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandResult {
+    let etcd_config = etcd_config(context)?;
     let officer = context.officer(false)?;
     let failed = |stop| match stop {
-        Stop::Host(error @ Error::ActionProhibited) => no_member(error),
-        stop => stopped("The host has not been admitted yet; repeat the command to resume.", stop),
+        ReplicationError::Local(error @ Error::ActionProhibited) => not_a_member_error(error),
+        stop => {
+            replication_failure("The host has not been admitted yet; repeat the command to resume.", stop)
+        }
     };
-    let waiting = join::waiting(&engine).map_err(failed)?;
+    let waiting = join::pending_requests(&etcd_config).map_err(failed)?;
     let token = context.ready_token()?;
     // An approved host has no pending request any more. Search the members too, because the officer may have missed the
     // code.
-    let approved = token.members()?.into_iter().map(JoinRequest::of);
+    let approved = token.members()?.into_iter().map(JoinRequest::from_member);
     let mut requests = waiting.into_iter().chain(approved);
-    let request = requests.find(|request| same(&request.fingerprint(), fingerprint));
+    let request = requests.find(|request| hex_digits_match(&request.fingerprint(), fingerprint));
     let request = request.ok_or_else(|| {
         Failure::new(format!("There is no join request with the fingerprint {fingerprint}.")).next(
             "`strongroom cluster join` must be waiting on the new host; `strongroom cluster list` shows the join \
@@ -317,25 +327,31 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome 
     })?;
     // An approved host may get the response again if it was lost. A member that has published its status already has
     // it.
-    let here =
-        Observer::new(token, &engine).and_then(|mut observer| observer.look()).map_err(no_member)?.members;
+    let here = ClusterObserver::new(token, &etcd_config)
+        .and_then(|mut observer| observer.overview())
+        .map_err(not_a_member_error)?
+        .members;
     if here.iter().any(|row| row.member.id == request.member.id && (row.this_host || row.status.is_some())) {
         let name = &request.member.name;
-        return Err(Failure::new(format!("{name} is already a member; this join request is stale and was ignored.")).next(
+        return Err(Failure::new(format!(
+            "{name} is already a member; this join request is stale and was ignored."
+        ))
+        .next(
             "nothing: its old request was left in etcd. `strongroom cluster list` shows the join requests.",
         ));
     }
-    let welcome = join::approve(token, &engine, officer.access(), (&request, as_clone)).map_err(failed)?;
+    let welcome =
+        join::approve(token, &etcd_config, officer.access(), (&request, as_clone)).map_err(failed)?;
     let may = if as_clone { "make a clone" } else { "join" };
     let sentence = format!(
         "{} may {may}, and gets the seal key.\nEnter this code on the new host: {}",
-        request.member.name, welcome.code
+        request.member.name, welcome.confirmation_code
     );
-    Ok(Answer::done(sentence, json!({ "name": request.member.name, "code": welcome.code })))
+    Ok(Output::message(sentence, json!({ "name": request.member.name, "code": welcome.confirmation_code })))
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct MemberRow {
     name: String,
     state: &'static str,
     fingerprint: String,
@@ -343,25 +359,26 @@ struct Listed {
     id: String,
 }
 
-fn list(context: &mut Context) -> Outcome {
-    let engine = engine(context)?;
+fn list(context: &mut Context) -> CommandResult {
+    let etcd_config = etcd_config(context)?;
     let members = context.ready_token()?.members()?;
     let known: Vec<_> = members.iter().map(|member| member.id).collect();
-    let mut rows: Vec<Listed> = members
+    let mut rows: Vec<MemberRow> = members
         .into_iter()
-        .map(|member| Listed {
+        .map(|member| MemberRow {
             state: "member",
             id: member.id.to_string(),
             name: member.name,
             fingerprint: String::new(),
         })
         .collect();
-    let asks = join::waiting(&engine).map_err(|stop| stopped("The join requests could not be read.", stop))?;
-    rows.extend(asks.into_iter().map(|request: JoinRequest| Listed {
+    let asks = join::pending_requests(&etcd_config)
+        .map_err(|stop| replication_failure("The join requests could not be read.", stop))?;
+    rows.extend(asks.into_iter().map(|request: JoinRequest| MemberRow {
         state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
         fingerprint: request.fingerprint(),
         id: request.member.id.to_string(),
         name: request.member.name,
     }));
-    Ok(Answer::rows("members", rows))
+    Ok(Output::rows("members", rows))
 }

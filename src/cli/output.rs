@@ -6,10 +6,10 @@
 pub mod service_log;
 
 #[cfg(unix)]
-pub use service_log::{log_at_once, log_at_once_with, say};
+pub use service_log::{log_line, start_service_log, start_service_log_with};
 pub use strongroom_base::path::quoted;
 
-use crate::meant;
+use crate::suggestions;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fmt::Display;
@@ -20,21 +20,21 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 use strongroom_base::error::{Error, printable};
-use strongroom_base::format::writable;
+use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::lock::locked;
 use strongroom_base::problem::Problem;
 use strongroom_base::text::{escape_json, needs_escape, printable_lines};
 use unicode_width::UnicodeWidthStr;
 
-pub type Outcome = Result<Answer, Failure>;
+pub type CommandResult = Result<Output, Failure>;
 
 /// The output of a successful command: JSON data, and its human-readable layout.
-pub struct Answer {
+pub struct Output {
     data: Value,
-    shape: Shape,
+    shape: Layout,
 }
 
-enum Shape {
+enum Layout {
     /// A line for each field.
     Record,
     /// A table of the rows in this JSON field, with their field names as headings.
@@ -42,13 +42,13 @@ enum Shape {
     Text(String),
     Bytes(Vec<u8>),
     /// Prints nothing, even with --json.
-    Silence,
+    Silent,
 }
 
 /// Formats a Unix timestamp in seconds as RFC 3339, UTC.
-pub fn moment(seconds: u64) -> String {
+pub fn format_timestamp(seconds: u64) -> String {
     let at = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH);
-    humantime::format_rfc3339_seconds(writable(at)).to_string()
+    humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string()
 }
 
 fn data(value: impl Serialize) -> Value {
@@ -56,40 +56,44 @@ fn data(value: impl Serialize) -> Value {
     serde_json::to_value(value).unwrap_or_default()
 }
 
-impl Answer {
+impl Output {
     /// Shows a single value, with one field per line.
-    pub fn record(value: impl Serialize) -> Answer {
-        Answer { data: data(value), shape: Shape::Record }
+    pub fn record(value: impl Serialize) -> Output {
+        Output { data: data(value), shape: Layout::Record }
     }
 
     /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
-    pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Answer {
+    pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
         // `json!` would copy them.
         let named = serde_json::Map::from_iter([(name.to_owned(), data(rows))]);
-        Answer { data: Value::Object(named), shape: Shape::Rows(name.into()) }
+        Output { data: Value::Object(named), shape: Layout::Rows(name.into()) }
     }
 
     /// Like `rows`, but the table shows different rows from the JSON.
-    pub fn rows_for_people<T: Serialize, P: Serialize>(name: &str, rows: Vec<T>, people: Vec<P>) -> Answer {
-        let shown = Answer::rows(name, people).for_people();
-        Answer { shape: Shape::Bytes(shown), ..Answer::rows(name, rows) }
+    pub fn rows_with_table<T: Serialize, P: Serialize>(
+        name: &str,
+        rows: Vec<T>,
+        table_rows: Vec<P>,
+    ) -> Output {
+        let shown = Output::rows(name, table_rows).render_text();
+        Output { shape: Layout::Bytes(shown), ..Output::rows(name, rows) }
     }
 
     /// Shows a message, or `value` with --json.
-    pub fn done(sentence: impl Into<String>, value: impl Serialize) -> Answer {
-        Answer { data: data(value), shape: Shape::Text(for_same_token(sentence.into())) }
+    pub fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
+        Output { data: data(value), shape: Layout::Text(add_token_options(sentence.into())) }
     }
 
     /// Appends a line to the human-readable message.
-    pub fn and(mut self, sentence: impl Into<String>) -> Answer {
-        if let Shape::Text(text) = &mut self.shape {
-            *text += &format!("\n{}", for_same_token(sentence.into()));
+    pub fn append_line(mut self, sentence: impl Into<String>) -> Output {
+        if let Layout::Text(text) = &mut self.shape {
+            *text += &format!("\n{}", add_token_options(sentence.into()));
         }
         self
     }
 
     /// Adds a field to the JSON output.
-    pub fn with(mut self, field: &str, value: Value) -> Answer {
+    pub fn with(mut self, field: &str, value: Value) -> Output {
         if let Value::Object(fields) = &mut self.data {
             fields.insert(field.to_owned(), value);
         }
@@ -97,32 +101,32 @@ impl Answer {
     }
 
     /// A text, shown without additions.
-    pub fn text(text: impl Into<String>) -> Answer {
+    pub fn text(text: impl Into<String>) -> Output {
         let text = text.into();
-        Answer { data: Value::from(text.as_str()), shape: Shape::Text(text) }
+        Output { data: Value::from(text.as_str()), shape: Layout::Text(text) }
     }
 
     /// Writes raw bytes, or `value` with --json.
-    pub fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Answer {
-        Answer { data: data(value), shape: Shape::Bytes(bytes) }
+    pub fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Output {
+        Output { data: data(value), shape: Layout::Bytes(bytes) }
     }
 
     /// For a command that has printed everything itself.
-    pub fn silence() -> Answer {
-        Answer { data: Value::Null, shape: Shape::Silence }
+    pub fn silent() -> Output {
+        Output { data: Value::Null, shape: Layout::Silent }
     }
 
     /// Renders the output in its human-readable form.
-    pub fn for_people(&self) -> Vec<u8> {
+    pub fn render_text(&self) -> Vec<u8> {
         let text = match &self.shape {
-            Shape::Record => record(&self.data),
-            Shape::Rows(name) => match self.data[name].as_array() {
+            Layout::Record => record(&self.data),
+            Layout::Rows(name) => match self.data[name].as_array() {
                 Some(rows) if !rows.is_empty() => table(rows),
                 _ => format!("No {}.", name.replace('_', " ")),
             },
-            Shape::Text(text) => text.trim_end().into(),
-            Shape::Bytes(bytes) => return bytes.clone(),
-            Shape::Silence => return Vec::new(),
+            Layout::Text(text) => text.trim_end().into(),
+            Layout::Bytes(bytes) => return bytes.clone(),
+            Layout::Silent => return Vec::new(),
         };
         format!("{}\n", printable_lines(&text)).into_bytes()
     }
@@ -144,7 +148,7 @@ fn heading(field: &str) -> String {
 }
 
 /// The maximum column width. A label may have thousands of characters, and would otherwise widen every line.
-const WIDEST: usize = 80;
+const MAX_COLUMN_WIDTH: usize = 80;
 
 /// Aligns cells in columns two spaces apart. A cell wider than [`MAX_COLUMN_WIDTH`] shifts only the rest of its own
 /// line. Cells contain no line breaks ([`printable`]).
@@ -155,7 +159,7 @@ fn columns(rows: &[Vec<String>]) -> String {
         widths
             .iter_mut()
             .zip(cells)
-            .filter(|(_, cell)| *cell <= WIDEST)
+            .filter(|(_, cell)| *cell <= MAX_COLUMN_WIDTH)
             .for_each(|(width, cell)| *width = cell.max(*width));
     }
     let mut text = String::new();
@@ -184,28 +188,28 @@ fn table(rows: &[Value]) -> String {
 }
 
 /// The --config and --slot options of this invocation, which every suggested command must repeat.
-static SAME_TOKEN: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
+static TOKEN_OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
 /// Suggested commands that do not get those options, because they are for another slot or host.
-const OTHERS: [&str; 2] = ["cluster join", "cluster clone"];
+const OTHER_TOKEN_COMMANDS: [&str; 2] = ["cluster join", "cluster clone"];
 
 /// Sets the configuration and slot that suggested commands refer to from now on.
-pub fn name_token(config: Option<&Path>, slot: Option<u64>) {
+pub fn set_token_options(config: Option<&Path>, slot: Option<u64>) {
     let config = config.map(|path| ("--config", quoted(path)));
     let slot = slot.map(|slot| ("--slot", slot.to_string()));
-    *locked(&SAME_TOKEN) = [config, slot].into_iter().flatten().collect();
+    *locked(&TOKEN_OPTIONS) = [config, slot].into_iter().flatten().collect();
 }
 
 /// Inserts --config and --slot into the commands that a text suggests, in backticks or on separate lines.
-fn for_same_token(text: String) -> String {
-    let options = locked(&SAME_TOKEN);
+fn add_token_options(text: String) -> String {
+    let options = locked(&TOKEN_OPTIONS);
     let begins = ["`strongroom", "\n  strongroom"];
     begins.iter().fold(text, |text, begins| {
         let command = format!("{begins} ");
         let mut parts = text.split(&command);
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |text, part| {
-            let is_other = OTHERS.iter().any(|other| part.starts_with(other));
+            let is_other = OTHER_TOKEN_COMMANDS.iter().any(|other| part.starts_with(other));
             let arguments = part.split(['`', '\n']).next().unwrap_or_default();
             let is_missing = |name: &str| !is_other && !arguments.split([' ', '=']).any(|word| word == name);
             let missing = options.iter().filter(|(name, _)| is_missing(name));
@@ -219,9 +223,9 @@ fn for_same_token(text: String) -> String {
 pub struct Failure {
     problem: Problem,
     /// Output to show along with the failure.
-    shown: Option<Box<Answer>>,
+    shown: Option<Box<Output>>,
     /// Whether that output replaces the error message, unless --json is set.
-    is_said: bool,
+    replaces_message: bool,
 }
 
 impl Failure {
@@ -252,18 +256,18 @@ impl Failure {
 
     /// Sets the advice on what to do next.
     pub fn next(self, next: impl Into<String>) -> Failure {
-        Failure { problem: self.problem.next(for_same_token(next.into())), ..self }
+        Failure { problem: self.problem.next(add_token_options(next.into())), ..self }
     }
 
     /// Adds output that is printed before the error message.
-    pub fn showing(mut self, answer: Answer) -> Failure {
-        self.shown = Some(Box::new(answer));
+    pub fn with_output(mut self, output: Output) -> Failure {
+        self.shown = Some(Box::new(output));
         self
     }
 
     /// Prints this output, which describes the failure, instead of the error message.
-    pub fn shown_as(self, answer: Answer) -> Failure {
-        Failure { is_said: true, ..self.showing(answer) }
+    pub fn shown_as(self, output: Output) -> Failure {
+        Failure { replaces_message: true, ..self.with_output(output) }
     }
 
     /// The same failure, with the name of the file that it is about.
@@ -272,7 +276,7 @@ impl Failure {
     }
 
     /// Returns the message without its full stop, and the advice.
-    pub fn words(&self) -> (String, String) {
+    pub fn message_and_advice(&self) -> (String, String) {
         (
             self.problem.message.trim_end_matches('.').to_owned(),
             self.problem.advice.clone().unwrap_or_default(),
@@ -281,11 +285,11 @@ impl Failure {
 
     /// Formats the failure as one line, for a command that continues with other files. Drains the messages that the
     /// library logged since the last call, and includes them as causes.
-    pub fn in_a_line(&self) -> String {
+    pub fn to_single_line(&self) -> String {
         self.problem.to_line(&reasons())
     }
 
-    fn for_people(&self, reasons: &[String]) -> String {
+    fn render_text(&self, reasons: &[String]) -> String {
         let mut text = format!("strongroom: {}\n", self.problem.message);
         for reason in self.problem.causes.iter().chain(reasons) {
             text += &format!("  {}\n", reason.trim_end().replace('\n', "\n  "));
@@ -297,25 +301,25 @@ impl Failure {
         text.lines().map(|line| printable(line) + "\n").collect()
     }
 
-    fn for_programs(&self, reasons: &[String]) -> Value {
-        let mut told = json!({ "error_code": 1, "data": self.problem.to_line(reasons) });
+    fn render_json(&self, reasons: &[String]) -> Value {
+        let mut object = json!({ "error_code": 1, "data": self.problem.to_line(reasons) });
         if let Some(shown) = &self.shown {
-            told["shown"] = shown.data.clone();
+            object["shown"] = shown.data.clone();
         }
         // The library's lines begin with the error's name.
         let mut named = reasons.iter().filter_map(|reason| reason.split_once(':')).map(|(name, _)| name);
         let name = self.problem.pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
         if let Some(name) = name {
-            told["pkcs11_error"] = name.into();
+            object["pkcs11_error"] = name.into();
         }
-        told
+        object
     }
 }
 
 impl From<Problem> for Failure {
     fn from(mut problem: Problem) -> Failure {
-        problem.advice = problem.advice.map(for_same_token);
-        Failure { problem, shown: None, is_said: false }
+        problem.advice = problem.advice.map(add_token_options);
+        Failure { problem, shown: None, replaces_message: false }
     }
 }
 
@@ -332,31 +336,31 @@ impl From<Error> for Failure {
 }
 
 /// Shows the outcome of a command, and returns the exit code.
-pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
+pub fn show(outcome: &CommandResult, json: bool) -> ExitCode {
     #[cfg(unix)]
     service_log::report_suppressed();
     let reasons = reasons();
     match outcome {
-        Ok(answer) => {
-            let silent = matches!(answer.shape, Shape::Silence);
+        Ok(output) => {
+            let silent = matches!(output.shape, Layout::Silent);
             match json && !silent {
-                true => show_line(format_args!("{{\"error_code\":0,\"data\":{}}}", answer.data)),
-                false => print(&answer.for_people()),
+                true => show_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data)),
+                false => print(&output.render_text()),
             };
             for reason in reasons {
-                tell(format_args!("strongroom: {reason}\n"));
+                print_stderr(format_args!("strongroom: {reason}\n"));
             }
             exit_code(0)
         }
         Err(failure) if failure.problem.message.is_empty() => exit_code(failure.problem.exit_code),
         Err(failure) => {
             let is_printed = match (json, &failure.shown) {
-                (true, _) => show_line(failure.for_programs(&reasons)),
-                (false, shown) => shown.as_ref().is_none_or(|answer| print(&answer.for_people())),
+                (true, _) => show_line(failure.render_json(&reasons)),
+                (false, shown) => shown.as_ref().is_none_or(|output| print(&output.render_text())),
             };
-            let is_on_stdout = json || failure.is_said;
+            let is_on_stdout = json || failure.replaces_message;
             if !is_on_stdout || (!is_printed && locked(&WRITE_ERROR).is_some()) {
-                tell(failure.for_people(&reasons));
+                print_stderr(failure.render_text(&reasons));
             }
             exit_code(failure.problem.exit_code)
         }
@@ -365,7 +369,7 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
 
 /// Prints clap's help or usage error. `line` does not include the program name.
 pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
-    meant::explain(&mut error, line);
+    suggestions::add_suggestion(&mut error, line);
     if !error.use_stderr() {
         check_written(error.print().and_then(|()| std::io::stdout().flush()));
     } else if json {
@@ -374,7 +378,7 @@ pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCo
         show_line(json!({ "error_code": 1, "data": sentence }));
     } else if line.iter().any(|word| word.contains(needs_escape)) {
         // clap would echo the argument without escaping it.
-        tell(&error);
+        print_stderr(&error);
     } else {
         // There is nowhere to report that standard error failed.
         let _ = error.print();
@@ -412,7 +416,7 @@ pub fn check_written(written: std::io::Result<()>) -> bool {
 /// Reports an error of standard output. After one, the exit code is never 0.
 fn exit_code(code: u8) -> ExitCode {
     if let Some(error) = locked(&WRITE_ERROR).take() {
-        tell(format_args!("strongroom: The output is not complete: standard output: {error}.\n"));
+        print_stderr(format_args!("strongroom: The output is not complete: standard output: {error}.\n"));
     }
     ExitCode::from(code.max(OUTPUT_INCOMPLETE.load(Ordering::Relaxed).into()))
 }
@@ -432,28 +436,28 @@ pub fn has_colours() -> bool {
 }
 
 /// Writes a message to standard error, ignoring write errors.
-pub fn tell(text: impl Display) {
+pub fn print_stderr(text: impl Display) {
     let _ = std::io::stderr().write_all(printable_lines(&text.to_string()).as_bytes());
 }
 
 /// Messages logged while the command ran. They are shown as the causes of a failure, or as notices.
-static REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+static LOGGED_MESSAGES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Queues a notice for standard error. The command's output must be complete without it.
 pub fn notice(text: String) {
-    locked(&REASONS).push(text);
+    locked(&LOGGED_MESSAGES).push(text);
 }
 
 /// Drains the messages logged since the last call, without consecutive duplicates.
 pub fn reasons() -> Vec<String> {
-    let mut reasons = std::mem::take(&mut *locked(&REASONS));
+    let mut reasons = std::mem::take(&mut *locked(&LOGGED_MESSAGES));
     reasons.dedup();
     reasons
 }
 
-struct Reasons;
+struct CollectingLogger;
 
-impl log::Log for Reasons {
+impl log::Log for CollectingLogger {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
         true
     }
@@ -464,7 +468,7 @@ impl log::Log for Reasons {
             if service_log::write(record) {
                 return;
             }
-            locked(&REASONS).push(record.args().to_string());
+            locked(&LOGGED_MESSAGES).push(record.args().to_string());
         }
     }
     fn flush(&self) {}
@@ -472,6 +476,6 @@ impl log::Log for Reasons {
 
 /// Installs the logger that collects the library's messages for the command's output.
 pub fn collect_reasons() {
-    let _ = log::set_logger(&Reasons);
+    let _ = log::set_logger(&CollectingLogger);
     log::set_max_level(log::LevelFilter::Warn);
 }

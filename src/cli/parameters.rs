@@ -1,13 +1,13 @@
 //! Builds a mechanism's parameters from command-line options, in the form that the mechanism table specifies.
 
-use crate::crypto::Source;
+use crate::crypto::InputSource;
 use crate::ignored;
 use crate::output::Failure;
 use strongroom_base::error::Error;
 use strongroom_base::format::from_hex;
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{Mechanism, Params, Shape};
+use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 
 #[derive(clap::Args)]
 pub struct Parameters {
@@ -50,12 +50,12 @@ pub fn hex(text: &str) -> Result<Bytes, String> {
     }
 }
 
-fn plain(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.to_ascii_lowercase().replace(['-', '_'], "")
 }
 
 pub fn hash(name: &str) -> Result<Hash, String> {
-    let found = Hash::ALL.into_iter().find(|hash| plain(&format!("{hash:?}")) == plain(name));
+    let found = Hash::ALL.into_iter().find(|hash| normalize(&format!("{hash:?}")) == normalize(name));
     found.ok_or_else(|| {
         format!("hashes: {}", Hash::ALL.map(|hash| format!("{hash:?}").to_lowercase()).join(", "))
     })
@@ -63,30 +63,30 @@ pub fn hash(name: &str) -> Result<Hash, String> {
 
 /// The hash in a name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
 pub fn hash_of(mechanism: &Mechanism) -> Option<Hash> {
-    let name = plain(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
+    let name = normalize(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
     // The longest name wins: SHA512_256 begins with SHA512.
-    let fits = |hash: &Hash| name.starts_with(&plain(&format!("{hash:?}")));
+    let fits = |hash: &Hash| name.starts_with(&normalize(&format!("{hash:?}")));
     Hash::ALL.into_iter().filter(fits).max_by_key(|hash| format!("{hash:?}").len())
 }
 
 /// The maximum number of bytes that AES-GCM encrypts with one IV (SP 800-38D §5.2.1.1).
-const MOST_BY_GCM: u64 = (1 << 36) - 32;
+const MAX_GCM_BYTES: u64 = (1 << 36) - 32;
 
 /// The length of CCM's tag in bytes. PKCS#11 lets the caller choose it.
-const CCM_TAG: usize = 16;
+const CCM_TAG_LENGTH: usize = 16;
 
 /// Returns the length of the IV that is prepended to the ciphertext when --iv is not given.
-fn iv_length(shape: Shape) -> usize {
+fn iv_length(shape: ParamShape) -> usize {
     match shape {
-        Shape::Iv(length) => length,
-        Shape::Ctr => 16,
-        Shape::Gcm | Shape::Ccm | Shape::ChaCha20 | Shape::ChaCha20Poly1305 => 12,
+        ParamShape::Iv(length) => length,
+        ParamShape::Ctr => 16,
+        ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20 | ParamShape::ChaCha20Poly1305 => 12,
         _ => 0,
     }
 }
 
 /// A mechanism's parameters, with its IV.
-pub struct Started {
+pub struct PreparedParams {
     pub params: Params,
     /// A new IV to prepend to the ciphertext. If it is all zeros, the token generates the IV.
     pub fresh_iv: Vec<u8>,
@@ -99,9 +99,9 @@ impl Parameters {
         &self,
         mechanism: &Mechanism,
         purpose: Purpose,
-        data: &mut Source,
+        data: &mut InputSource,
         token_ivs: bool,
-    ) -> Result<Started, Failure> {
+    ) -> Result<PreparedParams, Failure> {
         self.note_ignored(mechanism);
         let needed = iv_length(mechanism.params);
         let mut fresh_iv = Vec::new();
@@ -109,13 +109,14 @@ impl Parameters {
             (Some(Bytes(iv)), _) => iv.clone(),
             (None, Purpose::Decrypt) => {
                 let short = || {
-                    Failure::new("The ciphertext is shorter than its IV.").next("pass the whole ciphertext, or use --iv.")
+                    Failure::new("The ciphertext is shorter than its IV.")
+                        .next("pass the whole ciphertext, or use --iv.")
                 };
                 data.take(needed)?.ok_or_else(short)?
             }
             (None, Purpose::Encrypt) => {
                 fresh_iv = vec![0; needed];
-                if !(token_ivs && mechanism.params == Shape::Gcm) {
+                if !(token_ivs && mechanism.params == ParamShape::Gcm) {
                     random::fill(&mut fresh_iv)?;
                 }
                 fresh_iv.clone()
@@ -126,24 +127,24 @@ impl Parameters {
             }
             (None, _) => Vec::new(),
         };
-        if mechanism.params == Shape::Gcm && data.length().is_some_and(|length| length > MOST_BY_GCM) {
+        if mechanism.params == ParamShape::Gcm && data.length().is_some_and(|length| length > MAX_GCM_BYTES) {
             return Err(Failure::new("AES-GCM takes up to 64 GiB with one IV.").next("split the file."));
         }
         let length = data.length().map_or(usize::MAX, |length| length as usize);
-        let length = if purpose == Purpose::Decrypt { length.saturating_sub(CCM_TAG) } else { length };
-        Ok(Started { params: self.params(mechanism, iv, length)?, fresh_iv })
+        let length = if purpose == Purpose::Decrypt { length.saturating_sub(CCM_TAG_LENGTH) } else { length };
+        Ok(PreparedParams { params: self.params(mechanism, iv, length)?, fresh_iv })
     }
 
     /// Notes the options for which the mechanism has no parameter.
     fn note_ignored(&self, mechanism: &Mechanism) {
         let (name, shape) = (mechanism.name, mechanism.params);
-        let has_context = matches!(shape, Shape::SignContext | Shape::HashSignContext);
-        let takes_hash = matches!(shape, Shape::Pss | Shape::Oaep | Shape::HashSignContext);
+        let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);
+        let takes_hash = matches!(shape, ParamShape::Pss | ParamShape::Oaep | ParamShape::HashSignContext);
         for (option, is_used, lack) in [
-            ("--iv", iv_length(shape) > 0 || matches!(shape, Shape::OptionalIv(_)), "takes no IV"),
+            ("--iv", iv_length(shape) > 0 || matches!(shape, ParamShape::OptionalIv(_)), "takes no IV"),
             (
                 "--aad",
-                matches!(shape, Shape::Gcm | Shape::Ccm | Shape::ChaCha20Poly1305),
+                matches!(shape, ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20Poly1305),
                 "authenticates no additional data",
             ),
             (
@@ -151,12 +152,12 @@ impl Parameters {
                 hash_of(mechanism).map_or(takes_hash, |named| named == self.hash),
                 "has no choice of hash; --mechanism selects another algorithm",
             ),
-            ("--salt-length", shape == Shape::Pss, "has no salt"),
-            ("--mac-length", shape == Shape::MacLength, "has a result of fixed length"),
+            ("--salt-length", shape == ParamShape::Pss, "has no salt"),
+            ("--mac-length", shape == ParamShape::MacLength, "has a result of fixed length"),
             ("--context", has_context, "is used without a context here"),
             ("--deterministic", has_context, "has no choice between deterministic and randomized signing"),
         ] {
-            ignored::unless(is_used, option, &format!("{name} {lack}"));
+            ignored::warn_unless(is_used, option, &format!("{name} {lack}"));
         }
     }
 
@@ -165,28 +166,30 @@ impl Parameters {
         let aad = self.aad.clone().into_bytes();
         let wrong = |_: Vec<u8>| Error::MechanismParamInvalid;
         Ok(match mechanism.params {
-            Shape::None | Shape::Eddsa | Shape::Ecdh => Params::None,
-            Shape::OptionalIv(_) if iv.is_empty() => Params::None,
-            Shape::Iv(length) | Shape::OptionalIv(length) if iv.len() == length => Params::Iv(iv),
-            Shape::Iv(_) | Shape::OptionalIv(_) => return Err(wrong(iv).into()),
-            Shape::Ctr => Params::Ctr { counter_bits: 128, block: iv.try_into().map_err(wrong)? },
-            Shape::Gcm => Params::Gcm { iv: (&iv[..]).into(), aad, tag_bits: 128 },
-            Shape::Ccm => Params::Ccm { data_length, nonce: iv, aad, tag_length: CCM_TAG },
-            Shape::ChaCha20 => Params::ChaCha20 { block: 0, nonce: iv },
-            Shape::ChaCha20Poly1305 => Params::ChaCha20Poly1305 { nonce: iv.try_into().map_err(wrong)?, aad },
-            Shape::MacLength => Params::MacLength(
+            ParamShape::None | ParamShape::Eddsa | ParamShape::Ecdh => Params::None,
+            ParamShape::OptionalIv(_) if iv.is_empty() => Params::None,
+            ParamShape::Iv(length) | ParamShape::OptionalIv(length) if iv.len() == length => Params::Iv(iv),
+            ParamShape::Iv(_) | ParamShape::OptionalIv(_) => return Err(wrong(iv).into()),
+            ParamShape::Ctr => Params::Ctr { counter_bits: 128, block: iv.try_into().map_err(wrong)? },
+            ParamShape::Gcm => Params::Gcm { iv: (&iv[..]).into(), aad, tag_bits: 128 },
+            ParamShape::Ccm => Params::Ccm { data_length, nonce: iv, aad, tag_length: CCM_TAG_LENGTH },
+            ParamShape::ChaCha20 => Params::ChaCha20 { block: 0, nonce: iv },
+            ParamShape::ChaCha20Poly1305 => {
+                Params::ChaCha20Poly1305 { nonce: iv.try_into().map_err(wrong)?, aad }
+            }
+            ParamShape::MacLength => Params::MacLength(
                 self.mac_length
                     .ok_or_else(|| Failure::usage(format!("{} needs --mac-length.", mechanism.name)))?,
             ),
-            Shape::Pss => {
+            ParamShape::Pss => {
                 let salt_length = self.salt_length.unwrap_or(hash.length());
                 Params::Pss { hash, mgf: hash, salt_length }
             }
-            Shape::Oaep => Params::Oaep { hash, mgf: hash, label: Vec::new() },
-            Shape::SignContext | Shape::HashSignContext => Params::SignContext {
+            ParamShape::Oaep => Params::Oaep { hash, mgf: hash, label: Vec::new() },
+            ParamShape::SignContext | ParamShape::HashSignContext => Params::SignContext {
                 deterministic: self.deterministic,
                 context: self.context.clone().into_bytes(),
-                hash: (mechanism.params == Shape::HashSignContext).then_some(hash),
+                hash: (mechanism.params == ParamShape::HashSignContext).then_some(hash),
             },
             _ => {
                 return Err(Failure::usage(format!("This command has no options for {}.", mechanism.name))

@@ -10,7 +10,7 @@ pub struct Progress {
 }
 
 /// Writes the estimated remaining time, except in the first second, when the estimate is unreliable.
-fn left(state: &ProgressState, out: &mut dyn Write) {
+fn write_time_left(state: &ProgressState, out: &mut dyn Write) {
     if state.elapsed() > Duration::from_secs(1) {
         // Writing to a string cannot fail.
         let _ = write!(out, ", {:#} left", HumanDuration(state.eta()));
@@ -24,13 +24,13 @@ impl Progress {
         let template = "{wide_bar} {pos} of {len} {msg}{left}";
         // The template is valid. If it were not, indicatif would use its own.
         let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
-        bar.set_style(style.with_key("left", left));
+        bar.set_style(style.with_key("left", write_time_left));
         Progress { bar }
     }
 
     /// Sets the progress to `done` out of `total`.
-    pub fn at(&mut self, done: u64, all: u64) {
-        self.bar.set_length(all);
+    pub fn update(&mut self, done: u64, total: u64) {
+        self.bar.set_length(total);
         self.bar.set_position(done);
     }
 

@@ -1,21 +1,21 @@
 //! Opens a clone of the token whose file is also on this host, and implements `strongroom user replicate`, which copies
 //! a user to it. `key/replicate.rs` copies keys.
 
-use crate::context::{Context, Person};
-use crate::identity::{ask, of_file, pin_of};
-use crate::output::{Answer, Failure, Outcome};
+use crate::context::{Context, LocalLogin};
+use crate::identity::{password_from_file, pin_from_env, prompt_password};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::Config;
-use strongroom_token::{Access, Login, Taken, Token};
+use strongroom_token::{Access, ImportOutcome, Login, Token};
 
-const VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
+const PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
 
 /// The destination token, and the user who logs in to it.
 #[derive(clap::Args)]
-pub struct To {
+pub struct Destination {
     /// The number of its slot [default: 0, in another configuration].
     #[arg(long, value_name = "NUMBER", required_unless_present = "to_config")]
     to_slot: Option<u64>,
@@ -30,7 +30,7 @@ pub struct To {
     to_password_file: Option<PathBuf>,
 }
 
-impl To {
+impl Destination {
     /// Opens the destination token. Fails if it cannot be used.
     pub fn token(&self, context: &mut Context) -> Result<Token, Failure> {
         let number = self.to_slot.unwrap_or(0);
@@ -39,12 +39,13 @@ impl To {
             None => context.config()?.slots.clone(),
         };
         let slot = slots.into_iter().find(|slot| slot.id == number).ok_or_else(|| {
-            Failure::new(format!("There is no slot {number} to replicate to."))
-                .next("`strongroom slot list` shows the slots of a configuration; --to-config selects another \
-                 configuration.")
+            Failure::new(format!("There is no slot {number} to replicate to.")).next(
+                "`strongroom slot list` shows the slots of a configuration; --to-config selects another \
+                 configuration.",
+            )
         })?;
         let token = Token::new(slot);
-        token.ready().map_err(|_| {
+        token.check_ready().map_err(|_| {
             Failure::new(format!("The token {} cannot be used.", token.path().display()))
                 .next("`strongroom cluster clone` creates it; `doctor` with its --config and --slot checks an existing \
                  one.")
@@ -53,33 +54,39 @@ impl To {
     }
 
     /// Logs in to the destination token.
-    pub fn log_in(&self, token: &Token, here: &Person) -> Result<Arc<Login>, Failure> {
-        let (said, of_variable) = pin_of(VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
-        let name = self.to_user.clone().or(said).unwrap_or_else(|| here.login.name.clone());
+    pub fn log_in(&self, token: &Token, source_user: &LocalLogin) -> Result<Arc<Login>, Failure> {
+        let (name_from_variable, of_variable) =
+            pin_from_env(PIN_VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
+        let name =
+            self.to_user.clone().or(name_from_variable).unwrap_or_else(|| source_user.login.name.clone());
         let user = token.user(&name)?.ok_or_else(|| {
-            Failure::new(format!("There is no user {name} at the other token."))
-                .next("select a user of that token with --to-user; `strongroom user replicate` copies users to it.")
+            Failure::new(format!("There is no user {name} at the other token.")).next(
+                "select a user of that token with --to-user; `strongroom user replicate` copies users to it.",
+            )
         })?;
         let password = match (&self.to_password_file, of_variable) {
-            (Some(file), _) => of_file(file)?,
+            (Some(file), _) => password_from_file(file)?,
             (None, Some(password)) => password,
-            (None, None) => {
-                ask(&format!("Password of {name} there"), &format!("{VARIABLE}, or give --to-password-file"))?
-            }
+            (None, None) => prompt_password(
+                &format!("Password of {name} there"),
+                &format!("{PIN_VARIABLE}, or give --to-password-file"),
+            )?,
         };
         token.log_in(user.role, Some(&name), &password).map_err(|error| match error {
-            Error::PinIncorrect => Failure::new(format!("The password of {name} at the other token is wrong.")),
+            Error::PinIncorrect => {
+                Failure::new(format!("The password of {name} at the other token is wrong."))
+            }
             Error::PinLocked => Failure::new(format!("{name} is locked there.")),
             other => other.into(),
         })
     }
 }
 
-pub fn at(login: &Arc<Login>) -> Access<'_> {
+pub fn write_access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 0 }
 }
 
-pub fn refused(what: &str) -> impl Fn(Error) -> Failure {
+pub fn replication_error(what: &str) -> impl Fn(Error) -> Failure {
     let unchanged = format!("{what} was not replicated; nothing was changed.");
     move |error| match error {
         Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
@@ -91,17 +98,18 @@ pub fn refused(what: &str) -> impl Fn(Error) -> Failure {
     }
 }
 
-pub fn user(context: &mut Context, name: &str, to: &To) -> Outcome {
+pub fn user(context: &mut Context, name: &str, to: &Destination) -> CommandResult {
     let other = to.token(context)?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    let there = to.log_in(&other, &officer)?;
-    let replicated =
-        token.replicate_user(officer.access(), name, &other, at(&there)).map_err(refused(name))?;
+    let destination_login = to.log_in(&other, &officer)?;
+    let replicated = token
+        .replicate_user(officer.access(), name, &other, write_access(&destination_login))
+        .map_err(replication_error(name))?;
     other.close();
     let (sentence, done) = match replicated {
-        Taken::Done => (format!("{name} was replicated, with the same password."), 1),
+        ImportOutcome::Imported => (format!("{name} was replicated, with the same password."), 1),
         _ => (format!("{name} was there already, unchanged."), 0),
     };
-    Ok(Answer::done(sentence, json!({ "username": name, "replicated": done })))
+    Ok(Output::message(sentence, json!({ "username": name, "replicated": done })))
 }

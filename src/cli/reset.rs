@@ -3,12 +3,12 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Outcome, moment};
-use crate::wording::user_unchanged;
+use crate::output::{CommandResult, Output, format_timestamp};
+use crate::wording::user_change_error;
 use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_token::{Access, Part, Token, UserInfo};
+use strongroom_token::{Access, ShareholderStatus, Token, UserInfo};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -34,7 +34,7 @@ pub enum Command {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Request { name } => {
                 change(context, name, Token::request_reset, |user| match user.part {
@@ -47,7 +47,7 @@ impl Run for Command {
             }
             Command::Approve { name } => {
                 change(context, name, Token::approve_reset, |user| match user.part {
-                    Some(Part::Holds) => {
+                    Some(ShareholderStatus::Shareholder) => {
                         "Approved: the officer takes part in resets of passwords set from now on."
                     }
                     _ => "Approved.",
@@ -64,15 +64,15 @@ impl Run for Command {
 fn change(
     context: &mut Context,
     name: &str,
-    work: impl FnOnce(&Token, Access<'_>, &str) -> Result<(), Error>,
-    done: impl FnOnce(&UserInfo) -> &'static str,
-) -> Outcome {
+    operation: impl FnOnce(&Token, Access<'_>, &str) -> Result<(), Error>,
+    success_message: impl FnOnce(&UserInfo) -> &'static str,
+) -> CommandResult {
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    work(token, officer.access(), name)
-        .map_err(|error| user_unchanged(context, error, &format!("Nothing was changed for {name}")))?;
-    let sentence = token.user(name)?.map_or("", |user| done(&user));
-    Ok(Answer::done(sentence, json!({ "username": name })))
+    operation(token, officer.access(), name)
+        .map_err(|error| user_change_error(context, error, &format!("Nothing was changed for {name}")))?;
+    let sentence = token.user(name)?.map_or("", |user| success_message(&user));
+    Ok(Output::message(sentence, json!({ "username": name })))
 }
 
 #[derive(Serialize)]
@@ -87,7 +87,7 @@ struct Row {
     expires: String,
 }
 
-fn list(context: &mut Context) -> Outcome {
+fn list(context: &mut Context) -> CommandResult {
     let officer = context.officer(false)?;
     let resets = context.ready_token()?.pending_resets(officer.access())?.into_iter().map(|reset| Row {
         username: reset.user,
@@ -95,7 +95,7 @@ fn list(context: &mut Context) -> Outcome {
         asked_by: reset.officer,
         approved_by: reset.approved,
         needed: reset.needed,
-        expires: moment(reset.expires),
+        expires: format_timestamp(reset.expires),
     });
-    Ok(Answer::rows("resets", resets.collect()))
+    Ok(Output::rows("resets", resets.collect()))
 }

@@ -3,9 +3,9 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::identity::of_file;
-use crate::output::{Answer, Failure, Outcome, moment};
-use crate::wording::{seal as described, user_unchanged};
+use crate::identity::password_from_file;
+use crate::output::{CommandResult, Failure, Output, format_timestamp};
+use crate::wording::{seal as described, user_change_error};
 use serde::Serialize;
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +19,7 @@ pub enum Command {
     /// List all seals, and which of them this configuration opens the token with. Needs no login.
     Status,
     /// Add a key file, passphrase or credential that opens the token. Needs an officer.
-    Add(Source),
+    Add(SealSource),
     /// Remove a seal: its key file, passphrase or credential no longer opens the token. Needs an officer.
     Remove {
         /// The seal's number in `seal status`.
@@ -42,7 +42,7 @@ pub enum Command {
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = false)]
-pub struct Source {
+pub struct SealSource {
     /// A key file; made, with mode 0600, if it is not there.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -54,12 +54,14 @@ pub struct Source {
     credential: Option<String>,
 }
 
-impl Source {
+impl SealSource {
     fn config(&self) -> Result<SealConfig, Failure> {
         match (&self.key_file, &self.passphrase_file, &self.credential) {
             (Some(path), ..) => Ok(SealConfig::KeyFile(path.clone())),
             (_, Some(path), _) => Ok(SealConfig::Passphrase(PassphraseSource::File(path.clone()))),
-            (.., Some(name)) => SealConfig::credential(name).map_err(|why| Failure::usage(format!("{why}."))),
+            (.., Some(name)) => {
+                SealConfig::credential(name).map_err(|reason| Failure::usage(format!("{reason}.")))
+            }
             // Cannot happen: clap requires one of them.
             (None, None, None) => Err(Error::ArgumentsBad.into()),
         }
@@ -67,7 +69,7 @@ impl Source {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Status => status(context),
             Command::Add(source) => add(context, &source.config()?),
@@ -98,10 +100,12 @@ fn state_name(state: SealState) -> &'static str {
 }
 
 /// Where the configured seal key is stored, and the file's mode.
-fn place(config: &SealConfig) -> String {
+fn key_location(config: &SealConfig) -> String {
     let path = match config {
         SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => path.clone(),
-        SealConfig::Credential { name, folder } => folder.as_deref().unwrap_or(Path::new("")).join(name),
+        SealConfig::Credential { name, directory: folder } => {
+            folder.as_deref().unwrap_or(Path::new("")).join(name)
+        }
         SealConfig::Passphrase(PassphraseSource::Environment) => return "STRONGROOM_SEAL_PASSPHRASE".into(),
     };
     let mode =
@@ -109,29 +113,29 @@ fn place(config: &SealConfig) -> String {
     format!("{}{mode}", path.display())
 }
 
-fn status(context: &mut Context) -> Outcome {
+fn status(context: &mut Context) -> CommandResult {
     let config = context.slot()?.seal;
     let rows = context.ready_token()?.seals()?.into_iter().map(|seal| Row {
         number: seal.number,
         provider: seal.provider.map_or("", |provider| provider.name()),
-        made: seal.made.map_or(String::new(), moment),
+        made: seal.created_at.map_or(String::new(), format_timestamp),
         state: state_name(seal.state),
-        key: if seal.state == SealState::InUse { place(&config) } else { String::new() },
+        key: if seal.state == SealState::InUse { key_location(&config) } else { String::new() },
     });
-    Ok(Answer::rows("seals", rows.collect()))
+    Ok(Output::rows("seals", rows.collect()))
 }
 
-fn add(context: &mut Context, config: &SealConfig) -> Outcome {
+fn add(context: &mut Context, config: &SealConfig) -> CommandResult {
     // The token reads the file itself. Read it here too, to reject an empty one and warn about white space. Skip pipes,
     // which can be read only once.
     if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
         && path.is_file()
     {
-        of_file(path)?;
+        password_from_file(path)?;
     }
     let officer = context.officer(false)?;
     let number = context.ready_token()?.add_seal(officer.access(), config).map_err(|error| {
-        let failure = user_unchanged(context, error, "No seal was added");
+        let failure = user_change_error(context, error, "No seal was added");
         match error {
             Error::ActionProhibited | Error::ArgumentsBad => {
                 failure.next("`strongroom seal status` shows the existing seals.")
@@ -146,13 +150,13 @@ fn add(context: &mut Context, config: &SealConfig) -> Outcome {
         "Seal {number} opens the token, too: {}. Programs use it when their configuration names it.",
         described(config)
     );
-    Ok(Answer::done(sentence, json!({ "number": number })))
+    Ok(Output::message(sentence, json!({ "number": number })))
 }
 
-fn remove(context: &mut Context, number: u32, force: bool) -> Outcome {
+fn remove(context: &mut Context, number: u32, force: bool) -> CommandResult {
     let officer = context.officer(false)?;
     context.ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
-        let failure = user_unchanged(context, error, &format!("Seal {number} was not removed"));
+        let failure = user_change_error(context, error, &format!("Seal {number} was not removed"));
         match error {
             Error::ActionProhibited => failure
                 .next("add another one first; --force removes the one in use, but never the last good one."),
@@ -161,19 +165,22 @@ fn remove(context: &mut Context, number: u32, force: bool) -> Outcome {
         }
     })?;
     let sentence = format!("Removed seal {number}; its secret now opens only earlier copies of the file.");
-    Ok(Answer::done(sentence, json!({ "number": number })))
+    Ok(Output::message(sentence, json!({ "number": number })))
 }
 
-fn rotate(context: &mut Context, new: Option<&Path>) -> Outcome {
+fn rotate(context: &mut Context, new: Option<&Path>) -> CommandResult {
     let config = context.slot()?.seal;
     if new.is_some() && !matches!(config, SealConfig::Passphrase(_)) {
-        return Err(Failure::usage(format!("This token is not sealed with a passphrase, but with a {}.", described(&config)))
-            .next("leave --new-passphrase-file out."));
+        return Err(Failure::usage(format!(
+            "This token is not sealed with a passphrase, but with a {}.",
+            described(&config)
+        ))
+        .next("leave --new-passphrase-file out."));
     }
-    let new = new.map(of_file).transpose()?;
+    let new = new.map(password_from_file).transpose()?;
     let officer = context.officer(false)?;
     let rotated = context.ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
-        let failure = user_unchanged(context, error, "The seal was not rotated");
+        let failure = user_change_error(context, error, "The seal was not rotated");
         match error {
             Error::ActionProhibited => failure.next(
                 "`strongroom seal add` another one, name it in the configuration of every program, and `strongroom \
@@ -185,12 +192,13 @@ fn rotate(context: &mut Context, new: Option<&Path>) -> Outcome {
     let gone = rotated.removed.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
     let what = match (&config, rotated.new_key) {
         (_, false) => {
-            "the passphrase is the same, the salt is new (to change the passphrase: --new-passphrase-file)".into()
+            "the passphrase is the same, the salt is new (to change the passphrase: --new-passphrase-file)"
+                .into()
         }
-        (SealConfig::Passphrase(_), true) => format!("{} has the new passphrase", place(&config)),
-        _ => format!("{} has a new key. Keep a copy of it", place(&config)),
+        (SealConfig::Passphrase(_), true) => format!("{} has the new passphrase", key_location(&config)),
+        _ => format!("{} has a new key. Keep a copy of it", key_location(&config)),
     };
     let sentence = format!("Seal {} replaces {gone}: {what}.", rotated.number);
     let data = json!({ "number": rotated.number, "removed": rotated.removed, "new_key": rotated.new_key });
-    Ok(Answer::done(sentence, data))
+    Ok(Output::message(sentence, data))
 }

@@ -7,9 +7,9 @@ mod unit;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{self, Answer, Failure, Outcome};
-use crate::service::metrics::Options;
-use crate::service::{TypedOptions, UnitCommand, misconfigured};
+use crate::output::{self, CommandResult, Failure, Output};
+use crate::systemd::metrics::Options;
+use crate::systemd::{TypedOptions, UnitCommand, misconfigured};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -17,12 +17,12 @@ use strongroom_base::error::Error;
 use strongroom_model::config::{Config, parse_listen_address};
 use strongroom_server::Server;
 use strongroom_server::account;
+use strongroom_server::isolation;
 use strongroom_server::listeners;
 use strongroom_server::metrics;
 use strongroom_server::network;
 use strongroom_server::socket;
 use strongroom_server::undumpable;
-use strongroom_server::walls;
 use strongroom_token::cluster::sync::cluster_sync;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -73,7 +73,7 @@ enum Subcommand {
 }
 
 impl Run for Serve {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match &self.command {
             Some(Subcommand::Status(status)) => return status.run(context),
             Some(Subcommand::Logout(logout)) => return logout.run(context),
@@ -91,11 +91,11 @@ impl Run for Serve {
                     "systemd opens the socket: give the same --socket with `--print-unit socket`.".into(),
                 );
             }
-            return Ok(Answer::text(unit.text(context, &config, &command)?));
+            return Ok(Output::text(unit.text(context, &config, &command)?));
         }
-        undumpable::begin()?;
+        undumpable::protect_memory()?;
         // Take the sockets before starting other programs, which would inherit them.
-        let mut sockets = socket::of_systemd().map_err(Failure::from).map_err(misconfigured)?;
+        let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(misconfigured)?;
         let config = self.config(context).map_err(misconfigured);
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
         // A missing account may appear soon, so leave clients waiting for the next start.
@@ -107,14 +107,14 @@ impl Run for Serve {
         let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
         let port = config.service.listen.map(network::listen).transpose();
         let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
-        allow_many_files();
-        output::log_at_once_with(strongroom_server::logging::formatter(&config));
-        for breach in walls::breaches(&config) {
+        raise_open_file_limit();
+        output::start_service_log_with(strongroom_server::logging::formatter(&config));
+        for breach in isolation::find_violations(&config) {
             log::warn!(
                 "programs that connect can also write to {}, by group {}: {}",
                 breach.path,
                 breach.group,
-                breach.mend()
+                breach.remedy()
             );
         }
         let mut address = config.service.socket.display().to_string();
@@ -125,13 +125,15 @@ impl Run for Serve {
         let admission = listeners::Admission::new(&mut config.service);
         let server = Server::new(config, &accounts)?;
         self.metrics
-            .serve(monitor, metrics::Source::new(server))
+            .serve(monitor, metrics::ServiceMetrics::new(server))
             .inspect_err(|_| socket::reject_clients(inherited))?;
         prepare(server);
-        undumpable::release_removed_logs(server.tokens());
+        undumpable::spawn_deleted_wal_watcher(server.tokens());
         let mut all: Vec<Listener> = Vec::new();
         for socket in sockets {
-            all.push(Box::new(move || listeners::run(listeners::at_socket(server, admission, socket))));
+            all.push(Box::new(move || {
+                listeners::run(listeners::serve_unix_socket(server, admission, socket))
+            }));
         }
         for port in port.iter().flat_map(|port| (0..handshake_threads()).map(|_| port.try_clone())) {
             all.push(Box::new(move || listeners::run(network::run(server, admission, port?))));
@@ -174,10 +176,10 @@ fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
 /// Opens the tokens, so that errors are logged at startup, and starts replication for those in a cluster.
 fn prepare(server: &Server) {
     for token in server.tokens() {
-        let place = token.path().display();
-        match token.is_made().then(|| token.ready()) {
-            None => log::warn!("there is no token yet at {place}"),
-            Some(Err(error)) => log::warn!("the token {place} cannot be used: {error}"),
+        let path = token.path().display();
+        match token.file_exists().then(|| token.check_ready()) {
+            None => log::warn!("there is no token yet at {path}"),
+            Some(Err(error)) => log::warn!("the token {path} cannot be used: {error}"),
             Some(Ok(())) => {}
         }
         if token.config().syncs_in_background() {
@@ -192,7 +194,7 @@ fn handshake_threads() -> usize {
 }
 
 /// Raises the open file limit. Each connection needs a descriptor, and the default limit is 1,024.
-fn allow_many_files() {
+fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -201,7 +203,7 @@ fn allow_many_files() {
 /// Accepts connections on one socket until an error occurs.
 type Listener = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
 
-fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Outcome {
+fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
     let (failed, mut failure) = tokio::sync::mpsc::channel(1);
@@ -216,7 +218,7 @@ fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Ou
     let ended = runtime.block_on(async {
         let mut terminated = signal(SignalKind::terminate())?;
         let mut interrupted = signal(SignalKind::interrupt())?;
-        output::say(&format!("strongroom serve: programs connect to {address}"));
+        output::log_line(&format!("strongroom serve: programs connect to {address}"));
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         tokio::select! {
             _ = terminated.recv() => Ok(()),
@@ -228,7 +230,7 @@ fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Ou
     server.stop();
     cluster_sync().stop();
     match ended {
-        Ok(()) => Ok(Answer::silence()),
+        Ok(()) => Ok(Output::silent()),
         Err(error) => Err(Failure::new(format!("The service cannot continue: {error}."))
             .next("start it again; see its log for details.")),
     }

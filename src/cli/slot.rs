@@ -1,13 +1,13 @@
 //! `strongroom slot`: lists the configured slots, and shares a token with a group.
 
 #[cfg(unix)]
-mod near;
+mod local;
 #[cfg(unix)]
 mod share;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Outcome};
+use crate::output::{CommandResult, Output};
 use serde::Serialize;
 use strongroom_model::config::{Address, RemoteSlot};
 
@@ -57,23 +57,23 @@ fn remote_row(slot: &RemoteSlot) -> Row {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::List => {
                 let mut rows = Vec::new();
                 #[cfg(unix)]
-                rows.extend(near::rows(context)?);
+                rows.extend(local::rows(context)?);
                 rows.extend(context.config()?.remote.iter().map(remote_row));
-                Ok(Answer::rows("slots", rows))
+                Ok(Output::rows("slots", rows))
             }
             #[cfg(unix)]
-            Command::Rename { label } => near::rename(context, label),
+            Command::Rename { label } => local::rename(context, label),
             #[cfg(unix)]
             Command::Share { group } => share::share(context, group),
             #[cfg(unix)]
             Command::Info { number } => {
                 context.options.slot = number.or(context.options.slot);
-                crate::token::described(context)
+                crate::token::local_status(context)
             }
         }
     }

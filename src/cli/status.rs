@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Outcome};
+use crate::output::{CommandResult, Output};
 use serde::Serialize;
 use strongroom_model::config::RemoteSlot;
 
@@ -11,7 +11,7 @@ pub struct Status {}
 
 /// The status of a remote token, as any client sees it.
 #[derive(Serialize)]
-struct AtService {
+struct RemoteStatus {
     slot: u64,
     service: String,
     initialized: bool,
@@ -22,10 +22,10 @@ struct AtService {
     password_bytes: String,
 }
 
-fn at_service(context: &mut Context, slot: &RemoteSlot) -> Outcome {
+fn remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult {
     let info = context.session()?.info()?;
-    let (id, service) = (slot.id, slot.place());
-    let description = AtService {
+    let (id, service) = (slot.id, slot.display_addresses());
+    let description = RemoteStatus {
         slot: id,
         service: service.clone(),
         initialized: !info.serial.is_empty(),
@@ -35,21 +35,21 @@ fn at_service(context: &mut Context, slot: &RemoteSlot) -> Outcome {
         writable: info.flags & cryptoki_sys::CKF_WRITE_PROTECTED == 0,
         password_bytes: format!("{} to {}", info.min_pin_length, info.max_pin_length),
     };
-    let place = format!("The token of slot {id} is at the service {service}.");
+    let location = format!("The token of slot {id} is at the service {service}.");
     if !description.initialized {
         let next = "There is none yet.\nNext: `strongroom init` creates it, as the service's account.";
-        return Ok(Answer::done(format!("{place} {next}"), description));
+        return Ok(Output::message(format!("{location} {next}"), description));
     }
-    let fields = Answer::record(&description).for_people();
-    Ok(Answer::done(format!("{place}\n{}", String::from_utf8_lossy(&fields)), description))
+    let fields = Output::record(&description).render_text();
+    Ok(Output::message(format!("{location}\n{}", String::from_utf8_lossy(&fields)), description))
 }
 
 impl Run for Status {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match context.remote_slot()? {
-            Some(slot) => at_service(context, &slot),
+            Some(slot) => remote_status(context, &slot),
             #[cfg(unix)]
-            None => crate::token::described(context),
+            None => crate::token::local_status(context),
             #[cfg(windows)]
             None => Err(context.not_enrolled()),
         }

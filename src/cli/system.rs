@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use strongroom_model::config::{Config, base};
+use strongroom_model::config::{Config, base_directory};
 use tempfile::NamedTempFile;
 
 /// The name of the administrator account, for messages.
@@ -29,19 +29,19 @@ pub fn private_file() -> OpenOptions {
 
 /// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account may
 /// not.
-pub fn inherit(draft: &File, before: &Metadata) -> io::Result<bool> {
-    let own = draft.metadata()?;
+pub fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
+    let own = temporary.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
-        && fchown(draft, Some(before.uid()), Some(before.gid())).is_err()
+        && fchown(temporary, Some(before.uid()), Some(before.gid())).is_err()
     {
         return Ok(false);
     }
-    draft.set_permissions(Permissions::from_mode(before.mode() & 0o777)).map(|()| true)
+    temporary.set_permissions(Permissions::from_mode(before.mode() & 0o777)).map(|()| true)
 }
 
 /// Renames a temporary file to `path`, replacing any existing file.
-pub fn replace(draft: NamedTempFile, path: &Path) -> io::Result<()> {
-    draft.persist(path).map(drop).map_err(|error| error.error)
+pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
+    temporary.persist(path).map(drop).map_err(|error| error.error)
 }
 
 pub fn others_can_write(file: &Metadata) -> bool {
@@ -60,9 +60,10 @@ pub fn length(file: &File) -> io::Result<Option<u64>> {
 /// Returns the path of the configuration that this account's programs read. Only root changes the system-wide one.
 pub fn usual_configuration() -> PathBuf {
     let for_all = PathBuf::from("/etc/strongroom/config.toml");
-    let own = base("XDG_CONFIG_HOME", ".config").map(|folder| folder.join("strongroom/config.toml"));
+    let own = base_directory("XDG_CONFIG_HOME", ".config")
+        .map(|directory| directory.join("strongroom/config.toml"));
     let own = own.filter(|_| !rustix::process::geteuid().is_root());
-    Config::place().or(own).unwrap_or(for_all)
+    Config::default_path().or(own).unwrap_or(for_all)
 }
 
 /// Whether standard error goes to systemd's journal. systemd names the device and inode of the stream that it

@@ -1,7 +1,7 @@
 //! `strongroom status` and `strongroom verify` for a token whose file is on this machine.
 
 use crate::context::{Context, unusable};
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use crate::{Run, backup, wording};
 use serde::Serialize;
@@ -40,16 +40,16 @@ struct Description {
 }
 
 /// Describes the token, for `status` and `cluster info`.
-pub fn described(context: &mut Context) -> Outcome {
+pub fn local_status(context: &mut Context) -> CommandResult {
     let (slot, token) = (context.slot()?, context.token()?);
     let unusable = |error| unusable(token, error);
     let info = token.info().map_err(unusable)?;
     let initialized = !info.serial.is_empty();
-    let people = if initialized { token.users().map_err(unusable)? } else { Vec::new() };
+    let accounts = if initialized { token.users().map_err(unusable)? } else { Vec::new() };
     let policy = if initialized { Some(token.reset_policy().map_err(unusable)?) } else { None };
-    let host = if initialized { token.appliance().map_err(unusable)? } else { None };
-    let backups = if initialized { backup::described(token).map_err(unusable)? } else { String::new() };
-    let count = |role| people.iter().filter(|user| user.role == role).count();
+    let host = if initialized { token.host_identity().map_err(unusable)? } else { None };
+    let backups = if initialized { backup::status_line(token).map_err(unusable)? } else { String::new() };
+    let count = |role| accounts.iter().filter(|user| user.role == role).count();
     let description = Description {
         slot: slot.id,
         file: slot.path.display().to_string(),
@@ -62,7 +62,7 @@ pub fn described(context: &mut Context) -> Outcome {
         appliance: host.map(|host| host.fingerprint()).unwrap_or_default(),
         officers: count(Role::Officer),
         users: count(Role::User),
-        locked: people.iter().filter(|user| user.locked).count(),
+        locked: accounts.iter().filter(|user| user.locked).count(),
         reset_policy: policy.map(wording::reset_policy).unwrap_or_default(),
         loosened: slot.allow.names(),
         approved_only: slot.allow.is_approved_only(),
@@ -76,28 +76,30 @@ pub fn described(context: &mut Context) -> Outcome {
             "There is no token yet at {}.\nNext: `strongroom init` creates it, with an officer and a user.",
             slot.path.display()
         );
-        return Ok(Answer::done(sentence, description));
+        return Ok(Output::message(sentence, description));
     }
-    Ok(Answer::record(description))
+    Ok(Output::record(description))
 }
 
 impl Run for Verify {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let token = context.present_token()?;
         let mut progress = Progress::new("records");
-        let report =
-            token.verify(&mut |done, all| progress.at(done, all)).map_err(|error| unusable(token, error))?;
+        let report = token
+            .verify(&mut |done, all| progress.update(done, all))
+            .map_err(|error| unusable(token, error))?;
         progress.end();
         let (records, entries, faults) = (report.records, report.entries, report.faults.len());
         let sentence = format!("{records} records, {entries} entries in the audit log, {faults} faults");
         if faults == 0 {
-            return Ok(Answer::done(
+            return Ok(Output::message(
                 sentence,
                 json!({ "records": records, "entries": entries, "faults": report.faults }),
             ));
         }
-        let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}."))
-            .next("restore it from a backup; the items listed above are unavailable, everything else still works.");
+        let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}.")).next(
+            "restore it from a backup; the items listed above are unavailable, everything else still works.",
+        );
         Err(report.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
     }
 }

@@ -3,11 +3,11 @@
 mod configured;
 mod logged_out;
 
-use crate::context::{Context, Person};
-use crate::identity::{RoleName, ask, noun, of_file};
+use crate::context::{Context, LocalLogin};
+use crate::identity::{RoleName, password_from_file, prompt_password, role_description};
 use crate::login::terminal;
-use crate::output::{Answer, Failure, Outcome, notice};
-use crate::wording::user_unchanged;
+use crate::output::{CommandResult, Failure, Output, notice};
+use crate::wording::user_change_error;
 use crate::{Run, ignored, replicate};
 use serde::Serialize;
 use serde_json::json;
@@ -19,7 +19,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
-use strongroom_token::Part;
+use strongroom_token::ShareholderStatus;
 use strongroom_token::records::host;
 
 #[derive(clap::Subcommand)]
@@ -80,7 +80,7 @@ pub enum Command {
         /// The user's name.
         name: String,
         #[command(flatten)]
-        to: replicate::To,
+        to: replicate::Destination,
     },
     /// Regain access to what was encrypted under a former password of yours: in a backup, or on a host that was
     /// partitioned.
@@ -107,7 +107,7 @@ pub enum Command {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::List => list(context),
             Command::Create { name, role, new_password_file } => {
@@ -118,7 +118,7 @@ impl Run for Command {
             Command::Lock { name } => lock(context, name),
             Command::Unlock { name } => unlock(context, name),
             Command::FormerPassword { former_password_file } => {
-                recall(context, former_password_file.as_deref())
+                add_former_password(context, former_password_file.as_deref())
             }
             Command::Replicate { name, to } => replicate::user(context, name, to),
             Command::ChangePassword { name, new_password_file, destroy_objects, end_logins } => {
@@ -146,7 +146,7 @@ struct Row {
     note: Option<String>,
 }
 
-fn list(context: &mut Context) -> Outcome {
+fn list(context: &mut Context) -> CommandResult {
     let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
     let token = context.ready_token()?;
     let quorum = matches!(token.reset_policy()?, ResetPolicy::Quorum { .. });
@@ -157,25 +157,26 @@ fn list(context: &mut Context) -> Outcome {
         let id = first.entry(&user.name).or_insert(user.id);
         *id = user.id.min(*id);
     }
-    let twin = |name: &str, id: Id| first.get(name).is_some_and(|first| *first < id);
-    let any = all.iter().any(|user| twin(&user.name, user.id));
+    let is_shadowed = |name: &str, id: Id| first.get(name).is_some_and(|first| *first < id);
+    let any = all.iter().any(|user| is_shadowed(&user.name, user.id));
     let note = |name: &str, id: Id| {
-        let note = || format!("this name resolves to another user {name}: `strongroom user rename {id} NEW-NAME`");
-        any.then(|| if twin(name, id) { note() } else { String::new() })
+        let note =
+            || format!("this name resolves to another user {name}: `strongroom user rename {id} NEW-NAME`");
+        any.then(|| if is_shadowed(name, id) { note() } else { String::new() })
     };
     let users = all.iter().map(|user| Row {
         note: note(&user.name, user.id),
         username: user.name.clone(),
-        role: user.role.short(),
+        role: user.role.abbreviation(),
         locked: user.locked,
         failures: user.failures,
-        password: if user.given { "given" } else { "own" },
+        password: if user.has_temporary_password { "given" } else { "own" },
         id: user.id.to_string(),
-        resets: quorum.then(|| user.part.map_or("", part)),
+        resets: quorum.then(|| user.part.map_or("", quorum_status)),
     });
-    let host = token.appliance()?.map(|host| Row {
+    let host = token.host_identity()?.map(|host| Row {
         username: host::NAME.into(),
-        role: Role::Appliance.short(),
+        role: Role::Appliance.abbreviation(),
         locked: false,
         failures: 0,
         password: "",
@@ -188,41 +189,41 @@ fn list(context: &mut Context) -> Outcome {
     if is_for_terminal && rows.iter().any(|row| row.password == "given") {
         notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
     }
-    Ok(Answer::rows("users", rows))
+    Ok(Output::rows("users", rows))
 }
 
 /// Describes an officer's status in the reset quorum.
-fn part(part: Part) -> &'static str {
-    match part {
-        Part::Holds => "takes part",
-        Part::Given => "needs a password of their own",
-        Part::Waits => "needs the others' approval",
+fn quorum_status(quorum_status: ShareholderStatus) -> &'static str {
+    match quorum_status {
+        ShareholderStatus::Shareholder => "takes part",
+        ShareholderStatus::TemporaryPassword => "needs a password of their own",
+        ShareholderStatus::AwaitingApproval => "needs the others' approval",
     }
 }
 
-fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> Outcome {
+fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> CommandResult {
     let officer = context.officer(file.is_none())?;
     let slot = context.slot()?;
     let password = context.options.identity.new_password(&slot, file, name, false)?;
     let token = context.ready_token()?;
     let id = token
         .create_user(officer.access(), name, role, &password)
-        .map_err(|error| user_unchanged(context, error, &format!("{name} was not made")))?;
-    let data = json!({ "username": name, "role": role.short(), "id": id.to_string() });
-    let mut sentence = format!("{name} can log in now: {}.", noun(role));
-    if token.user(name)?.is_some_and(|user| user.part == Some(Part::Given)) {
+        .map_err(|error| user_change_error(context, error, &format!("{name} was not made")))?;
+    let data = json!({ "username": name, "role": role.abbreviation(), "id": id.to_string() });
+    let mut sentence = format!("{name} can log in now: {}.", role_description(role));
+    if token.user(name)?.is_some_and(|user| user.part == Some(ShareholderStatus::TemporaryPassword)) {
         sentence += "\nTo take part in resets, the officer must first change the password: `strongroom user change-password`.";
     }
-    Ok(Answer::done(sentence, data))
+    Ok(Output::message(sentence, data))
 }
 
-fn delete(context: &mut Context, name: &str, destroy: bool) -> Outcome {
+fn delete(context: &mut Context, name: &str, destroy: bool) -> CommandResult {
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     let user = token.user(name)?;
     let owns = user.as_ref().is_some_and(|user| user.role == Role::User);
     let destroyed = token.delete_user(officer.access(), name, destroy).map_err(|error| {
-        let failure = user_unchanged(context, error, &format!("{name} was not deleted"));
+        let failure = user_change_error(context, error, &format!("{name} was not deleted"));
         match error {
             Error::ActionProhibited if owns => failure.next(
                 "--destroy-objects permanently destroys what the user owns; or let the user move it elsewhere \
@@ -231,33 +232,33 @@ fn delete(context: &mut Context, name: &str, destroy: bool) -> Outcome {
             _ => failure,
         }
     })?;
-    let (places, remark) = configured::left_in_configuration(context, user)?;
-    let data = json!({ "username": name, "destroyed_objects": destroyed, "configuration": places });
+    let (references, remark) = configured::stale_references(context, user)?;
+    let data = json!({ "username": name, "destroyed_objects": destroyed, "configuration": references });
     let sentence = format!("{name} is deleted, along with {destroyed} private objects.{remark}");
-    Ok(Answer::done(sentence, data))
+    Ok(Output::message(sentence, data))
 }
 
-fn rename(context: &mut Context, user: &str, name: &str) -> Outcome {
+fn rename(context: &mut Context, user: &str, name: &str) -> CommandResult {
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     let former = token.user(user)?;
     token
         .rename_user(officer.access(), user, name)
-        .map_err(|error| user_unchanged(context, error, &format!("{user} was not renamed")))?;
-    let (places, remark) = configured::left_in_configuration(context, former)?;
-    Ok(Answer::done(
+        .map_err(|error| user_change_error(context, error, &format!("{user} was not renamed")))?;
+    let (references, remark) = configured::stale_references(context, former)?;
+    Ok(Output::message(
         format!("{user} is {name} now, with the same password and keys.{remark}"),
-        json!({ "username": name, "configuration": places }),
+        json!({ "username": name, "configuration": references }),
     ))
 }
 
-fn lock(context: &mut Context, name: &str) -> Outcome {
+fn lock(context: &mut Context, name: &str) -> CommandResult {
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     token
         .lock_user(officer.access(), name)
-        .map_err(|error| user_unchanged(context, error, &format!("{name} was not locked")))?;
-    Ok(Answer::done(
+        .map_err(|error| user_change_error(context, error, &format!("{name} was not locked")))?;
+    Ok(Output::message(
         format!(
             "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same \
              password works again; `strongroom user set-password {name}` sets a new one. Either way, programs \
@@ -267,18 +268,18 @@ fn lock(context: &mut Context, name: &str) -> Outcome {
     ))
 }
 
-fn unlock(context: &mut Context, name: &str) -> Outcome {
+fn unlock(context: &mut Context, name: &str) -> CommandResult {
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     let was_locked = token.user(name)?.is_some_and(|user| user.locked);
     token
         .unlock(officer.access(), name)
-        .map_err(|error| user_unchanged(context, error, &format!("{name} was not unlocked")))?;
+        .map_err(|error| user_change_error(context, error, &format!("{name} was not unlocked")))?;
     let sentence = match was_locked {
         true => format!("{name} is unlocked."),
         false => format!("{name} was not locked; the count of failed logins was reset."),
     };
-    Ok(Answer::done(sentence, json!({ "username": name })))
+    Ok(Output::message(sentence, json!({ "username": name })))
 }
 
 fn change_password(
@@ -287,23 +288,23 @@ fn change_password(
     file: Option<&Path>,
     destroy_objects: bool,
     end_logins: bool,
-) -> Outcome {
+) -> CommandResult {
     if let Some(remote) = context.remote_slot()? {
-        let place = remote.place();
-        return Err(Failure::new(format!("The token of slot {} is at the service {place}, and a client cannot change a password.", remote.id))
+        let location = remote.display_addresses();
+        return Err(Failure::new(format!("The token of slot {} is at the service {location}, and a client cannot change a password.", remote.id))
             .next("run this command on a host that has the token, as the service's account and with the service's configuration; add --user NAME to change that user's own password."));
     }
-    let own = whose(context, name)?;
+    let own = password_target(context, name)?;
     let (name, token) = match own {
-        Whose::Own(person) => {
-            ignored::unless(false, "--destroy-objects", "changing your own password keeps your objects");
-            return change_own(context, &person, file, end_logins);
+        PasswordTarget::Own(person) => {
+            ignored::warn_unless(false, "--destroy-objects", "changing your own password keeps your objects");
+            return change_own_password(context, &person, file, end_logins);
         }
-        Whose::Of(name) => (name, context.ready_token()?),
+        PasswordTarget::OtherUser(name) => (name, context.ready_token()?),
     };
     let owns = token.user(&name)?.is_some_and(|user| user.role == Role::User);
     let destroys = owns && token.reset_policy()? == ResetPolicy::Destroys;
-    ignored::unless(
+    ignored::warn_unless(
         destroys,
         "--destroy-objects",
         "only the reset policy \"destroys\" removes a crypto user's objects",
@@ -319,21 +320,22 @@ fn change_password(
     let officer = context.officer(file.is_none())?;
     let slot = context.slot()?;
     let password = context.options.identity.new_password(&slot, file, &name, false)?;
-    let ended = token
-        .give_password(officer.access(), &name, &password, end_logins)
-        .map_err(|error| user_unchanged(context, error, &format!("The password of {name} was not changed")))?;
+    let ended =
+        token.reset_password_with(officer.access(), &name, &password, end_logins).map_err(|error| {
+            user_change_error(context, error, &format!("The password of {name} was not changed"))
+        })?;
     let sentence = format!("{name} has a new password and is not locked.");
-    Ok(with_logins(context, sentence, (&name, ended), &format!("user set-password {name}")))
+    Ok(password_change_output(context, sentence, (&name, ended), &format!("user set-password {name}")))
 }
 
 /// Builds the output of a password change, which says what happens to programs logged in as the user. `command` is the
 /// command that changed it.
-fn with_logins(
+fn password_change_output(
     context: &mut Context,
     sentence: String,
     (name, ended): (&str, bool),
     command: &str,
-) -> Answer {
+) -> Output {
     let programs = if ended { logged_out::programs(context) } else { Vec::new() };
     let logins = match (ended, programs.join(", ")) {
         (true, programs) if programs.is_empty() => format!("{name} is logged out of all other programs."),
@@ -348,61 +350,74 @@ fn with_logins(
         ),
     };
     let data = json!({ "username": name, "logins_ended": ended, "programs": programs });
-    Answer::done(format!("{sentence}\n{logins}"), data)
+    Output::message(format!("{sentence}\n{logins}"), data)
 }
 
-fn recall(context: &mut Context, file: Option<&Path>) -> Outcome {
-    let person = context.anyone()?;
+fn add_former_password(context: &mut Context, file: Option<&Path>) -> CommandResult {
+    let person = context.any_user()?;
     let name = person.login.name.clone();
     let former = match file {
-        Some(file) => of_file(file)?,
-        None => ask(&format!("Former password of {name}"), "--former-password-file")?,
+        Some(file) => password_from_file(file)?,
+        None => prompt_password(&format!("Former password of {name}"), "--former-password-file")?,
     };
-    context.ready_token()?.recall(person.access(), &former).map_err(|error| match error {
-        Error::PinIncorrect | Error::ActionProhibited => Failure::new("This password did not decrypt anything."),
-        other => other.into(),
-    })?;
+    context.ready_token()?.link_keys_by_former_password(person.access(), &former).map_err(
+        |error| match error {
+            Error::PinIncorrect | Error::ActionProhibited => {
+                Failure::new("This password did not decrypt anything.")
+            }
+            other => other.into(),
+        },
+    )?;
     let sentence = format!("{name} can now access what was encrypted for this former password.");
-    Ok(Answer::done(sentence, json!({ "username": name })))
+    Ok(Output::message(sentence, json!({ "username": name })))
 }
 
-enum Whose {
-    Own(Person),
-    Of(String),
+enum PasswordTarget {
+    Own(LocalLogin),
+    OtherUser(String),
 }
 
 /// Determines whether the acting user changes their own password, or an officer sets another user's.
-fn whose(context: &mut Context, name: Option<&str>) -> Result<Whose, Failure> {
-    let Some(name) = name else { return context.anyone().map(Whose::Own) };
+fn password_target(context: &mut Context, name: Option<&str>) -> Result<PasswordTarget, Failure> {
+    let Some(name) = name else { return context.any_user().map(PasswordTarget::Own) };
     let logged_in = context.logged_in()?.map(|login| login.name.clone());
-    let acting = logged_in.or_else(|| context.options.identity.given_name());
+    let acting = logged_in.or_else(|| context.options.identity.explicit_user_name());
     // An explicitly supplied password belongs to someone else: a terminal login already has its password.
-    let is_given = context.options.identity.gives_password(None, false);
+    let is_given = context.options.identity.has_password(None, false);
     let held = if is_given { None } else { context.terminal() };
     let acting = acting.or_else(|| Some(held?.name.clone()));
     match acting.as_deref() == Some(name) {
-        true => context.anyone().map(Whose::Own),
-        false => Ok(Whose::Of(name.to_owned())),
+        true => context.any_user().map(PasswordTarget::Own),
+        false => Ok(PasswordTarget::OtherUser(name.to_owned())),
     }
 }
 
 /// Changes the user's own password as C_SetPIN does: it needs the present one, and no officer.
-fn change_own(context: &mut Context, person: &Person, file: Option<&Path>, end_logins: bool) -> Outcome {
+fn change_own_password(
+    context: &mut Context,
+    person: &LocalLogin,
+    file: Option<&Path>,
+    end_logins: bool,
+) -> CommandResult {
     let name = person.login.name.clone();
     let identity = context.options.identity.clone();
-    let old = identity.present_password(person)?;
-    if !end_logins && context.ready_token()?.user(&name)?.is_some_and(|user| user.given) {
+    let old = identity.current_password(person)?;
+    if !end_logins && context.ready_token()?.user(&name)?.is_some_and(|user| user.has_temporary_password) {
         logged_out::confirm(&name, &logged_out::programs(context))?;
     }
     let new = identity.new_password(&context.slot()?, file, &name, true)?;
     // With the name in front, a colon in a password belongs to the password.
     let named = |password: &Secret| Secret::from([name.as_bytes(), b":", password].concat());
-    let ended = context
-        .library()?
-        .change_password(person.session, &named(&old), &named(&new), end_logins)
-        .map_err(|error| user_unchanged(context, error, &format!("The password of {name} was not changed")))?;
+    let ended =
+        context.library()?.change_password(person.session, &named(&old), &named(&new), end_logins).map_err(
+            |error| user_change_error(context, error, &format!("The password of {name} was not changed")),
+        )?;
     let mut sentence = format!("{name} has a new password.");
-    if context.ready_token()?.user(&name)?.is_some_and(|user| user.part == Some(Part::Waits)) {
+    if context
+        .ready_token()?
+        .user(&name)?
+        .is_some_and(|user| user.part == Some(ShareholderStatus::AwaitingApproval))
+    {
         sentence += "\nTo take part in resets, this officer needs the other officers' approval: `strongroom reset request` \
          and `approve` with this officer's name.";
     }
@@ -410,5 +425,10 @@ fn change_own(context: &mut Context, person: &Person, file: Option<&Path>, end_l
         terminal::end(&context.token_name()?);
         sentence += "\nThis terminal is logged out: `strongroom login` takes the new password.";
     }
-    Ok(with_logins(context, sentence, (&name, ended), &format!("user change-password --user {name}")))
+    Ok(password_change_output(
+        context,
+        sentence,
+        (&name, ended),
+        &format!("user change-password --user {name}"),
+    ))
 }

@@ -29,9 +29,9 @@ pub fn seal_advice(config: &SealConfig) -> String {
 }
 
 /// Converts an error from changing a user into a `Failure`. `unchanged` says what did not happen.
-pub fn user_unchanged(context: &mut Context, error: Error, unchanged: &str) -> Failure {
+pub fn user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
     match error {
-        Error::PinLenRange => bad_length(context.slot().map_or(4, |slot| slot.min_pin_length)),
+        Error::PinLenRange => password_length_error(context.slot().map_or(4, |slot| slot.min_pin_length)),
         Error::ArgumentsBad | Error::ActionProhibited => {
             Failure::new(format!("{unchanged}; nothing was changed."))
         }
@@ -40,9 +40,9 @@ pub fn user_unchanged(context: &mut Context, error: Error, unchanged: &str) -> F
 }
 
 /// The failure for a password that is too short or too long.
-pub fn bad_length(least: usize) -> Failure {
+pub fn password_length_error(min_length: usize) -> Failure {
     Failure::new(format!(
-        "A password must have {least} to {} bytes; nothing was changed.",
+        "A password must have {min_length} to {} bytes; nothing was changed.",
         strongroom_token::MAX_PIN_LENGTH
     ))
     .next("choose another one.")

@@ -1,10 +1,10 @@
 //! The wire format between the PKCS#11 library and a service: framing and requests. See docs/protocol.md. Integers are
 //! little-endian, and C structures have the layout of 64-bit Linux.
 
-use crate::transport::incoming::{Incoming, KEPT};
+use crate::transport::incoming::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use cryptoki_sys::CK_RV;
 use std::io::{self, Read};
-use strongroom_base::RoomFor;
+use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 
 /// The version byte of this protocol. p11-kit's protocol uses much lower values.
@@ -12,7 +12,7 @@ pub const VERSION: u8 = 0x81;
 
 /// The version bytes reserved for future versions, which all use the same handshake. 0x82 is the administration
 /// protocol.
-const NEWER: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
+const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
 /// The first byte of a connection that ends all logins of a user, whose name follows. The response is the number of
 /// logins ended, in decimal.
@@ -20,45 +20,47 @@ pub const LOG_OUT: u8 = 0xfe;
 
 /// Negotiates the protocol version with a client: the older of the two. Returns `None` if the client speaks another
 /// protocol.
-pub fn agreed(theirs: u8) -> Option<u8> {
-    (theirs == VERSION || NEWER.contains(&theirs)).then_some(VERSION)
+pub fn negotiate_version(client_version: u8) -> Option<u8> {
+    (client_version == VERSION || FUTURE_VERSIONS.contains(&client_version)).then_some(VERSION)
 }
 
 /// Checks the version byte that a service returned. The error is a human-readable message.
-pub fn check(answered: u8) -> std::result::Result<(), &'static str> {
-    match answered {
+pub fn check_version(version: u8) -> std::result::Result<(), &'static str> {
+    match version {
         VERSION => Ok(()),
-        _ if NEWER.contains(&answered) => Err("it is newer than this library, which must be updated"),
+        _ if FUTURE_VERSIONS.contains(&version) => {
+            Err("it is newer than this library, which must be updated")
+        }
         _ => Err("it is not a Strongroom service"),
     }
 }
 
 /// Takes the place of the return value in a change notice. It is followed by the write token for what the call changed.
-pub const CHANGED: [u8; 8] = [0xff; 8];
+pub const CHANGE_NOTICE: [u8; 8] = [0xff; 8];
 
 /// The maximum length of the write token in a change notice, in bytes.
-pub const MOST_MARKS: usize = 1024;
+pub const MAX_WRITE_TOKEN_LENGTH: usize = 1024;
 
 /// How long a host waits for another host's changes to replicate.
-pub const CATCHING_UP: std::time::Duration = std::time::Duration::from_secs(2);
+pub const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The idempotency key of a call that creates objects. A retry with the same key creates no duplicates.
-pub type Number = [u8; 16];
+pub type IdempotencyKey = [u8; 16];
 
 /// The idempotency key is sent as the request's last memory region, at this impossible address.
-const NUMBER: u64 = u64::MAX - 15;
+const IDEMPOTENCY_KEY_ADDRESS: u64 = u64::MAX - 15;
 /// Used instead of `IDEMPOTENCY_KEY_ADDRESS` if the request was sent to another host before.
-const NUMBER_SENT_ELSEWHERE: u64 = u64::MAX - 31;
+const RESENT_IDEMPOTENCY_KEY_ADDRESS: u64 = u64::MAX - 31;
 /// An empty memory region at this address, just before the idempotency key, requests a trailer in the response. Older
 /// services ignore it.
-const WANTS_TRAILER: u64 = u64::MAX - 47;
+const TRAILER_REQUEST_ADDRESS: u64 = u64::MAX - 47;
 
 /// Identifies an application at a service: its number, and a secret that lets further connections join it.
-pub type Application = [u8; 24];
+pub type ApplicationCredential = [u8; 24];
 
 /// A region of the client's memory that a call refers to. It includes the content if the function reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Given<'a> {
+pub struct MemoryRegion<'a> {
     pub address: u64,
     pub length: usize,
     pub content: Option<&'a [u8]>,
@@ -69,8 +71,8 @@ pub struct Given<'a> {
 pub struct Request<'a> {
     pub name: &'a str,
     pub words: Vec<u64>,
-    pub memory: Vec<Given<'a>>,
-    pub number: Option<Number>,
+    pub memory: Vec<MemoryRegion<'a>>,
+    pub idempotency_key: Option<IdempotencyKey>,
     /// Another host received this idempotency key and did not respond. This host must not create token objects under
     /// it.
     pub was_sent_elsewhere: bool,
@@ -87,29 +89,29 @@ pub struct Writer {
 
 impl Writer {
     /// Reserves capacity for messages that carry `memory` bytes of data. Returns `HostMemory` if that fails.
-    pub fn reserve(&mut self, memory: usize, room_for: RoomFor) -> Result<()> {
+    pub fn reserve(&mut self, memory: usize, room_for: AllocationCheck) -> Result<()> {
         /// The typical size of a request without its data: name, arguments and region headers.
-        const REST: usize = 256;
+        const REQUEST_OVERHEAD: usize = 256;
         /// A message's length must fit into 32 bits.
-        const MOST: usize = u32::MAX as usize / 2;
-        if memory > MOST {
+        const MAX_DATA_LENGTH: usize = u32::MAX as usize / 2;
+        if memory > MAX_DATA_LENGTH {
             return Err(Error::HostMemory);
         }
-        if memory > KEPT {
+        if memory > MAX_RETAINED_BUFFER_SIZE {
             room_for(memory)?;
         }
-        self.bytes.try_reserve(memory.saturating_add(REST)).map_err(|_| Error::HostMemory)
+        self.bytes.try_reserve(memory.saturating_add(REQUEST_OVERHEAD)).map_err(|_| Error::HostMemory)
     }
 
     /// Overwrites the first argument of every request, normally with the current server-side session handle.
-    pub fn address(&mut self, first: u64) {
+    pub fn set_first_argument(&mut self, first: u64) {
         let mut rest = &mut self.bytes[..];
         while let Ok(length) = Reader(rest).count() {
-            let (message, others) = rest.split_at_mut((HEAD + length).min(rest.len()));
-            let name = Reader(&message[HEAD..]).bytes().map_or(0, <[u8]>::len);
+            let (message, others) = rest.split_at_mut((PREFIX_LENGTH + length).min(rest.len()));
+            let name = Reader(&message[PREFIX_LENGTH..]).bytes().map_or(0, <[u8]>::len);
             // Before the first argument are the lengths of message and name, the name, and the number of arguments.
             if let Some(place) =
-                message.get_mut(HEAD + 4 + name + 4..).and_then(|rest| rest.first_chunk_mut::<8>())
+                message.get_mut(PREFIX_LENGTH + 4 + name + 4..).and_then(|rest| rest.first_chunk_mut::<8>())
             {
                 *place = first.to_le_bytes();
             }
@@ -125,20 +127,20 @@ impl Writer {
     /// Begins a message.
     pub fn begin(&mut self) {
         self.last = self.bytes.len();
-        self.bytes.extend_from_slice(&[0; HEAD]);
+        self.bytes.extend_from_slice(&[0; PREFIX_LENGTH]);
     }
 
     /// Finishes the current message by filling in its length prefix.
     pub fn end(&mut self) {
         let (_, last) = self.bytes.split_at_mut(self.last);
-        let length = (last.len() - HEAD) as u32;
-        last[..HEAD].copy_from_slice(&length.to_le_bytes());
+        let length = (last.len() - PREFIX_LENGTH) as u32;
+        last[..PREFIX_LENGTH].copy_from_slice(&length.to_le_bytes());
     }
 
     /// Inserts a message before the last finished one.
-    pub fn put_before_last(&mut self, message: &[u8]) {
+    pub fn insert_before_last(&mut self, message: &[u8]) {
         self.bytes(message);
-        self.bytes[self.last..].rotate_right(HEAD + message.len());
+        self.bytes[self.last..].rotate_right(PREFIX_LENGTH + message.len());
     }
 
     /// All messages.
@@ -150,7 +152,7 @@ impl Writer {
     pub fn clear(&mut self) {
         self.bytes.fill(0);
         self.bytes.clear();
-        if self.bytes.capacity() > KEPT {
+        if self.bytes.capacity() > MAX_RETAINED_BUFFER_SIZE {
             self.bytes = Vec::new();
         }
     }
@@ -169,7 +171,7 @@ impl Writer {
     }
 
     /// Appends a memory region: its content if the function reads it, or else only its length.
-    pub fn memory(&mut self, memory: Given<'_>) {
+    pub fn memory(&mut self, memory: MemoryRegion<'_>) {
         self.word(memory.address);
         self.bytes.push(memory.content.is_some().into());
         match memory.content {
@@ -179,7 +181,7 @@ impl Writer {
     }
 
     /// Writes the response to a call that was not executed. Returns its error code.
-    pub fn refuse(&mut self, error: Error) -> CK_RV {
+    pub fn write_error(&mut self, error: Error) -> CK_RV {
         let code: CK_RV = error.code();
         self.word(code as u64);
         self.count(0);
@@ -188,7 +190,7 @@ impl Writer {
 }
 
 /// The maximum number of arguments or memory regions in a request. An attribute takes two regions.
-const MOST_ITEMS: usize = 10_000;
+const MAX_LIST_ITEMS: usize = 10_000;
 
 /// A cursor over the unread part of a message. Its methods return `DataInvalid` for truncated or malformed input.
 #[derive(Clone, Copy)]
@@ -218,12 +220,12 @@ impl<'a> Reader<'a> {
 
     /// Reads a list whose items take at least `min_item_size` bytes each. Returns `HostMemory` if it has too many
     /// items.
-    fn list<T>(&mut self, least: usize, one: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+    fn list<T>(&mut self, min_item_size: usize, one: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let count = self.count()?;
-        if count > self.0.len() / least {
+        if count > self.0.len() / min_item_size {
             return Err(Error::DataInvalid);
         }
-        if count > MOST_ITEMS {
+        if count > MAX_LIST_ITEMS {
             return Err(Error::HostMemory);
         }
         let mut all = Vec::with_capacity(count);
@@ -233,29 +235,36 @@ impl<'a> Reader<'a> {
         Ok(all)
     }
 
-    fn given(&mut self) -> Result<Given<'a>> {
+    fn memory_region(&mut self) -> Result<MemoryRegion<'a>> {
         let address = self.word()?;
         if self.take(1)? == [0] {
-            return Ok(Given { address, length: self.count()?, content: None });
+            return Ok(MemoryRegion { address, length: self.count()?, content: None });
         }
         let content = self.bytes()?;
-        Ok(Given { address, length: content.len(), content: Some(content) })
+        Ok(MemoryRegion { address, length: content.len(), content: Some(content) })
     }
 }
 
 impl<'a> Request<'a> {
     /// Creates a request without an idempotency key.
-    pub fn new(name: &'a str, words: Vec<u64>, memory: Vec<Given<'a>>) -> Request<'a> {
-        Request { name, words, memory, number: None, was_sent_elsewhere: false, wants_trailer: false }
+    pub fn new(name: &'a str, words: Vec<u64>, memory: Vec<MemoryRegion<'a>>) -> Request<'a> {
+        Request {
+            name,
+            words,
+            memory,
+            idempotency_key: None,
+            was_sent_elsewhere: false,
+            wants_trailer: false,
+        }
     }
 
     /// The total size of the input data, in bytes.
-    pub fn content(&self) -> usize {
+    pub fn input_length(&self) -> usize {
         self.memory.iter().filter_map(|one| one.content).map(<[u8]>::len).sum()
     }
 
     /// The content of the first input region.
-    pub fn first_content(&self) -> Option<&'a [u8]> {
+    pub fn first_input(&self) -> Option<&'a [u8]> {
         self.memory.iter().find_map(|one| one.content)
     }
 
@@ -265,13 +274,21 @@ impl<'a> Request<'a> {
         to.bytes(self.name.as_bytes());
         to.count(self.words.len());
         self.words.iter().for_each(|word| to.word(*word));
-        let number = self.number.as_ref();
-        let address = if self.was_sent_elsewhere { NUMBER_SENT_ELSEWHERE } else { NUMBER };
-        let number = number.map(|number| Given { address, length: number.len(), content: Some(number) });
-        let trailer =
-            self.wants_trailer.then_some(Given { address: WANTS_TRAILER, length: 0, content: None });
-        to.count(self.memory.len() + trailer.iter().len() + number.iter().len());
-        self.memory.iter().chain(&trailer).chain(&number).for_each(|one| to.memory(*one));
+        let idempotency_key = self.idempotency_key.as_ref();
+        let address =
+            if self.was_sent_elsewhere { RESENT_IDEMPOTENCY_KEY_ADDRESS } else { IDEMPOTENCY_KEY_ADDRESS };
+        let idempotency_key = idempotency_key.map(|idempotency_key| MemoryRegion {
+            address,
+            length: idempotency_key.len(),
+            content: Some(idempotency_key),
+        });
+        let trailer = self.wants_trailer.then_some(MemoryRegion {
+            address: TRAILER_REQUEST_ADDRESS,
+            length: 0,
+            content: None,
+        });
+        to.count(self.memory.len() + trailer.iter().len() + idempotency_key.iter().len());
+        self.memory.iter().chain(&trailer).chain(&idempotency_key).for_each(|one| to.memory(*one));
         to.end();
     }
 
@@ -280,13 +297,14 @@ impl<'a> Request<'a> {
         let mut reader = Reader(message);
         let name = std::str::from_utf8(reader.bytes()?).map_err(|_| Error::DataInvalid)?;
         let words = reader.list(8, Reader::word)?;
-        let mut memory = reader.list(13, Reader::given)?;
-        let last = memory.pop_if(|last| [NUMBER, NUMBER_SENT_ELSEWHERE].contains(&last.address));
-        let was_sent_elsewhere = last.is_some_and(|last| last.address == NUMBER_SENT_ELSEWHERE);
-        let number = last.and_then(|last| last.content?.try_into().ok());
-        let wants_trailer = memory.pop_if(|last| last.address == WANTS_TRAILER).is_some();
+        let mut memory = reader.list(13, Reader::memory_region)?;
+        let last = memory
+            .pop_if(|last| [IDEMPOTENCY_KEY_ADDRESS, RESENT_IDEMPOTENCY_KEY_ADDRESS].contains(&last.address));
+        let was_sent_elsewhere = last.is_some_and(|last| last.address == RESENT_IDEMPOTENCY_KEY_ADDRESS);
+        let idempotency_key = last.and_then(|last| last.content?.try_into().ok());
+        let wants_trailer = memory.pop_if(|last| last.address == TRAILER_REQUEST_ADDRESS).is_some();
         if reader.0.is_empty() {
-            Ok(Request { name, words, memory, number, was_sent_elsewhere, wants_trailer })
+            Ok(Request { name, words, memory, idempotency_key, was_sent_elsewhere, wants_trailer })
         } else {
             Err(Error::DataInvalid)
         }
@@ -294,29 +312,30 @@ impl<'a> Request<'a> {
 }
 
 /// The size of a message's length prefix, in bytes. The length does not include the prefix.
-const HEAD: usize = 4;
+const PREFIX_LENGTH: usize = 4;
 
-impl Incoming {
+impl ReceiveBuffer {
     /// Reads the next message, without its length prefix. Returns `None` if the peer closed the connection between
     /// messages. A message that exceeds `max_length` or the available memory is skipped and yields `HostMemory`; the
     /// next one can still be read.
-    pub fn message(&mut self, mut from: impl Read, most: usize) -> io::Result<Option<Result<&[u8]>>> {
-        if !self.wait_for(&mut from, HEAD)? {
+    pub fn message(&mut self, mut from: impl Read, max_length: usize) -> io::Result<Option<Result<&[u8]>>> {
+        if !self.fill_to(&mut from, PREFIX_LENGTH)? {
             return Ok(None);
         }
         // Where usize has 32 bits, a plain sum would overflow.
-        let length = self.announced().saturating_add(HEAD);
-        let came = self.wait_for_whole(from, length, most.saturating_add(HEAD))?;
-        Ok(Some(if came { Ok(&self.take(length)[HEAD..]) } else { Err(Error::HostMemory) }))
+        let length = self.announced_length().saturating_add(PREFIX_LENGTH);
+        let is_received = self.fill_or_discard(from, length, max_length.saturating_add(PREFIX_LENGTH))?;
+        Ok(Some(if is_received { Ok(&self.take(length)[PREFIX_LENGTH..]) } else { Err(Error::HostMemory) }))
     }
 
     /// Whether a complete message is already buffered.
     pub fn has_message(&self) -> bool {
-        self.here().len() >= HEAD && self.here().len() - HEAD >= self.announced()
+        self.buffered().len() >= PREFIX_LENGTH
+            && self.buffered().len() - PREFIX_LENGTH >= self.announced_length()
     }
 
-    fn announced(&self) -> usize {
-        self.here().first_chunk().map_or(0, |head| u32::from_le_bytes(*head) as usize)
+    fn announced_length(&self) -> usize {
+        self.buffered().first_chunk().map_or(0, |head| u32::from_le_bytes(*head) as usize)
     }
 }
 
@@ -324,21 +343,21 @@ impl Incoming {
 mod tests {
     use super::*;
     use std::io::ErrorKind;
-    use strongroom_base::dice::Dice;
+    use strongroom_base::seeded_rng::SeededRng;
 
     const MOST: usize = 1 << 16;
 
     fn written() -> Vec<u8> {
-        let read = Given { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
-        let room = Given { address: 0x2000, length: 64, content: None };
+        let read = MemoryRegion { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
+        let output = MemoryRegion { address: 0x2000, length: 64, content: None };
         let mut call = Writer::default();
-        Request::new("C_Sign", vec![7, 0x1000], vec![read, room]).write(&mut call);
+        Request::new("C_Sign", vec![7, 0x1000], vec![read, output]).write(&mut call);
         call.written().to_vec()
     }
 
     /// Libraries and services of different versions must interoperate, so this encoding must never change.
     #[test]
-    fn a_call_is_written_as_ever() {
+    fn request_encoding_is_stable() {
         let text = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let expected = [
             "3f000000",
@@ -352,13 +371,13 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_read_whole_or_not_at_all() {
+    fn truncated_or_padded_request_is_rejected() {
         let message = &written()[4..];
         let request = Request::read(message).expect("a request");
         assert_eq!((request.name, &request.words[..]), ("C_Sign", &[7, 0x1000][..]));
-        let read = Given { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
-        let room = Given { address: 0x2000, length: 64, content: None };
-        assert_eq!(request.memory, [read, room]);
+        let read = MemoryRegion { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
+        let output = MemoryRegion { address: 0x2000, length: 64, content: None };
+        assert_eq!(request.memory, [read, output]);
         for length in 0..message.len() {
             assert_eq!(Request::read(&message[..length]), Err(Error::DataInvalid), "{length} bytes");
         }
@@ -366,25 +385,26 @@ mod tests {
     }
 
     #[test]
-    fn a_call_has_a_number_and_another_session() {
+    fn idempotency_key_round_trips_and_session_can_be_replaced() {
         let message = written();
-        let request = Request { number: Some([9; 16]), ..Request::read(&message[4..]).expect("a request") };
+        let request =
+            Request { idempotency_key: Some([9; 16]), ..Request::read(&message[4..]).expect("a request") };
         let mut calls = Writer::default();
         request.write(&mut calls);
         request.write(&mut calls);
-        calls.address(8);
+        calls.set_first_argument(8);
         let length = calls.written().len() / 2;
         for message in calls.written().chunks(length) {
             let read = Request::read(&message[4..]).expect("a request");
             assert_eq!(
-                (read.number, &read.words[..], read.memory.len()),
+                (read.idempotency_key, &read.words[..], read.memory.len()),
                 (Some([9; 16]), &[8, 0x1000][..], 2)
             );
         }
     }
 
     #[test]
-    fn a_list_takes_no_more_memory_than_its_message() {
+    fn list_count_beyond_message_length_is_rejected() {
         let mut call = Writer::default();
         call.begin();
         call.bytes(b"C_Sign");
@@ -395,13 +415,13 @@ mod tests {
 
     /// Parsing a randomly mutated request terminates, and yields no more content than the message has.
     #[test]
-    fn changed_requests_stay_within_bounds() {
-        let mut dice = Dice(24);
+    fn mutated_requests_stay_within_bounds() {
+        let mut rng = SeededRng(24);
         for _ in 0..20_000 {
             let mut message = written().split_off(4);
-            for _ in 0..=dice.below(3) {
-                let place = dice.below(message.len());
-                message[place] = dice.below(256) as u8;
+            for _ in 0..=rng.below(3) {
+                let place = rng.below(message.len());
+                message[place] = rng.below(256) as u8;
             }
             if let Ok(request) = Request::read(&message) {
                 let content = request.memory.iter().filter_map(|one| one.content);
@@ -411,27 +431,28 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_one_after_the_other() {
+    fn consecutive_messages_are_read_in_order() {
         let mut all = Writer::default();
         all.raw(&written());
         all.begin();
         all.end();
         let all = all.written();
         assert_eq!(all, [&written()[..], &[0; 4]].concat());
-        let (mut from, mut incoming) = (all, Incoming::new(|_| Ok(())));
+        let (mut from, mut incoming) = (all, ReceiveBuffer::new(|_| Ok(())));
         assert!(!incoming.has_message());
         assert_eq!(incoming.message(&mut from, MOST).expect("a message"), Some(Ok(&written()[4..])));
         assert!(incoming.has_message());
         assert_eq!(incoming.message(&mut from, MOST).expect("a message"), Some(Ok(&[][..])));
         assert_eq!(incoming.message(&mut from, MOST).expect("the end"), None);
-        let cut = Incoming::new(|_| Ok(())).message(&all[..40], MOST).expect_err("half a message").kind();
+        let cut =
+            ReceiveBuffer::new(|_| Ok(())).message(&all[..40], MOST).expect_err("half a message").kind();
         assert_eq!(cut, ErrorKind::UnexpectedEof);
     }
 
     #[test]
-    fn a_message_that_is_too_long_is_skipped() {
+    fn oversized_message_is_skipped() {
         let all = [written(), vec![1, 0, 0, 0, 9]].concat();
-        let (mut from, mut incoming) = (&all[..], Incoming::new(|_| Ok(())));
+        let (mut from, mut incoming) = (&all[..], ReceiveBuffer::new(|_| Ok(())));
         assert_eq!(incoming.message(&mut from, 62).expect("a message"), Some(Err(Error::HostMemory)));
         assert_eq!(incoming.message(&mut from, 62).expect("a message"), Some(Ok(&[9][..])));
     }

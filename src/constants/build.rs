@@ -7,7 +7,7 @@ const HEADER: &str = "../../include/pkcs11.h";
 
 fn main() -> Result<()> {
     println!("cargo::rerun-if-changed={HEADER}");
-    let rust = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
+    let to_rust = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
         ["#define", name @ ("CK_TRUE" | "CK_FALSE"), value] => {
             Some(format!("pub const {name}: u8 = {};\n", value.trim_end_matches("UL")))
         }
@@ -17,7 +17,7 @@ fn main() -> Result<()> {
         }
         _ => None,
     };
-    let numbers: String = std::fs::read_to_string(HEADER)?.lines().filter_map(rust).collect();
-    let folder = std::env::var_os("OUT_DIR").ok_or_else(|| Error::other("Cargo runs this"))?;
-    std::fs::write(PathBuf::from(folder).join("numbers.rs"), numbers)
+    let definitions: String = std::fs::read_to_string(HEADER)?.lines().filter_map(to_rust).collect();
+    let out_dir = std::env::var_os("OUT_DIR").ok_or_else(|| Error::other("Cargo runs this"))?;
+    std::fs::write(PathBuf::from(out_dir).join("numbers.rs"), definitions)
 }

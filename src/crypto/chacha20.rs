@@ -12,9 +12,9 @@ pub enum Stream {
     /// Bernstein's original: a nonce of 8 bytes, a counter of 64 bits.
     Original(Box<ChaCha20Legacy>),
     /// RFC 8439: a nonce of 12 bytes, a counter of 32 bits.
-    Short(Box<ChaCha20>),
+    Ietf(Box<ChaCha20>),
     /// XChaCha20: a nonce of 24 bytes, a counter of 32 bits (256 GiB; the draft has no more).
-    Long(Box<XChaCha20>),
+    Extended(Box<XChaCha20>),
 }
 
 impl Stream {
@@ -25,15 +25,15 @@ impl Stream {
         let key = key.try_into().map_err(|_| Error::KeySizeRange)?;
         let mut stream = match nonce.len() {
             8 => Stream::Original(Box::new(ChaCha20Legacy::new(key, nonce.try_into().map_err(|_| wrong)?))),
-            12 => Stream::Short(Box::new(ChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
-            24 => Stream::Long(Box::new(XChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
+            12 => Stream::Ietf(Box::new(ChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
+            24 => Stream::Extended(Box::new(XChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
             _ => return Err(wrong),
         };
         let start = u128::from(block) * u128::from(BLOCK);
         let sought = match &mut stream {
             Stream::Original(stream) => stream.try_seek(start),
-            Stream::Short(stream) => stream.try_seek(start),
-            Stream::Long(stream) => stream.try_seek(start),
+            Stream::Ietf(stream) => stream.try_seek(start),
+            Stream::Extended(stream) => stream.try_seek(start),
         };
         sought.map(|()| stream).map_err(|_| wrong)
     }
@@ -46,8 +46,8 @@ impl Stream {
         out.copy_from_slice(input);
         let done = match self {
             Stream::Original(stream) => stream.try_apply_keystream(out),
-            Stream::Short(stream) => stream.try_apply_keystream(out),
-            Stream::Long(stream) => stream.try_apply_keystream(out),
+            Stream::Ietf(stream) => stream.try_apply_keystream(out),
+            Stream::Extended(stream) => stream.try_apply_keystream(out),
         };
         done.map_err(|_| Error::DataLenRange)
     }
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_anywhere_and_ends() {
+    fn seeks_to_any_block_and_stops_at_counter_end() {
         for nonce in [8, 12, 24] {
             let nonce = vec![5; nonce];
             let whole = key_stream(&[7; 32], &nonce, 0, 300);

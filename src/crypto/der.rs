@@ -35,7 +35,7 @@ pub(super) fn digits(number: UintRef<'_>) -> &[u8] {
 }
 
 /// Encodes a value that contains secrets into a buffer that is wiped on drop.
-pub(super) fn secret(value: &impl Encode) -> der::Result<Secret> {
+pub(super) fn encode_secret(value: &impl Encode) -> der::Result<Secret> {
     let mut bytes = Secret::zeroed(usize::try_from(value.encoded_len()?)?);
     value.encode_to_slice(&mut bytes)?;
     Ok(bytes)
@@ -66,11 +66,11 @@ impl<'a> Reader<'a> {
 
     /// The contents of the next element, which must have this tag.
     pub fn take(&mut self, tag: u8) -> Option<&'a [u8]> {
-        AnyRef::from_der(self.take_whole(tag)?).ok().map(AnyRef::value)
+        AnyRef::from_der(self.take_tlv(tag)?).ok().map(AnyRef::value)
     }
 
     /// The next element whole, tag and length included.
-    pub fn take_whole(&mut self, tag: u8) -> Option<&'a [u8]> {
+    pub fn take_tlv(&mut self, tag: u8) -> Option<&'a [u8]> {
         let next = || SliceReader::new(self.0)?.tlv_bytes();
         let whole = next().ok().filter(|whole| whole.first() == Some(&tag))?;
         self.0 = &self.0[whole.len()..];
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
 
     /// A non-negative INTEGER as big-endian bytes without leading zeros.
     pub fn unsigned(&mut self) -> Option<Secret> {
-        let whole = self.take_whole(INTEGER)?;
+        let whole = self.take_tlv(INTEGER)?;
         UintRef::from_der(whole).ok().map(|number| Secret::from(digits(number)))
     }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn elements_round_trip() {
         for length in [0, 1, 127, 128, 255, 256, 70000] {
             let contents = vec![5; length];
             let written = element(OCTET_STRING, &[&contents]);
@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn sloppy_encodings_are_refused() {
-        for sloppy in
+    fn non_der_encodings_are_rejected() {
+        for malformed in
             [&[4u8, 0x81, 0x05, 1, 1, 1, 1, 1][..], &[4, 0x80], &[4, 5, 1], &[4], &[4, 0x85, 1, 1, 1, 1, 1]]
         {
-            assert_eq!(Reader::new(sloppy).take(OCTET_STRING), None, "{sloppy:?}");
+            assert_eq!(Reader::new(malformed).take(OCTET_STRING), None, "{malformed:?}");
         }
-        for sloppy in [&[2u8, 0][..], &[2, 2, 0, 1], &[2, 1, 0x80]] {
-            assert!(Reader::new(sloppy).unsigned().is_none(), "{sloppy:?}");
+        for malformed in [&[2u8, 0][..], &[2, 2, 0, 1], &[2, 1, 0x80]] {
+            assert!(Reader::new(malformed).unsigned().is_none(), "{malformed:?}");
         }
     }
 }

@@ -75,35 +75,35 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
 
 /// The KDF that is applied to the shared secret of a key agreement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Agreement {
+pub enum AgreementKdf {
     /// [`x963`].
     X963(Hash),
     /// [`one_step`].
     OneStep(Hash),
 }
 
-impl Agreement {
+impl AgreementKdf {
     /// Without a `length`, the key is as long as the hash.
     pub fn derive(self, shared: &[u8], info: &[u8], length: Option<usize>) -> Secret {
         match self {
-            Agreement::X963(hash) => x963(hash, shared, info, length.unwrap_or(hash.length())),
-            Agreement::OneStep(hash) => one_step(hash, shared, info, length.unwrap_or(hash.length())),
+            AgreementKdf::X963(hash) => x963(hash, shared, info, length.unwrap_or(hash.length())),
+            AgreementKdf::OneStep(hash) => one_step(hash, shared, info, length.unwrap_or(hash.length())),
         }
     }
 }
 
 /// ANSI X9.63 KDF (SEC 1 §3.6.1): counter from 1, 32 bit, big-endian.
 pub fn x963(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
-    counted(hash, length, [Some(shared), None, Some(info)])
+    counter_kdf(hash, length, [Some(shared), None, Some(info)])
 }
 
 /// The one-step KDF with a hash (SP 800-56Cr2 §4.1, once SP 800-56A §5.8.1.1): as X9.63's, but the counter comes first.
 pub fn one_step(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
-    counted(hash, length, [None, Some(shared), Some(info)])
+    counter_kdf(hash, length, [None, Some(shared), Some(info)])
 }
 
 /// Concatenates digests of `pieces` with an increasing counter, which is inserted in place of `None`.
-fn counted(hash: Hash, length: usize, pieces: [Option<&[u8]>; 3]) -> Secret {
+fn counter_kdf(hash: Hash, length: usize, pieces: [Option<&[u8]>; 3]) -> Secret {
     let mut out = Secret::zeroed(length);
     let mut block = Secret::zeroed(hash.length());
     let mut context = Context::new(hash);
@@ -118,15 +118,15 @@ fn counted(hash: Hash, length: usize, pieces: [Option<&[u8]>; 3]) -> Secret {
 
 /// SHAKE-128 of a secret.
 pub fn shake128(input: &[u8], length: usize) -> Secret {
-    squeezed(Shake128::default().chain(input), length)
+    squeeze(Shake128::default().chain(input), length)
 }
 
 /// SHAKE-256 of a secret.
 pub fn shake256(input: &[u8], length: usize) -> Secret {
-    squeezed(Shake256::default().chain(input), length)
+    squeeze(Shake256::default().chain(input), length)
 }
 
-fn squeezed(state: impl ExtendableOutput, length: usize) -> Secret {
+fn squeeze(state: impl ExtendableOutput, length: usize) -> Secret {
     let mut out = Secret::zeroed(length);
     state.finalize_xof_into(&mut out);
     out
@@ -147,7 +147,7 @@ mod tests {
 
     /// Extract and expand by our HMAC give the same as the crate `hkdf`, which makes the store's keys.
     #[test]
-    fn the_halves_of_hkdf_are_the_whole() {
+    fn extract_then_expand_equals_hkdf() {
         for length in [0, 1, 31, 32, 33, 100, 255 * 32] {
             let prk = hkdf_extract(Hash::Sha256, Some(b"salt"), b"input");
             let halves = hkdf_expand(&Hmac::new(Hash::Sha256, &prk), b"info", length).unwrap();
@@ -189,7 +189,7 @@ mod tests {
 
     /// FIPS 202 with an empty message (NIST's ShortMsg vectors).
     #[test]
-    fn shakes_of_nothing() {
+    fn shake_matches_empty_message_vectors() {
         assert_eq!(shake128(b"", 32)[..4], [0x7f, 0x9c, 0x2b, 0xa4]);
         assert_eq!(shake256(b"", 64)[..4], [0x46, 0xb9, 0xdd, 0x2b]);
         assert_eq!(shake256(b"abc", 64)[..20], shake256(b"abc", 20)[..]);
@@ -203,7 +203,7 @@ mod tests {
         };
         let path =
             concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/nist/KDF/ansx963_2001.txt");
-        let (mut hash, mut z, mut info, mut walked) = (Hash::Sha256, vec![], vec![], 0);
+        let (mut hash, mut z, mut info, mut cases) = (Hash::Sha256, vec![], vec![], 0);
         for line in std::fs::read_to_string(path).unwrap().lines() {
             if let Some(name) = line.strip_prefix("[SHA-").and_then(|rest| rest.strip_suffix(']')) {
                 hash = match name {
@@ -220,12 +220,12 @@ mod tests {
                 Some(("SharedInfo", value)) => info = bytes(value),
                 Some(("key_data", value)) => {
                     let expected = bytes(value);
-                    assert_eq!(x963(hash, &z, &info, expected.len())[..], expected[..], "{hash:?} {walked}");
-                    walked += 1;
+                    assert_eq!(x963(hash, &z, &info, expected.len())[..], expected[..], "{hash:?} {cases}");
+                    cases += 1;
                 }
                 _ => {}
             }
         }
-        assert!(walked >= 20, "{walked}");
+        assert!(cases >= 20, "{cases}");
     }
 }

@@ -48,7 +48,7 @@ impl Group {
 
     /// Fails unless a public value, of any length, is in the subgroup and is not trivial, as 1 is (SP 800-56A
     /// §5.6.2.3.1).
-    pub fn check(&self, public: &[u8]) -> Result<()> {
+    pub fn validate_public(&self, public: &[u8]) -> Result<()> {
         let public = self.in_range(public, 1).ok_or(Error::PublicKeyInvalid)?;
         // q: the prime, which is odd, without its last bit.
         let mut carry = 0;
@@ -62,13 +62,13 @@ impl Group {
 
     /// The shared secret, as long as the prime. `PublicKeyInvalid` for a peer's value that fails the check.
     pub fn agree(&self, private: &[u8], peer: &[u8]) -> Result<Secret> {
-        self.check(peer)?;
-        power::power(digits(peer), private, &self.0)
+        self.validate_public(peer)?;
+        power::power(strip_leading_zeros(peer), private, &self.0)
     }
 
     /// Returns the number without leading zeros, if it is above `low` and below p - 1.
     fn in_range<'a>(&self, number: &'a [u8], low: u8) -> Option<&'a [u8]> {
-        let number = digits(number);
+        let number = strip_leading_zeros(number);
         // p ends in ones: p - 1 differs from it in the last bit only.
         let (last, first) = self.0.split_last()?;
         let below = (number.len(), number) < (self.0.len(), &[first, &[last - 1][..]].concat());
@@ -77,6 +77,6 @@ impl Group {
     }
 }
 
-fn digits(number: &[u8]) -> &[u8] {
+fn strip_leading_zeros(number: &[u8]) -> &[u8] {
     &number[number.iter().take_while(|byte| **byte == 0).count()..]
 }

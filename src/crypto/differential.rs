@@ -1,14 +1,14 @@
 //! Differential tests of the AWS-LC and portable backends: each accepts the other's output, and both reject the same
 //! bad input. The edge cases are here, and the random cases in `randomized`.
 
-mod storm;
+mod randomized;
 
 use super::portable::random::fill;
 use super::*;
 use strongroom_base::error::Error;
 
 #[allow(clippy::unwrap_used)]
-fn bytes(length: usize) -> Vec<u8> {
+fn random_bytes(length: usize) -> Vec<u8> {
     let mut out = vec![0; length];
     fill(&mut out).unwrap();
     out
@@ -33,7 +33,7 @@ fn ecdsa_and_ecdh() {
             let theirs = portable::ec::PrivateKey::new(curve, &scalar).unwrap();
             let point = ours.public_point().unwrap();
             assert_eq!(point, theirs.public_point().unwrap());
-            let (prehash, mut first, mut second) = (bytes(size), vec![0; length], vec![0; length]);
+            let (prehash, mut first, mut second) = (random_bytes(size), vec![0; length], vec![0; length]);
             ours.sign(&prehash, &mut first).unwrap();
             theirs.sign(&prehash, &mut second).unwrap();
             let our_public = aws_lc::ec::PublicKey::new(curve, &point).unwrap();
@@ -65,15 +65,15 @@ fn ecdsa_and_ecdh() {
 
 #[test]
 fn ed25519_agrees() {
-    let seed = bytes(32);
+    let seed = random_bytes(32);
     let ours = aws_lc::ed25519::PrivateKey::new(&seed).unwrap();
     let theirs = portable::ed25519::PrivateKey::new(&seed).unwrap();
     assert_eq!(ours.public(), theirs.public());
     let our_public = aws_lc::ed25519::PublicKey::new(&ours.public()).unwrap();
     let their_public = portable::ed25519::PublicKey::new(&ours.public()).unwrap();
-    let schemes = [EdScheme::Pure, EdScheme::Prehash(vec![]), EdScheme::Prehash(bytes(255))];
+    let schemes = [EdScheme::Pure, EdScheme::Prehash(vec![]), EdScheme::Prehash(random_bytes(255))];
     for (scheme, size) in schemes.iter().flat_map(|scheme| [0, 1, 64, 5000].map(|size| (scheme, size))) {
-        let (message, mut first, mut second) = (bytes(size), [0; 64], [0; 64]);
+        let (message, mut first, mut second) = (random_bytes(size), [0; 64], [0; 64]);
         ours.sign_as(scheme, &message, &mut first).unwrap();
         theirs.sign_as(scheme, &message, &mut second).unwrap();
         assert_eq!(first, second);
@@ -91,7 +91,7 @@ fn ed25519_agrees() {
 
 #[test]
 fn x25519_refuses_small_orders() {
-    let key = || -> [u8; 32] { bytes(32)[..].try_into().unwrap() };
+    let key = || -> [u8; 32] { random_bytes(32)[..].try_into().unwrap() };
     for zero in [[0; 32], {
         let mut one = [0; 32];
         one[0] = 1;
@@ -109,7 +109,7 @@ const ML_DSA_KEYS: usize = 30;
 fn ml_dsa_agrees() {
     for set in ml_dsa::Set::ALL {
         for number in 0..ML_DSA_KEYS {
-            let seed = bytes(ml_dsa::SEED);
+            let seed = random_bytes(ml_dsa::SEED);
             let ours = aws_lc::ml_dsa::PrivateKey::from_seed(set, &seed).unwrap();
             let theirs = portable::ml_dsa::PrivateKey::from_seed(set, &seed).unwrap();
             let (expanded, public) = (ours.expanded().unwrap(), ours.public().unwrap());
@@ -117,7 +117,7 @@ fn ml_dsa_agrees() {
             let our_public = aws_lc::ml_dsa::PublicKey::new(set, &public).unwrap();
             let their_public = portable::ml_dsa::PublicKey::new(set, &public).unwrap();
             let (mut first, mut second) = (vec![0; set.signature_length()], vec![0; set.signature_length()]);
-            let what = bytes(64).try_into().unwrap();
+            let what = random_bytes(64).try_into().unwrap();
             ours.sign(&what, false, &mut first).unwrap();
             theirs.sign(&what, number % 2 == 0, &mut second).unwrap();
             for signature in [&mut first, &mut second] {
@@ -135,7 +135,7 @@ fn ml_dsa_agrees() {
                 let refused = Some(Error::AttributeValueInvalid);
                 // RustCrypto notices changed bits of s2 and t0 only if they show in its trial signature, which they do
                 // not always. The `fips` build relies on RustCrypto here.
-                let shows = at < 128 + SHORT_VECTOR[set as usize];
+                let shows = at < 128 + S1_LENGTHS[set as usize];
                 if shows || !cfg!(feature = "fips") {
                     assert_eq!(aws_lc::ml_dsa::PrivateKey::from_expanded(set, &wrong).err(), refused);
                 }
@@ -145,14 +145,14 @@ fn ml_dsa_agrees() {
             }
         }
         for length in [0, 31, 33] {
-            assert!(aws_lc::ml_dsa::PrivateKey::from_seed(set, &bytes(length)).is_err());
-            assert!(portable::ml_dsa::PrivateKey::from_seed(set, &bytes(length)).is_err());
+            assert!(aws_lc::ml_dsa::PrivateKey::from_seed(set, &random_bytes(length)).is_err());
+            assert!(portable::ml_dsa::PrivateKey::from_seed(set, &random_bytes(length)).is_err());
         }
     }
 }
 
 /// Length of s1 in an expanded ML-DSA key.
-const SHORT_VECTOR: [usize; 3] = [4 * 96, 5 * 128, 7 * 96];
+const S1_LENGTHS: [usize; 3] = [4 * 96, 5 * 128, 7 * 96];
 
 /// Random keys of each ML-KEM set.
 const ML_KEM_KEYS: usize = 100;
@@ -161,7 +161,7 @@ const ML_KEM_KEYS: usize = 100;
 fn ml_kem_agrees() {
     for set in ml_kem::Set::ALL {
         for number in 0..ML_KEM_KEYS {
-            let seed = bytes(ml_kem::SEED);
+            let seed = random_bytes(ml_kem::SEED);
             let ours = aws_lc::ml_kem::PrivateKey::from_seed(set, &seed).unwrap();
             let theirs = portable::ml_kem::PrivateKey::from_seed(set, &seed).unwrap();
             let public = theirs.public().unwrap();
@@ -182,12 +182,12 @@ fn ml_kem_agrees() {
             let (mut wrong, mut wrong_public) = (ours.expanded().unwrap(), public);
             let length = wrong.len();
             wrong[number * 977 % length] ^= 1 << (number % 8);
-            let taken = aws_lc::ml_kem::PrivateKey::from_expanded(set, &wrong).is_ok();
-            assert_eq!(portable::ml_kem::PrivateKey::from_expanded(set, &wrong).is_ok(), taken);
+            let accepted = aws_lc::ml_kem::PrivateKey::from_expanded(set, &wrong).is_ok();
+            assert_eq!(portable::ml_kem::PrivateKey::from_expanded(set, &wrong).is_ok(), accepted);
             let length = wrong_public.len();
             wrong_public[number * 577 % length] ^= 1 << (number % 8);
-            let taken = aws_lc::ml_kem::PublicKey::new(set, &wrong_public).is_ok();
-            assert_eq!(portable::ml_kem::PublicKey::new(set, &wrong_public).is_ok(), taken);
+            let accepted = aws_lc::ml_kem::PublicKey::new(set, &wrong_public).is_ok();
+            assert_eq!(portable::ml_kem::PublicKey::new(set, &wrong_public).is_ok(), accepted);
         }
     }
 }
@@ -206,7 +206,7 @@ fn rsa_agrees() {
         let our_public = aws_lc::rsa::PublicKey::new(&parts.public).unwrap();
         let their_public = portable::rsa::PublicKey::new(&parts.public).unwrap();
         let (mut first, mut second) = (vec![0; bits / 8], vec![0; bits / 8]);
-        let data = bytes(51);
+        let data = random_bytes(51);
         ours.sign_pkcs1(&data, &mut first).unwrap();
         theirs.sign_pkcs1(&data, &mut second).unwrap();
         assert_eq!(first, second);
@@ -214,8 +214,8 @@ fn rsa_agrees() {
         assert_eq!(their_public.verify_pkcs1(&data, &first), Ok(()));
         assert_eq!(our_public.recover_pkcs1(&first), Ok(data.clone()));
         assert_eq!(their_public.recover_pkcs1(&first), Ok(data));
-        assert_eq!(ours.sign_pkcs1(&bytes(bits / 8 - 10), &mut first), Err(Error::DataLenRange));
-        let digest = bytes(32);
+        assert_eq!(ours.sign_pkcs1(&random_bytes(bits / 8 - 10), &mut first), Err(Error::DataLenRange));
+        let digest = random_bytes(32);
         ours.sign_pss(Hash::Sha256, Hash::Sha1, 20, &digest, &mut first).unwrap();
         theirs.sign_pss(Hash::Sha256, Hash::Sha1, 20, &digest, &mut second).unwrap();
         assert_eq!(our_public.verify_pss(Hash::Sha256, Hash::Sha1, 20, &digest, &second), Ok(()));
@@ -242,8 +242,8 @@ fn rsa_agrees() {
 #[test]
 fn aes_xts_agrees() {
     for round in 0..1_000 {
-        let (key, unit) = (bytes(64), bytes(16).try_into().unwrap());
-        let data = bytes(16 + round * 7 % 200);
+        let (key, unit) = (random_bytes(64), random_bytes(16).try_into().unwrap());
+        let data = random_bytes(16 + round * 7 % 200);
         for direction in [Direction::Encrypt, Direction::Decrypt] {
             let (mut first, mut second) = (vec![0; data.len()], vec![0; data.len()]);
             aws_lc::aes::xts::run_unit(direction, &key, &unit, &data, &mut first).unwrap();
@@ -256,7 +256,7 @@ fn aes_xts_agrees() {
 #[test]
 fn aes_modes_agree() {
     for key_length in [16, 24, 32] {
-        let (key, iv, data) = (bytes(key_length), bytes(16), bytes(16 * 21));
+        let (key, iv, data) = (random_bytes(key_length), random_bytes(16), random_bytes(16 * 21));
         let counter = Mode::Ctr { counter_bits: 128 };
         for mode in [Mode::Ecb, Mode::Cbc, counter, Mode::Cfb128, Mode::Cfb8, Mode::Cfb1, Mode::Ofb] {
             for direction in [Direction::Encrypt, Direction::Decrypt] {
@@ -274,7 +274,7 @@ fn aes_modes_agree() {
             }
         }
         for (padded, size) in [(false, 16), (false, 40), (true, 1), (true, 16), (true, 33)] {
-            let plain = bytes(size);
+            let plain = random_bytes(size);
             let wrapped = aws_lc::aes::key_wrap::wrap(&key, padded, &plain).unwrap();
             assert_eq!(wrapped, portable::aes::key_wrap::wrap(&key, padded, &plain).unwrap());
             assert_eq!(portable::aes::key_wrap::unwrap(&key, padded, &wrapped).unwrap()[..], plain);
@@ -305,7 +305,7 @@ fn aes_modes_agree() {
 #[test]
 fn ccm_agrees() {
     for key_length in [16, 24, 32] {
-        let key = bytes(key_length);
+        let key = random_bytes(key_length);
         for (nonce, aad, size, tag) in [
             (7, 0, 0, 4),
             (13, 5, 17, 16),
@@ -314,7 +314,7 @@ fn ccm_agrees() {
             (13, 33, 65535, 16),
             (8, 1, 0, 6),
         ] {
-            let (nonce, aad, plain) = (bytes(nonce), bytes(aad), bytes(size));
+            let (nonce, aad, plain) = (random_bytes(nonce), random_bytes(aad), random_bytes(size));
             let (mut first, mut second) = (vec![0; size + tag], vec![0; size + tag]);
             aws_lc::aes::ccm::seal(&key, &nonce, &aad, tag, &plain, &mut first).unwrap();
             portable::aes::ccm::seal(&key, &nonce, &aad, tag, &plain, &mut second).unwrap();
@@ -322,9 +322,9 @@ fn ccm_agrees() {
             assert_eq!(aws_lc::aes::ccm::open(&key, &nonce, &aad, tag, &first).unwrap()[..], plain);
             assert_eq!(portable::aes::ccm::open(&key, &nonce, &aad, tag, &first).unwrap()[..], plain);
             let refused = Some(Error::EncryptedDataInvalid);
-            for place in [0, size, size + tag - 1] {
+            for position in [0, size, size + tag - 1] {
                 let mut wrong = first.clone();
-                wrong[place] ^= 1;
+                wrong[position] ^= 1;
                 assert_eq!(aws_lc::aes::ccm::open(&key, &nonce, &aad, tag, &wrong).err(), refused);
                 assert_eq!(portable::aes::ccm::open(&key, &nonce, &aad, tag, &wrong).err(), refused);
             }
@@ -336,7 +336,7 @@ fn ccm_agrees() {
             (12, 2, 1, Error::MechanismParamInvalid),
             (13, 16, 65536, Error::DataLenRange),
         ] {
-            let (nonce, plain, mut out) = (bytes(nonce), bytes(size), vec![0; size + tag]);
+            let (nonce, plain, mut out) = (random_bytes(nonce), random_bytes(size), vec![0; size + tag]);
             assert_eq!(aws_lc::aes::ccm::seal(&key, &nonce, &[], tag, &plain, &mut out), Err(error));
             assert_eq!(portable::aes::ccm::seal(&key, &nonce, &[], tag, &plain, &mut out), Err(error));
         }
@@ -346,8 +346,9 @@ fn ccm_agrees() {
 #[test]
 fn chacha20_poly1305_agrees() {
     for size in [0, 1, 63, 64, 65, 1000, 100_000] {
-        let (key, nonce) = (bytes(32)[..].try_into().unwrap(), bytes(12)[..].try_into().unwrap());
-        let (aad, plain) = (bytes(size % 100), bytes(size));
+        let (key, nonce) =
+            (random_bytes(32)[..].try_into().unwrap(), random_bytes(12)[..].try_into().unwrap());
+        let (aad, plain) = (random_bytes(size % 100), random_bytes(size));
         let (mut first, mut second, mut back) = (vec![0; size + 16], vec![0; size + 16], vec![0; size]);
         aws_lc::chacha20_poly1305::seal(&key, &nonce, &aad, &plain, &mut first).unwrap();
         portable::chacha20_poly1305::seal(&key, &nonce, &aad, &plain, &mut second).unwrap();
@@ -384,13 +385,13 @@ fn counters_do_not_wrap() {
 #[test]
 fn gcm_agrees() {
     for key_length in [16, 24, 32] {
-        let key = bytes(key_length);
+        let key = random_bytes(key_length);
         let ours = aws_lc::aes::GcmKey::new(&key).unwrap();
         let theirs = portable::aes::GcmKey::new(&key).unwrap();
         for (iv, aad, size, tag) in
             [(12, 0, 0, 16), (12, 5, 17, 16), (1, 0, 100, 12), (16, 33, 1000, 4), (60, 16, 31, 15)]
         {
-            let (iv, aad, plain) = (bytes(iv), bytes(aad), bytes(size));
+            let (iv, aad, plain) = (random_bytes(iv), random_bytes(aad), random_bytes(size));
             let (mut first, mut second, mut back) = (vec![0; size + tag], vec![0; size + tag], vec![0; size]);
             ours.seal(&iv, &aad, tag, &plain, &mut first).unwrap();
             theirs.seal(&iv, &aad, tag, &plain, &mut second).unwrap();

@@ -88,12 +88,12 @@ impl Curve {
 
     /// From CKA_EC_PARAMS: the DER OID, or a PrintableString of its name (`secp256r1`, `prime256v1`).
     pub fn from_params(der: &[u8]) -> Option<Curve> {
-        Curve::ALL.into_iter().find(|curve| says(der, curve.oid_der(), curve.names()))
+        Curve::ALL.into_iter().find(|curve| params_match_curve(der, curve.oid_der(), curve.names()))
     }
 }
 
 /// Whether a CKA_EC_PARAMS is this OID or, as a PrintableString, one of these names.
-pub(super) fn says(params: &[u8], oid: &[u8], names: &[&[u8]]) -> bool {
+pub(super) fn params_match_curve(params: &[u8], oid: &[u8], names: &[&[u8]]) -> bool {
     let named = |name: &&[u8]| {
         params.len() == name.len() + 2
             && params.starts_with(&[0x13, name.len() as u8])

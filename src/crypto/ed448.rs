@@ -9,21 +9,21 @@ use ed448_goldilocks::{PreHasherXof, Signature, SigningKey, VerifyingKey};
 use strongroom_base::error::{Error, Result};
 
 /// Bytes of a seed and of a public key.
-pub const LENGTH: usize = 57;
-pub const SIGNATURE: usize = 114;
+pub const KEY_LENGTH: usize = 57;
+pub const SIGNATURE_LENGTH: usize = 114;
 
 pub struct PrivateKey(SigningKey);
 pub struct PublicKey(VerifyingKey);
 
-fn hashed(message: &[u8]) -> PreHasherXof<Shake256> {
+fn prehash(message: &[u8]) -> PreHasherXof<Shake256> {
     Shake256::default().chain(message).into()
 }
 
 /// Whether a point is encoded as RFC 8032 §5.2.3 demands: unused bits are zero, and y is below p. The crate accepts
 /// others, too.
-fn is_canonical(point: &[u8; LENGTH]) -> bool {
+fn is_canonical(point: &[u8; KEY_LENGTH]) -> bool {
     // 2^448 - 2^224 - 1, little-endian.
-    let prime: [u8; LENGTH - 1] = std::array::from_fn(|place| if place == 28 { 0xfe } else { 0xff });
+    let prime: [u8; KEY_LENGTH - 1] = std::array::from_fn(|index| if index == 28 { 0xfe } else { 0xff });
     let [y @ .., last] = point;
     last & 0x7f == 0 && y.iter().rev().lt(prime.iter().rev())
 }
@@ -34,16 +34,21 @@ impl PrivateKey {
         SigningKey::try_from(seed).map(Self).map_err(|_| Error::AttributeValueInvalid)
     }
 
-    pub fn public(&self) -> [u8; LENGTH] {
+    pub fn public(&self) -> [u8; KEY_LENGTH] {
         self.0.verifying_key().to_bytes()
     }
 
     /// A context of more than 255 bytes is `MechanismParamInvalid`.
-    pub fn sign_as(&self, scheme: &EdScheme, message: &[u8], signature: &mut [u8; SIGNATURE]) -> Result<()> {
+    pub fn sign_as(
+        &self,
+        scheme: &EdScheme,
+        message: &[u8],
+        signature: &mut [u8; SIGNATURE_LENGTH],
+    ) -> Result<()> {
         let made = match scheme {
             EdScheme::Pure => Ok(self.0.sign_raw(message)),
             EdScheme::Context(context) => self.0.sign_ctx(context, message),
-            EdScheme::Prehash(context) => self.0.sign_prehashed(Some(context), hashed(message)),
+            EdScheme::Prehash(context) => self.0.sign_prehashed(Some(context), prehash(message)),
         };
         *signature = made.map_err(|_| Error::MechanismParamInvalid)?.to_bytes();
         Ok(())
@@ -54,7 +59,7 @@ impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` if it is not a point on the curve, or has small order,
     /// which would let anyone forge signatures.
     pub fn new(public: &[u8]) -> Result<Self> {
-        let public: &[u8; LENGTH] = public.try_into().map_err(|_| Error::AttributeValueInvalid)?;
+        let public: &[u8; KEY_LENGTH] = public.try_into().map_err(|_| Error::AttributeValueInvalid)?;
         if !is_canonical(public) {
             return Err(Error::AttributeValueInvalid);
         }
@@ -65,7 +70,8 @@ impl PublicKey {
 
     /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
     pub fn verify_as(&self, scheme: &EdScheme, message: &[u8], signature: &[u8]) -> Result<()> {
-        let signature: &[u8; SIGNATURE] = signature.try_into().map_err(|_| Error::SignatureLenRange)?;
+        let signature: &[u8; SIGNATURE_LENGTH] =
+            signature.try_into().map_err(|_| Error::SignatureLenRange)?;
         if !signature.first_chunk().is_some_and(is_canonical) {
             return Err(Error::SignatureInvalid);
         }
@@ -77,7 +83,9 @@ impl PublicKey {
                 return Err(Error::MechanismParamInvalid);
             }
             EdScheme::Context(context) => self.0.verify_ctx(&signature, context, message),
-            EdScheme::Prehash(context) => self.0.verify_prehashed(&signature, Some(context), hashed(message)),
+            EdScheme::Prehash(context) => {
+                self.0.verify_prehashed(&signature, Some(context), prehash(message))
+            }
         }
         .map_err(|_| Error::SignatureInvalid)
     }

@@ -1,6 +1,6 @@
 //! EdDSA keys (RFC 8032): common types for Ed25519, whose backend the build selects, and Ed448.
 
-use super::ec::says;
+use super::ec::params_match_curve;
 use super::{EdScheme, Secret, ed448, ed25519};
 use strongroom_base::error::{Error, Result};
 
@@ -25,7 +25,7 @@ impl Edwards {
     pub const fn length(self) -> usize {
         match self {
             Edwards::Ed25519 => 32,
-            Edwards::Ed448 => ed448::LENGTH,
+            Edwards::Ed448 => ed448::KEY_LENGTH,
         }
     }
 
@@ -46,7 +46,9 @@ impl Edwards {
     pub fn from_params(params: &[u8]) -> Option<Edwards> {
         let names: [&[&[u8]]; 2] = [&[b"edwards25519", b"Ed25519"], &[b"edwards448", b"Ed448"]];
         let mut curves = Edwards::ALL.into_iter().zip(names);
-        curves.find(|(curve, names)| says(params, curve.oid_der(), names)).map(|(curve, _)| curve)
+        curves
+            .find(|(curve, names)| params_match_curve(params, curve.oid_der(), names))
+            .map(|(curve, _)| curve)
     }
 }
 

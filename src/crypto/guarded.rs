@@ -17,10 +17,10 @@ use std::sync::{Mutex, MutexGuard};
 use strongroom_base::lock::locked;
 use zeroize::Zeroize;
 
-const SMALLEST: usize = 32;
-const LARGEST: usize = 4096;
-const CLASSES: usize = 8;
-const CHUNK: usize = 64 << 10;
+const MIN_BLOCK_SIZE: usize = 32;
+const MAX_POOLED_SIZE: usize = 4096;
+const SIZE_CLASSES: usize = 8;
+const CHUNK_SIZE: usize = 64 << 10;
 
 /// Where a block came from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ unsafe impl Sync for Block {}
 
 pub struct Arena {
     /// Free blocks of each class, as addresses.
-    free: [Vec<usize>; CLASSES],
+    free: [Vec<usize>; SIZE_CLASSES],
     /// The start and length of each mapping, sorted by address. Not a map, whose nodes would be scattered among blocks
     /// that are freed later, and would pin their pages.
     mapped: Vec<(usize, usize)>,
@@ -55,19 +55,20 @@ pub struct Arena {
 impl Arena {
     fn add(&mut self, start: NonNull<u8>, length: usize) {
         let start = start.as_ptr() as usize;
-        let place = self.mapped.partition_point(|(other, _)| *other < start);
-        self.mapped.insert(place, (start, length));
+        let index = self.mapped.partition_point(|(other, _)| *other < start);
+        self.mapped.insert(index, (start, length));
     }
 
     fn remove(&mut self, start: NonNull<u8>) {
         let start = start.as_ptr() as usize;
-        if let Ok(place) = self.mapped.binary_search_by_key(&start, |(other, _)| *other) {
-            self.mapped.remove(place);
+        if let Ok(index) = self.mapped.binary_search_by_key(&start, |(other, _)| *other) {
+            self.mapped.remove(index);
         }
     }
 }
 
-static ARENA: Mutex<Arena> = Mutex::new(Arena { free: [const { Vec::new() }; CLASSES], mapped: Vec::new() });
+static ARENA: Mutex<Arena> =
+    Mutex::new(Arena { free: [const { Vec::new() }; SIZE_CLASSES], mapped: Vec::new() });
 
 /// Locks all guarded memory and the heap over a fork, so that the child does not inherit them in the middle of a change
 /// by another thread. Until it is dropped, this thread must not allocate.
@@ -84,7 +85,7 @@ pub fn fork_guard() -> ForkGuard {
 }
 
 /// Calls mlock again in a forked child, which does not inherit its parent's memory locks (mlock(2)).
-pub fn lock_again() {
+pub fn relock_after_fork() {
     for (start, length) in &locked(&ARENA).mapped {
         // SAFETY: a mapping of ours, which stays as it is.
         unsafe { libc::mlock(std::ptr::without_provenance(*start), *length) };
@@ -92,8 +93,8 @@ pub fn lock_again() {
 }
 
 fn class(size: usize) -> (usize, usize) {
-    let capacity = size.next_power_of_two().max(SMALLEST);
-    (capacity.trailing_zeros() as usize - SMALLEST.trailing_zeros() as usize, capacity)
+    let capacity = size.next_power_of_two().max(MIN_BLOCK_SIZE);
+    (capacity.trailing_zeros() as usize - MIN_BLOCK_SIZE.trailing_zeros() as usize, capacity)
 }
 
 /// Maps new pages, locked and excluded from core dumps if the kernel allows.
@@ -117,8 +118,8 @@ impl Block {
         if size == 0 {
             return Block { start: NonNull::dangling(), capacity: 0, origin: Origin::Nothing };
         }
-        if size > LARGEST {
-            let capacity = size.next_multiple_of(LARGEST);
+        if size > MAX_POOLED_SIZE {
+            let capacity = size.next_multiple_of(MAX_POOLED_SIZE);
             let Some(start) = map(capacity) else { return Block::on_heap(size) };
             locked(&ARENA).add(start, capacity);
             return Block { start, capacity, origin: Origin::Mapping };
@@ -126,10 +127,10 @@ impl Block {
         let (class, capacity) = class(size);
         let mut arena = locked(&ARENA);
         if arena.free[class].is_empty() {
-            let Some(chunk) = map(CHUNK) else { return Block::on_heap(size) };
-            arena.add(chunk, CHUNK);
+            let Some(chunk) = map(CHUNK_SIZE) else { return Block::on_heap(size) };
+            arena.add(chunk, CHUNK_SIZE);
             arena.free[class]
-                .extend((0..CHUNK).step_by(capacity).map(|offset| chunk.as_ptr() as usize + offset));
+                .extend((0..CHUNK_SIZE).step_by(capacity).map(|offset| chunk.as_ptr() as usize + offset));
         }
         match arena.free[class].pop().and_then(|address| NonNull::new(address as *mut u8)) {
             Some(start) => Block { start, capacity, origin: Origin::Chunk },
@@ -217,7 +218,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_child_locks_what_its_parent_had_locked() {
+    fn memory_is_locked_again_after_fork() {
         for size in [1, 100_000] {
             let block = Block::new(size);
             let is_locked = || flags(block.start.as_ptr() as usize).contains(" lo");
@@ -226,7 +227,7 @@ pub(crate) mod tests {
                 // SAFETY: the block's own pages, or a chunk's first.
                 unsafe { libc::munlock(block.start.as_ptr().cast(), size) };
                 assert!(!is_locked());
-                lock_again();
+                relock_after_fork();
                 assert!(is_locked(), "size {size}");
             }
         }

@@ -49,7 +49,7 @@ pub mod heap {
     }
 
     /// Returns `HostMemory` if `length` bytes cannot be allocated.
-    pub fn room_for(length: usize) -> Result<()> {
+    pub fn check_allocation(length: usize) -> Result<()> {
         let layout = Layout::array::<u8>(length.max(1)).map_err(|_| Error::HostMemory)?;
         // SAFETY: the size is not zero. Nothing is written to the block, so it goes back unwiped.
         unsafe {

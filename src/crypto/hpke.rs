@@ -15,17 +15,17 @@ const ENCAPSULATED_LENGTH: usize = 32;
 
 /// A new key pair: (private key, public key of 32 bytes).
 pub fn key_pair() -> Result<(Secret, [u8; 32])> {
-    Ok(key_pair_of(&Secret::random(32)?))
+    Ok(key_pair_from_seed(&Secret::random(32)?))
 }
 
 /// Derives a key pair from a 32-byte seed.
-pub fn key_pair_of(seed: &Secret) -> (Secret, [u8; 32]) {
+pub fn key_pair_from_seed(seed: &Secret) -> (Secret, [u8; 32]) {
     let (private, public) = Scheme::derive_keypair(seed);
     (Secret::from(&private.to_bytes()[..]), public.to_bytes().into())
 }
 
 /// Returns the public key of a private key.
-pub fn public_of(private: &Secret) -> Result<[u8; 32]> {
+pub fn public_key(private: &Secret) -> Result<[u8; 32]> {
     let private = Private::from_bytes(private).map_err(|_| Error::EncryptedDataInvalid)?;
     Ok(Scheme::sk_to_pk(&private).to_bytes().into())
 }
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn opens_for_the_right_key_and_context_only() {
         let (private, public) = key_pair().unwrap();
-        assert_eq!(public_of(&private).unwrap(), public);
+        assert_eq!(public_key(&private).unwrap(), public);
         let sealed = seal(&public, b"info", b"aad", b"secret").unwrap();
         assert_eq!(open(&private, b"info", b"aad", &sealed).unwrap()[..], b"secret"[..]);
         let (other, _) = key_pair().unwrap();

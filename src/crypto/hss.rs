@@ -8,13 +8,13 @@ use signature::Verifier;
 use strongroom_base::error::{Error, Result};
 
 /// Bytes of an LMS public key. An HSS key has the number of levels before it.
-const TREE: usize = 56;
-pub const PUBLIC: usize = 4 + TREE;
+const LMS_PUBLIC_LENGTH: usize = 56;
+pub const PUBLIC_KEY_LENGTH: usize = 4 + LMS_PUBLIC_LENGTH;
 /// RFC 8554 §6.
-const MOST_LEVELS: u32 = 8;
+const MAX_LEVELS: u32 = 8;
 
 /// Verifies an LMS signature, given the tree's public key, the message and the signature.
-type Check = fn(&[u8], &[u8], &[u8]) -> bool;
+type VerifyLms = fn(&[u8], &[u8], &[u8]) -> bool;
 
 fn check<Mode: LmsMode>(public: &[u8], message: &[u8], signature: &[u8]) -> bool {
     let public = VerifyingKey::<Mode>::try_from(public).ok();
@@ -24,7 +24,7 @@ fn check<Mode: LmsMode>(public: &[u8], message: &[u8], signature: &[u8]) -> bool
 }
 
 /// Returns the verifier and the signature length in bytes for an LMS and LM-OTS type.
-fn tree(lms_type: u32, lmots_type: u32) -> Option<(Check, usize)> {
+fn tree(lms_type: u32, lmots_type: u32) -> Option<(VerifyLms, usize)> {
     macro_rules! with {
         ($mode:ident) => {
             match lmots_type {
@@ -37,7 +37,7 @@ fn tree(lms_type: u32, lmots_type: u32) -> Option<(Check, usize)> {
     }
     // Hashes in a one-time signature (§4.1), without the random value before them.
     let chains = [265, 133, 67, 34][(lmots_type as usize).checked_sub(1).filter(|place| *place < 4)?];
-    let (check, height): (Check, _) = match lms_type {
+    let (check, height): (VerifyLms, _) = match lms_type {
         5 => (with!(LmsSha256M32H5), 5),
         6 => (with!(LmsSha256M32H10), 10),
         _ => return None,
@@ -45,7 +45,7 @@ fn tree(lms_type: u32, lmots_type: u32) -> Option<(Check, usize)> {
     Some((check, 12 + 32 * (1 + chains + height)))
 }
 
-fn number(bytes: &[u8]) -> Option<u32> {
+fn read_u32(bytes: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*bytes.first_chunk()?))
 }
 
@@ -55,51 +55,56 @@ pub struct PublicKey {
     pub levels: u32,
     pub lms_type: u32,
     pub lmots_type: u32,
-    tree: [u8; TREE],
+    tree: [u8; LMS_PUBLIC_LENGTH],
 }
 
 impl PublicKey {
     /// `AttributeValueInvalid` for another length, and for types of trees that are not here.
     pub fn new(bytes: &[u8]) -> Result<Self> {
         let parse = || {
-            let (levels, public): (_, [u8; TREE]) = (number(bytes)?, bytes.get(4..)?.try_into().ok()?);
-            let (lms_type, lmots_type) = (number(&public)?, number(&public[4..])?);
+            let (levels, public): (_, [u8; LMS_PUBLIC_LENGTH]) =
+                (read_u32(bytes)?, bytes.get(4..)?.try_into().ok()?);
+            let (lms_type, lmots_type) = (read_u32(&public)?, read_u32(&public[4..])?);
             tree(lms_type, lmots_type)?;
-            (1..=MOST_LEVELS).contains(&levels).then_some(Self { levels, lms_type, lmots_type, tree: public })
+            (1..=MAX_LEVELS).contains(&levels).then_some(Self { levels, lms_type, lmots_type, tree: public })
         };
         parse().ok_or(Error::AttributeValueInvalid)
     }
 
     /// `SignatureInvalid`, or `SignatureLenRange` for one whose length does not fit the types of its trees.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<()> {
-        let below = number(signature).ok_or(Error::SignatureLenRange)?;
+        let below = read_u32(signature).ok_or(Error::SignatureLenRange)?;
         if below != self.levels - 1 {
             return Err(Error::SignatureInvalid);
         }
         let (mut tree, mut rest) = (&self.tree[..], &signature[4..]);
         for _ in 0..below {
-            let (signed, next) = cut(tree, rest)?;
-            let (public, next) = next.split_at_checked(TREE).ok_or(Error::SignatureLenRange)?;
+            let (signed, next) = split_signature(tree, rest)?;
+            let (public, next) = next.split_at_checked(LMS_PUBLIC_LENGTH).ok_or(Error::SignatureLenRange)?;
             verify(tree, public, signed)?;
             (tree, rest) = (public, next);
         }
-        match cut(tree, rest)? {
+        match split_signature(tree, rest)? {
             (signed, []) => verify(tree, message, signed),
             _ => Err(Error::SignatureLenRange),
         }
     }
 }
 
-fn of(public: &[u8]) -> Result<(Check, usize)> {
-    let types = number(public).zip(public.get(4..).and_then(number));
+fn verifier_for_key(public: &[u8]) -> Result<(VerifyLms, usize)> {
+    let types = read_u32(public).zip(public.get(4..).and_then(read_u32));
     types.and_then(|(lms, lmots)| tree(lms, lmots)).ok_or(Error::SignatureInvalid)
 }
 
 /// Splits off the leading LMS signature for this public key, and returns it with the remaining bytes.
-fn cut<'a>(public: &[u8], signature: &'a [u8]) -> Result<(&'a [u8], &'a [u8])> {
-    signature.split_at_checked(of(public)?.1).ok_or(Error::SignatureLenRange)
+fn split_signature<'a>(public: &[u8], signature: &'a [u8]) -> Result<(&'a [u8], &'a [u8])> {
+    signature.split_at_checked(verifier_for_key(public)?.1).ok_or(Error::SignatureLenRange)
 }
 
 fn verify(public: &[u8], message: &[u8], signature: &[u8]) -> Result<()> {
-    if of(public)?.0(public, message, signature) { Ok(()) } else { Err(Error::SignatureInvalid) }
+    if verifier_for_key(public)?.0(public, message, signature) {
+        Ok(())
+    } else {
+        Err(Error::SignatureInvalid)
+    }
 }

@@ -15,8 +15,8 @@ extern crate aws_lc_fips_sys as aws_lc_sys;
 
 #[cfg(unix)]
 pub mod argon2id;
+pub mod cancellation;
 pub mod chacha20;
-pub mod client;
 pub mod der;
 pub mod derive;
 pub mod dh;
@@ -35,7 +35,6 @@ pub mod memory_limit;
 pub mod ml_dsa;
 pub mod ml_kem;
 pub mod montgomery;
-pub mod parts;
 pub mod pkcs1;
 pub mod pkcs8;
 pub mod portable;
@@ -50,6 +49,7 @@ pub mod sp800_108;
 mod stack;
 pub mod tls12;
 pub mod triple_des;
+pub mod types;
 mod wire;
 pub mod xcbc;
 
@@ -68,8 +68,8 @@ pub use edwards::Edwards;
 pub use guarded_windows as guarded;
 pub use hash::Hash;
 pub use montgomery::Montgomery;
-pub use parts::{Direction, EdScheme, Mode, RsaParts, RsaPublic};
 pub use secret::Secret;
+pub use types::{Direction, EdScheme, Mode, RsaParts, RsaPublic};
 
 #[cfg(feature = "aws-lc")]
 pub use aws_lc::{aes, chacha20_poly1305, ed25519, power, random, rsa, x25519};

@@ -6,46 +6,46 @@
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-const ALL: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Returns this process's cgroup and its ancestors. In a container, the topmost visible one has the limit.
 fn groups() -> Vec<PathBuf> {
     let own = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    let own = Path::new(ALL).join(own);
-    own.ancestors().take_while(|group| group.starts_with(ALL)).map(Path::to_owned).collect()
+    let own = Path::new(CGROUP_ROOT).join(own);
+    own.ancestors().take_while(|group| group.starts_with(CGROUP_ROOT)).map(Path::to_owned).collect()
 }
 
-fn number(group: &Path, file: &str) -> Option<u64> {
+fn read_number(group: &Path, file: &str) -> Option<u64> {
     read_to_string(group.join(file)).ok()?.trim().parse().ok()
 }
 
 /// The lowest limit, in bytes. `None`: there is none.
-pub fn most() -> Option<u64> {
-    let older = number(&Path::new(ALL).join("memory"), "memory.limit_in_bytes");
-    groups().iter().filter_map(|group| number(group, "memory.max")).chain(older).min()
+pub fn limit() -> Option<u64> {
+    let older = read_number(&Path::new(CGROUP_ROOT).join("memory"), "memory.limit_in_bytes");
+    groups().iter().filter_map(|group| read_number(group, "memory.max")).chain(older).min()
 }
 
 /// Returns an upper bound on the bytes that can still be used, or `None` if there is no limit.
-pub fn left() -> Option<u64> {
+pub fn available() -> Option<u64> {
     let host = rustix::system::sysinfo();
     let swap = host.freeswap as u64 * u64::from(host.mem_unit);
-    groups().iter().filter_map(|group| left_in(group, swap)).min()
+    groups().iter().filter_map(|group| available_in(group, swap)).min()
 }
 
 /// Returns the memory available to a cgroup: its limit minus its usage, not counting reclaimable caches, plus its share
 /// of free swap.
-fn left_in(group: &Path, swap: u64) -> Option<u64> {
-    let (most, used) = (number(group, "memory.max")?, number(group, "memory.current")?);
+fn available_in(group: &Path, swap: u64) -> Option<u64> {
+    let (limit, used) = (read_number(group, "memory.max")?, read_number(group, "memory.current")?);
     let all = read_to_string(group.join("memory.stat")).ok()?;
-    let droppable = ["active_file ", "inactive_file ", "slab_reclaimable "];
-    let droppable = all
+    let reclaimable = ["active_file ", "inactive_file ", "slab_reclaimable "];
+    let reclaimable = all
         .lines()
-        .filter_map(|line| droppable.iter().find_map(|name| line.strip_prefix(name)?.parse::<u64>().ok()));
-    let swappable = number(group, "memory.swap.max").map_or(swap, |most| {
-        most.saturating_sub(number(group, "memory.swap.current").unwrap_or_default()).min(swap)
+        .filter_map(|line| reclaimable.iter().find_map(|name| line.strip_prefix(name)?.parse::<u64>().ok()));
+    let swappable = read_number(group, "memory.swap.max").map_or(swap, |limit| {
+        limit.saturating_sub(read_number(group, "memory.swap.current").unwrap_or_default()).min(swap)
     });
-    Some((most + swappable).saturating_sub(used.saturating_sub(droppable.sum())))
+    Some((limit + swappable).saturating_sub(used.saturating_sub(reclaimable.sum())))
 }
 
 #[cfg(test)]
@@ -53,17 +53,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_and_swap_space_make_room() {
+    fn page_cache_and_swap_count_as_available() {
         let group = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(group.path().join(name), text).unwrap();
         write("memory.max", "max\n");
         write("memory.current", "90\n");
         write("memory.stat", "anon 60\nfile 30\ninactive_file 20\nactive_file 10\nslab_reclaimable 5\n");
-        assert_eq!(left_in(group.path(), 0), None);
+        assert_eq!(available_in(group.path(), 0), None);
         write("memory.max", "100\n");
-        assert_eq!((left_in(group.path(), 0), left_in(group.path(), 7)), (Some(45), Some(52)));
+        assert_eq!((available_in(group.path(), 0), available_in(group.path(), 7)), (Some(45), Some(52)));
         write("memory.swap.max", "5\n");
         write("memory.swap.current", "2\n");
-        assert_eq!(left_in(group.path(), 7), Some(48));
+        assert_eq!(available_in(group.path(), 7), Some(48));
     }
 }

@@ -57,7 +57,7 @@ impl Set {
 pub const SEED: usize = 32;
 
 /// The longest context in bytes.
-pub const LONGEST_CONTEXT: usize = 255;
+pub const MAX_CONTEXT_LENGTH: usize = 255;
 
 /// The message representative μ, which is what a key signs.
 pub type Representative = [u8; 64];
@@ -66,14 +66,14 @@ pub type Representative = [u8; 64];
 pub(super) fn key_hash(public: &[u8]) -> [u8; 64] {
     let mut state = Shake256::default();
     state.update(public);
-    Message(state).finish()
+    MuHasher(state).finish()
 }
 
 /// The incremental computation of a message representative (Algorithm 7, step 6).
 #[derive(Clone)]
-pub struct Message(Shake256);
+pub struct MuHasher(Shake256);
 
-impl Message {
+impl MuHasher {
     /// `MechanismParamInvalid` for a context that is too long.
     fn begin(key_hash: &[u8; 64], domain: u8, context: &[u8]) -> Result<Self> {
         let length = u8::try_from(context.len()).map_err(|_| Error::MechanismParamInvalid)?;
@@ -96,22 +96,22 @@ impl Message {
 }
 
 /// The parameter set and the hash of the public key, from which message representatives are computed.
-struct Facts {
+struct KeyContext {
     set: Set,
     key_hash: [u8; 64],
 }
 
-impl Facts {
+impl KeyContext {
     fn new(set: Set, public: &[u8]) -> Self {
         Self { set, key_hash: key_hash(public) }
     }
 
-    fn message(&self, context: &[u8]) -> Result<Message> {
-        Message::begin(&self.key_hash, 0, context)
+    fn message(&self, context: &[u8]) -> Result<MuHasher> {
+        MuHasher::begin(&self.key_hash, 0, context)
     }
 
     fn of_digest(&self, context: &[u8], hash: PreHash, digest: &[u8]) -> Result<Representative> {
-        let mut message = Message::begin(&self.key_hash, 1, context)?;
+        let mut message = MuHasher::begin(&self.key_hash, 1, context)?;
         message.update(&hash.oid_der());
         message.update(digest);
         Ok(message.finish())
@@ -127,7 +127,7 @@ macro_rules! messages {
 
         /// Starts a pure (not pre-hashed) message. Returns `MechanismParamInvalid` for a context over
         /// [`MAX_CONTEXT_LENGTH`].
-        pub fn message(&self, context: &[u8]) -> Result<Message> {
+        pub fn message(&self, context: &[u8]) -> Result<MuHasher> {
             self.facts.message(context)
         }
 
@@ -140,7 +140,7 @@ macro_rules! messages {
 
 /// A parsed private key, ready to use.
 pub struct PrivateKey {
-    facts: Facts,
+    facts: KeyContext,
     key: lattice::PrivateKey,
 }
 
@@ -158,7 +158,7 @@ impl PrivateKey {
     }
 
     fn new(set: Set, key: lattice::PrivateKey) -> Result<Self> {
-        Ok(Self { facts: Facts::new(set, &key.public()?), key })
+        Ok(Self { facts: KeyContext::new(set, &key.public()?), key })
     }
 
     /// The expanded key, [`Set::private_length`] bytes.
@@ -171,14 +171,14 @@ impl PrivateKey {
     }
 
     /// `signature` has [`Set::signature_length`] bytes. Hedged unless `deterministic`.
-    pub fn sign(&self, what: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
-        self.key.sign(what, deterministic, signature)
+    pub fn sign(&self, mu: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
+        self.key.sign(mu, deterministic, signature)
     }
 }
 
 /// A parsed public key, ready to use.
 pub struct PublicKey {
-    facts: Facts,
+    facts: KeyContext,
     key: lattice::PublicKey,
 }
 
@@ -188,14 +188,14 @@ impl PublicKey {
     /// Parses a public key. Any string of [`Set::public_length`] bytes is valid; another length is
     /// `AttributeValueInvalid`.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
-        Ok(Self { facts: Facts::new(set, public), key: lattice::PublicKey::new(set, public)? })
+        Ok(Self { facts: KeyContext::new(set, public), key: lattice::PublicKey::new(set, public)? })
     }
 
     /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
-    pub fn verify(&self, what: &Representative, signature: &[u8]) -> Result<()> {
+    pub fn verify(&self, mu: &Representative, signature: &[u8]) -> Result<()> {
         if signature.len() != self.set().signature_length() {
             return Err(Error::SignatureLenRange);
         }
-        self.key.verify(what, signature)
+        self.key.verify(mu, signature)
     }
 }

@@ -45,7 +45,7 @@ impl Set {
     }
 
     /// Returns the encapsulation key embedded in a decapsulation key, which must have the right length.
-    pub fn public_of(self, expanded: &[u8]) -> &[u8] {
+    pub fn embedded_public_key(self, expanded: &[u8]) -> &[u8] {
         &expanded[384 * self.rank()..][..self.public_length()]
     }
 
@@ -63,4 +63,4 @@ impl Set {
 pub const SEED: usize = 64;
 
 /// Length of a shared secret in bytes.
-pub const SECRET: usize = 32;
+pub const SHARED_SECRET_LENGTH: usize = 32;

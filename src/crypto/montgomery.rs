@@ -1,7 +1,7 @@
 //! X25519, whose implementation the build chooses, and X448, which is always RustCrypto's because AWS-LC has none (RFC
 //! 7748).
 
-use super::ec::says;
+use super::ec::params_match_curve;
 use super::{Secret, x25519};
 use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;
@@ -40,20 +40,24 @@ impl Montgomery {
     /// From CKA_EC_PARAMS: the OID, or the curve's name as a PrintableString.
     pub fn from_params(params: &[u8]) -> Option<Montgomery> {
         /// That name as OpenSC's pkcs11-tool 0.23 writes it: with a length that is one too great.
-        const TOO_LONG: &[u8] = b"\x13\x0bcurve25519";
-        if params == TOO_LONG {
+        const OPENSC_CURVE25519: &[u8] = b"\x13\x0bcurve25519";
+        if params == OPENSC_CURVE25519 {
             return Some(Montgomery::X25519);
         }
         let names: [&[&[u8]]; 2] = [&[b"curve25519", b"X25519"], &[b"curve448", b"X448"]];
         let mut curves = Montgomery::ALL.into_iter().zip(names);
-        curves.find(|(curve, names)| says(params, curve.oid_der(), names)).map(|(curve, _)| curve)
+        curves
+            .find(|(curve, names)| params_match_curve(params, curve.oid_der(), names))
+            .map(|(curve, _)| curve)
     }
 
     /// The public key of any private one; another length is `AttributeValueInvalid`.
     pub fn public(self, private: &[u8]) -> Result<Vec<u8>> {
         Ok(match self {
-            Montgomery::X25519 => x25519::public(fixed(private)?).to_vec(),
-            Montgomery::X448 => x448::x448_unchecked(*fixed(private)?, x448::X448_BASEPOINT_BYTES).to_vec(),
+            Montgomery::X25519 => x25519::public(as_array(private)?).to_vec(),
+            Montgomery::X448 => {
+                x448::x448_unchecked(*as_array(private)?, x448::X448_BASEPOINT_BYTES).to_vec()
+            }
         })
     }
 
@@ -62,10 +66,10 @@ impl Montgomery {
     pub fn agree(self, private: &[u8], peer: &[u8]) -> Result<Secret> {
         let peer_of_curve = |_| Error::PublicKeyInvalid;
         match self {
-            Montgomery::X25519 => x25519::agree(fixed(private)?, fixed(peer).map_err(peer_of_curve)?),
+            Montgomery::X25519 => x25519::agree(as_array(private)?, as_array(peer).map_err(peer_of_curve)?),
             Montgomery::X448 => {
-                let peer = fixed(peer).map_err(peer_of_curve)?;
-                let shared = Zeroizing::new(x448::x448_unchecked(*fixed(private)?, *peer));
+                let peer = as_array(peer).map_err(peer_of_curve)?;
+                let shared = Zeroizing::new(x448::x448_unchecked(*as_array(private)?, *peer));
                 let zeros = bool::from(shared.ct_eq(&[0; 56]));
                 if zeros { Err(Error::PublicKeyInvalid) } else { Ok(Secret::from(&shared[..])) }
             }
@@ -73,6 +77,6 @@ impl Montgomery {
     }
 }
 
-fn fixed<const LENGTH: usize>(bytes: &[u8]) -> Result<&[u8; LENGTH]> {
+fn as_array<const LENGTH: usize>(bytes: &[u8]) -> Result<&[u8; LENGTH]> {
     bytes.try_into().map_err(|_| Error::AttributeValueInvalid)
 }

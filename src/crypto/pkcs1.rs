@@ -17,7 +17,7 @@ pub fn unpad_implicit(
     lengths: &[usize],
 ) -> Secret {
     let length = block.len();
-    let (fake, any_length) = rejection(rejection_key, ciphertext, length);
+    let (fake, any_length) = synthetic_message(rejection_key, ciphertext, length);
     let possible = lengths.iter().filter(|wanted| **wanted + 11 <= length);
     let lengths: Vec<u32> = possible.map(|wanted| *wanted as u32).collect();
     let fake_length =
@@ -46,19 +46,19 @@ pub fn unpad_implicit(
 
 /// Returns the synthetic block and message length for a rejected ciphertext. Both depend only on the key and the
 /// ciphertext.
-fn rejection(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secret, u32) {
+fn synthetic_message(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secret, u32) {
     let seed = Hmac::sha256(key, &[ciphertext]);
     let mut block = Secret::zeroed(length);
     for (counter, part) in (0u32..).zip(block.chunks_mut(32)) {
         part.copy_from_slice(&Hmac::sha256(&seed, &[b"message", &counter.to_be_bytes()])[..part.len()]);
     }
     let candidates = Hmac::sha256(&seed, &[b"length"]);
-    let most = length as u32 - 11;
-    let mask = (most.next_power_of_two() - 1) | most;
+    let max_length = length as u32 - 11;
+    let mask = (max_length.next_power_of_two() - 1) | max_length;
     let mut chosen = 0u32;
     for pair in candidates.chunks_exact(2) {
         let candidate = u32::from(u16::from_be_bytes([pair[0], pair[1]])) & mask;
-        chosen = u32::conditional_select(&candidate, &chosen, candidate.ct_gt(&most));
+        chosen = u32::conditional_select(&candidate, &chosen, candidate.ct_gt(&max_length));
     }
     (block, chosen)
 }
@@ -167,7 +167,7 @@ pub fn pad_pss(
     let (masked, tail) = encoded.split_at_mut(split);
     masked[split - salt_length - 1] = 1;
     super::random::fill(&mut masked[split - salt_length..])?;
-    tail[..size].copy_from_slice(&salted(hash, digest, &masked[split - salt_length..]));
+    tail[..size].copy_from_slice(&pss_hash(hash, digest, &masked[split - salt_length..]));
     tail[size] = 0xbc;
     mgf1_xor(mgf, &tail[..size], masked);
     masked[0] &= top_mask(bits);
@@ -204,7 +204,7 @@ pub fn verify_pss(
     masked[0] &= top_mask(bits);
     let (padding, salt) = masked.split_at(split - salt_length);
     let padded = padding.split_last().is_some_and(|(one, zeros)| *one == 1 && zeros.iter().all(|b| *b == 0));
-    if padded && salted(hash, digest, salt) == tail[..size] { Ok(()) } else { Err(Error::SignatureInvalid) }
+    if padded && pss_hash(hash, digest, salt) == tail[..size] { Ok(()) } else { Err(Error::SignatureInvalid) }
 }
 
 /// The last emLen = ceil((bits - 1) / 8) bytes; one less than the block when bits = 1 mod 8.
@@ -221,7 +221,7 @@ fn top_mask(bits: usize) -> u8 {
 }
 
 /// Hash of M' = eight zeros || digest || salt.
-fn salted(hash: Hash, digest: &[u8], salt: &[u8]) -> Vec<u8> {
+fn pss_hash(hash: Hash, digest: &[u8], salt: &[u8]) -> Vec<u8> {
     hash.digest(&[&[0; 8], digest, salt].concat())
 }
 
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_padding_gives_the_same_noise_each_time() {
+    fn bad_padding_yields_deterministic_synthetic_message() {
         let mut bad = block(b"message", 256);
         bad[1] = 1;
         let first = unpad_implicit(&bad, &[1; 32], b"c", &[]);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_has_one_of_the_lengths_that_a_message_may_have() {
+    fn synthetic_message_has_an_allowed_length() {
         let (good, mut bad) = (block(&[7; 24], 256), block(&[7; 24], 256));
         bad[1] = 1;
         assert_eq!(unpad_implicit(&good, &[1; 32], b"c", &[16, 24, 32])[..], [7; 24]);
@@ -276,18 +276,18 @@ mod tests {
     }
 
     #[test]
-    fn type_1_padding_is_taken_to_the_letter() {
+    fn type_1_padding_is_parsed_strictly() {
         for size in [0, 1, 100, 245] {
             let message = vec![0xff; size];
             assert_eq!(unpad_type_1(&pad_type_1(&message, 256).unwrap()), Some(&message[..]));
         }
         let good = pad_type_1(&[7; 245], 256).unwrap();
-        for (place, byte) in
+        for (index, byte) in
             [(0, 1), (1, 2), (1, 0), (2, 0), (2, 0xfe), (9, 0), (9, 0xfe), (10, 0xff), (10, 1)]
         {
             let mut bad = good.clone();
-            bad[place] = byte;
-            assert_eq!(unpad_type_1(&bad), None, "{byte:#x} at {place}");
+            bad[index] = byte;
+            assert_eq!(unpad_type_1(&bad), None, "{byte:#x} at {index}");
         }
         assert_eq!(unpad_type_1(&good[..10]), None, "no end");
         assert_eq!(unpad_type_1(&[0, 1]), None);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn oaep_and_pss_come_back() {
+    fn oaep_and_pss_round_trip() {
         for (hash, mgf) in
             [(Hash::Sha256, Hash::Sha1), (Hash::Sha1, Hash::Sha512), (Hash::Sha3_256, Hash::Sha3_256)]
         {

@@ -69,46 +69,49 @@ fn algorithm<'a>(parts: &[&'a [u8]]) -> ::der::Result<AlgorithmIdentifierRef<'a>
 
 /// PrivateKeyInfo, DER.
 pub fn encode(key: &PrivateKey) -> Result<Secret> {
-    written(key).map_err(|_| Error::GeneralError)
+    encode_der(key).map_err(|_| Error::GeneralError)
 }
 
-fn written(key: &PrivateKey) -> ::der::Result<Secret> {
-    let octets = |bytes| der::secret(&AnyRef::new(Tag::OctetString, bytes)?);
+fn encode_der(key: &PrivateKey) -> ::der::Result<Secret> {
+    let octets = |bytes| der::encode_secret(&AnyRef::new(Tag::OctetString, bytes)?);
     match key {
-        PrivateKey::Rsa(parts) => info(&[RSA_OID, NULL], &rsa_private(parts)?),
+        PrivateKey::Rsa(parts) => encode_private_key_info(&[RSA_OID, NULL], &rsa_private(parts)?),
         PrivateKey::Ec(curve, scalar, point) => {
             let key = EcPrivateKey { private_key: scalar, parameters: None, public_key: point.as_deref() };
-            info(&[EC_OID, curve.oid_der()], &der::secret(&key)?)
+            encode_private_key_info(&[EC_OID, curve.oid_der()], &der::encode_secret(&key)?)
         }
-        PrivateKey::Edwards(curve, seed) => info(&[curve.oid_der()], &octets(seed)?),
-        PrivateKey::Montgomery(curve, scalar) => info(&[curve.oid_der()], &octets(scalar)?),
-        PrivateKey::Dh(group, private) => {
-            info(&[DH_OID, &dh_parameters(group)?], &der::secret(&der::number(private)?)?)
+        PrivateKey::Edwards(curve, seed) => encode_private_key_info(&[curve.oid_der()], &octets(seed)?),
+        PrivateKey::Montgomery(curve, scalar) => {
+            encode_private_key_info(&[curve.oid_der()], &octets(scalar)?)
         }
-        PrivateKey::MlDsa(set, parts) => info(&[set.oid_der()], &seed_and_value(parts)?),
-        PrivateKey::SlhDsa(set, bytes) => info(&[&set.oid_der()], bytes),
-        PrivateKey::MlKem(set, parts) => info(&[set.oid_der()], &seed_and_value(parts)?),
+        PrivateKey::Dh(group, private) => encode_private_key_info(
+            &[DH_OID, &dh_parameters(group)?],
+            &der::encode_secret(&der::number(private)?)?,
+        ),
+        PrivateKey::MlDsa(set, parts) => encode_private_key_info(&[set.oid_der()], &seed_and_value(parts)?),
+        PrivateKey::SlhDsa(set, bytes) => encode_private_key_info(&[&set.oid_der()], bytes),
+        PrivateKey::MlKem(set, parts) => encode_private_key_info(&[set.oid_der()], &seed_and_value(parts)?),
     }
 }
 
-fn info(algorithm_parts: &[&[u8]], key: &[u8]) -> ::der::Result<Secret> {
-    der::secret(&PrivateKeyInfoRef::new(algorithm(algorithm_parts)?, OctetStringRef::new(key)?))
+fn encode_private_key_info(algorithm_parts: &[&[u8]], key: &[u8]) -> ::der::Result<Secret> {
+    der::encode_secret(&PrivateKeyInfoRef::new(algorithm(algorithm_parts)?, OctetStringRef::new(key)?))
 }
 
 /// Encodes both the seed and the expanded key if present, because other tokens may require either.
 fn seed_and_value(parts: &SeedAndValue) -> ::der::Result<Secret> {
     match (&parts.seed, &parts.value) {
         (Some(seed), Some(value)) => {
-            der::secret(&[AnyRef::new(Tag::OctetString, seed)?, AnyRef::new(Tag::OctetString, value)?])
+            der::encode_secret(&[AnyRef::new(Tag::OctetString, seed)?, AnyRef::new(Tag::OctetString, value)?])
         }
-        (Some(seed), None) => der::secret(&AnyRef::new(SEED, seed)?),
-        (None, Some(value)) => der::secret(&AnyRef::new(Tag::OctetString, value)?),
+        (Some(seed), None) => der::encode_secret(&AnyRef::new(SEED, seed)?),
+        (None, Some(value)) => der::encode_secret(&AnyRef::new(Tag::OctetString, value)?),
         (None, None) => Ok(Secret::default()),
     }
 }
 
 fn rsa_private(parts: &RsaParts) -> ::der::Result<Secret> {
-    der::secret(&RsaPrivateKeyRef {
+    der::encode_secret(&RsaPrivateKeyRef {
         modulus: der::number(&parts.public.modulus)?,
         public_exponent: der::number(&parts.public.public_exponent)?,
         private_exponent: der::number(&parts.private_exponent)?,
@@ -129,13 +132,13 @@ pub fn decode(der: &[u8]) -> Result<PrivateKey> {
 /// Reads a private key that was unwrapped. Zeros may follow it: SoftHSM2 fills the last block with them.
 pub fn decode_wrapped(bytes: &[u8]) -> Result<PrivateKey> {
     let mut reader = der::Reader::new(bytes);
-    let key = reader.take_whole(der::SEQUENCE).ok_or(Error::WrappedKeyInvalid)?;
+    let key = reader.take_tlv(der::SEQUENCE).ok_or(Error::WrappedKeyInvalid)?;
     let is_filled = reader.rest().len() < 8 && reader.rest().iter().all(|byte| *byte == 0);
     if is_filled { decode(key) } else { Err(Error::WrappedKeyInvalid) }
 }
 
 /// The parts of a PrivateKeyInfo that matter here.
-struct Parts<'a> {
+struct PrivateKeyInfoFields<'a> {
     algorithm: AlgorithmIdentifierRef<'a>,
     key: &'a [u8],
     public: Option<&'a [u8]>,
@@ -143,9 +146,9 @@ struct Parts<'a> {
 
 /// Parses the DER directly, because the crate `pkcs8` rejects version 1 with a public key and version 2 without one.
 /// Both occur in real files, and some have the public key in an explicitly tagged element, which is skipped.
-fn parts(der: &[u8]) -> ::der::Result<Parts<'_>> {
+fn parse_private_key_info(der: &[u8]) -> ::der::Result<PrivateKeyInfoFields<'_>> {
     let mut outer = SliceReader::new(der)?;
-    let parts = outer.sequence(|info| -> ::der::Result<_> {
+    let parse_private_key_info = outer.sequence(|info| -> ::der::Result<_> {
         if u8::decode(info)? > 1 {
             return Err(Tag::Integer.value_error().into());
         }
@@ -159,14 +162,14 @@ fn parts(der: &[u8]) -> ::der::Result<Parts<'_>> {
                 other => return Err(other.unexpected_error(None).into()),
             }
         }
-        Ok(Parts { algorithm, key, public })
+        Ok(PrivateKeyInfoFields { algorithm, key, public })
     })?;
     outer.finish()?;
-    Ok(parts)
+    Ok(parse_private_key_info)
 }
 
 fn parse(der: &[u8]) -> Option<PrivateKey> {
-    let Parts { algorithm, key: inner, public } = parts(der).ok()?;
+    let PrivateKeyInfoFields { algorithm, key: inner, public } = parse_private_key_info(der).ok()?;
     let kind = algorithm.oid.to_der().ok()?;
     match &kind[..] {
         RSA_OID => parse_rsa(inner).map(PrivateKey::Rsa),
@@ -281,7 +284,7 @@ pub fn decode_public(der: &[u8]) -> Option<PublicKey> {
 /// Returns the subjectPublicKey bytes of any SubjectPublicKeyInfo, ignoring trailing data. Key identifiers are computed
 /// from them (RFC 5280 §4.2.1.2).
 pub fn public_bits(der: &[u8]) -> Option<&[u8]> {
-    let info = der::Reader::new(der).take_whole(der::SEQUENCE)?;
+    let info = der::Reader::new(der).take_tlv(der::SEQUENCE)?;
     SubjectPublicKeyInfoRef::from_der(info).ok()?.subject_public_key.as_bytes()
 }
 
@@ -311,11 +314,12 @@ fn parse_rsa(der: &[u8]) -> Option<RsaParts> {
 /// `curve`: the curve, if the surrounding structure names one.
 fn parse_ec(curve: Option<Curve>, der: &[u8]) -> Option<PrivateKey> {
     let key = EcPrivateKey::from_der(der).ok()?;
-    let said = match key.parameters.and_then(|parameters| parameters.named_curve()) {
+    let named_curve = match key.parameters.and_then(|parameters| parameters.named_curve()) {
         Some(oid) => Some(Curve::from_params(&oid.to_der().ok()?)?),
         None => None,
     };
-    let curve = curve.or(said).filter(|curve| said.is_none_or(|said| said == *curve))?;
+    let curve =
+        curve.or(named_curve).filter(|curve| named_curve.is_none_or(|named_curve| named_curve == *curve))?;
     Some(PrivateKey::Ec(curve, Secret::from(key.private_key), key.public_key.map(<[u8]>::to_vec)))
 }
 
@@ -414,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_back_and_damage_does_not() {
+    fn keys_round_trip_and_truncation_is_rejected() {
         let scalar = crate::ec::PrivateKey::generate(Curve::P384).unwrap();
         let point = crate::ec::PrivateKey::new(Curve::P384, &scalar).unwrap().public_point().unwrap();
         let encoded = encode(&PrivateKey::Ec(Curve::P384, scalar.clone(), Some(point.clone()))).unwrap();
@@ -439,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_taken_as_files_have_them() {
+    fn both_versions_are_accepted_with_or_without_public_key() {
         let seed = [7; 32];
         let public = crate::ed25519::PrivateKey::new(&seed).unwrap().public();
         let (bits, attributes) = ([&[0], &public[..]].concat(), der::element(0xa0, &[&[0x30, 0]]));
@@ -455,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_beside_a_private_one_must_be_its_own() {
+    fn embedded_public_key_must_match() {
         // As in RFC 8410 §10.3: first with the matching public key, then with a different one.
         let seed = [7; 32];
         let public = crate::ed25519::PrivateKey::new(&seed).unwrap().public();
@@ -467,14 +471,14 @@ mod tests {
     }
 
     #[test]
-    fn older_forms_are_the_same_keys() {
+    fn sec1_and_spki_encodings_decode() {
         let curve = Curve::Secp256k1;
         let scalar = crate::ec::PrivateKey::generate(curve).unwrap();
         let number = der::element(OCTET_STRING, &[&scalar]);
         let named = der::element(0xa0, &[curve.oid_der()]);
         let sec1 = der::element(SEQUENCE, &[&der::integer(&[1]), &number, &named]);
-        let PrivateKey::Ec(said, back, None) = decode_sec1(&sec1).unwrap() else { panic!() };
-        assert_eq!((said, back), (curve, scalar.clone()));
+        let PrivateKey::Ec(named_curve, back, None) = decode_sec1(&sec1).unwrap() else { panic!() };
+        assert_eq!((named_curve, back), (curve, scalar.clone()));
         assert!(decode_sec1(&der::element(SEQUENCE, &[&der::integer(&[1]), &number])).is_err(), "no curve");
         let point = crate::ec::PrivateKey::new(curve, &scalar).unwrap().public_point().unwrap();
         let info = ec_public_info(curve, &point);

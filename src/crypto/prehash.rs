@@ -76,13 +76,13 @@ impl PreHasher {
                 context.finish(&mut digest);
                 digest
             }
-            PreHasher::Shake128(state) => squeezed(state, PreHash::Shake128.length()),
-            PreHasher::Shake256(state) => squeezed(state, PreHash::Shake256.length()),
+            PreHasher::Shake128(state) => squeeze(state, PreHash::Shake128.length()),
+            PreHasher::Shake256(state) => squeeze(state, PreHash::Shake256.length()),
         }
     }
 }
 
-fn squeezed(state: impl ExtendableOutput, length: usize) -> Vec<u8> {
+fn squeeze(state: impl ExtendableOutput, length: usize) -> Vec<u8> {
     let mut digest = vec![0; length];
     state.finalize_xof_into(&mut digest);
     digest
@@ -94,7 +94,7 @@ mod tests {
     use base16ct::lower::encode_string as hex;
 
     #[test]
-    fn shake_of_nothing() {
+    fn shake_matches_empty_message_vectors() {
         // FIPS 202 examples.
         let digest = |hash: PreHash| hex(&hash.start().finish());
         assert!(digest(PreHash::Shake128).starts_with("7f9c2ba4e88f827d616045507605853e"));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn oids_are_those_of_the_hashes() {
+    fn oids_match_the_hash_functions() {
         // 2.16.840.1.101.3.4.2.1 is SHA-256, .12 SHAKE256.
         assert_eq!(hex(&PreHash::Plain(Hash::Sha256).oid_der()), "0609608648016503040201");
         assert_eq!(hex(&PreHash::Shake256.oid_der()), "060960864801650304020c");

@@ -44,7 +44,7 @@ mod tests {
     }
 
     /// HMAC by its definition. The keys in the test are shorter than a block, as long, or longer.
-    fn by_definition(hash: Hash, block: usize, key: &[u8], data: &[u8]) -> Vec<u8> {
+    fn reference_hmac(hash: Hash, block: usize, key: &[u8], data: &[u8]) -> Vec<u8> {
         let key = if key.len() > block { hash.digest(key) } else { key.to_vec() };
         let padded = |mask: u8| (0..block).map(|at| key.get(at).unwrap_or(&0) ^ mask).collect::<Vec<u8>>();
         let inner = hash.digest(&[&padded(0x36), data].concat());
@@ -52,13 +52,13 @@ mod tests {
     }
 
     #[test]
-    fn an_hmac_goes_on_where_it_was_saved_under_its_key_alone() {
+    fn saved_hmac_resumes_only_with_the_same_key() {
         let data: Vec<u8> = (0..300u16).map(|n| n as u8).collect();
         let blocks = [64, 64, 64, 128, 128, 128, 128, 144, 136, 104, 72, 128, 128, 128, 128];
         for ((number, hash), block) in Hash::ALL.into_iter().enumerate().zip(blocks) {
             for length in [0, 3, 64, 65, 72, 73, 104, 105, 128, 129, 136, 137, 144, 145, 200] {
                 let key = vec![7; length];
-                let expected = by_definition(hash, block, &key, &data);
+                let expected = reference_hmac(hash, block, &key, &data);
                 assert_eq!(finished(Hmac::new(hash, &key), &data), expected, "{hash:?}, key of {length}");
                 // BLAKE2b states cannot be saved, nor can any state of the FIPS module.
                 if number > 10 || cfg!(feature = "fips") {

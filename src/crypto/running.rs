@@ -118,14 +118,14 @@ impl Context {
 }
 
 /// What HMAC needs of a running digest.
-pub trait Running: Clone {
+pub trait IncrementalHash: Clone {
     fn length(&self) -> usize;
     fn update(&mut self, data: &[u8]);
     /// Writes the digest, exactly `length` bytes. The state is not used afterwards, unless this resets it.
     fn finish(&mut self, out: &mut [u8]);
 }
 
-impl Running for Context {
+impl IncrementalHash for Context {
     fn length(&self) -> usize {
         self.length()
     }
@@ -154,9 +154,9 @@ const fn block_length(hash: Hash) -> usize {
     }
 }
 
-impl<C: Running> Hmac<C> {
+impl<C: IncrementalHash> Hmac<C> {
     /// Creates an HMAC from a fresh digest `start`, whose block size `block` is at most 144 bytes.
-    pub fn over(start: &C, block: usize, key: &[u8]) -> Self {
+    pub fn with_digest(start: &C, block: usize, key: &[u8]) -> Self {
         let mut short = Zeroizing::new(Vec::new());
         if key.len() > block {
             let mut digest = start.clone();
@@ -194,7 +194,7 @@ impl<C: Running> Hmac<C> {
 
 impl Hmac {
     pub fn new(hash: Hash, key: &[u8]) -> Self {
-        Hmac::over(&Context::new(hash), block_length(hash), key)
+        Hmac::with_digest(&Context::new(hash), block_length(hash), key)
     }
 
     /// One call for short inputs: HMAC-SHA-256 over the concatenation of `parts`.

@@ -6,7 +6,7 @@ use sha2::block_api::compress512;
 use strongroom_base::error::{Error, Result};
 use zeroize::Zeroize;
 
-pub use super::running::Running;
+pub use super::running::IncrementalHash;
 
 const BLOCK: usize = 128;
 
@@ -26,8 +26,8 @@ const INITIAL: [u64; 8] = [
 #[derive(Clone)]
 pub struct Context {
     state: [u64; 8],
-    waiting: [u8; BLOCK],
-    held: usize,
+    buffer: [u8; BLOCK],
+    buffered: usize,
     /// Bytes so far.
     length: u128,
     bits: usize,
@@ -47,25 +47,25 @@ impl Context {
     }
 
     fn start(state: [u64; 8], bits: usize) -> Context {
-        Context { state, waiting: [0; BLOCK], held: 0, length: 0, bits }
+        Context { state, buffer: [0; BLOCK], buffered: 0, length: 0, bits }
     }
 
-    fn wait(&mut self, bytes: &[u8]) {
-        self.waiting[self.held..self.held + bytes.len()].copy_from_slice(bytes);
-        self.held += bytes.len();
+    fn append_to_buffer(&mut self, bytes: &[u8]) {
+        self.buffer[self.buffered..self.buffered + bytes.len()].copy_from_slice(bytes);
+        self.buffered += bytes.len();
     }
 
     /// The end of the message (§5.1.2): a bit, zeros, and its length.
     fn pad(&mut self) {
         let bits = 8 * self.length;
         self.update(&[0x80]);
-        let zeros = (2 * BLOCK - 16 - self.held) % BLOCK;
+        let zeros = (2 * BLOCK - 16 - self.buffered) % BLOCK;
         self.update(&[0; BLOCK][..zeros]);
         self.update(&bits.to_be_bytes());
     }
 }
 
-impl Running for Context {
+impl IncrementalHash for Context {
     fn length(&self) -> usize {
         self.bits.div_ceil(8)
     }
@@ -73,19 +73,19 @@ impl Running for Context {
     fn update(&mut self, data: &[u8]) {
         self.length += data.len() as u128;
         let mut rest = data;
-        if self.held > 0 {
-            let (first, after) = rest.split_at(rest.len().min(BLOCK - self.held));
-            self.wait(first);
+        if self.buffered > 0 {
+            let (first, after) = rest.split_at(rest.len().min(BLOCK - self.buffered));
+            self.append_to_buffer(first);
             rest = after;
-            if self.held < BLOCK {
+            if self.buffered < BLOCK {
                 return;
             }
-            compress512(&mut self.state, &[self.waiting]);
-            self.held = 0;
+            compress512(&mut self.state, &[self.buffer]);
+            self.buffered = 0;
         }
         let (blocks, rest) = rest.as_chunks::<BLOCK>();
         compress512(&mut self.state, blocks);
-        self.wait(rest);
+        self.append_to_buffer(rest);
     }
 
     fn finish(&mut self, out: &mut [u8]) {
@@ -101,7 +101,7 @@ impl Running for Context {
 /// Wipes the state, because the buffer may hold part of a key.
 impl Drop for Context {
     fn drop(&mut self) {
-        self.waiting.zeroize();
+        self.buffer.zeroize();
         self.state.zeroize();
     }
 }
@@ -111,7 +111,7 @@ pub type Hmac = running::Hmac<Context>;
 
 /// `bits` as for [`Context::new`].
 pub fn hmac(bits: usize, key: &[u8]) -> Result<Hmac> {
-    Ok(Hmac::over(&Context::new(bits)?, BLOCK, key))
+    Ok(Hmac::with_digest(&Context::new(bits)?, BLOCK, key))
 }
 
 #[cfg(test)]
@@ -129,7 +129,7 @@ mod tests {
 
     /// RustCrypto's own types give the same for the lengths with names.
     #[test]
-    fn the_named_lengths() {
+    fn matches_sha512_224_and_sha512_256() {
         let data: Vec<u8> = (0..700u32).map(|n| (n * 7) as u8).collect();
         for (bits, named) in [(224, Hash::Sha512_224), (256, Hash::Sha512_256)] {
             for length in (0..300).chain([500, 700]) {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn any_length_and_no_other() {
+    fn accepts_only_valid_output_lengths() {
         let whole = digest(511, b"abc");
         assert_eq!((whole.len(), whole[63] & 1), (64, 0));
         assert_eq!((digest(1, b"abc").len(), digest(1, b"abc")[0] & 0x7f), (1, 0));

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_as_are_needed() {
+    fn threshold_shares_recover_the_secret() {
         let secret = Secret::random(32).unwrap();
         let shares = split(&secret, 3, 5).unwrap();
         assert_eq!(shares.len(), 5);
@@ -52,7 +52,7 @@ mod tests {
     /// Two fixed shares of the secret 0x05, in the field of x^8 + x^4 + x^3 + x + 1. The line through 0x05 with the
     /// slope 0x02 is 0x07 at 1, and 0x01 at 2.
     #[test]
-    fn a_known_line() {
+    fn combine_matches_known_answer() {
         let shares = [Secret::from(&[1, 7][..]), Secret::from(&[2, 1][..])];
         assert_eq!(combine(&shares).unwrap()[..], [5]);
     }

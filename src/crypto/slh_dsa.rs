@@ -2,7 +2,7 @@
 //! have all of it.
 
 use super::prehash::PreHash;
-use super::stack::with_room;
+use super::stack::with_enough_stack;
 use super::{Secret, random};
 use slh_dsa::{ParameterSet, Signature, SigningKey, VerifyingKey};
 use strongroom_base::error::{Error, Result};
@@ -89,24 +89,24 @@ macro_rules! with_set {
 }
 
 /// A private key of any set.
-trait Signs: Send + Sync {
+trait DynSigningKey: Send + Sync {
     fn sign(&self, message: &[&[u8]], random: Option<&[u8]>) -> Vec<u8>;
 }
 
-impl<P: ParameterSet + Send + Sync> Signs for SigningKey<P> {
+impl<P: ParameterSet + Send + Sync> DynSigningKey for SigningKey<P> {
     fn sign(&self, message: &[&[u8]], random: Option<&[u8]>) -> Vec<u8> {
-        with_room(|| self.slh_sign_internal(message, random).to_vec())
+        with_enough_stack(|| self.slh_sign_internal(message, random).to_vec())
     }
 }
 
 /// A public key of any set.
-trait Verifies: Send + Sync {
+trait DynVerifyingKey: Send + Sync {
     fn verify(&self, message: &[&[u8]], signature: &[u8]) -> bool;
 }
 
-impl<P: ParameterSet + Send + Sync> Verifies for VerifyingKey<P> {
+impl<P: ParameterSet + Send + Sync> DynVerifyingKey for VerifyingKey<P> {
     fn verify(&self, message: &[&[u8]], signature: &[u8]) -> bool {
-        with_room(|| {
+        with_enough_stack(|| {
             Signature::<P>::try_from(signature)
                 .is_ok_and(|signature| self.slh_verify_internal(message, &signature).is_ok())
         })
@@ -115,16 +115,16 @@ impl<P: ParameterSet + Send + Sync> Verifies for VerifyingKey<P> {
 
 /// Returns the domain separation prefix for a pure signature. Returns `MechanismParamInvalid` for a context over 255
 /// bytes.
-pub fn pure(context: &[u8]) -> Result<Vec<u8>> {
-    before(0, context, &[])
+pub fn pure_prefix(context: &[u8]) -> Result<Vec<u8>> {
+    prefix(0, context, &[])
 }
 
 /// Returns the domain separation prefix for a pre-hashed message.
-pub fn hashed(context: &[u8], hash: PreHash) -> Result<Vec<u8>> {
-    before(1, context, &hash.oid_der())
+pub fn prehash_prefix(context: &[u8], hash: PreHash) -> Result<Vec<u8>> {
+    prefix(1, context, &hash.oid_der())
 }
 
-fn before(domain: u8, context: &[u8], oid: &[u8]) -> Result<Vec<u8>> {
+fn prefix(domain: u8, context: &[u8], oid: &[u8]) -> Result<Vec<u8>> {
     let length = u8::try_from(context.len()).map_err(|_| Error::MechanismParamInvalid)?;
     Ok([&[domain, length], context, oid].concat())
 }
@@ -133,7 +133,7 @@ fn before(domain: u8, context: &[u8], oid: &[u8]) -> Result<Vec<u8>> {
 pub struct PrivateKey {
     set: Set,
     bytes: Secret,
-    key: Box<dyn Signs>,
+    key: Box<dyn DynSigningKey>,
 }
 
 impl PrivateKey {
@@ -148,7 +148,7 @@ impl PrivateKey {
         let parts: Vec<&[u8]> = seeds.chunks(set.lengths().0).collect();
         let [seed, prf, public] = parts[..] else { return Err(Error::GeneralError) };
         let whole = with_set!(set, P => {
-            let key = with_room(|| SigningKey::<P>::slh_keygen_internal(seed, prf, public));
+            let key = with_enough_stack(|| SigningKey::<P>::slh_keygen_internal(seed, prf, public));
             let bytes = Zeroizing::new(key.to_bytes());
             Secret::from(&bytes[..])
         });
@@ -188,7 +188,7 @@ impl PrivateKey {
     /// [`prehash_prefix`]. Hedged unless `deterministic`.
     pub fn sign(
         &self,
-        (before, message): (&[u8], &[u8]),
+        (prefix, message): (&[u8], &[u8]),
         deterministic: bool,
         signature: &mut [u8],
     ) -> Result<()> {
@@ -197,7 +197,7 @@ impl PrivateKey {
         if !deterministic {
             random::fill(fresh)?;
         }
-        let made = self.key.sign(&[before, message], (!deterministic).then_some(&*fresh));
+        let made = self.key.sign(&[prefix, message], (!deterministic).then_some(&*fresh));
         if made.len() != signature.len() {
             return Err(Error::GeneralError);
         }
@@ -206,18 +206,18 @@ impl PrivateKey {
     }
 }
 
-fn boxed_private<P: ParameterSet + Send + Sync + 'static>(key: SigningKey<P>) -> Box<dyn Signs> {
+fn boxed_private<P: ParameterSet + Send + Sync + 'static>(key: SigningKey<P>) -> Box<dyn DynSigningKey> {
     Box::new(key)
 }
 
-fn boxed_public<P: ParameterSet + Send + Sync + 'static>(key: VerifyingKey<P>) -> Box<dyn Verifies> {
+fn boxed_public<P: ParameterSet + Send + Sync + 'static>(key: VerifyingKey<P>) -> Box<dyn DynVerifyingKey> {
     Box::new(key)
 }
 
 /// A parsed public key, ready to use.
 pub struct PublicKey {
     set: Set,
-    key: Box<dyn Verifies>,
+    key: Box<dyn DynVerifyingKey>,
 }
 
 impl PublicKey {
@@ -229,11 +229,11 @@ impl PublicKey {
     }
 
     /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
-    pub fn verify(&self, (before, message): (&[u8], &[u8]), signature: &[u8]) -> Result<()> {
+    pub fn verify(&self, (prefix, message): (&[u8], &[u8]), signature: &[u8]) -> Result<()> {
         if signature.len() != self.set.signature_length() {
             return Err(Error::SignatureLenRange);
         }
-        if self.key.verify(&[before, message], signature) { Ok(()) } else { Err(Error::SignatureInvalid) }
+        if self.key.verify(&[prefix, message], signature) { Ok(()) } else { Err(Error::SignatureInvalid) }
     }
 }
 

@@ -50,12 +50,12 @@ impl Prf<'_> {
 
 /// The encoding of an integer field: 1 to 8 bytes, big-endian unless `little_endian`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Number {
-    pub little: bool,
+pub struct IntegerFormat {
+    pub little_endian: bool,
     pub bytes: usize,
 }
 
-impl Number {
+impl IntegerFormat {
     /// Appends the number. `KeySizeRange` if it needs more bytes.
     fn encode(self, number: u64, out: &mut Vec<u8>) -> Result<()> {
         let bytes = number.to_be_bytes();
@@ -63,7 +63,7 @@ impl Number {
         let (_, digits) =
             halves.filter(|(zeros, _)| zeros.iter().all(|byte| *byte == 0)).ok_or(Error::KeySizeRange)?;
         out.extend_from_slice(digits);
-        if self.little {
+        if self.little_endian {
             let start = out.len() - digits.len();
             out[start..].reverse();
         }
@@ -75,12 +75,12 @@ impl Number {
 #[derive(Clone, Copy)]
 pub enum Field<'a> {
     /// The iteration counter, starting at 1.
-    Counter(Number),
+    Counter(IntegerFormat),
     /// The chaining value from the previous iteration. Counter mode has none.
     Chain,
     /// The number of bits that are derived: those of all keys, or of all segments.
     Length {
-        format: Number,
+        format: IntegerFormat,
         segments: bool,
     },
     Data(&'a [u8]),
@@ -94,26 +94,26 @@ pub enum Mode<'a> {
 }
 
 /// The initial capacity of the PRF input buffer, in bytes. Most inputs fit.
-const USUAL: usize = 128;
+const INPUT_CAPACITY: usize = 128;
 
 /// Builds the PRF input for one iteration in `buffer`. Without a `chain`, the fields that vary per iteration are
 /// omitted, which gives the initial value of double-pipeline mode.
-fn input(
-    whole: &mut Vec<u8>,
+fn build_prf_input(
+    buffer: &mut Vec<u8>,
     fields: &[Field],
     counter: u64,
     chain: Option<&[u8]>,
     bits: [u64; 2],
 ) -> Result<()> {
-    whole.clear();
+    buffer.clear();
     for field in fields {
         match (field, chain) {
             (Field::Counter(_) | Field::Chain, None) => {}
             // Fails if there are more calls than the counter can number.
-            (Field::Counter(format), _) => format.encode(counter, whole)?,
-            (Field::Chain, Some(chain)) => whole.extend_from_slice(chain),
-            (Field::Length { format, segments }, _) => format.encode(bits[usize::from(*segments)], whole)?,
-            (Field::Data(data), _) => whole.extend_from_slice(data),
+            (Field::Counter(format), _) => format.encode(counter, buffer)?,
+            (Field::Chain, Some(chain)) => buffer.extend_from_slice(chain),
+            (Field::Length { format, segments }, _) => format.encode(bits[usize::from(*segments)], buffer)?,
+            (Field::Data(data), _) => buffer.extend_from_slice(data),
         }
     }
     Ok(())
@@ -126,13 +126,13 @@ pub fn derive(prf: &Prf, mode: &Mode, fields: &[Field], lengths: &[usize]) -> Re
     let bits = [lengths.iter().sum(), segments * prf.length()].map(|bytes: usize| 8 * bytes as u64);
     let mut out = Secret::zeroed(lengths.iter().sum());
     // The allocator wipes this buffer when it is freed.
-    let mut whole = Vec::with_capacity(USUAL);
+    let mut buffer = Vec::with_capacity(INPUT_CAPACITY);
     let mut chain = match mode {
         Mode::Counter => Secret::default(),
         Mode::Feedback(initial) => Secret::from(*initial),
         Mode::DoublePipeline => {
-            input(&mut whole, fields, 0, None, bits)?;
-            Secret::from(&whole[..])
+            build_prf_input(&mut buffer, fields, 0, None, bits)?;
+            Secret::from(&buffer[..])
         }
     };
     let (mut rest, mut counter) = (&mut out[..], 0);
@@ -143,8 +143,8 @@ pub fn derive(prf: &Prf, mode: &Mode, fields: &[Field], lengths: &[usize]) -> Re
             if matches!(mode, Mode::DoublePipeline) {
                 chain = prf.run(&chain)?;
             }
-            input(&mut whole, fields, counter, Some(&chain), bits)?;
-            let segment = prf.run(&whole)?;
+            build_prf_input(&mut buffer, fields, counter, Some(&chain), bits)?;
+            let segment = prf.run(&buffer)?;
             part.copy_from_slice(&segment[..part.len()]);
             if matches!(mode, Mode::Feedback(_)) {
                 chain = segment;
@@ -160,19 +160,22 @@ mod tests {
     use super::*;
     use crate::Hash;
 
-    const COUNTER: Number = Number { little: false, bytes: 2 };
+    const COUNTER: IntegerFormat = IntegerFormat { little_endian: false, bytes: 2 };
 
     #[test]
-    fn numbers_fit_or_do_not() {
-        let encode = |format: Number, number| {
+    fn integer_encoding_rejects_overflow() {
+        let encode = |format: IntegerFormat, number| {
             let mut out = vec![7];
             format.encode(number, &mut out).map(|()| out)
         };
         assert_eq!(encode(COUNTER, 0x1234), Ok(vec![7, 0x12, 0x34]));
-        assert_eq!(encode(Number { little: true, ..COUNTER }, 0x1234), Ok(vec![7, 0x34, 0x12]));
+        assert_eq!(encode(IntegerFormat { little_endian: true, ..COUNTER }, 0x1234), Ok(vec![7, 0x34, 0x12]));
         assert_eq!(encode(COUNTER, 0x1_0000), Err(Error::KeySizeRange));
-        assert_eq!(encode(Number { bytes: 8, ..COUNTER }, u64::MAX), Ok([&[7][..], &[0xff; 8]].concat()));
-        assert_eq!(encode(Number { bytes: 9, ..COUNTER }, 1), Err(Error::KeySizeRange));
+        assert_eq!(
+            encode(IntegerFormat { bytes: 8, ..COUNTER }, u64::MAX),
+            Ok([&[7][..], &[0xff; 8]].concat())
+        );
+        assert_eq!(encode(IntegerFormat { bytes: 9, ..COUNTER }, 1), Err(Error::KeySizeRange));
     }
 
     /// The standard's example: 48 and 16 bytes by SHA-256 are three segments, 512 or 768 bits.
@@ -189,9 +192,9 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_ends() {
+    fn counter_overflow_is_rejected() {
         let prf = Prf::Cmac(&[1; 16]);
-        let fields = [Field::Counter(Number { little: false, bytes: 1 })];
+        let fields = [Field::Counter(IntegerFormat { little_endian: false, bytes: 1 })];
         assert!(derive(&prf, &Mode::Counter, &fields, &[255 * 16]).is_ok());
         assert_eq!(derive(&prf, &Mode::Counter, &fields, &[255 * 16 + 1]).err(), Some(Error::KeySizeRange));
     }

@@ -5,12 +5,16 @@ use super::guarded::heap;
 
 /// Runs `f` on the current stack if enough of it remains, and otherwise on a newly allocated one. If that cannot be
 /// allocated, uses the current stack, which may just suffice.
-pub fn with_room<T>(work: impl FnOnce() -> T) -> T {
-    const NEEDED: usize = 256 * 1024;
+pub fn with_enough_stack<T>(f: impl FnOnce() -> T) -> T {
+    const MIN_REMAINING: usize = 256 * 1024;
     // Rust's default thread stack size, because unoptimised builds need more stack.
-    const OWN: usize = 2 * 1024 * 1024;
-    let is_short = stacker::remaining_stack().is_some_and(|rest| rest < NEEDED);
-    if is_short && heap::room_for(2 * OWN).is_ok() { stacker::grow(OWN, work) } else { work() }
+    const NEW_STACK_SIZE: usize = 2 * 1024 * 1024;
+    let is_short = stacker::remaining_stack().is_some_and(|rest| rest < MIN_REMAINING);
+    if is_short && heap::check_allocation(2 * NEW_STACK_SIZE).is_ok() {
+        stacker::grow(NEW_STACK_SIZE, f)
+    } else {
+        f()
+    }
 }
 
 #[cfg(test)]
@@ -18,8 +22,8 @@ mod tests {
     use crate::ml_dsa::Set;
     use crate::slh_dsa;
 
-    fn on_little_stack(work: fn()) {
-        std::thread::Builder::new().stack_size(128 * 1024).spawn(work).unwrap().join().unwrap();
+    fn on_small_stack(f: fn()) {
+        std::thread::Builder::new().stack_size(128 * 1024).spawn(f).unwrap().join().unwrap();
     }
 
     macro_rules! signs {
@@ -37,14 +41,14 @@ mod tests {
     }
 
     #[test]
-    fn threads_with_little_stack_sign_by_ml_dsa() {
-        on_little_stack(|| signs!(ml_dsa));
-        on_little_stack(|| signs!(portable::ml_dsa));
+    fn ml_dsa_signs_on_a_small_stack() {
+        on_small_stack(|| signs!(ml_dsa));
+        on_small_stack(|| signs!(portable::ml_dsa));
     }
 
     #[test]
-    fn threads_with_little_stack_sign_by_slh_dsa() {
-        on_little_stack(|| {
+    fn slh_dsa_signs_on_a_small_stack() {
+        on_small_stack(|| {
             let set = slh_dsa::Set::Sha2_256f;
             let key = slh_dsa::PrivateKey::generate(set).unwrap();
             let mut signature = vec![0; set.signature_length()];

@@ -27,7 +27,7 @@ mod tests {
 
     /// The vector that implementers of TLS 1.2 share (mailing list of the working group, 2009).
     #[test]
-    fn sha256_of_the_working_group() {
+    fn prf_matches_working_group_sha256_vector() {
         let bytes = |hex: &str| -> Vec<u8> {
             (0..hex.len() / 2).map(|n| u8::from_str_radix(&hex[2 * n..2 * n + 2], 16).unwrap()).collect()
         };

@@ -9,7 +9,7 @@ use des::cipher::{BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use strongroom_base::error::{Error, Result};
 
 pub const BLOCK: usize = 8;
-pub const KEY: usize = 24;
+pub const KEY_LENGTH: usize = 24;
 
 /// A key ready to use. Making its schedule costs more than encrypting several blocks.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ impl Schedule {
 
 /// Whether the bytes are a valid 24-byte key. If two adjacent subkeys are equal, ignoring parity bits, it degenerates
 /// to single DES and is invalid.
-pub fn is_key(value: &[u8]) -> bool {
+pub fn is_valid_key(value: &[u8]) -> bool {
     let (thirds, rest) = value.as_chunks::<8>();
     let same =
         |one: &[u8; 8], other: &[u8; 8]| one.iter().zip(other).all(|(one, other)| (one ^ other) & 0xfe == 0);
@@ -33,9 +33,9 @@ pub fn is_key(value: &[u8]) -> bool {
 /// A new key, with odd parity.
 pub fn generate() -> Result<Secret> {
     loop {
-        let mut key = Secret::random(KEY)?;
+        let mut key = Secret::random(KEY_LENGTH)?;
         key.iter_mut().for_each(|byte| *byte ^= u8::from((*byte).count_ones().is_multiple_of(2)));
-        if is_key(&key) {
+        if is_valid_key(&key) {
             return Ok(key);
         }
     }
@@ -116,7 +116,7 @@ mod tests {
 
     /// SP 800-67, appendix B.1.
     #[test]
-    fn the_example_of_sp_800_67() {
+    fn matches_sp_800_67_example() {
         let key = bytes("0123456789abcdef23456789abcdef01456789abcdef0123");
         let plain = b"The qufck brown fox jump";
         let sealed = bytes("a826fd8ce53b855fcce21c8112256fe668d5c05dd9b6b900");
@@ -132,13 +132,15 @@ mod tests {
         assert_ne!(chained, sealed);
         assert_eq!(run(Mode::Cbc, Direction::Decrypt, &[3; 8], &chained), plain);
         assert!(
-            is_key(&key) && !is_key(&key[..16]) && !is_key(&[&key[..8], &key[..8], &key[8..16]].concat())
+            is_valid_key(&key)
+                && !is_valid_key(&key[..16])
+                && !is_valid_key(&[&key[..8], &key[..8], &key[8..16]].concat())
         );
     }
 
     /// SP 800-38B, appendix D.4 (examples of three-key TDEA).
     #[test]
-    fn the_examples_of_sp_800_38b() {
+    fn cmac_matches_sp_800_38b_examples() {
         let key = bytes("8aa83bf8cbda10620bc1bf19fbb6cd58bc313d4a371ca8b5");
         let mut mac = Cmac::new(&Schedule::new(&key).unwrap());
         assert_eq!(mac.finish()[..], bytes("b7a688e122ffaf95"));
@@ -149,6 +151,6 @@ mod tests {
     #[test]
     fn keys_have_odd_parity() {
         let key = generate().unwrap();
-        assert!(key.len() == KEY && key.iter().all(|byte| byte.count_ones() % 2 == 1));
+        assert!(key.len() == KEY_LENGTH && key.iter().all(|byte| byte.count_ones() % 2 == 1));
     }
 }

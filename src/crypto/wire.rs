@@ -1,7 +1,7 @@
 //! The encoding of hashes and secrets in the administration protocol.
 
 use crate::{Hash, Secret};
-use strongroom_base::codec::{Fault, Field, Read, Reader, Writer};
+use strongroom_base::codec::{DecodeError, DecodeResult, Field, Reader, Writer};
 
 const fn wire_name(hash: Hash) -> &'static str {
     match hash {
@@ -27,10 +27,10 @@ impl Field for Hash {
     fn write(&self, to: &mut Writer) {
         to.text(wire_name(*self));
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let name = from.text()?;
         let found = Hash::ALL.into_iter().find(|hash| wire_name(*hash) == name);
-        found.ok_or_else(|| Fault::Unknown(name.to_owned()))
+        found.ok_or_else(|| DecodeError::Unknown(name.to_owned()))
     }
 }
 
@@ -38,7 +38,7 @@ impl Field for Secret {
     fn write(&self, to: &mut Writer) {
         to.bytes(self);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         Ok(Secret::from(from.bytes()?))
     }
 }

@@ -8,12 +8,12 @@ use zeroize::Zeroizing;
 
 const CONSTRUCTED: u8 = 0x20;
 /// The tag of a constructed OCTET STRING, whose contents are split into segments.
-const PIECES: u8 = OCTET_STRING | CONSTRUCTED;
+const CONSTRUCTED_OCTET_STRING: u8 = OCTET_STRING | CONSTRUCTED;
 /// The length byte for an indefinite length: the contents run up to an end-of-contents marker.
-const OPEN: u8 = 0x80;
-const END: &[u8] = &[0, 0];
+const INDEFINITE_LENGTH: u8 = 0x80;
+const END_OF_CONTENTS: &[u8] = &[0, 0];
 /// The maximum nesting depth that is parsed. Certificates in PKCS#7 reach about 15.
-const DEPTH: u8 = 40;
+const MAX_DEPTH: u8 = 40;
 
 pub const SET: u8 = 0x31;
 
@@ -30,7 +30,7 @@ pub struct Element<'a> {
 impl<'a> Element<'a> {
     /// Returns the nested elements, or `None` if this element is primitive or its contents are malformed.
     pub fn children(&self) -> Option<Vec<Element<'a>>> {
-        series(self.contents).filter(|_| self.tag & CONSTRUCTED != 0)
+        parse_all(self.contents).filter(|_| self.tag & CONSTRUCTED != 0)
     }
 
     fn is_well_formed(&self, depth: u8) -> bool {
@@ -40,39 +40,39 @@ impl<'a> Element<'a> {
 }
 
 /// The reason why a BER element could not be parsed.
-pub enum Malformed {
+pub enum BerError {
     Truncated,
     Invalid,
 }
 
 /// Parses the first element, and returns it with the remaining bytes.
-pub fn split(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), Malformed> {
-    split_within(bytes, DEPTH)
+pub fn split(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), BerError> {
+    split_with_depth_limit(bytes, MAX_DEPTH)
 }
 
-fn split_within(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), Malformed> {
+fn split_with_depth_limit(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), BerError> {
     const LONG_TAG: u8 = 0x1f;
-    let (&tag, mut after) = bytes.split_first().ok_or(Malformed::Truncated)?;
+    let (&tag, mut after) = bytes.split_first().ok_or(BerError::Truncated)?;
     if tag & LONG_TAG == LONG_TAG {
-        after = &after[after.iter().position(|byte| *byte < 0x80).ok_or(Malformed::Truncated)? + 1..];
+        after = &after[after.iter().position(|byte| *byte < 0x80).ok_or(BerError::Truncated)? + 1..];
     }
-    let (&first, after) = after.split_first().ok_or(Malformed::Truncated)?;
+    let (&first, after) = after.split_first().ok_or(BerError::Truncated)?;
     let (contents, rest) = match first {
-        OPEN if tag & CONSTRUCTED != 0 && depth > 0 => {
+        INDEFINITE_LENGTH if tag & CONSTRUCTED != 0 && depth > 0 => {
             let mut rest = after;
-            while !rest.starts_with(END) {
-                rest = split_within(rest, depth - 1)?.1;
+            while !rest.starts_with(END_OF_CONTENTS) {
+                rest = split_with_depth_limit(rest, depth - 1)?.1;
             }
-            (&after[..after.len() - rest.len()], &rest[END.len()..])
+            (&after[..after.len() - rest.len()], &rest[END_OF_CONTENTS.len()..])
         }
-        OPEN | 0x85.. => return Err(Malformed::Invalid),
-        _ => definite(first, after).ok_or(Malformed::Truncated)?,
+        INDEFINITE_LENGTH | 0x85.. => return Err(BerError::Invalid),
+        _ => split_definite_length(first, after).ok_or(BerError::Truncated)?,
     };
     Ok((Element { tag, contents, whole: &bytes[..bytes.len() - rest.len()] }, rest))
 }
 
 /// Parses consecutive elements. Returns `None` unless they cover the whole input.
-pub fn series(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+pub fn parse_all(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::new();
     while !bytes.is_empty() {
         let (element, rest) = split(bytes).ok()?;
@@ -84,7 +84,7 @@ pub fn series(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
 
 /// Checks that the bytes are exactly one SEQUENCE in which all nested lengths are consistent.
 pub fn is_well_formed(bytes: &[u8]) -> bool {
-    matches!(split(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(DEPTH))
+    matches!(split(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(MAX_DEPTH))
 }
 
 /// Converts one BER element to DER. Input that is not valid BER is returned unchanged.
@@ -92,7 +92,7 @@ pub fn to_der(ber: &[u8]) -> Secret {
     // Reserve capacity for longer headers: a reallocation would leave a copy of the secret in freed memory.
     let mut der = Zeroizing::new(Vec::with_capacity(2 * ber.len()));
     let mut rest = ber;
-    match element(&mut rest, &mut der, DEPTH, false) {
+    match element(&mut rest, &mut der, MAX_DEPTH, false) {
         Some(()) if rest.is_empty() => Secret::from(&der[..]),
         _ => Secret::from(ber),
     }
@@ -100,50 +100,52 @@ pub fn to_der(ber: &[u8]) -> Secret {
 
 /// Converts the first element of `rest` and appends it to `der`. For a segment of a constructed string, appends only
 /// the contents.
-fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_piece: bool) -> Option<()> {
+fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_segment: bool) -> Option<()> {
     let (whole, start) = (*rest, der.len());
     let [tag, first, after @ ..] = whole else { return None };
-    let is_string = matches!(*tag, OCTET_STRING | PIECES);
+    let is_string = matches!(*tag, OCTET_STRING | CONSTRUCTED_OCTET_STRING);
     let deeper = depth.checked_sub(1).filter(|_| tag & CONSTRUCTED != 0);
-    if is_piece && !is_string {
+    if is_segment && !is_string {
         return None;
     }
-    if *first == OPEN {
+    if *first == INDEFINITE_LENGTH {
         *rest = after;
-        elements(rest, der, deeper?, is_string)?;
-        *rest = rest.strip_prefix(END)?;
+        convert_elements(rest, der, deeper?, is_string)?;
+        *rest = rest.strip_prefix(END_OF_CONTENTS)?;
     } else {
-        let (contents, after) = definite(*first, after)?;
+        let (contents, after) = split_definite_length(*first, after)?;
         *rest = after;
         let mut inside = contents;
-        let is_read = deeper.is_some_and(|depth| elements(&mut inside, der, depth, is_string).is_some())
+        let is_read = deeper
+            .is_some_and(|depth| convert_elements(&mut inside, der, depth, is_string).is_some())
             && inside.is_empty();
-        if *tag == PIECES && !is_read {
+        if *tag == CONSTRUCTED_OCTET_STRING && !is_read {
             return None;
         }
-        if *tag != PIECES && (!is_read || der[start..] == *contents) {
+        if *tag != CONSTRUCTED_OCTET_STRING && (!is_read || der[start..] == *contents) {
             der.truncate(start);
-            der.extend_from_slice(if is_piece { contents } else { &whole[..whole.len() - after.len()] });
+            der.extend_from_slice(if is_segment { contents } else { &whole[..whole.len() - after.len()] });
             return Some(());
         }
     }
-    if !is_piece {
-        let header = header(if *tag == PIECES { OCTET_STRING } else { *tag }, der.len() - start);
+    if !is_segment {
+        let header =
+            header(if *tag == CONSTRUCTED_OCTET_STRING { OCTET_STRING } else { *tag }, der.len() - start);
         der.splice(start..start, header);
     }
     Some(())
 }
 
 /// Converts elements up to an end-of-contents marker or the end of the input.
-fn elements(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, are_pieces: bool) -> Option<()> {
-    while !rest.is_empty() && !rest.starts_with(END) {
-        element(rest, der, depth, are_pieces)?;
+fn convert_elements(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, are_segments: bool) -> Option<()> {
+    while !rest.is_empty() && !rest.starts_with(END_OF_CONTENTS) {
+        element(rest, der, depth, are_segments)?;
     }
     Some(())
 }
 
 /// Parses a definite length whose first byte is `first`. Returns the element's contents and the remaining bytes.
-fn definite(first: u8, after: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_definite_length(first: u8, after: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, after) = match usize::from(first) {
         short @ ..0x80 => (short, after),
         long => {
@@ -166,13 +168,13 @@ fn header(tag: u8, length: usize) -> Vec<u8> {
 }
 
 /// Returns the contents of an OCTET STRING with the implicit tag `[0]`, joining the segments if it is constructed.
-pub fn pieces(mut from: Reader<'_>) -> Option<Vec<u8>> {
+pub fn implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
     if let Some(whole) = from.take(0x80) {
         return Some(whole.to_vec());
     }
-    let (mut pieces, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED)?), Vec::new());
-    while !pieces.is_empty() {
-        whole.extend_from_slice(pieces.take(OCTET_STRING)?);
+    let (mut implicit_octet_string, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED)?), Vec::new());
+    while !implicit_octet_string.is_empty() {
+        whole.extend_from_slice(implicit_octet_string.take(OCTET_STRING)?);
     }
     Some(whole)
 }
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_lengths_and_pieces_become_der() {
+    fn indefinite_lengths_and_constructed_strings_convert_to_der() {
         for (ber, der) in [
             (&[0x30, 0x80, 2, 1, 5, 0, 0][..], &[0x30, 3, 2, 1, 5][..]),
             (&[0x30, 0x80, 0x30, 0x80, 0, 0, 0, 0], &[0x30, 2, 0x30, 0]),
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn der_and_what_is_no_ber_stay_as_they_are() {
+    fn der_and_invalid_ber_are_unchanged() {
         let deep = [0x30, 0x80].repeat(100_000);
         for same in [
             &[0x30, 3, 2, 1, 5][..],

@@ -1,9 +1,11 @@
 //! Diagnoses why DER or BER input could not be imported: it is truncated, corrupt, or well-formed but unsupported. The
 //! parsers call this module after they have failed. It only builds errors, and never accepts a file.
 
-use crate::ber::{self, Element, Malformed};
-use crate::other_forms::{self, DH_PARAMETERS, DSA, DSA_PARAMETERS, EC_PARAMETERS, REQUEST, REVOCATIONS};
-use crate::read::{IMPORTABLE, damaged};
+use crate::ber::{self, BerError, Element};
+use crate::read::{SUPPORTED_KEYS_ADVICE, import_error};
+use crate::unsupported_formats::{
+    self, CRL_LABEL, CSR_LABEL, DH_PARAMETERS, DSA, DSA_PARAMETERS, EC_PARAMETERS,
+};
 use const_oid::ObjectIdentifier;
 use const_oid::db::{DB, rfc5911, rfc5912};
 use std::path::Path;
@@ -23,11 +25,11 @@ const DH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1"
 const PKCS5: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
 const LAST_PBES1: u32 = 11;
 /// The maximum length of `r` or `s` in an ECDSA signature, in bytes (P-521).
-const MAX_SIGNATURE_NUMBER: usize = 66;
+const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
 /// Returns the error for a truncated file. `detail` describes the symptom.
 pub fn truncated(path: &Path, detail: &str) -> Problem {
-    damaged(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
+    import_error(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
 }
 
 /// Checks that the bytes are exactly one complete element.
@@ -35,17 +37,17 @@ pub fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     match ber::split(bytes) {
         Ok((_, [])) => Ok(()),
         _ if has_converted_line_ends(bytes) => {
-            Err(damaged(path, "it is binary, and was damaged by a conversion to Windows line ends")
+            Err(import_error(path, "it is binary, and was damaged by a conversion to Windows line ends")
                 .next("copy the whole file again, in binary mode."))
         }
-        Err(Malformed::Truncated) => {
+        Err(BerError::Truncated) => {
             Err(truncated(path, &format!("its DER is incomplete after {} bytes", bytes.len())))
         }
-        Ok((_, rest)) => Err(damaged(
+        Ok((_, rest)) => Err(import_error(
             path,
             &format!("it is damaged: {} more byte(s) follow the end of its DER", rest.len()),
         )),
-        Err(_) => Err(damaged(path, "its DER is damaged")),
+        Err(_) => Err(import_error(path, "its DER is damaged")),
     }
 }
 
@@ -68,19 +70,19 @@ pub fn explain(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
     }
     let known = ber::split(der).ok().and_then(|(element, _)| identify(path, element));
     known.unwrap_or_else(|| match label {
-        Some(label) => damaged(path, &format!("its {label} is damaged")),
-        None if ber::is_well_formed(der) => no_key(path, "well-formed DER of an unknown structure"),
-        None => damaged(path, "its DER is damaged"),
+        Some(label) => import_error(path, &format!("its {label} is damaged")),
+        None if ber::is_well_formed(der) => not_a_key_error(path, "well-formed DER of an unknown structure"),
+        None => import_error(path, "its DER is damaged"),
     })
 }
 
 /// Returns the error for a key with an unsupported algorithm or curve.
 pub fn unsupported_key(path: &Path, what: &str) -> Problem {
-    damaged(path, &format!("it is {what}, which is not supported")).next(IMPORTABLE)
+    import_error(path, &format!("it is {what}, which is not supported")).next(SUPPORTED_KEYS_ADVICE)
 }
 
-pub fn multi_prime(path: &Path) -> Problem {
-    damaged(path, "its RSA key has more than two primes")
+pub fn multi_prime_error(path: &Path) -> Problem {
+    import_error(path, "its RSA key has more than two primes")
         .next("generate a new key in Strongroom: such a key cannot be converted.")
 }
 
@@ -96,12 +98,12 @@ pub fn algorithm_name(identifier: &[u8]) -> Option<String> {
     Some(if nested.is_empty() { name(algorithm) } else { nested.join(" and ") })
 }
 
-fn no_key(path: &Path, what: &str) -> Problem {
-    damaged(path, &format!("it is {what}, not a key or a certificate"))
+fn not_a_key_error(path: &Path, what: &str) -> Problem {
+    import_error(path, &format!("it is {what}, not a key or a certificate"))
 }
 
 fn damaged_key(path: &Path) -> Problem {
-    damaged(path, "its key is damaged, or its parts do not belong together")
+    import_error(path, "its key is damaged, or its parts do not belong together")
 }
 
 fn oid(element: &Element<'_>) -> Option<ObjectIdentifier> {
@@ -119,7 +121,7 @@ fn tags(elements: &[Element<'_>]) -> Vec<u8> {
 /// Identifies an ASN.1 structure by the tags of its fields, and returns the matching error.
 fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
     if element.tag == OID {
-        return Some(other_forms::block(path, EC_PARAMETERS));
+        return Some(unsupported_formats::block(path, EC_PARAMETERS));
     }
     let fields = element.children()?;
     let inner = |index: usize| fields[index].children().map(|inner| tags(&inner));
@@ -127,22 +129,24 @@ fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
         // PrivateKeyInfo (RFC 5958), SubjectPublicKeyInfo (RFC 5280), and ECPrivateKey (RFC 5915).
         [INTEGER, SEQUENCE, OCTET_STRING, ..] => key(path, &fields[1], Some(fields[2].contents))?,
         [SEQUENCE, BIT_STRING] => key(path, &fields[0], None)?,
-        [INTEGER, OCTET_STRING, CONTEXT_0, ..] => curve(path, fields[2].children()?.first(), true),
-        [INTEGER, OCTET_STRING, ..] => curve(path, None, true),
+        [INTEGER, OCTET_STRING, CONTEXT_0, ..] => diagnose_curve(path, fields[2].children()?.first(), true),
+        [INTEGER, OCTET_STRING, ..] => diagnose_curve(path, None, true),
         // SpecifiedECDomain (SEC 1 §C.2).
-        [INTEGER, SEQUENCE, SEQUENCE, OCTET_STRING, INTEGER, ..] => other_forms::block(path, EC_PARAMETERS),
-        [INTEGER, INTEGER, ..] => numbers(path, &fields)?,
-        [OID] | [OID, CONTEXT_0] => content_info(path, oid(&fields[0])?, fields.get(1)),
-        [SEQUENCE, SEQUENCE, BIT_STRING, ..] => signed(path, &inner(0)?)?,
-        [ENUMERATED, ..] => no_key(path, "an OCSP response"),
+        [INTEGER, SEQUENCE, SEQUENCE, OCTET_STRING, INTEGER, ..] => {
+            unsupported_formats::block(path, EC_PARAMETERS)
+        }
+        [INTEGER, INTEGER, ..] => diagnose_integer_sequence(path, &fields)?,
+        [OID] | [OID, CONTEXT_0] => diagnose_content_info(path, oid(&fields[0])?, fields.get(1)),
+        [SEQUENCE, SEQUENCE, BIT_STRING, ..] => diagnose_signed_structure(path, &inner(0)?)?,
+        [ENUMERATED, ..] => not_a_key_error(path, "an OCSP response"),
         [SEQUENCE] | [SEQUENCE, CONTEXT_0] if inner(0)?.contains(&SEQUENCE) => {
-            no_key(path, "an OCSP request")
+            not_a_key_error(path, "an OCSP request")
         }
         [INTEGER, SEQUENCE, ..] if inner(1)? == [SEQUENCE, OCTET_STRING] => {
-            no_key(path, "a time-stamp request")
+            not_a_key_error(path, "a time-stamp request")
         }
         [SEQUENCE, SEQUENCE] if inner(0)?.starts_with(&[INTEGER]) && inner(1)? == [OID, CONTEXT_0] => {
-            no_key(path, "a time-stamp response")
+            not_a_key_error(path, "a time-stamp response")
         }
         _ => return None,
     })
@@ -153,18 +157,22 @@ fn key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<P
     let algorithm = algorithm.children()?;
     let (identifier, parameters) = (algorithm.first()?, algorithm.get(1));
     Some(match oid(identifier)? {
-        rfc5912::ID_DSA => other_forms::block(path, DSA),
-        rfc5912::ID_EC_PUBLIC_KEY => curve(path, parameters, private.is_some()),
+        rfc5912::ID_DSA => unsupported_formats::block(path, DSA),
+        rfc5912::ID_EC_PUBLIC_KEY => diagnose_curve(path, parameters, private.is_some()),
         rfc5912::RSA_ENCRYPTION | rfc5912::ID_RSASSA_PSS => {
             let fields = private.and_then(|key| ber::split(key).ok()?.0.children());
             if fields.is_some_and(|fields| is_multi_prime(&fields)) {
-                multi_prime(path)
+                multi_prime_error(path)
             } else {
                 damaged_key(path)
             }
         }
         DH => match parameters?.children()?[..] {
-            [prime, base, ..] if dh::Group::new(digits(&prime), digits(&base)).is_ok() => damaged_key(path),
+            [prime, base, ..]
+                if dh::Group::new(significant_bytes(&prime), significant_bytes(&base)).is_ok() =>
+            {
+                damaged_key(path)
+            }
             _ => unsupported_key(path, "a Diffie-Hellman key in a custom group"),
         },
         rfc5912::DHPUBLICNUMBER => unsupported_key(path, "a Diffie-Hellman key in the format of X9.42"),
@@ -182,23 +190,23 @@ fn is_supported(oid: &[u8]) -> bool {
         || slh_dsa::Set::ALL.iter().any(|set| set.oid_der() == oid)
 }
 
-fn curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Problem {
+fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Problem {
     match parameters.map(|parameters| (parameters, oid(parameters))) {
         Some((named, Some(_))) if Curve::from_params(named.whole).is_some() => damaged_key(path),
         Some((_, Some(oid))) => unsupported_key(path, &format!("a key on the curve {}", name(oid))),
         Some((Element { tag: SEQUENCE, .. }, _)) => {
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
-            damaged(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
+            import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
                 "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` names the curve."
             ))
         }
-        _ => damaged(path, "its EC key does not name its curve").next("export it again, as PKCS#8."),
+        _ => import_error(path, "its EC key does not name its curve").next("export it again, as PKCS#8."),
     }
 }
 
 /// Returns the bytes of an INTEGER without leading zeros.
-fn digits<'a>(number: &Element<'a>) -> &'a [u8] {
+fn significant_bytes<'a>(number: &Element<'a>) -> &'a [u8] {
     &number.contents[number.contents.iter().take_while(|byte| **byte == 0).count()..]
 }
 
@@ -208,65 +216,69 @@ fn is_multi_prime(fields: &[Element<'_>]) -> bool {
 }
 
 /// Diagnoses a SEQUENCE of INTEGERs: an RSA or DSA key, a signature, or domain parameters.
-fn numbers(path: &Path, fields: &[Element<'_>]) -> Option<Problem> {
-    let lengths: Vec<_> = fields.iter().map(|field| digits(field).len()).collect();
+fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Problem> {
+    let lengths: Vec<_> = fields.iter().map(|field| significant_bytes(field).len()).collect();
     Some(match lengths[..] {
-        _ if is_multi_prime(fields) => multi_prime(path),
+        _ if is_multi_prime(fields) => multi_prime_error(path),
         [0, _, _, _, _, _, _, _, _] => damaged_key(path),
         // OpenSSL's formats: version, p, q, g, y, x; and y, p, q, g.
-        [0, _, _, _, _, _] => other_forms::block(path, DSA),
+        [0, _, _, _, _, _] => unsupported_formats::block(path, DSA),
         [y, p, q, _] if q < y.min(p) && fields[3].tag == INTEGER && lengths[3] > q => {
-            other_forms::block(path, DSA)
+            unsupported_formats::block(path, DSA)
         }
-        [r, s] if r.max(s) <= MAX_SIGNATURE_NUMBER && s > 1 => no_key(path, "an ECDSA or DSA signature"),
+        [r, s] if r.max(s) <= MAX_SIGNATURE_INTEGER_LENGTH && s > 1 => {
+            not_a_key_error(path, "an ECDSA or DSA signature")
+        }
         // DSA has p, q, g. Diffie-Hellman has p, g, and then q or the length of private keys.
-        [_, q, g] if 1 < q && q < g => other_forms::block(path, DSA_PARAMETERS),
-        [_, 1] if digits(&fields[1])[0] % 2 == 1 => {
+        [_, q, g] if 1 < q && q < g => unsupported_formats::block(path, DSA_PARAMETERS),
+        [_, 1] if significant_bytes(&fields[1])[0] % 2 == 1 => {
             let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: DER does not say which";
-            damaged(path, what).next(format!(
+            import_error(path, what).next(format!(
                 "if it is a key, `openssl rsa -RSAPublicKey_in -inform DER -in {} -pubout -out new.pem` converts it.",
                 quoted(path)
             ))
         }
-        [p, ..] if p >= 32 && fields.len() <= 5 => other_forms::block(path, DH_PARAMETERS),
+        [p, ..] if p >= 32 && fields.len() <= 5 => unsupported_formats::block(path, DH_PARAMETERS),
         _ => return None,
     })
 }
 
 /// Diagnoses a ContentInfo (RFC 5652 §3) from which no certificate could be read.
-fn content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Problem {
+fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Problem {
     let fields = || Some(tags(&content?.children()?.first()?.children()?));
     match kind {
         rfc5911::ID_SIGNED_DATA => match fields() {
             Some(fields) if fields.ends_with(&[ber::SET]) && !fields.contains(&CONTEXT_0) => {
-                damaged(path, "it is PKCS#7 (CMS) signed data without certificates")
+                import_error(path, "it is PKCS#7 (CMS) signed data without certificates")
             }
-            _ => damaged(path, "its PKCS#7 (CMS) signed data is damaged"),
+            _ => import_error(path, "its PKCS#7 (CMS) signed data is damaged"),
         },
         rfc5911::ID_ENVELOPED_DATA | rfc5911::ID_CT_AUTH_ENVELOPED_DATA => {
-            no_key(path, "an encrypted message (PKCS#7 or CMS enveloped data)")
+            not_a_key_error(path, "an encrypted message (PKCS#7 or CMS enveloped data)")
                 .next("`openssl cms -decrypt` decrypts it with the recipient's key.")
         }
-        other => no_key(path, &format!("a PKCS#7 or CMS message of the type {}", name(other))),
+        other => not_a_key_error(path, &format!("a PKCS#7 or CMS message of the type {}", name(other))),
     }
 }
 
 /// Diagnoses a signed structure, such as a certificate, CSR or CRL, from the tags of its signed fields.
-fn signed(path: &Path, tags: &[u8]) -> Option<Problem> {
+fn diagnose_signed_structure(path: &Path, tags: &[u8]) -> Option<Problem> {
     Some(match tags {
         [CONTEXT_0, INTEGER, ..] | [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] => {
-            damaged(path, "its certificate is damaged")
+            import_error(path, "its certificate is damaged")
         }
         [INTEGER, SEQUENCE, SEQUENCE] | [INTEGER, SEQUENCE, SEQUENCE, CONTEXT_0] => {
-            other_forms::block(path, REQUEST)
+            unsupported_formats::block(path, CSR_LABEL)
         }
         [INTEGER, SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..]
-        | [SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..] => other_forms::block(path, REVOCATIONS),
-        [INTEGER, SEQUENCE, _, SEQUENCE, INTEGER, ..] => {
-            damaged(path, "it is an attribute certificate, which has no public key")
+        | [SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..] => {
+            unsupported_formats::block(path, CRL_LABEL)
         }
-        [SEQUENCE, IA5_STRING] => no_key(path, "a Netscape certificate request (SPKAC)"),
-        _ if tags.contains(&GENERALIZED_TIME) => no_key(path, "an OCSP response"),
+        [INTEGER, SEQUENCE, _, SEQUENCE, INTEGER, ..] => {
+            import_error(path, "it is an attribute certificate, which has no public key")
+        }
+        [SEQUENCE, IA5_STRING] => not_a_key_error(path, "a Netscape certificate request (SPKAC)"),
+        _ if tags.contains(&GENERALIZED_TIME) => not_a_key_error(path, "an OCSP response"),
         _ => return None,
     })
 }

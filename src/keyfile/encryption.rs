@@ -1,7 +1,7 @@
 //! Password-based decryption and authentication of key files: PBES2 (RFC 8018), the legacy PKCS#12 ciphers, and the
 //! PKCS#12 MACs (RFC 7292, RFC 9579).
 
-use crate::read::{damaged, wrong_password};
+use crate::read::{import_error, wrong_password};
 use pkcs5::pbes2::Kdf;
 use rc2::Rc2;
 use rc2::cipher::BlockCipherDecrypt;
@@ -13,7 +13,7 @@ use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
 use strongroom_crypto::{Direction, Hash, Mode, Secret, derive};
 
 /// The maximum KDF iteration count. The count comes from an untrusted file, so it must be limited.
-const MOST_ITERATIONS: u32 = 10_000_000;
+const MAX_ITERATIONS: u32 = 10_000_000;
 
 /// The OID prefix pkcs-12PbeIds (RFC 7292 §C). One more arc selects the cipher.
 const PBE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x01];
@@ -29,54 +29,56 @@ const HASHES: [Hash; 7] =
 
 /// The reason why password-based decryption or MAC verification failed.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum DecryptionError {
     Unsupported,
     /// Deriving a key would take too long or too much memory.
-    Endless,
+    KdfTooExpensive,
     /// The password is wrong, or the file was altered.
-    Password,
+    WrongPassword,
 }
 
-impl Fault {
+impl DecryptionError {
     /// Converts this into a user-facing error for the file at `path`. `unsupported` builds the error for an unsupported
     /// encryption scheme.
-    pub fn of(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
+    pub fn into_problem(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
         match self {
-            Fault::Unsupported => unsupported(),
-            Fault::Endless => damaged(path, "the cost parameters of its password KDF are too high"),
-            Fault::Password => wrong_password(path),
+            DecryptionError::Unsupported => unsupported(),
+            DecryptionError::KdfTooExpensive => {
+                import_error(path, "the cost parameters of its password KDF are too high")
+            }
+            DecryptionError::WrongPassword => wrong_password(path),
         }
     }
 }
 
 /// A password-based encryption scheme, parsed from an AlgorithmIdentifier.
-pub enum Scheme<'a> {
+pub enum PbeScheme<'a> {
     Pbes2(Box<pkcs5::pbes2::Parameters>),
     /// One of the legacy ciphers that PKCS#12 itself defines.
-    Old {
+    Pkcs12 {
         cipher: u8,
         salt: &'a [u8],
         iterations: u32,
     },
 }
 
-impl<'a> Scheme<'a> {
-    pub fn read(der: &'a [u8]) -> Result<Scheme<'a>, Fault> {
-        let old = || {
+impl<'a> PbeScheme<'a> {
+    pub fn read(der: &'a [u8]) -> Result<PbeScheme<'a>, DecryptionError> {
+        let parse_pkcs12 = || {
             let mut scheme = Reader::new(der).sequence()?;
-            let &[cipher] = scheme.take_whole(OID)?.strip_prefix(PBE)? else { return None };
+            let &[cipher] = scheme.take_tlv(OID)?.strip_prefix(PBE)? else { return None };
             let mut parameters = scheme.sequence()?;
             let salt = parameters.take(OCTET_STRING)?;
-            Some(Scheme::Old { cipher, salt, iterations: number(&mut parameters)? })
+            Some(PbeScheme::Pkcs12 { cipher, salt, iterations: number(&mut parameters)? })
         };
         let scheme = match pkcs5::EncryptionScheme::try_from(der) {
-            Ok(pkcs5::EncryptionScheme::Pbes2(parameters)) => Scheme::Pbes2(Box::new(parameters)),
-            _ => old().ok_or(Fault::Unsupported)?,
+            Ok(pkcs5::EncryptionScheme::Pbes2(parameters)) => PbeScheme::Pbes2(Box::new(parameters)),
+            _ => parse_pkcs12().ok_or(DecryptionError::Unsupported)?,
         };
         let is_affordable = match &scheme {
-            Scheme::Old { iterations, .. } => *iterations <= MOST_ITERATIONS,
-            Scheme::Pbes2(parameters) => match &parameters.kdf {
-                Kdf::Pbkdf2(kdf) => kdf.iteration_count <= MOST_ITERATIONS,
+            PbeScheme::Pkcs12 { iterations, .. } => *iterations <= MAX_ITERATIONS,
+            PbeScheme::Pbes2(parameters) => match &parameters.kdf {
+                Kdf::Pbkdf2(kdf) => kdf.iteration_count <= MAX_ITERATIONS,
                 Kdf::Scrypt(kdf) => {
                     let memory = u128::from(kdf.cost_parameter) * u128::from(kdf.block_size) * 128;
                     memory <= 1 << 30 && kdf.parallelization <= 16
@@ -84,31 +86,32 @@ impl<'a> Scheme<'a> {
                 _ => true,
             },
         };
-        if is_affordable { Ok(scheme) } else { Err(Fault::Endless) }
+        if is_affordable { Ok(scheme) } else { Err(DecryptionError::KdfTooExpensive) }
     }
 
-    pub fn open(&self, ciphertext: &[u8], password: &[u8]) -> Result<Secret, Fault> {
+    pub fn decrypt(&self, ciphertext: &[u8], password: &[u8]) -> Result<Secret, DecryptionError> {
         match self {
-            Scheme::Pbes2(parameters) => {
-                parameters.decrypt(password, ciphertext).map(Secret::from).map_err(|_| Fault::Password)
-            }
-            Scheme::Old { cipher, salt, iterations } => {
+            PbeScheme::Pbes2(parameters) => parameters
+                .decrypt(password, ciphertext)
+                .map(Secret::from)
+                .map_err(|_| DecryptionError::WrongPassword),
+            PbeScheme::Pkcs12 { cipher, salt, iterations } => {
                 let derive =
-                    |purpose, length| derived(Hash::Sha1, purpose, password, salt, *iterations, length);
-                let iv = derive(Purpose::Iv, triple_des::BLOCK);
+                    |purpose, length| pkcs12_kdf(Hash::Sha1, purpose, password, salt, *iterations, length);
+                let iv = derive(KdfPurpose::Iv, triple_des::BLOCK);
                 let mut plain = Secret::from(ciphertext);
                 match *cipher {
                     PBE_TRIPLE_DES => {
-                        let key = Schedule::new(&derive(Purpose::Key, triple_des::KEY));
+                        let key = Schedule::new(&derive(KdfPurpose::Key, triple_des::KEY_LENGTH));
                         key.and_then(|key| BlockCipher::new(Mode::Cbc, Direction::Decrypt, &key, &iv))
                             .and_then(|mut cipher| cipher.update(ciphertext, &mut plain))
-                            .map_err(|_| Fault::Password)?;
+                            .map_err(|_| DecryptionError::WrongPassword)?;
                     }
-                    PBE_RC2_128 => rc2_cbc(&derive(Purpose::Key, 16), &iv, &mut plain),
-                    PBE_RC2_40 => rc2_cbc(&derive(Purpose::Key, 5), &iv, &mut plain),
-                    _ => return Err(Fault::Unsupported),
+                    PBE_RC2_128 => rc2_cbc(&derive(KdfPurpose::Key, 16), &iv, &mut plain),
+                    PBE_RC2_40 => rc2_cbc(&derive(KdfPurpose::Key, 5), &iv, &mut plain),
+                    _ => return Err(DecryptionError::Unsupported),
                 }
-                unpadded(plain, triple_des::BLOCK).ok_or(Fault::Password)
+                remove_padding(plain, triple_des::BLOCK).ok_or(DecryptionError::WrongPassword)
             }
         }
     }
@@ -116,17 +119,17 @@ impl<'a> Scheme<'a> {
 
 fn rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
     let cipher = Rc2::new_with_eff_key_len(key, 8 * key.len());
-    let mut before = iv.to_vec();
+    let mut previous = iv.to_vec();
     for block in text.as_chunks_mut::<8>().0 {
         let encrypted = block.to_vec();
         cipher.decrypt_block(block.into());
-        block.iter_mut().zip(&before).for_each(|(byte, before)| *byte ^= before);
-        before = encrypted;
+        block.iter_mut().zip(&previous).for_each(|(byte, previous)| *byte ^= previous);
+        previous = encrypted;
     }
 }
 
 /// Removes the padding (RFC 8018 §6.1.1). Returns `None` if it is invalid.
-pub fn unpadded(mut text: Secret, block: usize) -> Option<Secret> {
+pub fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
     let padding = usize::from(*text.last()?);
     let length = text.len().checked_sub(padding)?;
     let is_padding =
@@ -143,16 +146,16 @@ fn number(reader: &mut Reader<'_>) -> Option<u32> {
 
 /// What the PKCS#12 KDF derives. The values are the ID bytes of RFC 7292 §B.3.
 #[derive(Clone, Copy)]
-enum Purpose {
+enum KdfPurpose {
     Key = 1,
     Iv = 2,
     Mac = 3,
 }
 
 /// Derives `length` bytes with the PKCS#12 KDF (RFC 7292 §B.2). Supports SHA-1 and SHA-2.
-fn derived(
+fn pkcs12_kdf(
     hash: Hash,
-    purpose: Purpose,
+    purpose: KdfPurpose,
     password: &[u8],
     salt: &[u8],
     iterations: u32,
@@ -163,12 +166,13 @@ fn derived(
     let password = String::from_utf8_lossy(password);
     let password: Vec<_> = password.encode_utf16().chain([0]).flat_map(u16::to_be_bytes).collect();
     let password = Secret::from(password);
-    let filled = |bytes: &[u8]| {
+    let repeat_to_block_size = |bytes: &[u8]| {
         Secret::from(
             bytes.iter().copied().cycle().take(bytes.len().next_multiple_of(block)).collect::<Vec<_>>(),
         )
     };
-    let mut input = Secret::from([&filled(salt)[..], &filled(&password)].concat());
+    let mut input =
+        Secret::from([&repeat_to_block_size(salt)[..], &repeat_to_block_size(&password)].concat());
     let (mut context, mut digest) = (Context::new(hash), Secret::zeroed(hash.length()));
     let mut out = Secret::zeroed(length);
     for part in out.chunks_mut(hash.length()) {
@@ -193,41 +197,41 @@ fn derived(
 }
 
 /// Verifies the MAC of a PKCS#12 file. `mac` holds the fields of its MacData.
-pub fn authenticate(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Result<(), Fault> {
+pub fn verify_mac(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Result<(), DecryptionError> {
     let mut read = || {
         let mut info = mac.sequence()?;
         let (algorithm, expected) = (info.sequence()?, info.take(OCTET_STRING)?);
         let salt = mac.take(OCTET_STRING)?;
         Some((algorithm, expected, salt, if mac.is_empty() { 1 } else { number(&mut mac)? }))
     };
-    let (mut algorithm, expected, salt, iterations) = read().ok_or(Fault::Unsupported)?;
-    let name = algorithm.take_whole(OID).ok_or(Fault::Unsupported)?;
+    let (mut algorithm, expected, salt, iterations) = read().ok_or(DecryptionError::Unsupported)?;
+    let name = algorithm.take_tlv(OID).ok_or(DecryptionError::Unsupported)?;
     let (hash, key) = if name == PBMAC1 {
         pbmac1(algorithm, password)?
     } else {
         let hash = HASHES.into_iter().find(|hash| hash.digest_info_prefix()[4..].starts_with(name));
-        let hash = hash.ok_or(Fault::Unsupported)?;
-        if iterations > MOST_ITERATIONS {
-            return Err(Fault::Endless);
+        let hash = hash.ok_or(DecryptionError::Unsupported)?;
+        if iterations > MAX_ITERATIONS {
+            return Err(DecryptionError::KdfTooExpensive);
         }
-        (hash, derived(hash, Purpose::Mac, password, salt, iterations, hash.length()))
+        (hash, pkcs12_kdf(hash, KdfPurpose::Mac, password, salt, iterations, hash.length()))
     };
     let (mut state, mut found) = (Hmac::new(hash, &key), Secret::zeroed(hash.length()));
     state.update(content);
     state.finish(&mut found);
-    if found == Secret::from(expected) { Ok(()) } else { Err(Fault::Password) }
+    if found == Secret::from(expected) { Ok(()) } else { Err(DecryptionError::WrongPassword) }
 }
 
 /// Parses PBMAC1 parameters (RFC 9579 §4), and returns the HMAC's hash function and the derived key.
-fn pbmac1(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), Fault> {
+fn pbmac1(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), DecryptionError> {
     fn hmac(mut algorithm: Reader<'_>) -> Option<Hash> {
-        let &[number] = algorithm.take_whole(OID)?.strip_prefix(HMAC)? else { return None };
+        let &[number] = algorithm.take_tlv(OID)?.strip_prefix(HMAC)? else { return None };
         HASHES.get(usize::from(number).checked_sub(7)?).copied()
     }
     let mut read = || {
         let mut parameters = algorithm.sequence()?;
         let mut derivation = parameters.sequence()?;
-        derivation.take_whole(OID)?;
+        derivation.take_tlv(OID)?;
         let mut derivation = derivation.sequence()?;
         let (salt, iterations) = (derivation.take(OCTET_STRING)?, number(&mut derivation)?);
         let length = if derivation.peek() == Some(INTEGER) { number(&mut derivation) } else { None };
@@ -236,11 +240,12 @@ fn pbmac1(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), 
         let length = length.map_or(hash.length(), |length| length as usize);
         (length <= 1024).then_some((hash, inner, salt, iterations, length))
     };
-    let (hash, inner, salt, iterations, length) = read().ok_or(Fault::Unsupported)?;
-    if iterations > MOST_ITERATIONS {
-        return Err(Fault::Endless);
+    let (hash, inner, salt, iterations, length) = read().ok_or(DecryptionError::Unsupported)?;
+    if iterations > MAX_ITERATIONS {
+        return Err(DecryptionError::KdfTooExpensive);
     }
-    let key = derive::pbkdf2(inner, password, salt, iterations, length).map_err(|_| Fault::Unsupported)?;
+    let key = derive::pbkdf2(inner, password, salt, iterations, length)
+        .map_err(|_| DecryptionError::Unsupported)?;
     Ok((hash, key))
 }
 
@@ -252,7 +257,7 @@ mod tests {
     /// Verifies a MacData with PBMAC1: HMAC-SHA-256, with a 32-byte key from PBKDF2-HMAC-SHA-512. The expected value
     /// was computed with Python.
     #[test]
-    fn pbmac1_of_a_text() {
+    fn pbmac1_matches_reference_value() {
         let hmac = |number| element(SEQUENCE, &[HMAC, &[number], &[5, 0]]);
         let salt = element(OCTET_STRING, &[&[0, 1, 2, 3, 4, 5, 6, 7]]);
         let pbkdf2 = [0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0c];
@@ -264,10 +269,13 @@ mod tests {
         );
         let info = element(SEQUENCE, &[&algorithm, &element(OCTET_STRING, &[&expected.unwrap()])]);
         let mac = [info, element(OCTET_STRING, &[b"unused"]), integer(&[1])].concat();
-        assert_eq!(authenticate(Reader::new(&mac), b"content", b"secret"), Ok(()));
+        assert_eq!(verify_mac(Reader::new(&mac), b"content", b"secret"), Ok(()));
         for (content, password) in [(b"CONTENT", b"secret"), (b"content", b"SECRET")] {
-            assert_eq!(authenticate(Reader::new(&mac), content, password), Err(Fault::Password));
+            assert_eq!(verify_mac(Reader::new(&mac), content, password), Err(DecryptionError::WrongPassword));
         }
-        assert_eq!(authenticate(Reader::new(&mac[..9]), b"content", b"secret"), Err(Fault::Unsupported));
+        assert_eq!(
+            verify_mac(Reader::new(&mac[..9]), b"content", b"secret"),
+            Err(DecryptionError::Unsupported)
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Parses JSON Web Keys: a single key, an array of keys, or a JWK Set (RFC 7517, RFC 7518, RFC 8037).
 
-use crate::diagnosis::{multi_prime, unsupported_key};
-use crate::read::{IMPORTABLE, Item, Kind, damaged};
+use crate::diagnosis::{multi_prime_error, unsupported_key};
+use crate::read::{KeyFileContent, KeyFileItem, SUPPORTED_KEYS_ADVICE, import_error};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use cryptoki_sys::{CKK_AES, CKK_GENERIC_SECRET};
@@ -37,7 +37,7 @@ struct Key<'a> {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum File<'a> {
+enum JwkFile<'a> {
     Set {
         #[serde(borrow)]
         keys: Vec<Key<'a>>,
@@ -47,27 +47,28 @@ enum File<'a> {
 }
 
 /// Parses the keys in `text`, with their `x5c` certificates. Returns `None` if the text is not a JSON Web Key.
-pub fn items(path: &Path, text: &str) -> Option<Result<Vec<Item>, Problem>> {
+pub fn items(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem>> {
     let keys = match serde_json::from_str(text).ok()? {
-        File::Set { keys } | File::List(keys) => keys,
-        File::One(key) => vec![key],
+        JwkFile::Set { keys } | JwkFile::List(keys) => keys,
+        JwkFile::One(key) => vec![key],
     };
     let read = |key: &Key<'_>| {
         if !["RSA", "EC", "OKP", "oct"].contains(&key.kty) {
             let what = format!("it is a JSON Web Key of the type {:?}, which is not supported", key.kty);
-            return Err(damaged(path, &what).next(IMPORTABLE));
+            return Err(import_error(path, &what).next(SUPPORTED_KEYS_ADVICE));
         }
         if let Some(curve) = key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported(curve)) {
             return Err(unsupported_key(path, &format!("a JSON Web Key on the curve {curve:?}")));
         }
-        let certificates = key.x5c.iter().map(|text| STANDARD.decode(&**text).ok().map(Kind::Certificate));
+        let certificates =
+            key.x5c.iter().map(|text| STANDARD.decode(&**text).ok().map(KeyFileContent::Certificate));
         let kinds: Option<Vec<_>> = std::iter::once(kind(key)).chain(certificates).collect();
         let kinds = kinds.ok_or_else(|| match key.oth {
-            Some(_) => multi_prime(path),
-            None => damaged(path, "its JSON Web Key is damaged, or its parts do not belong together"),
+            Some(_) => multi_prime_error(path),
+            None => import_error(path, "its JSON Web Key is damaged, or its parts do not belong together"),
         })?;
         let name = key.kid.as_ref().map(|name| name.to_string());
-        Ok(kinds.into_iter().map(move |kind| Item { kind, name: name.clone() }))
+        Ok(kinds.into_iter().map(move |kind| KeyFileItem { kind, name: name.clone() }))
     };
     let items: Result<Vec<_>, _> = keys.iter().map(read).collect();
     Some(items.map(|items| items.into_iter().flatten().collect()))
@@ -80,18 +81,18 @@ fn is_supported(curve: &str) -> bool {
         || Montgomery::from_params(&name).is_some()
 }
 
-fn decoded(text: &str) -> Option<Secret> {
+fn decode_base64url(text: &str) -> Option<Secret> {
     URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok().map(Secret::from)
 }
 
 /// Decodes a base64url integer and strips its leading zeros.
 fn number(text: &str) -> Option<Vec<u8>> {
-    Some(decoded(text)?.iter().copied().skip_while(|byte| *byte == 0).collect())
+    Some(decode_base64url(text)?.iter().copied().skip_while(|byte| *byte == 0).collect())
 }
 
-fn kind(key: &Key<'_>) -> Option<Kind> {
+fn kind(key: &Key<'_>) -> Option<KeyFileContent> {
     let private = match key.d {
-        Some(text) => Some(decoded(text)?),
+        Some(text) => Some(decode_base64url(text)?),
         None => None,
     };
     let curve = element(PRINTABLE_STRING, &[key.crv.unwrap_or_default().as_bytes()]);
@@ -99,10 +100,10 @@ fn kind(key: &Key<'_>) -> Option<Kind> {
         "RSA" => {
             let public = RsaPublic { modulus: number(key.n?)?, public_exponent: number(key.e?)? };
             Some(match private {
-                Some(exponent) => {
-                    Kind::Private(PrivateKey::Rsa(rsa::PrivateKey::complete(&public, &exponent).ok()?))
-                }
-                None => Kind::Public(pkcs8::rsa_public_info(&public)),
+                Some(exponent) => KeyFileContent::Private(PrivateKey::Rsa(
+                    rsa::PrivateKey::complete(&public, &exponent).ok()?,
+                )),
+                None => KeyFileContent::Public(pkcs8::rsa_public_info(&public)),
             })
         }
         "EC" => {
@@ -114,35 +115,48 @@ fn kind(key: &Key<'_>) -> Option<Kind> {
                 point.extend(number);
             }
             Some(match private {
-                Some(scalar) => Kind::Private(PrivateKey::Ec(curve, scalar, Some(point))),
-                None => Kind::Public(pkcs8::ec_public_info(curve, &point)),
+                Some(scalar) => KeyFileContent::Private(PrivateKey::Ec(curve, scalar, Some(point))),
+                None => KeyFileContent::Public(pkcs8::ec_public_info(curve, &point)),
             })
         }
         "OKP" => {
-            let public = decoded(key.x?)?;
+            let public = decode_base64url(key.x?)?;
             let (oid, private) = match (Edwards::from_params(&curve), Montgomery::from_params(&curve)) {
                 (Some(curve), _) => {
-                    let own = |seed: &Secret| Some(edwards::PrivateKey::new(curve, seed).ok()?.public());
-                    let fits = private.as_ref().is_none_or(|seed| own(seed).as_deref() == Some(&public[..]));
-                    (curve.oid_der(), fits.then_some(private.map(|seed| PrivateKey::Edwards(curve, seed)))?)
-                }
-                (None, Some(curve)) => {
-                    let own = |value: &Secret| curve.public(value).ok();
-                    let fits =
-                        private.as_ref().is_none_or(|value| own(value).as_deref() == Some(&public[..]));
+                    let derive_public =
+                        |seed: &Secret| Some(edwards::PrivateKey::new(curve, seed).ok()?.public());
+                    let is_consistent = private
+                        .as_ref()
+                        .is_none_or(|seed| derive_public(seed).as_deref() == Some(&public[..]));
                     (
                         curve.oid_der(),
-                        fits.then_some(private.map(|value| PrivateKey::Montgomery(curve, value)))?,
+                        is_consistent.then_some(private.map(|seed| PrivateKey::Edwards(curve, seed)))?,
+                    )
+                }
+                (None, Some(curve)) => {
+                    let derive_public = |value: &Secret| curve.public(value).ok();
+                    let is_consistent = private
+                        .as_ref()
+                        .is_none_or(|value| derive_public(value).as_deref() == Some(&public[..]));
+                    (
+                        curve.oid_der(),
+                        is_consistent.then_some(private.map(|value| PrivateKey::Montgomery(curve, value)))?,
                     )
                 }
                 (None, None) => return None,
             };
-            Some(private.map_or_else(|| Kind::Public(pkcs8::public_info(&[oid], &public)), Kind::Private))
+            Some(private.map_or_else(
+                || KeyFileContent::Public(pkcs8::public_info(&[oid], &public)),
+                KeyFileContent::Private,
+            ))
         }
         _ => {
             // `A256GCM` and `A128KW` are AES keys. `A128CBC-HS256` is not, because half of it is a MAC key.
             let is_aes = key.alg.is_some_and(|name| name.starts_with('A') && !name.contains("-HS"));
-            Some(Kind::Secret(if is_aes { CKK_AES } else { CKK_GENERIC_SECRET }, decoded(key.k?)?))
+            Some(KeyFileContent::Secret(
+                if is_aes { CKK_AES } else { CKK_GENERIC_SECRET },
+                decode_base64url(key.k?)?,
+            ))
         }
     }
 }
@@ -151,7 +165,7 @@ fn kind(key: &Key<'_>) -> Option<Kind> {
 mod tests {
     use super::*;
 
-    fn kinds(text: &str) -> Option<Result<Vec<Kind>, String>> {
+    fn kinds(text: &str) -> Option<Result<Vec<KeyFileContent>, String>> {
         let read = items(Path::new("key.json"), text)?;
         Some(read.map(|items| items.into_iter().map(|item| item.kind).collect()).map_err(|_| text.to_owned()))
     }
@@ -161,8 +175,10 @@ mod tests {
         "x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}"#;
 
     #[test]
-    fn a_damaged_private_part_makes_no_public_key() {
-        assert!(matches!(&kinds(ED25519), Some(Ok(kinds)) if matches!(kinds[..], [Kind::Private(_)])));
+    fn corrupt_private_key_is_rejected_not_read_as_public() {
+        assert!(
+            matches!(&kinds(ED25519), Some(Ok(kinds)) if matches!(kinds[..], [KeyFileContent::Private(_)]))
+        );
         for (from, to) in
             [("nWGx", "nW x"), ("nWGx", "mWGx"), ("11qY", "12qY"), ("Ed25519", "Ed999"), ("9WmC6", "")]
         {
@@ -174,13 +190,17 @@ mod tests {
 
     /// Parses a JWK Set with an Ed25519 key and the symmetric keys of RFC 7517, appendix A.3.
     #[test]
-    fn a_set_has_all_kinds_of_keys() {
+    fn jwk_set_can_mix_key_types() {
         let set = format!(
             r#"{{"keys":[{ED25519},{{"kty":"oct","alg":"A128KW","k":"GawgguFyGrWKav7AX4VKUg"}},
                {{"kty":"oct","k":"AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ"}}]}}"#
         );
         let Some(Ok(kinds)) = kinds(&set) else { panic!("{set}") };
-        let [Kind::Private(_), Kind::Secret(CKK_AES, aes), Kind::Secret(CKK_GENERIC_SECRET, _)] = &kinds[..]
+        let [
+            KeyFileContent::Private(_),
+            KeyFileContent::Secret(CKK_AES, aes),
+            KeyFileContent::Secret(CKK_GENERIC_SECRET, _),
+        ] = &kinds[..]
         else {
             panic!("{}", kinds.len())
         };

@@ -1,9 +1,9 @@
 //! OpenSSL's legacy encryption of PEM keys: a `DEK-Info` header (RFC 1421 §4.6.1.3) names the cipher and its IV, and the
 //! key is derived from the password by one round of MD5 (`EVP_BytesToKey`). Such files are read, and never written.
 
-use crate::encryption::unpadded;
-use crate::read::{Passwords, damaged, wrong_password};
-use crate::{ber, other_forms};
+use crate::encryption::remove_padding;
+use crate::read::{PasswordSource, import_error, wrong_password};
+use crate::{ber, unsupported_formats};
 use md5::{Digest, Md5};
 use std::path::Path;
 use strongroom_base::error::Error;
@@ -30,23 +30,23 @@ pub fn decrypt(
     path: &Path,
     header: &str,
     ciphertext: &[u8],
-    passwords: &mut Passwords<'_>,
+    passwords: &mut PasswordSource<'_>,
 ) -> Result<Secret, Problem> {
     let (name, iv) = header.split_once(',').unwrap_or((header, ""));
     let name = name.trim();
     let Some(&(_, key_length, block)) = CIPHERS.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name))
     else {
         let what = format!("it is encrypted with {name}, which is not supported");
-        return Err(other_forms::old_encryption(path, &what));
+        return Err(unsupported_formats::unsupported_encryption_error(path, &what));
     };
     let iv = parse_hex(iv.trim()).filter(|iv| iv.len() == block);
-    let iv = iv.ok_or_else(|| damaged(path, "the IV in its DEK-Info header is damaged"))?;
+    let iv = iv.ok_or_else(|| import_error(path, "the IV in its DEK-Info header is damaged"))?;
     if ciphertext.is_empty() || !ciphertext.len().is_multiple_of(block) {
-        return Err(damaged(path, "its encrypted key is truncated"));
+        return Err(import_error(path, "its encrypted key is truncated"));
     }
-    let key = derive_key(&passwords.of(path)?, &iv[..SALT_LENGTH], key_length);
+    let key = derive_key(&passwords.password_for(path)?, &iv[..SALT_LENGTH], key_length);
     // One wrong password in 256 yields valid padding, so the structure is checked as well.
-    unpadded(decrypt_cbc(&key, &iv, ciphertext)?, block)
+    remove_padding(decrypt_cbc(&key, &iv, ciphertext)?, block)
         .filter(|plaintext| ber::is_well_formed(plaintext))
         .ok_or_else(|| wrong_password(path))
 }
@@ -67,7 +67,7 @@ fn decrypt_cbc(key: &[u8], iv: &[u8], ciphertext: &[u8]) -> Result<Secret, Error
         aes::BlockCipher::new(Mode::Cbc, Direction::Decrypt, key, iv)?.update(ciphertext, &mut plaintext)?;
     } else {
         // Single DES is triple DES with the keys K, K, K; two-key triple DES has K1, K2, K1.
-        let mut keys = Secret::zeroed(triple_des::KEY);
+        let mut keys = Secret::zeroed(triple_des::KEY_LENGTH);
         keys.iter_mut().zip(key.iter().cycle()).for_each(|(to, from)| *to = *from);
         triple_des::BlockCipher::new(Mode::Cbc, Direction::Decrypt, &triple_des::Schedule::new(&keys)?, iv)?
             .update(ciphertext, &mut plaintext)?;

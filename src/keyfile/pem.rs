@@ -19,7 +19,7 @@ const DASHES: &str = "-----";
 /// newlines.
 pub fn text(bytes: &[u8]) -> Option<Secret> {
     let text = config::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
-    let text = if text.contains(BEGIN) { text } else { unpacked(&text)? };
+    let text = if text.contains(BEGIN) { text } else { extract_base64_pem(&text)? };
     let text = if text.contains("-----\\n") { text.replace("\\r", "").replace("\\n", "\n") } else { text };
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let (mut lines, mut is_header) = (String::with_capacity(text.len()), false);
@@ -39,7 +39,7 @@ pub fn text(bytes: &[u8]) -> Option<Secret> {
 }
 
 /// Extracts base64-encoded PEM from a text, such as a Kubernetes secret or a kubeconfig.
-fn unpacked(text: &str) -> Option<String> {
+fn extract_base64_pem(text: &str) -> Option<String> {
     let is_digit = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
     let mut joined = String::with_capacity(text.len() + 1);
     for line in text.lines().map(str::trim) {
@@ -63,9 +63,9 @@ fn unpacked(text: &str) -> Option<String> {
 /// Parses all PEM blocks of a file. Returns `None` if there are none, or if any is corrupt or truncated.
 pub fn blocks(bytes: &[u8]) -> Option<Vec<Pem>> {
     let text = text(bytes)?;
-    let begun = text.windows(BEGIN.len()).filter(|window| *window == BEGIN.as_bytes()).count();
+    let begin_count = text.windows(BEGIN.len()).filter(|window| *window == BEGIN.as_bytes()).count();
     let is_whole = !ends_within_begin(std::str::from_utf8(&text).ok()?);
-    pem::parse_many(&text[..]).ok().filter(|blocks| is_whole && blocks.len() == begun)
+    pem::parse_many(&text[..]).ok().filter(|blocks| is_whole && blocks.len() == begin_count)
 }
 
 /// Whether a block of this text lacks its END line, or a part of that line.
@@ -86,7 +86,7 @@ pub fn encode(tag: &str, der: Vec<u8>) -> String {
 
 /// Reads a file and returns the contents of its first PEM block whose label ends in `tag`. If there is no such block,
 /// returns the file's bytes, assuming that they are DER.
-pub fn der_of(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
+pub fn read_der(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
     let bytes = std::fs::read(path).map_err(|error| {
         Problem::new(format!("{}: {error}.", path.display())).next("name a file you can read.")
     })?;
@@ -95,11 +95,11 @@ pub fn der_of(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
     Ok(found.map_or(bytes, |block| block.contents().to_vec()))
 }
 
-pub fn write(key: &[u8; 32]) -> String {
+pub fn encode_ed25519_public_key(key: &[u8; 32]) -> String {
     encode("PUBLIC KEY", pkcs8::ed25519_public_info(key))
 }
 
-pub fn read(path: &Path) -> Result<[u8; 32], Problem> {
+pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Problem> {
     let bytes = std::fs::read(path).map_err(|e| Problem::new(format!("{}: {e}.", path.display())))?;
     let blocks = blocks(&bytes).unwrap_or_default();
     let found = blocks.iter().find(|block| block.tag() == "PUBLIC KEY");
@@ -119,7 +119,7 @@ mod tests {
     use base64::engine::general_purpose::STANDARD;
 
     #[test]
-    fn pem_is_found_in_base64() {
+    fn base64_encoded_pem_is_extracted() {
         let (first, second) = (encode("FIRST", vec![1; 100]), encode("SECOND", vec![2; 99]));
         let [one, other] = [&first, &second].map(|pem| STANDARD.encode(pem));
         let lines = one.as_bytes().chunks(76).map(|line| String::from_utf8_lossy(line)).collect::<Vec<_>>();

@@ -1,9 +1,9 @@
 //! Parses PKCS#12 files (RFC 7292): safes that hold keys and certificates, with one MAC over all of them. Decryption
 //! and MAC verification are in `encryption`.
 
-use crate::encryption::{Fault, Scheme, authenticate};
-use crate::read::{self, Item, Kind, damaged};
-use crate::sound::{material, public_info, public_key};
+use crate::encryption::{DecryptionError, PbeScheme, verify_mac};
+use crate::read::{self, KeyFileContent, KeyFileItem, import_error};
+use crate::validation::{material, public_info, public_key};
 use crate::{ber, diagnosis};
 use cryptoki_sys::CKK_AES;
 use std::path::Path;
@@ -21,39 +21,39 @@ const BMP_STRING: u8 = 0x1e;
 const DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
 const ENCRYPTED_DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x06];
 /// The OID prefix bagtypes (RFC 7292 §D). One more arc selects the bag type.
-const BAG: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x0a, 0x01];
-const KEY: &[u8] = &[1];
-const ENCRYPTED_KEY: &[u8] = &[2];
-const CERTIFICATE: &[u8] = &[3];
-const SECRET: &[u8] = &[5];
+const BAG_TYPE_PREFIX: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x0a, 0x01];
+const KEY_BAG: &[u8] = &[1];
+const SHROUDED_KEY_BAG: &[u8] = &[2];
+const CERTIFICATE_BAG: &[u8] = &[3];
+const SECRET_BAG: &[u8] = &[5];
 /// The OID x509Certificate, which marks an X.509 certificate in a CertBag.
 const X509: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
 /// friendlyName and localKeyId (RFC 2985).
-const NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
-const KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
+const FRIENDLY_NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
+const LOCAL_KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
 /// The OID prefix of AES in all modes (NIST CSOR): 2.16.840.1.101.3.4.1.
 const AES: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
 
 /// Whether the DER looks like a PKCS#12 file (PFX), with or without a MAC.
-pub fn is_one(der: &[u8]) -> bool {
+pub fn is_pkcs12(der: &[u8]) -> bool {
     let version = || Reader::new(der).sequence()?.take(INTEGER);
     version() == Some(&[3])
 }
 
 /// The reason why a PKCS#12 file could not be read.
-enum Refused {
+enum Pkcs12Error {
     Damaged,
-    Protected(Fault),
+    Decryption(DecryptionError),
 }
 
-impl From<Fault> for Refused {
-    fn from(fault: Fault) -> Refused {
-        Refused::Protected(fault)
+impl From<DecryptionError> for Pkcs12Error {
+    fn from(fault: DecryptionError) -> Pkcs12Error {
+        Pkcs12Error::Decryption(fault)
     }
 }
 
-fn there<T>(part: Option<T>) -> Result<T, Refused> {
-    part.ok_or(Refused::Damaged)
+fn required<T>(part: Option<T>) -> Result<T, Pkcs12Error> {
+    part.ok_or(Pkcs12Error::Damaged)
 }
 
 /// A decrypted SafeBag: one key or certificate with its attributes.
@@ -68,9 +68,12 @@ struct Bag {
 
 /// Returns advice on converting the file to a supported format. The output file has a different name, because `openssl`
 /// would otherwise overwrite its input while reading it.
-fn anew(path: &Path) -> String {
+fn conversion_advice(path: &Path) -> String {
     let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
-    format!("`{command} {} -out new.pem` extracts its contents; import that file, then delete it.", quoted(path))
+    format!(
+        "`{command} {} -out new.pem` extracts its contents; import that file, then delete it.",
+        quoted(path)
+    )
 }
 
 /// Splits a PFX into the authenticated content and its MacData, if any.
@@ -79,7 +82,7 @@ fn parts<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
     let mut whole = file.sequence()?;
     whole.take(INTEGER)?;
     let mut safes = whole.sequence()?;
-    (file.is_empty() && safes.take_whole(OID)? == DATA).then_some(())?;
+    (file.is_empty() && safes.take_tlv(OID)? == DATA).then_some(())?;
     let content = Reader::new(safes.take(CONTENT)?).take(OCTET_STRING)?;
     Some((content, if whole.is_empty() { None } else { Some(whole.sequence()?) }))
 }
@@ -92,62 +95,62 @@ fn is_signed(der: &[u8]) -> Option<bool> {
 }
 
 /// Parses the bags in one safe, which is a plain or an encrypted ContentInfo.
-fn safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Refused> {
-    let kind = there(info.take_whole(OID))?;
-    let mut content = Reader::new(there(info.take(CONTENT))?);
+fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12Error> {
+    let kind = required(info.take_tlv(OID))?;
+    let mut content = Reader::new(required(info.take(CONTENT))?);
     let bags = match kind {
-        DATA => Secret::from(there(content.take(OCTET_STRING))?),
+        DATA => Secret::from(required(content.take(OCTET_STRING))?),
         ENCRYPTED_DATA => {
             let mut parts = || {
                 let mut data = content.sequence()?;
                 data.unsigned()?;
                 let mut info = data.sequence()?;
-                info.take_whole(OID)?;
-                Some((info.take_whole(SEQUENCE)?, ber::pieces(info)?))
+                info.take_tlv(OID)?;
+                Some((info.take_tlv(SEQUENCE)?, ber::implicit_octet_string(info)?))
             };
-            let (scheme, ciphertext) = there(parts())?;
-            Scheme::read(scheme)?.open(&ciphertext, password)?
+            let (scheme, ciphertext) = required(parts())?;
+            PbeScheme::read(scheme)?.decrypt(&ciphertext, password)?
         }
         // Encrypted to a public key rather than with a password.
-        _ => return Err(Fault::Unsupported.into()),
+        _ => return Err(DecryptionError::Unsupported.into()),
     };
     let bags = ber::to_der(&bags);
-    let (mut bags, mut opened) = (there(Reader::new(&bags).sequence())?, Vec::new());
+    let (mut bags, mut opened) = (required(Reader::new(&bags).sequence())?, Vec::new());
     while !bags.is_empty() {
-        opened.push(bag(there(bags.sequence())?, password)?);
+        opened.push(bag(required(bags.sequence())?, password)?);
     }
     Ok(opened)
 }
 
-fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Refused> {
-    let kind = there(bag.take_whole(OID))?.strip_prefix(BAG).unwrap_or_default();
-    let value = there(bag.take(CONTENT))?;
-    let encrypted = |value| -> Result<_, Refused> {
-        let (scheme, ciphertext) = there(read::encrypted_parts(value))?;
-        Ok(Scheme::read(scheme)?.open(ciphertext, password)?)
+fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
+    let kind = required(bag.take_tlv(OID))?.strip_prefix(BAG_TYPE_PREFIX).unwrap_or_default();
+    let value = required(bag.take(CONTENT))?;
+    let encrypted = |value| -> Result<_, Pkcs12Error> {
+        let (scheme, ciphertext) = required(read::split_encrypted_key_info(value))?;
+        Ok(PbeScheme::read(scheme)?.decrypt(ciphertext, password)?)
     };
     // A certificate or secret key is wrapped in an OCTET STRING, after the OID of its type.
     let inner = |form: Option<&[u8]>| {
         let mut inner = Reader::new(value).sequence()?;
-        let name = inner.take_whole(OID)?;
+        let name = inner.take_tlv(OID)?;
         form.is_none_or(|form| form == name).then_some(())?;
         Reader::new(inner.take(CONTENT)?).take(OCTET_STRING)
     };
     let value = match kind {
-        ENCRYPTED_KEY => encrypted(value)?,
-        CERTIFICATE => Secret::from(there(inner(Some(X509)))?),
-        SECRET => encrypted(there(inner(None))?)?,
+        SHROUDED_KEY_BAG => encrypted(value)?,
+        CERTIFICATE_BAG => Secret::from(required(inner(Some(X509)))?),
+        SECRET_BAG => encrypted(required(inner(None))?)?,
         _ => Secret::from(value),
     };
     let (mut name, mut key_id) = (None, None);
-    let mut attributes = Reader::new(if bag.is_empty() { &[] } else { there(bag.take(SET))? });
+    let mut attributes = Reader::new(if bag.is_empty() { &[] } else { required(bag.take(SET))? });
     while !attributes.is_empty() {
-        let mut attribute = there(attributes.sequence())?;
-        let kind = there(attribute.take_whole(OID))?;
-        let mut values = Reader::new(there(attribute.take(SET))?);
+        let mut attribute = required(attributes.sequence())?;
+        let kind = required(attribute.take_tlv(OID))?;
+        let mut values = Reader::new(required(attribute.take(SET))?);
         match kind {
-            NAME => name = values.take(BMP_STRING).map(text),
-            KEY_ID => key_id = values.take(OCTET_STRING).map(<[u8]>::to_vec),
+            FRIENDLY_NAME => name = values.take(BMP_STRING).map(decode_bmp_string),
+            LOCAL_KEY_ID => key_id = values.take(OCTET_STRING).map(<[u8]>::to_vec),
             _ => {}
         }
     }
@@ -155,7 +158,7 @@ fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Refused> {
 }
 
 /// Decodes a BMPString. Many files actually use UTF-16.
-fn text(bytes: &[u8]) -> String {
+fn decode_bmp_string(bytes: &[u8]) -> String {
     let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
     String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned()
 }
@@ -163,26 +166,26 @@ fn text(bytes: &[u8]) -> String {
 fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
     let refused = |refused| {
         match refused {
-        Refused::Damaged => damaged(path, "its PKCS#12 structure is damaged").next(anew(path)),
-        Refused::Protected(fault) => fault.of(path, || {
-            damaged(path, "it is protected in a way that is not supported")
+        Pkcs12Error::Damaged => import_error(path, "its PKCS#12 structure is damaged").next(conversion_advice(path)),
+        Pkcs12Error::Decryption(fault) => fault.into_problem(path, || {
+            import_error(path, "it is protected in a way that is not supported")
                 .because("supported: PBES2 (AES, triple DES), and PKCS#12's own triple DES and RC2; MACs by SHA-1 or SHA-2")
-                .next(anew(path))
+                .next(conversion_advice(path))
         }),
     }
     };
     let (content, mac) = parts(der).ok_or_else(|| match is_signed(der) {
-        Some(true) => refused(Fault::Unsupported.into()),
-        _ => refused(Refused::Damaged),
+        Some(true) => refused(DecryptionError::Unsupported.into()),
+        _ => refused(Pkcs12Error::Damaged),
     })?;
     // Without a MAC, tampering cannot be detected, so the whole file is rejected.
-    let mac = mac.ok_or_else(|| damaged(path, "it has no MAC").next(anew(path)))?;
-    let read = || -> Result<_, Refused> {
-        authenticate(mac, content, password)?;
+    let mac = mac.ok_or_else(|| import_error(path, "it has no MAC").next(conversion_advice(path)))?;
+    let read = || -> Result<_, Pkcs12Error> {
+        verify_mac(mac, content, password)?;
         let content = ber::to_der(content);
-        let (mut safes, mut found) = (there(Reader::new(&content).sequence())?, Vec::new());
+        let (mut safes, mut found) = (required(Reader::new(&content).sequence())?, Vec::new());
         while !safes.is_empty() {
-            found.extend(safe(there(safes.sequence())?, password)?);
+            found.extend(parse_safe(required(safes.sequence())?, password)?);
         }
         Ok(found)
     };
@@ -190,7 +193,7 @@ fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
 }
 
 /// Parses a secret key, which Java stores as a PrivateKeyInfo.
-fn secret(path: &Path, info: &[u8]) -> Result<Kind, Problem> {
+fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Problem> {
     let read = || {
         let mut info = Reader::new(info).sequence()?;
         info.unsigned()?;
@@ -198,45 +201,50 @@ fn secret(path: &Path, info: &[u8]) -> Result<Kind, Problem> {
         Some((algorithm, info.take(OCTET_STRING)?))
     };
     match read() {
-        Some((algorithm, key)) if algorithm.starts_with(AES) => Ok(Kind::Secret(CKK_AES, Secret::from(key))),
-        _ => Err(damaged(path, "it holds a secret key that is not an AES key")),
+        Some((algorithm, key)) if algorithm.starts_with(AES) => {
+            Ok(KeyFileContent::Secret(CKK_AES, Secret::from(key)))
+        }
+        _ => Err(import_error(path, "it holds a secret key that is not an AES key")),
     }
 }
 
 /// Checks that the certificate which the file assigns to a key has the same public key.
-fn belongs(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
+fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
     // An unparsable key is rejected later by `read::private`, and an invalid one here by `material`.
     let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
     let info =
         public_info(&material(&private).map_err(|failure| failure.about(&path.display().to_string()))?);
-    for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE && bag.key_id.as_ref() == Some(id)) {
+    for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE_BAG && bag.key_id.as_ref() == Some(id)) {
         let certificate = x509_parser::parse_x509_certificate(&bag.value);
         let named =
             certificate.ok().and_then(|(_, certificate)| public_key(certificate.public_key().raw).ok());
         if named.is_none_or(|named| named.info != info) {
-            return Err(damaged(path, "the certificate that it pairs with its key belongs to another key"));
+            return Err(import_error(
+                path,
+                "the certificate that it pairs with its key belongs to another key",
+            ));
         }
     }
     Ok(())
 }
 
-pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<Item>, Problem> {
+pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileItem>, Problem> {
     let bags = bags(path, &ber::to_der(file), password)?;
     let mut items = Vec::new();
     for bag in &bags {
         let kind = match &bag.kind[..] {
-            KEY | ENCRYPTED_KEY => {
-                belongs(path, bag, &bags)?;
+            KEY_BAG | SHROUDED_KEY_BAG => {
+                check_certificate_matches_key(path, bag, &bags)?;
                 read::private(&bag.value).ok_or_else(|| diagnosis::explain(path, &bag.value, Some("key")))?
             }
-            CERTIFICATE => Kind::Certificate(bag.value.to_vec()),
-            SECRET => secret(path, &bag.value)?,
+            CERTIFICATE_BAG => KeyFileContent::Certificate(bag.value.to_vec()),
+            SECRET_BAG => parse_secret_key(path, &bag.value)?,
             _ => continue,
         };
-        items.push(Item { kind, name: bag.name.clone() });
+        items.push(KeyFileItem { kind, name: bag.name.clone() });
     }
     match items.is_empty() {
-        true => Err(damaged(path, "there is no key and no certificate in it")),
+        true => Err(import_error(path, "there is no key and no certificate in it")),
         false => Ok(items),
     }
 }

@@ -1,9 +1,9 @@
 //! Reads key and certificate files, detects their format, and validates them as far as possible without a token. If any
 //! part of a file is corrupt, nothing in it is imported.
 
-use crate::encryption::Scheme;
-use crate::sound::pss_public;
-use crate::{ber, diagnosis, jwk, legacy_pem, other_forms, pem, pkcs12, ssh};
+use crate::encryption::PbeScheme;
+use crate::validation::pss_public;
+use crate::{ber, diagnosis, jwk, legacy_pem, pem, pkcs12, ssh, unsupported_formats};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use std::ffi::OsStr;
@@ -17,7 +17,7 @@ use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_model::config;
 
 /// The maximum file size, in bytes. An RSA-8192 key with a long certificate chain needs about 1% of this.
-const LARGEST: u64 = 4 << 20;
+const MAX_FILE_SIZE: u64 = 4 << 20;
 
 /// id-RSASSA-PSS (RFC 4055).
 pub const PSS_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
@@ -26,16 +26,16 @@ const PKCS7_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01,
 const SIGNED_DATA: &[u8] = &[2];
 
 /// Advice for error messages that lists the supported private key types.
-pub const IMPORTABLE: &str = "RSA, the NIST and brainpool curves, secp256k1 (curves by name), Ed25519, X25519, Ed448 and X448 can be imported.";
+pub const SUPPORTED_KEYS_ADVICE: &str = "RSA, the NIST and brainpool curves, secp256k1 (curves by name), Ed25519, X25519, Ed448 and X448 can be imported.";
 
 /// One key or certificate in a file.
-pub struct Item {
-    pub kind: Kind,
+pub struct KeyFileItem {
+    pub kind: KeyFileContent,
     /// The item's name in the file, if it has one.
     pub name: Option<String>,
 }
 
-pub enum Kind {
+pub enum KeyFileContent {
     Private(PrivateKey),
     /// An RSA key that is restricted to PSS signatures.
     PssPrivate(PrivateKey),
@@ -56,7 +56,7 @@ pub enum Encoding {
 
 /// Returns a file's text without its byte order mark, whitespace, trailing NULs and enclosing quotes, or `None` if it
 /// is not a text file.
-fn bare_text(bytes: &[u8]) -> Option<Secret> {
+fn strip_text(bytes: &[u8]) -> Option<Secret> {
     let text = Secret::from(config::text(bytes).ok()?.into_bytes());
     let mut packed = String::with_capacity(text.len());
     packed.extend(std::str::from_utf8(&text).ok()?.split_whitespace());
@@ -71,7 +71,7 @@ pub fn is_text(bytes: &[u8]) -> bool {
     /// Shorter input could be a random binary key that happens to look like text. The probability of that is below
     /// 2^-31 for 16 bytes, and below 2^-55 for 32.
     const MIN_CHARACTERS: usize = 16;
-    let Some(text) = bare_text(bytes).filter(|text| text.len() >= MIN_CHARACTERS) else { return false };
+    let Some(text) = strip_text(bytes).filter(|text| text.len() >= MIN_CHARACTERS) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
     let is_hex = |byte: &u8| byte.is_ascii_hexdigit() || b":,xX".contains(byte);
@@ -94,26 +94,26 @@ fn decode_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Supplies the password of an encrypted file when it is needed.
-pub struct Passwords<'a>(Box<PasswordCallback<'a>>);
+pub struct PasswordSource<'a>(Box<PasswordCallback<'a>>);
 
 type PasswordCallback<'a> = dyn FnMut(&Path) -> Result<Secret, Problem> + 'a;
 
-impl<'a> Passwords<'a> {
-    pub fn new(callback: impl FnMut(&Path) -> Result<Secret, Problem> + 'a) -> Passwords<'a> {
-        Passwords(Box::new(callback))
+impl<'a> PasswordSource<'a> {
+    pub fn new(callback: impl FnMut(&Path) -> Result<Secret, Problem> + 'a) -> PasswordSource<'a> {
+        PasswordSource(Box::new(callback))
     }
 
-    pub fn of(&mut self, path: &Path) -> Result<Secret, Problem> {
+    pub fn password_for(&mut self, path: &Path) -> Result<Secret, Problem> {
         self.0(path)
     }
 }
 
-pub fn damaged(path: &Path, what: &str) -> Problem {
+pub fn import_error(path: &Path, what: &str) -> Problem {
     Problem::new(format!("{}: {what}; nothing was imported from it.", path.display()))
 }
 
 pub fn wrong_password(path: &Path) -> Problem {
-    damaged(path, "the password is wrong").next(
+    import_error(path, "the password is wrong").next(
         "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
     )
 }
@@ -128,11 +128,11 @@ pub fn file(path: &Path) -> Result<Secret, Problem> {
         return Err(Problem::new(format!("{}: this is a folder.", path.display())));
     }
     let mut bytes = Vec::new();
-    open.take(LARGEST + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    open.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     match bytes.len() as u64 {
-        0 => Err(damaged(path, "the file is empty")),
-        length if length > LARGEST => {
-            Err(damaged(path, "the file is larger than 4 MiB, too large for a key file"))
+        0 => Err(import_error(path, "the file is empty")),
+        length if length > MAX_FILE_SIZE => {
+            Err(import_error(path, "the file is larger than 4 MiB, too large for a key file"))
         }
         _ => Ok(Secret::from(bytes)),
     }
@@ -147,11 +147,11 @@ pub fn stem(path: &Path) -> String {
 /// or base64 is then rejected as ambiguous.
 pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem> {
     let bytes = file(path)?;
-    let packed = bare_text(&bytes);
+    let packed = strip_text(&bytes);
     let text = || std::str::from_utf8(packed.as_ref()?).ok();
     let (read, what) = match encoding {
         None if is_text(&bytes) => {
-            return Err(damaged(
+            return Err(import_error(
                 path,
                 "this is text, and importing it as raw bytes would give a different key from the one it encodes",
             )
@@ -165,24 +165,24 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem
             (read, "this is not base64")
         }
     };
-    read.filter(|read| !read.is_empty()).map(Secret::from).ok_or_else(|| damaged(path, what))
+    read.filter(|read| !read.is_empty()).map(Secret::from).ok_or_else(|| import_error(path, what))
 }
 
 /// Reads the keys and certificates in a file of any supported format. The format is detected from the content.
-pub fn keys(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
+pub fn keys(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
     let bytes = file(path)?;
     // A SEQUENCE tag with a long or indefinite length cannot be the start of a text. Any PEM inside such a file is the
     // payload of a signed message.
     let is_binary = matches!(bytes[..], [SEQUENCE, 0x80..=0x84, ..]);
     let items = if !is_binary && pem::text(&bytes).is_some() {
-        of_pem(path, &bytes, passwords)?
+        parse_pem(path, &bytes, passwords)?
     } else if is_der(&bytes) {
-        of_der(path, &bytes, passwords)?
+        parse_der(path, &bytes, passwords)?
     } else {
-        of_text(path, &bytes, passwords)?
+        parse_text(path, &bytes, passwords)?
     };
     match items.is_empty() {
-        true => Err(damaged(path, "there is no key and no certificate in it")),
+        true => Err(import_error(path, "there is no key and no certificate in it")),
         false => Ok(items),
     }
 }
@@ -199,81 +199,94 @@ fn is_der(bytes: &[u8]) -> bool {
     }
 }
 
-fn unnamed(kind: Kind) -> Vec<Item> {
-    vec![Item { kind, name: None }]
+fn unnamed_item(kind: KeyFileContent) -> Vec<KeyFileItem> {
+    vec![KeyFileItem { kind, name: None }]
 }
 
-fn of_pem(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
-    let blocks = pem::blocks(bytes).ok_or_else(|| other_forms::blocks(path, bytes))?;
+fn parse_pem(
+    path: &Path,
+    bytes: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<Vec<KeyFileItem>, Problem> {
+    let blocks = pem::blocks(bytes).ok_or_else(|| unsupported_formats::invalid_pem_error(path, bytes))?;
     let mut items = Vec::new();
     // `openssl ecparam -genkey` writes an EC PARAMETERS block before the key. Skip it, because the key also names its
     // curve.
-    for block in blocks.iter().filter(|block| block.tag() != other_forms::EC_PARAMETERS || blocks.len() == 1)
+    for block in
+        blocks.iter().filter(|block| block.tag() != unsupported_formats::EC_PARAMETERS || blocks.len() == 1)
     {
         let der = match block.headers().get("DEK-Info") {
-            Some(header) if block.tag() != other_forms::DSA => {
+            Some(header) if block.tag() != unsupported_formats::DSA => {
                 legacy_pem::decrypt(path, header, block.contents(), passwords)?
             }
             _ => Secret::from(block.contents()),
         };
-        items.extend(of_block(path, block.tag(), &der, passwords)?);
+        items.extend(parse_pem_block(path, block.tag(), &der, passwords)?);
     }
     Ok(items)
 }
 
-fn of_block(path: &Path, tag: &str, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
+fn parse_pem_block(
+    path: &Path,
+    tag: &str,
+    der: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<Vec<KeyFileItem>, Problem> {
     let items = match tag {
         // Some programs use the wrong one of these labels, so detect the format from the content.
-        "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => any_private(der).map(unnamed),
-        "PUBLIC KEY" | "RSA PUBLIC KEY" => public(der).or_else(|| pkcs1_public(der)).map(unnamed),
-        "ENCRYPTED PRIVATE KEY" => Some(unnamed(encrypted(path, der, passwords)?)),
-        "OPENSSH PRIVATE KEY" => Some(unnamed(ssh::private(path, der, passwords)?)),
+        "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => parse_any_private_key(der).map(unnamed_item),
+        "PUBLIC KEY" | "RSA PUBLIC KEY" => public(der).or_else(|| pkcs1_public(der)).map(unnamed_item),
+        "ENCRYPTED PRIVATE KEY" => Some(unnamed_item(decrypt_private_key(path, der, passwords)?)),
+        "OPENSSH PRIVATE KEY" => Some(unnamed_item(ssh::private(path, der, passwords)?)),
         // Some CAs deliver PKCS#7 under this label (RFC 7468 §8).
-        "CERTIFICATE" | "X509 CERTIFICATE" => certificate(der).map(unnamed).or_else(|| pkcs7(der)),
+        "CERTIFICATE" | "X509 CERTIFICATE" => certificate(der).map(unnamed_item).or_else(|| pkcs7(der)),
         // OpenSSL appends trust settings to the certificate. They are ignored.
-        "TRUSTED CERTIFICATE" => Reader::new(der).take_whole(SEQUENCE).and_then(certificate).map(unnamed),
+        "TRUSTED CERTIFICATE" => Reader::new(der).take_tlv(SEQUENCE).and_then(certificate).map(unnamed_item),
         "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => pkcs7(der),
-        "PKCS12" => return of_pkcs12(path, der, passwords),
-        other => return Err(other_forms::block(path, other)),
+        "PKCS12" => return parse_pkcs12(path, der, passwords),
+        other => return Err(unsupported_formats::block(path, other)),
     };
     items.ok_or_else(|| diagnosis::explain(path, der, Some(tag)))
 }
 
 /// Parses a private key in PKCS#8, PKCS#1 or SEC 1 format.
-fn any_private(der: &[u8]) -> Option<Kind> {
-    private(der)
-        .or_else(|| pkcs8::decode_pkcs1(der).or_else(|_| pkcs8::decode_sec1(der)).ok().map(Kind::Private))
+fn parse_any_private_key(der: &[u8]) -> Option<KeyFileContent> {
+    private(der).or_else(|| {
+        pkcs8::decode_pkcs1(der).or_else(|_| pkcs8::decode_sec1(der)).ok().map(KeyFileContent::Private)
+    })
 }
 
 /// Parses a SubjectPublicKeyInfo of a supported algorithm.
-fn public(der: &[u8]) -> Option<Kind> {
-    (pkcs8::decode_public(der).is_some() || pss_public(der).is_some()).then(|| Kind::Public(der.to_vec()))
+fn public(der: &[u8]) -> Option<KeyFileContent> {
+    (pkcs8::decode_public(der).is_some() || pss_public(der).is_some())
+        .then(|| KeyFileContent::Public(der.to_vec()))
 }
 
-fn certificate(der: &[u8]) -> Option<Kind> {
-    matches!(x509_parser::parse_x509_certificate(der), Ok(([], _))).then(|| Kind::Certificate(der.to_vec()))
+fn certificate(der: &[u8]) -> Option<KeyFileContent> {
+    matches!(x509_parser::parse_x509_certificate(der), Ok(([], _)))
+        .then(|| KeyFileContent::Certificate(der.to_vec()))
 }
 
 /// Parses a PrivateKeyInfo, which may restrict an RSA key to PSS signatures (RFC 4055 §1.2).
-pub fn private(der: &[u8]) -> Option<Kind> {
-    let of_pss = || {
+pub fn private(der: &[u8]) -> Option<KeyFileContent> {
+    let parse_pss = || {
         let mut info = Reader::new(der).sequence()?;
         info.unsigned()?;
-        let algorithm = info.sequence()?.take_whole(OID)?;
+        let algorithm = info.sequence()?.take_tlv(OID)?;
         let key = info.take(OCTET_STRING)?;
-        (algorithm == PSS_OID).then(|| pkcs8::decode_pkcs1(key).ok().map(Kind::PssPrivate))?
+        (algorithm == PSS_OID).then(|| pkcs8::decode_pkcs1(key).ok().map(KeyFileContent::PssPrivate))?
     };
-    pkcs8::decode(der).ok().map(Kind::Private).or_else(of_pss)
+    pkcs8::decode(der).ok().map(KeyFileContent::Private).or_else(parse_pss)
 }
 
-fn pkcs1_public(der: &[u8]) -> Option<Kind> {
-    pkcs8::decode_pkcs1_public(der).map(|key| Kind::Public(pkcs8::rsa_public_info(&key)))
+fn pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
+    pkcs8::decode_pkcs1_public(der).map(|key| KeyFileContent::Public(pkcs8::rsa_public_info(&key)))
 }
 
 /// Parses an RSAPublicKey that has no PEM label. Diffie-Hellman parameters and ECDSA signatures are also pairs of
 /// integers, so the second integer must look like an exponent: neither one of OpenSSL's generators (2, 3, 5) nor a
 /// large number.
-fn unlabelled_pkcs1_public(der: &[u8]) -> Option<Kind> {
+fn unlabelled_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
     const MAX_EXPONENT_LENGTH: usize = 8;
     let exponent = pkcs8::decode_pkcs1_public(der)?.public_exponent;
     let is_exponent = !matches!(exponent[..], [..=5]) && exponent.len() <= MAX_EXPONENT_LENGTH;
@@ -281,7 +294,7 @@ fn unlabelled_pkcs1_public(der: &[u8]) -> Option<Kind> {
 }
 
 /// Extracts the certificates from PKCS#7 signed data (RFC 5652 §5.1) in BER or DER. Returns `None` if it has none.
-fn pkcs7(bytes: &[u8]) -> Option<Vec<Item>> {
+fn pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     const CERTIFICATES: u8 = 0xa0;
     let [kind, content] = ber::split(bytes).ok()?.0.children()?[..] else { return None };
     if kind.whole.strip_prefix(PKCS7_OID)? != SIGNED_DATA {
@@ -295,108 +308,126 @@ fn pkcs7(bytes: &[u8]) -> Option<Vec<Item>> {
     // The other choices are attribute certificates, which have no key.
     let certificates = certificates.children()?.into_iter().filter(|choice| choice.tag == SEQUENCE);
     certificates
-        .map(|found| Some(Item { kind: certificate(&ber::to_der(found.whole))?, name: None }))
+        .map(|found| Some(KeyFileItem { kind: certificate(&ber::to_der(found.whole))?, name: None }))
         .collect()
 }
 
 /// Parses concatenated DER certificates.
-fn certificate_chain(bytes: &[u8]) -> Option<Vec<Item>> {
-    ber::series(bytes)?
+fn certificate_chain(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
+    ber::parse_all(bytes)?
         .iter()
-        .map(|found| Some(Item { kind: certificate(found.whole)?, name: None }))
+        .map(|found| Some(KeyFileItem { kind: certificate(found.whole)?, name: None }))
         .collect()
 }
 
 /// Tries to read DER as one kind of key or certificate.
-type Shape = fn(&[u8]) -> Option<Kind>;
+type DerParser = fn(&[u8]) -> Option<KeyFileContent>;
 
-fn of_der(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
+fn parse_der(
+    path: &Path,
+    bytes: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<Vec<KeyFileItem>, Problem> {
     let der = &ber::to_der(bytes)[..];
-    let shapes: [Shape; 4] = [any_private, public, unlabelled_pkcs1_public, certificate];
-    if let Some(kind) = shapes.iter().find_map(|shape| shape(der)) {
-        return Ok(unnamed(kind));
+    let parsers: [DerParser; 4] = [parse_any_private_key, public, unlabelled_pkcs1_public, certificate];
+    if let Some(kind) = parsers.iter().find_map(|parse| parse(der)) {
+        return Ok(unnamed_item(kind));
     }
-    if encrypted_parts(der).is_some() {
-        return Ok(unnamed(encrypted(path, der, passwords)?));
+    if split_encrypted_key_info(der).is_some() {
+        return Ok(unnamed_item(decrypt_private_key(path, der, passwords)?));
     }
-    if pkcs12::is_one(der) {
-        return of_pkcs12(path, der, passwords);
+    if pkcs12::is_pkcs12(der) {
+        return parse_pkcs12(path, der, passwords);
     }
     pkcs7(bytes).or_else(|| certificate_chain(bytes)).ok_or_else(|| diagnosis::explain(path, bytes, None))
 }
 
-fn of_pkcs12(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
+fn parse_pkcs12(
+    path: &Path,
+    bytes: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<Vec<KeyFileItem>, Problem> {
     diagnosis::check_complete(path, bytes)?;
-    if !pkcs12::is_one(&ber::to_der(bytes)) {
+    if !pkcs12::is_pkcs12(&ber::to_der(bytes)) {
         return Err(not_pkcs12(path));
     }
-    pkcs12::items(path, bytes, &passwords.of(path)?)
+    pkcs12::items(path, bytes, &passwords.password_for(path)?)
 }
 
 fn not_pkcs12(path: &Path) -> Problem {
-    damaged(path, "this is not a PKCS#12 file").next("`strongroom key import FILE` detects the file's format.")
+    import_error(path, "this is not a PKCS#12 file")
+        .next("`strongroom key import FILE` detects the file's format.")
 }
 
 /// Parses JSON Web Keys, SSH keys, and base64-encoded DER without PEM's BEGIN and END lines.
-fn of_text(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
+fn parse_text(
+    path: &Path,
+    bytes: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<Vec<KeyFileItem>, Problem> {
     if bytes.starts_with(b"openssh-key-v1\0") {
-        return ssh::private(path, bytes, passwords).map(unnamed);
+        return ssh::private(path, bytes, passwords).map(unnamed_item);
     }
     let text = Secret::from(config::text(bytes).unwrap_or_default().into_bytes());
     let text = std::str::from_utf8(&text).unwrap_or_default().trim();
     if let Some(items) = jwk::items(path, text) {
         return items;
     }
-    if let Some(failure) = other_forms::file(path, bytes, text) {
+    if let Some(failure) = unsupported_formats::detect_format(path, bytes, text) {
         return Err(failure);
     }
     if text.starts_with("PuTTY-User-Key-File-") {
-        return ssh::putty(path, text, passwords).map(unnamed);
+        return ssh::putty(path, text, passwords).map(unnamed_item);
     }
     if let Some(keys) = ssh::public(path, text) {
-        return Ok(keys?.into_iter().flat_map(unnamed).collect());
+        return Ok(keys?.into_iter().flat_map(unnamed_item).collect());
     }
     let packed = Secret::from(text.split_whitespace().collect::<String>().into_bytes());
     match STANDARD.decode(&packed[..]).map(Secret::from) {
-        Ok(der) if der.first() == Some(&SEQUENCE) => of_der(path, &der, passwords),
+        Ok(der) if der.first() == Some(&SEQUENCE) => parse_der(path, &der, passwords),
         // In base64, a SEQUENCE of more than 127 bytes starts with `MI`.
         Err(_) if packed.starts_with(b"MI") && packed.len() % 4 != 0 && is_text(bytes) => {
             Err(diagnosis::truncated(path, "its base64 is incomplete"))
         }
-        _ => Err(other_forms::unknown(path, bytes)),
+        _ => Err(unsupported_formats::unknown_format_error(path, bytes)),
     }
 }
 
 /// Splits an EncryptedPrivateKeyInfo (RFC 5958 §3) into its AlgorithmIdentifier and its ciphertext.
-pub fn encrypted_parts(der: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn split_encrypted_key_info(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut outer = Reader::new(der);
     let mut info = outer.sequence()?;
-    let (scheme, ciphertext) = (info.take_whole(SEQUENCE)?, info.take(OCTET_STRING)?);
+    let (scheme, ciphertext) = (info.take_tlv(SEQUENCE)?, info.take(OCTET_STRING)?);
     (info.is_empty() && outer.is_empty()).then_some((scheme, ciphertext))
 }
 
-fn encrypted(path: &Path, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
-    let (scheme, ciphertext) =
-        encrypted_parts(der).ok_or_else(|| diagnosis::explain(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
+fn decrypt_private_key(
+    path: &Path,
+    der: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<KeyFileContent, Problem> {
+    let (scheme, ciphertext) = split_encrypted_key_info(der)
+        .ok_or_else(|| diagnosis::explain(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
     let unsupported = || match diagnosis::algorithm_name(scheme) {
-        Some(name) => other_forms::old_encryption(
+        Some(name) => unsupported_formats::unsupported_encryption_error(
             path,
             &format!("it is encrypted in a way that is not supported: {name}"),
         )
         .because("supported: PBES2 with PBKDF2 or scrypt, and AES or triple DES"),
         None => diagnosis::explain(path, der, None),
     };
-    let scheme = Scheme::read(scheme).map_err(|fault| fault.of(path, unsupported))?;
-    let opened =
-        scheme.open(ciphertext, &passwords.of(path)?).map_err(|fault| fault.of(path, unsupported))?;
-    private(&opened).ok_or_else(|| match ber::is_well_formed(&opened) {
-        true => diagnosis::explain(path, &opened, Some("key")),
+    let scheme = PbeScheme::read(scheme).map_err(|fault| fault.into_problem(path, unsupported))?;
+    let plaintext = scheme
+        .decrypt(ciphertext, &passwords.password_for(path)?)
+        .map_err(|fault| fault.into_problem(path, unsupported))?;
+    private(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
+        true => diagnosis::explain(path, &plaintext, Some("key")),
         false => wrong_password(path),
     })
 }
 
 /// Reads the keys and certificates in a PKCS#12 file. Rejects any other format.
-pub fn container(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
+pub fn pkcs12_file(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
     let bytes = file(path)?;
-    if is_der(&bytes) { of_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12(path)) }
+    if is_der(&bytes) { parse_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12(path)) }
 }

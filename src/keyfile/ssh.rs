@@ -1,7 +1,7 @@
 //! Parses OpenSSH and PuTTY keys, using the `ssh-key` crate.
 
 use crate::diagnosis::{truncated, unsupported_key};
-use crate::read::{Kind, Passwords, damaged, wrong_password};
+use crate::read::{KeyFileContent, PasswordSource, import_error, wrong_password};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ssh_key::private::KeypairData;
@@ -13,10 +13,14 @@ use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
 
 /// Parses the contents of an `OPENSSH PRIVATE KEY` block, and decrypts the key if necessary.
-pub fn private(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
+pub fn private(
+    path: &Path,
+    bytes: &[u8],
+    passwords: &mut PasswordSource<'_>,
+) -> Result<KeyFileContent, Problem> {
     let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| unreadable_private(path, bytes))?;
     let key = match key.is_encrypted() {
-        true => key.decrypt(&passwords.of(path)?[..]).map_err(|_| wrong_password(path))?,
+        true => key.decrypt(&passwords.password_for(path)?[..]).map_err(|_| wrong_password(path))?,
         false => key,
     };
     pair(path, key.key_data())
@@ -32,7 +36,7 @@ fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// Explains why a private key in OpenSSH's format (PROTOCOL.key) could not be parsed.
 fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
-    let broken = || damaged(path, "its OpenSSH key is damaged");
+    let broken = || import_error(path, "its OpenSSH key is damaged");
     let Some(mut rest) = bytes.strip_prefix(b"openssh-key-v1\0") else { return broken() };
     let mut names = || {
         let (cipher, _kdf, _options) =
@@ -44,9 +48,9 @@ fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
     };
     match names() {
         None => truncated(path, "its OpenSSH key is incomplete"),
-        Some([_, algorithm]) if !is_supported(&algorithm) => other_kind(path, &algorithm),
+        Some([_, algorithm]) if !is_supported(&algorithm) => unsupported_algorithm_error(path, &algorithm),
         Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
-            damaged(path, &format!("it is encrypted with {cipher}, which is not supported"))
+            import_error(path, &format!("it is encrypted with {cipher}, which is not supported"))
                 .next("`ssh-keygen -p -Z aes256-ctr -f FILE` re-encrypts it.")
         }
         Some(_) => broken(),
@@ -55,10 +59,10 @@ fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
 
 /// Explains why a line with a public key could not be parsed.
 fn unreadable_public(path: &Path, line: &str) -> Problem {
-    let mut words = line.split_whitespace();
-    let (algorithm, text) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let mut fields = line.split_whitespace();
+    let (algorithm, text) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
     if !text.is_empty() && !is_supported(algorithm) {
-        return other_kind(path, algorithm);
+        return unsupported_algorithm_error(path, algorithm);
     }
     let strings = if algorithm == "ssh-ed25519" { 2 } else { 3 };
     let is_incomplete = |bytes: Vec<u8>| {
@@ -67,7 +71,7 @@ fn unreadable_public(path: &Path, line: &str) -> Problem {
     };
     match !text.len().is_multiple_of(4) || STANDARD.decode(text).is_ok_and(is_incomplete) {
         true => truncated(path, "the line with its SSH key is incomplete"),
-        false => damaged(path, "its key is damaged"),
+        false => import_error(path, "its key is damaged"),
     }
 }
 
@@ -77,7 +81,7 @@ fn is_supported(algorithm: &str) -> bool {
 }
 
 /// Parses a PuTTY private key file (`.ppk`).
-pub fn putty(path: &Path, text: &str, passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
+pub fn putty(path: &Path, text: &str, passwords: &mut PasswordSource<'_>) -> Result<KeyFileContent, Problem> {
     // The last line holds a MAC in hex: SHA-256 in version 3, and SHA-1 in earlier versions.
     let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
     let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
@@ -87,20 +91,20 @@ pub fn putty(path: &Path, text: &str, passwords: &mut Passwords<'_>) -> Result<K
     let mut lines = text.lines().map(str::trim);
     let algorithm = lines.next().and_then(|line| Some(line.split_once(": ")?.1)).unwrap_or_default();
     if !is_supported(algorithm) {
-        return Err(other_kind(path, algorithm));
+        return Err(unsupported_algorithm_error(path, algorithm));
     }
     let is_encrypted = !lines.any(|line| line == "Encryption: none");
     let password = match is_encrypted {
-        true => Some(String::from_utf8_lossy(&passwords.of(path)?).into_owned()),
+        true => Some(String::from_utf8_lossy(&passwords.password_for(path)?).into_owned()),
         false => None,
     };
     let key = ssh_key::PrivateKey::from_ppk(text, password);
-    let spoiled =
-        |_| if is_encrypted { wrong_password(path) } else { damaged(path, "its PuTTY key is damaged") };
-    pair(path, key.map_err(spoiled)?.key_data())
+    let to_problem =
+        |_| if is_encrypted { wrong_password(path) } else { import_error(path, "its PuTTY key is damaged") };
+    pair(path, key.map_err(to_problem)?.key_data())
 }
 
-fn other_kind(path: &Path, algorithm: &str) -> Problem {
+fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Problem {
     let failure = match algorithm {
         "ssh-dss" => unsupported_key(path, "a DSA key (ssh-dss)"),
         other => unsupported_key(path, &format!("a key for {other}")),
@@ -123,7 +127,7 @@ fn number(number: &Mpint) -> Vec<u8> {
     number.as_bytes().iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-fn pair(path: &Path, pair: &KeypairData) -> Result<Kind, Problem> {
+fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
     let key = match pair {
         KeypairData::Ed25519(pair) => {
             PrivateKey::Edwards(Edwards::Ed25519, Secret::from(&pair.private.to_bytes()[..]))
@@ -138,36 +142,36 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<Kind, Problem> {
             let exponent = Secret::from(number(pair.private().d()));
             let whole = rsa::PrivateKey::complete(&public, &exponent);
             PrivateKey::Rsa(
-                whole.map_err(|_| damaged(path, "the parts of its RSA key do not belong together"))?,
+                whole.map_err(|_| import_error(path, "the parts of its RSA key do not belong together"))?,
             )
         }
         other => {
             let algorithm = other.algorithm().map(|algorithm| algorithm.to_string());
-            return Err(other_kind(path, algorithm.as_deref().unwrap_or("something else")));
+            return Err(unsupported_algorithm_error(path, algorithm.as_deref().unwrap_or("something else")));
         }
     };
-    Ok(Kind::Private(key))
+    Ok(KeyFileContent::Private(key))
 }
 
 /// Parses the public keys in a `.pub` file, an `authorized_keys` file or an RFC 4716 file. Returns `None` if there are
 /// none.
-pub fn public(path: &Path, text: &str) -> Option<Result<Vec<Kind>, Problem>> {
+pub fn public(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
         return Some(
-            rfc_4716(&lines)
+            parse_rfc_4716(&lines)
                 .ok_or_else(|| match text.contains("---- END") {
-                    true => damaged(path, "its key is damaged"),
+                    true => import_error(path, "its key is damaged"),
                     false => truncated(path, "its SSH key has no END line"),
                 })
-                .and_then(|key| info(path, &key).map(|kind| vec![kind])),
+                .and_then(|key| convert_public_key(path, &key).map(|kind| vec![kind])),
         );
     }
     let keys: Vec<_> = lines.into_iter().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     let keys: Option<Vec<_>> = keys.into_iter().map(without_options).collect();
     let read = |line| {
         let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| unreadable_public(path, line))?;
-        info(path, &key)
+        convert_public_key(path, &key)
     };
     Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())
 }
@@ -182,11 +186,11 @@ fn without_options(line: &str) -> Option<&str> {
 
 /// Parses an RFC 4716 public key: the base64 after the headers. A header that ends with a backslash continues on the
 /// next line.
-fn rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
-    let (mut text, mut goes_on) = (String::new(), false);
+fn parse_rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
+    let (mut text, mut is_continuation) = (String::new(), false);
     for line in lines.iter().skip(1).take_while(|line| !line.starts_with("----")) {
-        let is_header = goes_on || line.contains(':');
-        goes_on = is_header && line.ends_with('\\');
+        let is_header = is_continuation || line.contains(':');
+        is_continuation = is_header && line.ends_with('\\');
         if !is_header {
             text += line;
         }
@@ -195,7 +199,7 @@ fn rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
     ssh_key::PublicKey::from_bytes(&bytes).ok()
 }
 
-fn info(path: &Path, key: &ssh_key::PublicKey) -> Result<Kind, Problem> {
+fn convert_public_key(path: &Path, key: &ssh_key::PublicKey) -> Result<KeyFileContent, Problem> {
     match key.key_data() {
         KeyData::Ed25519(key) => Ok(pkcs8::ed25519_public_info(&key.0)),
         KeyData::Ecdsa(key) => Ok(pkcs8::ec_public_info(curve(key.curve()), key.as_sec1_bytes())),
@@ -203,7 +207,7 @@ fn info(path: &Path, key: &ssh_key::PublicKey) -> Result<Kind, Problem> {
             modulus: number(key.n()),
             public_exponent: number(key.e()),
         })),
-        other => Err(other_kind(path, other.algorithm().as_ref())),
+        other => Err(unsupported_algorithm_error(path, other.algorithm().as_ref())),
     }
-    .map(Kind::Public)
+    .map(KeyFileContent::Public)
 }

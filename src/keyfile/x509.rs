@@ -13,7 +13,7 @@ use x509_cert::time::Validity;
 
 /// A TBSCertificate (RFC 5280 §4.1).
 #[derive(Sequence)]
-struct Statement {
+struct TbsCertificate {
     #[asn1(context_specific = "0")]
     version: Version,
     serial_number: SerialNumber,
@@ -28,14 +28,14 @@ struct Statement {
 
 /// The signed outer structure that certificates and certificate requests have in common.
 #[derive(Sequence)]
-pub struct Signed {
-    pub what: Any,
+pub struct SignedStructure {
+    pub to_be_signed: Any,
     pub algorithm: AlgorithmIdentifierOwned,
     pub signature: BitString,
 }
 
 /// The fields of a new certificate, except for the serial number and the signature.
-pub struct Content {
+pub struct CertificateFields {
     pub issuer: Name,
     pub subject: Name,
     pub key: SubjectPublicKeyInfoOwned,
@@ -43,15 +43,15 @@ pub struct Content {
     pub extensions: Extensions,
 }
 
-impl Content {
+impl CertificateFields {
     /// Encodes the TBSCertificate as DER, with a random serial number.
-    pub fn statement(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
+    pub fn into_tbs_der(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
         let mut serial = [0; 16];
         random::fill(&mut serial)?;
         serial[0] = serial[0] & 0x3f | 0x40;
-        let Content { issuer, subject, key, validity, extensions } = self;
-        let statement = SerialNumber::new(&serial).and_then(|serial_number| {
-            Statement {
+        let CertificateFields { issuer, subject, key, validity, extensions } = self;
+        let into_tbs_der = SerialNumber::new(&serial).and_then(|serial_number| {
+            TbsCertificate {
                 version: Version::V3,
                 serial_number,
                 signature,
@@ -63,13 +63,21 @@ impl Content {
             }
             .to_der()
         });
-        statement.map_err(|_| Error::GeneralError)
+        into_tbs_der.map_err(|_| Error::GeneralError)
     }
 }
 
-impl Signed {
-    pub fn der(what: &[u8], algorithm: AlgorithmIdentifierOwned, signature: &[u8]) -> der::Result<Vec<u8>> {
-        Signed { what: Any::from_der(what)?, algorithm, signature: BitString::from_bytes(signature)? }
-            .to_der()
+impl SignedStructure {
+    pub fn der(
+        to_be_signed: &[u8],
+        algorithm: AlgorithmIdentifierOwned,
+        signature: &[u8],
+    ) -> der::Result<Vec<u8>> {
+        SignedStructure {
+            to_be_signed: Any::from_der(to_be_signed)?,
+            algorithm,
+            signature: BitString::from_bytes(signature)?,
+        }
+        .to_der()
     }
 }

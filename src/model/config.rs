@@ -10,7 +10,7 @@ mod allow;
 mod file;
 mod kms;
 mod password;
-mod place;
+mod paths;
 mod remote_slot;
 mod service;
 #[cfg(test)]
@@ -19,24 +19,24 @@ mod tests;
 pub mod windows;
 
 pub use address::parse_listen_address;
-pub use allow::{Allowed, Switch};
-pub use kms::{KmsAllowed, KmsConfig, KmsUser, may_use};
-pub use password::{password_in, without_line_ends};
-pub use place::{base, distrust_environment, variable};
-pub use remote_slot::{Address, MOST_HOSTS, RemoteSlot};
+pub use allow::{AllowSwitch, AllowedSwitches};
+pub use kms::{KmsAccessRule, KmsConfig, KmsUser, may_use};
+pub use password::{parse_password_file, trim_line_endings};
+pub use paths::{base_directory, distrust_environment, variable};
+pub use remote_slot::{Address, MAX_HOSTS, RemoteSlot};
 pub use service::{ClientConfig, ServiceConfig};
 pub use strongroom_base::text::{read_small, text};
 
 use file::File;
-use place::{data_folder, find};
+use paths::{data_directory, find};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use strongroom_base::complaint::complain;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::warning::print_warning;
 
 /// A checked value, or an error message for the person who wrote the configuration.
-type Checked<T> = std::result::Result<T, String>;
+type ConfigResult<T> = std::result::Result<T, String>;
 
 /// Everything that can be configured.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct Config {
     /// `[[slot]]`: the slots with a token here.
     pub slots: Vec<SlotConfig>,
     /// Whether the file has no `[[slot]]`, so that `slots` contains only the default slot.
-    pub has_usual_slot: bool,
+    pub has_default_slot: bool,
     /// `[[slot]]` with `service`: the slots whose tokens are accessed through a service.
     pub remote: Vec<RemoteSlot>,
     /// `[service]`: what `strongroom serve` offers.
@@ -98,7 +98,7 @@ pub struct SlotConfig {
     /// `[slot.allow]`: the rules against known attacks that this slot loosens, by name. Absent: none. Also holds
     /// `approved_only`: mechanisms, parameters and keys that FIPS 140-3 does not approve are refused, and
     /// `token_ivs` is true. Default false.
-    pub allow: Allowed,
+    pub allow: AllowedSwitches,
     /// `[slot.cluster]`: the etcd through which this token is replicated to the other cluster members. Absent: none.
     pub cluster: Option<ClusterConfig>,
 }
@@ -123,7 +123,7 @@ impl Defaults {
     }
 
     /// The product name, for messages.
-    pub const fn token(self) -> &'static str {
+    pub const fn product_name(self) -> &'static str {
         match self {
             Defaults::CloudHsm => "CloudHSM",
             Defaults::SoftHsm2 => "SoftHSM2",
@@ -209,12 +209,12 @@ impl SlotConfig {
 
     /// For tests: slot 0, with its files in `directory` and cheap KDF parameters.
     #[cfg(any(test, feature = "testing"))]
-    pub fn for_test(folder: &Path) -> SlotConfig {
+    pub fn for_test(directory: &Path) -> SlotConfig {
         SlotConfig {
             id: 0,
-            path: folder.join("token.db"),
+            path: directory.join("token.db"),
             one_host_only: false,
-            seal: SealConfig::KeyFile(folder.join("token.seal")),
+            seal: SealConfig::KeyFile(directory.join("token.seal")),
             default_user: "user".into(),
             default_officer: "so".into(),
             max_failures: 5,
@@ -224,7 +224,7 @@ impl SlotConfig {
             audit_syslog: None,
             defaults: None,
             token_ivs: false,
-            allow: Allowed::default(),
+            allow: AllowedSwitches::default(),
             cluster: None,
         }
     }
@@ -249,7 +249,7 @@ pub enum SealConfig {
     Credential {
         name: String,
         /// The value of `$CREDENTIALS_DIRECTORY`; `None` if it is not set.
-        folder: Option<PathBuf>,
+        directory: Option<PathBuf>,
     },
     /// `passphrase_file`, or the variable `STRONGROOM_SEAL_PASSPHRASE`: Argon2id of a passphrase.
     Passphrase(PassphraseSource),
@@ -257,13 +257,13 @@ pub enum SealConfig {
 
 impl SealConfig {
     /// Creates the configuration for a systemd credential. Fails if systemd would reject the name.
-    pub fn credential(name: &str) -> Checked<SealConfig> {
+    pub fn credential(name: &str) -> ConfigResult<SealConfig> {
         let plain = |c: char| matches!(c, ' '..='~') && !matches!(c, '/' | ':');
         if !(1..=255).contains(&name.len()) || [".", ".."].contains(&name) || !name.chars().all(plain) {
             return Err(format!("{name:?} is not a valid credential name"));
         }
-        let folder = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
-        Ok(SealConfig::Credential { name: name.to_owned(), folder })
+        let directory = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
+        Ok(SealConfig::Credential { name: name.to_owned(), directory })
     }
 
     /// The file with the key or the passphrase; `None` for a credential or a variable.
@@ -289,12 +289,12 @@ impl Config {
     pub fn load(argument: Option<&str>) -> Result<Config> {
         match find(argument) {
             Some(path) => Config::read(&path),
-            None => Config::usual(),
+            None => Config::with_defaults(),
         }
     }
 
     /// Returns the default configuration, used when there is no file.
-    pub fn usual() -> Result<Config> {
+    pub fn with_defaults() -> Result<Config> {
         Config::from_file(File::default(), Path::new(".")).map_err(|e| Error::ArgumentsBad.because(e))
     }
 
@@ -302,29 +302,29 @@ impl Config {
     pub fn read(path: &Path) -> Result<Config> {
         let wrong = |reason: &dyn std::fmt::Display| {
             let text = format!("configuration {}: {reason}", path.display());
-            say_unlogged(&text);
+            print_if_no_log(&text);
             Error::ArgumentsBad.because(text)
         };
         let bytes = read_small(path).map_err(|e| wrong(&e))?;
         let text = text(&bytes).map_err(|line| wrong(&format!("line {line} is not valid UTF-8")))?;
-        let folder = path.parent().unwrap_or(Path::new("."));
-        File::parse(&text).and_then(|file| Config::from_file(file, folder)).map_err(|e| wrong(&e))
+        let directory = path.parent().unwrap_or(Path::new("."));
+        File::parse(&text).and_then(|file| Config::from_file(file, directory)).map_err(|e| wrong(&e))
     }
 
     /// The token that a user has without any configuration.
-    pub fn usual_token() -> PathBuf {
-        data_folder().join("token-0.db")
+    pub fn default_token_path() -> PathBuf {
+        data_directory().join("token-0.db")
     }
 
     /// The file that is read if C_Initialize names none.
-    pub fn place() -> Option<PathBuf> {
+    pub fn default_path() -> Option<PathBuf> {
         find(None)
     }
 }
 
 /// Prints a message to standard error if no log is open yet.
-fn say_unlogged(text: &str) {
+fn print_if_no_log(text: &str) {
     if log::max_level() == log::LevelFilter::Off {
-        complain(text);
+        print_warning(text);
     }
 }

@@ -12,7 +12,7 @@ const DASHES: [usize; 4] = [4, 6, 8, 10];
 pub struct Id(pub [u8; 16]);
 
 /// The per-process random prefix of [`Id::in_memory`]; 0 until first used.
-static OWN: AtomicU64 = AtomicU64::new(0);
+static PROCESS_PREFIX: AtomicU64 = AtomicU64::new(0);
 
 impl Id {
     /// No one: the owner of public records.
@@ -33,12 +33,12 @@ impl Id {
     /// random bytes take longer than the rest of a new session key.
     pub fn in_memory() -> Result<Id> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
-        let mut own = OWN.load(Ordering::Relaxed);
+        let mut own = PROCESS_PREFIX.load(Ordering::Relaxed);
         if own == 0 {
             let fresh = Id::random()?.0;
             let fresh =
                 u64::from_be_bytes([fresh[0], fresh[1], fresh[2], fresh[3], fresh[4], fresh[5], fresh[6], 1]);
-            own = OWN
+            own = PROCESS_PREFIX
                 .compare_exchange(0, fresh, Ordering::Relaxed, Ordering::Relaxed)
                 .map_or_else(|other| other, |_| fresh);
         }
@@ -50,20 +50,20 @@ impl Id {
 
     /// Resets the per-process prefix, so that a forked child generates a different one.
     pub fn after_fork() {
-        OWN.store(0, Ordering::Relaxed);
+        PROCESS_PREFIX.store(0, Ordering::Relaxed);
     }
 
     /// Generates a random ID with storage locality: up to 32 consecutive IDs of a process share their first two bytes.
     /// Their records then touch the same database pages, so a shared commit writes fewer pages. With fully random IDs,
     /// each record would touch ten separate pages.
-    pub fn of_next() -> Result<Id> {
-        const TOGETHER: u32 = 32;
+    pub fn random_clustered() -> Result<Id> {
+        const IDS_PER_PREFIX: u32 = 32;
         /// The two bytes, and how many more ids get them.
         static SHARED: AtomicU32 = AtomicU32::new(0);
         let mut id = Id::random()?;
         let own = u32::from(u16::from_be_bytes([id.0[0], id.0[1]]));
         let next = |shared: u32| match shared as u16 {
-            0 => own << 16 | (TOGETHER - 1),
+            0 => own << 16 | (IDS_PER_PREFIX - 1),
             _ => shared - 1,
         };
         let before = SHARED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |shared| Some(next(shared)));
@@ -72,7 +72,7 @@ impl Id {
     }
 
     /// Parses an id. `None` unless it is written exactly as `Display` writes it.
-    pub fn named(name: &[u8]) -> Option<Id> {
+    pub fn parse(name: &[u8]) -> Option<Id> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Some(byte - b'0'),
             b'a'..=b'f' => Some(byte - b'a' + 10),

@@ -4,7 +4,7 @@
 //! To add a rule, add a row here and call `holds` or `unless` where it applies. The search then requires an attack that
 //! the rule prevents.
 
-use crate::config::Switch;
+use crate::config::AllowSwitch;
 
 macro_rules! rules {
     ($($rule:ident = $switch:ident: $says:literal;)*) => {
@@ -15,12 +15,12 @@ macro_rules! rules {
             pub const ALL: &[Rule] = &[$(Rule::$rule,)*];
 
             /// The rule as a whole sentence, without its full stop.
-            pub const fn says(self) -> &'static str {
+            pub const fn description(self) -> &'static str {
                 match self { $(Rule::$rule => $says,)* }
             }
 
-            pub const fn switch(self) -> Switch {
-                match self { $(Rule::$rule => Switch::$switch,)* }
+            pub const fn switch(self) -> AllowSwitch {
+                match self { $(Rule::$rule => AllowSwitch::$switch,)* }
             }
         }
     };

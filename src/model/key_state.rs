@@ -5,19 +5,19 @@ use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONG
 use cryptoki_sys::{CKA_END_DATE, CKA_START_DATE};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
-use strongroom_base::format::writable;
+use strongroom_base::format::clamp_to_printable_time;
 
 /// Returns the UTC date `days` days from now, in CK_DATE format.
-pub fn day(days: u32) -> [u8; 8] {
+pub fn date_in_days(days: u32) -> [u8; 8] {
     let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
-    let text = humantime::format_rfc3339_seconds(writable(at)).to_string().replace('-', "");
-    let mut day = *b"00000000";
-    day.copy_from_slice(&text.as_bytes()[..8]);
-    day
+    let text = humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string().replace('-', "");
+    let mut date_in_days = *b"00000000";
+    date_in_days.copy_from_slice(&text.as_bytes()[..8]);
+    date_in_days
 }
 
 /// The attributes that determine a key's state.
-pub const STATE: [AttributeType; 4] =
+pub const STATE_ATTRIBUTES: [AttributeType; 4] =
     [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
 
 /// The state of a key that is currently valid, and neither suspended nor retired.
@@ -28,15 +28,15 @@ pub const PENDING: &str = "waits";
 /// Returns a key's state on the date `today`. If several states apply, returns the most restrictive. `values` holds the
 /// values of [`STATE_ATTRIBUTES`], in the same order.
 pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
-    let is = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
+    let is_true = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
     let date = |at: usize| match values.get(at) {
         Some(Ok(Value::Date(date))) => *date,
         _ => None,
     };
     match (date(2), date(3)) {
-        _ if is(0) => "suspended",
+        _ if is_true(0) => "suspended",
         (Some(first), _) if first > today => "not yet valid",
-        _ if is(1) => "replaced",
+        _ if is_true(1) => "replaced",
         (_, Some(last)) if last < today => "expired",
         _ => IN_USE,
     }

@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 /// The CKA_APPLICATION value of the data object that describes a key store.
-pub const STORE: &str = crate::token::KMS_STORE;
+pub const STORE_APPLICATION: &str = crate::token::KMS_STORE_APPLICATION;
 /// The CKA_APPLICATION value of an entry in a key store's list of keys.
-pub const KEY: &str = "AWS KMS key";
+pub const KEY_APPLICATION: &str = "AWS KMS key";
 
 /// The settings of a key store, as stored in its data object.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub struct Settings {
+pub struct KeyStoreSettings {
     pub prefix: String,
     pub region: String,
     #[serde(default)]
@@ -18,13 +18,13 @@ pub struct Settings {
     pub credentials: Vec<String>,
 }
 
-impl Settings {
+impl KeyStoreSettings {
     /// Returns the URI path at which AWS KMS reaches this key store.
     pub fn uri_path(&self) -> String {
         format!("/{}/kms/xks/v1", self.prefix)
     }
 }
 
-pub fn label_of_credentials(store: &str, access_key_id: &str) -> String {
+pub fn credentials_label(store: &str, access_key_id: &str) -> String {
     format!("AWS KMS {store} {access_key_id}")
 }

@@ -20,7 +20,7 @@ pub enum Purpose {
 
 impl Purpose {
     /// Whether this is a message-based operation, in which each message counts as a separate use of the key.
-    pub const fn is_over_messages(self) -> bool {
+    pub const fn is_message_based(self) -> bool {
         matches!(
             self,
             Purpose::MessageEncrypt | Purpose::MessageDecrypt | Purpose::MessageSign | Purpose::MessageVerify

@@ -20,7 +20,7 @@ pub enum Role {
 
 impl Role {
     /// `CO`, `CU` or `AU`.
-    pub fn short(self) -> &'static str {
+    pub fn abbreviation(self) -> &'static str {
         match self {
             Role::Officer => "CO",
             Role::User => "CU",
@@ -31,7 +31,7 @@ impl Role {
 
 /// What C_GetTokenInfo reports about the token itself.
 #[derive(Clone, Debug, Default)]
-pub struct Info {
+pub struct TokenDetails {
     pub label: String,
     /// 16 characters, from the token's id.
     pub serial: String,
@@ -43,21 +43,21 @@ pub struct Info {
 }
 
 /// The attribute values of one object, in the order requested.
-pub type Answers = Vec<Result<Value>>;
+pub type AttributeResults = Vec<Result<Value>>;
 
 /// One page of an object listing.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Page {
-    pub rows: Vec<Answers>,
+pub struct ObjectPage {
+    pub rows: Vec<AttributeResults>,
     /// The number of objects scanned. `last` is the ID of the last one.
-    pub looked: usize,
+    pub scanned: usize,
     pub last: Id,
     /// An upper bound on the number of remaining objects.
-    pub more: usize,
+    pub remaining: usize,
 }
 
 /// A new version of a key.
-pub struct Rotated {
+pub struct RotatedKey {
     /// The private or secret key.
     pub key: Handle,
     /// Its public key.
@@ -66,7 +66,7 @@ pub struct Rotated {
 }
 
 /// The application (CKA_APPLICATION) of the objects in which `strongroom kms` keeps the settings of its key stores.
-pub const KMS_STORE: &str = "AWS KMS key store";
+pub const KMS_STORE_APPLICATION: &str = "AWS KMS key store";
 
 /// The name of the appliance user, which no other user may have.
 pub const APPLIANCE_NAME: &str = "appliance";
@@ -80,7 +80,7 @@ pub struct User {
 
 /// The settings of a slot that the CLI needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct SlotSettings {
     /// The number of wrong passwords after which a user is locked out.
     pub max_failures: u32,
     /// Whether the token replaces an all-zero IV with a generated one.
@@ -88,11 +88,11 @@ pub struct Rules {
 }
 
 /// The hosts that serve a token, as seen by one of them.
-pub struct Hosts {
+pub struct HostsInfo {
     /// This host's name in its cluster. Empty if it is not in a cluster.
     pub name: String,
     /// Whether it is partitioned from its cluster's majority, and so neither receives nor accepts changes.
-    pub is_cut_off: bool,
+    pub is_partitioned: bool,
     /// The public keys of all hosts, including this one.
     pub keys: Vec<[u8; 32]>,
 }

@@ -3,9 +3,9 @@
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
-use crate::token::{Hosts, Info, Page, Role, Rotated, Rules, User};
+use crate::token::{HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
 use crate::{Id, Purpose};
-use strongroom_base::codec::{Fault, Field, Fields, Read, Reader, Writer};
+use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
 
 /// Implements `Field` for structs, which are encoded as named fields.
 macro_rules! records {
@@ -14,7 +14,7 @@ macro_rules! records {
             fn write(&self, to: &mut Writer) {
                 to.fields(&[$(($wire, &self.$field as &dyn Field)),+]);
             }
-            fn read(from: &mut Reader<'_>) -> Read<Self> {
+            fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
                 let mut fields = Fields::read(from)?;
                 Ok($type { $($field: fields.take($wire)?),+ })
             }
@@ -24,11 +24,11 @@ macro_rules! records {
 
 records! {
     User { name as "name", role as "role" }
-    Hosts { name as "name", is_cut_off as "is_cut_off", keys as "keys" }
-    Rules { max_failures as "max_failures", token_ivs as "token_ivs" }
-    Info { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
-    Rotated { key as "key", public as "public", version as "version" }
-    Page { rows as "rows", looked as "looked", last as "last", more as "more" }
+    HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys" }
+    SlotSettings { max_failures as "max_failures", token_ivs as "token_ivs" }
+    TokenDetails { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
+    RotatedKey { key as "key", public as "public", version as "version" }
+    ObjectPage { rows as "rows", scanned as "looked", last as "last", remaining as "more" }
 }
 
 /// Implements `Field` for enums, which are encoded as a variant name plus its fields. Unlisted variants are never sent.
@@ -44,12 +44,12 @@ macro_rules! variants {
                     _ => to.fields(&[]),
                 }
             }
-            fn read(from: &mut Reader<'_>) -> Read<Self> {
+            fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
                 let mut fields = Fields::read(from)?;
                 let kind: String = fields.take("kind")?;
                 let read = match &*kind {
                     $($word => $type::$variant { $($field: fields.take($wire)?),* },)+
-                    _ => return Err(Fault::Unknown(kind)),
+                    _ => return Err(DecodeError::Unknown(kind)),
                 };
                 fields.end()?;
                 Ok(read)
@@ -102,7 +102,7 @@ impl Field for Value {
         to.fields(&[(name, value)]);
     }
 
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         Ok(match from.only_field()? {
             "flag" => Value::Bool(Field::read(from)?),
             "number" => Value::Ulong(Field::read(from)?),
@@ -111,7 +111,7 @@ impl Field for Value {
             "date" => Value::Date(Field::read(from)?),
             "mechanisms" => Value::Mechanisms(Field::read(from)?),
             "template" => <()>::read(from).map(|()| Value::Template(Vec::new()))?,
-            other => return Err(Fault::Unknown(other.to_owned())),
+            other => return Err(DecodeError::Unknown(other.to_owned())),
         })
     }
 }
@@ -120,9 +120,9 @@ impl Field for &'static Mechanism {
     fn write(&self, to: &mut Writer) {
         to.text(self.name);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let name = from.text()?;
-        all().find(|row| row.name == name).ok_or_else(|| Fault::Unknown(name.to_owned()))
+        all().find(|row| row.name == name).ok_or_else(|| DecodeError::Unknown(name.to_owned()))
     }
 }
 
@@ -130,7 +130,7 @@ impl Field for Iv {
     fn write(&self, to: &mut Writer) {
         to.bytes(self);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         Ok(Iv::from(from.bytes()?))
     }
 }
@@ -139,7 +139,7 @@ impl Field for Id {
     fn write(&self, to: &mut Writer) {
         self.0.write(to);
     }
-    fn read(from: &mut Reader<'_>) -> Read<Self> {
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         Ok(Id(Field::read(from)?))
     }
 }

@@ -3,19 +3,23 @@
 
 use super::c_functions;
 use super::memory::string;
-use super::{trace, wanted};
+use super::{non_null, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_token::session::Library;
 
 /// The maximum length of a function name, in bytes.
-const LONGEST: usize = 64;
+const MAX_FUNCTION_NAME_LENGTH: usize = 64;
 
 /// Checks that the session exists and that a function name was passed.
-unsafe fn asked(library: &Library, session: CK_SESSION_HANDLE, function: *const CK_UTF8CHAR) -> Result<()> {
+unsafe fn check_arguments(
+    library: &Library,
+    session: CK_SESSION_HANDLE,
+    function: *const CK_UTF8CHAR,
+) -> Result<()> {
     // Read the name before any check, so that it is recorded for a remote call.
     // SAFETY: the pointer is NULL or points to a C string.
-    let name = unsafe { string(function, LONGEST) };
+    let name = unsafe { string(function, MAX_FUNCTION_NAME_LENGTH) };
     library.session_info(session)?;
     let name = name?.ok_or(Error::ArgumentsBad)?;
     trace::note(function, || format!("{name:?}"));
@@ -24,13 +28,13 @@ unsafe fn asked(library: &Library, session: CK_SESSION_HANDLE, function: *const 
 
 c_functions! {
     fn C_AsyncComplete(hSession: CK_SESSION_HANDLE, pFunctionName: *mut CK_UTF8CHAR, _pResult: *mut CK_ASYNC_DATA) |library| {
-        asked(library, hSession, pFunctionName)?;
+        check_arguments(library, hSession, pFunctionName)?;
         Err(Error::OperationNotInitialized)
     }
 
     fn C_AsyncGetID(hSession: CK_SESSION_HANDLE, pFunctionName: *mut CK_UTF8CHAR, pulID: *mut CK_ULONG) |library| {
-        asked(library, hSession, pFunctionName)?;
-        wanted(pulID)?;
+        check_arguments(library, hSession, pFunctionName)?;
+        non_null(pulID)?;
         Err(Error::OperationNotInitialized)
     }
 
@@ -41,7 +45,7 @@ c_functions! {
         _pData: *mut CK_BYTE,
         _ulData: CK_ULONG,
     ) |library| {
-        asked(library, hSession, pFunctionName)?;
+        check_arguments(library, hSession, pFunctionName)?;
         Err(Error::SavedStateInvalid)
     }
 }

@@ -5,12 +5,12 @@
 
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
-use strongroom_model::mechanism::params::Input;
+use strongroom_model::mechanism::params::BytesOrKey;
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::{Template, Value, attribute};
 
 /// The attributes whose bytes are identifiers and not secret. They are shown as text or in hexadecimal.
-const OPEN: &[CK_ATTRIBUTE_TYPE] = &[
+const DISPLAYED_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_LABEL,
     CKA_APPLICATION,
     CKA_ID,
@@ -24,7 +24,7 @@ const OPEN: &[CK_ATTRIBUTE_TYPE] = &[
     attribute::CKA_STRONGROOM_GIVEN_BY as CK_ATTRIBUTE_TYPE,
 ];
 /// Longer values are truncated to this many bytes.
-const MOST: usize = 64;
+const MAX_DISPLAYED_BYTES: usize = 64;
 
 macro_rules! names {
     ($number:expr; $($name:ident)*) => {
@@ -55,12 +55,12 @@ pub fn mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
 }
 
 /// A mechanism with its parameter, or with the error in its parameter.
-pub fn mechanism(given: &CK_MECHANISM, params: Result<&Params>) -> String {
-    let name = mechanism_name(given.mechanism);
+pub fn mechanism(input: &CK_MECHANISM, params: Result<&Params>) -> String {
+    let name = mechanism_name(input.mechanism);
     match params {
         Ok(Params::None) => name,
         Ok(params) => format!("{name} ({})", parameter(params)),
-        Err(error) => format!("{name} ({} bytes: {})", given.ulParameterLen, error.name()),
+        Err(error) => format!("{name} ({} bytes: {})", input.ulParameterLen, error.name()),
     }
 }
 
@@ -97,9 +97,9 @@ fn parameter(params: &Params) -> String {
             format!("{hash:?}, extract {extract}, expand {expand}, info {} bytes", info.len())
         }
         Params::Kdf(kdf) => {
-            format!("{:?}, {} fields, {} more keys", kdf.prf, kdf.fields.len(), kdf.more.len())
+            format!("{:?}, {} fields, {} more keys", kdf.prf, kdf.fields.len(), kdf.additional_keys.len())
         }
-        Params::Other(Input::Bytes(data)) => format!("{} bytes", data.len()),
+        Params::Other(BytesOrKey::Bytes(data)) => format!("{} bytes", data.len()),
         Params::Other(_) => "a key".into(),
         Params::CbcData { data, .. } => format!("{} bytes", data.len()),
         Params::BitPosition(first) => format!("from bit {first}"),
@@ -113,7 +113,7 @@ fn parameter(params: &Params) -> String {
         }
         Params::TlsSecret(secret) => format!("{:?}, seed {} bytes", secret.hash, secret.seed.len()),
         Params::TlsKeys(keys) => {
-            format!("{:?}, MAC {}, key {}, IV {} bytes", keys.hash, keys.mac, keys.key, keys.vector)
+            format!("{:?}, MAC {}, key {}, IV {} bytes", keys.hash, keys.mac, keys.key, keys.iv)
         }
         Params::Ike(ike) => format!("{:?}, {} keys, {} bytes", ike.prf, ike.keys.len(), ike.data.len()),
         Params::TlsMac { hash, length, .. } => format!("{hash:?}, {length} bytes"),
@@ -126,21 +126,21 @@ fn attribute_name(kind: CK_ATTRIBUTE_TYPE) -> String {
 }
 
 /// Formats a requested attribute with its buffer size, or with NULL for a length query.
-pub fn wish(given: &CK_ATTRIBUTE) -> String {
-    let name = attribute_name(given.type_);
-    if given.pValue.is_null() { format!("{name} NULL") } else { format!("{name} {}", given.ulValueLen) }
+pub fn attribute_request(input: &CK_ATTRIBUTE) -> String {
+    let name = attribute_name(input.type_);
+    if input.pValue.is_null() { format!("{name} NULL") } else { format!("{name} {}", input.ulValueLen) }
 }
 
 /// Formats an attribute with its value, or with the error from reading it.
 pub fn attribute(kind: CK_ATTRIBUTE_TYPE, value: &Result<Value>) -> String {
     let name = attribute_name(kind);
     match value {
-        Ok(value) => format!("{name}={}", worth(kind, value)),
+        Ok(value) => format!("{name}={}", format_value(kind, value)),
         Err(error) => format!("{name}: {}", error.name()),
     }
 }
 
-fn worth(kind: CK_ATTRIBUTE_TYPE, value: &Value) -> String {
+fn format_value(kind: CK_ATTRIBUTE_TYPE, value: &Value) -> String {
     match value {
         Value::Bool(value) => value.to_string(),
         Value::Ulong(number) => match kind {
@@ -150,17 +150,19 @@ fn worth(kind: CK_ATTRIBUTE_TYPE, value: &Value) -> String {
             _ if *number == CK_UNAVAILABLE_INFORMATION => "-1".into(),
             _ => number.to_string(),
         },
-        Value::Bytes(bytes) if OPEN.contains(&kind) => open(bytes),
+        Value::Bytes(bytes) if DISPLAYED_ATTRIBUTES.contains(&kind) => format_bytes(bytes),
         Value::Bytes(bytes) => format!("{} bytes", bytes.len()),
         Value::Secret(secret) => format!("{} bytes", secret.len()),
-        Value::Date(date) => date.map_or_else(|| "none".into(), |date| open(&date)),
+        Value::Date(date) => date.map_or_else(|| "none".into(), |date| format_bytes(&date)),
         Value::Mechanisms(list) => list_of(list.iter().map(|kind| mechanism_name(*kind))),
         Value::Template(inner) => template(inner),
     }
 }
 
 fn template(inner: &Template) -> String {
-    list_of(inner.iter().map(|(kind, value)| format!("{}={}", attribute_name(*kind), worth(*kind, value))))
+    list_of(
+        inner.iter().map(|(kind, value)| format!("{}={}", attribute_name(*kind), format_value(*kind, value))),
+    )
 }
 
 fn list_of(texts: impl Iterator<Item = String>) -> String {
@@ -168,9 +170,13 @@ fn list_of(texts: impl Iterator<Item = String>) -> String {
 }
 
 /// Quoted text if the bytes are text, else hexadecimal.
-fn open(bytes: &[u8]) -> String {
-    let shown = &bytes[..bytes.len().min(MOST)];
-    let rest = if bytes.len() > MOST { format!("… ({} bytes)", bytes.len()) } else { String::new() };
+fn format_bytes(bytes: &[u8]) -> String {
+    let shown = &bytes[..bytes.len().min(MAX_DISPLAYED_BYTES)];
+    let rest = if bytes.len() > MAX_DISPLAYED_BYTES {
+        format!("… ({} bytes)", bytes.len())
+    } else {
+        String::new()
+    };
     match std::str::from_utf8(shown) {
         Ok(text) if !text.chars().any(char::is_control) => format!("{text:?}{rest}"),
         _ => format!("{}{rest}", strongroom_base::format::hex(shown)),
@@ -184,7 +190,7 @@ mod tests {
     use strongroom_crypto::Secret;
 
     #[test]
-    fn names_are_shown_and_values_are_not() {
+    fn trace_shows_identifiers_but_hides_secret_values() {
         let shown = |kind, value| attribute(kind, &Ok(value));
         assert_eq!(shown(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)), "CKA_CLASS=CKO_SECRET_KEY");
         assert_eq!(shown(CKA_LABEL, Value::Bytes(b"a \"b\"".to_vec())), "CKA_LABEL=\"a \\\"b\\\"\"");

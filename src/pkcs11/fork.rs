@@ -1,13 +1,13 @@
 //! Registers the library's `pthread_atfork` handlers, once per process.
 
-use super::answer;
+use super::catch_to_rv;
 use std::sync::Once;
 use strongroom_base::descriptors::Descriptor;
 use strongroom_token::session::Library;
 
 /// Runs a fork handler, and catches any panic, which would otherwise abort the program.
 fn run(name: &str, handler: fn()) {
-    answer(name, || {
+    catch_to_rv(name, || {
         handler();
         Ok(())
     });
@@ -24,7 +24,7 @@ extern "C" fn parent() {
 }
 
 extern "C" fn child() {
-    super::remote::forked();
+    super::remote::record_fork();
     run("after fork in the child", || Library::after_fork_in_child().iter().for_each(close));
     run("after fork in the child", super::remote::after_fork);
 }

@@ -10,37 +10,37 @@ pub const MANUFACTURER: &str = "Strongroom";
 /// The version of the library, and of its "hardware".
 pub const VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
 /// The maximum length of C_Initialize's configuration string, in bytes.
-const LONGEST: usize = 4096;
+const MAX_CONFIG_LENGTH: usize = 4096;
 
 /// Reads C_Initialize's arguments. Returns the configuration string, and whether the library may create threads. The
 /// library always uses its own locks, regardless of the flags and callbacks.
-unsafe fn arguments(place: *const CK_C_INITIALIZE_ARGS) -> Result<(Option<String>, bool)> {
-    if place.is_null() {
+unsafe fn read_initialize_args(pointer: *const CK_C_INITIALIZE_ARGS) -> Result<(Option<String>, bool)> {
+    if pointer.is_null() {
         return Ok((None, true));
     }
     // SAFETY: the pointer is not NULL, so it points to the caller's structure.
-    let given = unsafe { read_if_mapped(place)? };
+    let args = unsafe { read_if_mapped(pointer)? };
     let callbacks = [
-        given.CreateMutex.is_some(),
-        given.DestroyMutex.is_some(),
-        given.LockMutex.is_some(),
-        given.UnlockMutex.is_some(),
+        args.CreateMutex.is_some(),
+        args.DestroyMutex.is_some(),
+        args.LockMutex.is_some(),
+        args.UnlockMutex.is_some(),
     ];
     if callbacks.contains(&true) && callbacks.contains(&false) {
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: clients pass a string or NULL here.
-    let text = unsafe { string(given.pReserved.cast(), LONGEST)? };
-    trace::note(place, || {
+    let text = unsafe { string(args.pReserved.cast(), MAX_CONFIG_LENGTH)? };
+    trace::note(pointer, || {
         let mutexes = if callbacks[0] { ", mutex functions" } else { "" };
-        format!("flags {:#x}{mutexes}, {text:?}", given.flags)
+        format!("flags {:#x}{mutexes}, {text:?}", args.flags)
     });
-    Ok((text, given.flags & CKF_LIBRARY_CANT_CREATE_OS_THREADS == 0))
+    Ok((text, args.flags & CKF_LIBRARY_CANT_CREATE_OS_THREADS == 0))
 }
 
 early_c_functions! {
     fn C_Initialize(pInitArgs: CK_VOID_PTR) {
-        let (config, threads) = arguments(pInitArgs.cast())?;
+        let (config, threads) = read_initialize_args(pInitArgs.cast())?;
         fork::register();
         let initialized = Library::initialize(config.as_deref(), threads);
         intercept_traced_calls();
@@ -54,7 +54,7 @@ early_c_functions! {
             return Err(Error::ArgumentsBad);
         }
         Library::finalize()?;
-        remote::forget();
+        remote::finalize();
         Ok(())
     }
 }

@@ -1,16 +1,16 @@
 //! Key management (PKCS#11 3.2 §5.18).
 
-use super::attributes::{Use, template};
+use super::attributes::{TemplatePurpose, template};
 use super::memory::{bytes, with_output, write};
 use super::params::{
-    expect_iv, give_derived, give_handles, give_iv, give_nonce, give_wrapped, mechanism, message_mechanism,
-    wrapping,
+    expect_iv, mechanism, message_mechanism, read_wrap_params, write_additional_key_handles,
+    write_derivation_outputs, write_iv, write_wrap_nonce, write_wrap_nonce_and_tag,
 };
-use super::{c_functions, wanted};
+use super::{c_functions, non_null};
 use cryptoki_sys::*;
 use std::ptr::null;
-use strongroom_model::mechanism::Shape;
-use strongroom_token::session::{KeyToWrap, NewKey};
+use strongroom_model::mechanism::ParamShape;
+use strongroom_token::session::{KeyToWrap, NewKeyRequest};
 
 c_functions! {
     fn C_GenerateKey(
@@ -20,9 +20,9 @@ c_functions! {
         ulCount: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = wanted(phKey)?;
+        let phKey = non_null(phKey)?;
         let (row, params) = mechanism(pMechanism)?;
-        let template = template(pTemplate, ulCount, Use::Make)?;
+        let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;
         write(phKey, library.generate_key(hSession, row, params, template)?)
     }
 
@@ -36,10 +36,10 @@ c_functions! {
         phPublicKey: *mut CK_OBJECT_HANDLE,
         phPrivateKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let (phPublicKey, phPrivateKey) = (wanted(phPublicKey)?, wanted(phPrivateKey)?);
+        let (phPublicKey, phPrivateKey) = (non_null(phPublicKey)?, non_null(phPrivateKey)?);
         let (row, params) = mechanism(pMechanism)?;
-        let public = template(pPublicTemplate, ulPublicCount, Use::Make)?;
-        let private = template(pPrivateTemplate, ulPrivateCount, Use::Make)?;
+        let public = template(pPublicTemplate, ulPublicCount, TemplatePurpose::Object)?;
+        let private = template(pPrivateTemplate, ulPrivateCount, TemplatePurpose::Object)?;
         let (public, private) = library.generate_key_pair(hSession, row, params, public, private)?;
         write(phPublicKey, public)?;
         write(phPrivateKey, private)
@@ -53,22 +53,22 @@ c_functions! {
         pWrappedKey: *mut CK_BYTE,
         pulWrappedKeyLen: *mut CK_ULONG,
     ) |library| {
-        if let Some((row, mut message, aad)) = wrapping(pMechanism, true)? {
-            let (wrapping, mut done) = (KeyToWrap { mechanism: row, by: hWrappingKey, key: hKey }, false);
+        if let Some((row, mut message, aad)) = read_wrap_params(pMechanism, true)? {
+            let (wrapping, mut done) = (KeyToWrap { mechanism: row, wrapping_key: hWrappingKey, key: hKey }, false);
             with_output((null(), 0), pWrappedKey, pulWrappedKeyLen, |_, output| {
                 done = library.wrap_key_and_tag(hSession, wrapping, &mut message, &aad, output)?;
                 Ok(())
             })?;
-            return if done { give_nonce(&message, pMechanism) } else { Ok(()) };
+            return if done { write_wrap_nonce(&message, pMechanism) } else { Ok(()) };
         }
         let (row, params) = mechanism(pMechanism)?;
         expect_iv(pMechanism, &params)?;
-        let (wrapping, mut made) = (KeyToWrap { mechanism: row, by: hWrappingKey, key: hKey }, None);
+        let (wrapping, mut generated_iv) = (KeyToWrap { mechanism: row, wrapping_key: hWrappingKey, key: hKey }, None);
         with_output((null(), 0), pWrappedKey, pulWrappedKeyLen, |_, output| {
-            made = library.wrap_key(hSession, wrapping, params, output)?;
+            generated_iv = library.wrap_key(hSession, wrapping, params, output)?;
             Ok(())
         })?;
-        made.map_or(Ok(()), |iv| give_iv(pMechanism, &iv))
+        generated_iv.map_or(Ok(()), |iv| write_iv(pMechanism, &iv))
     }
 
     fn C_UnwrapKey(
@@ -81,14 +81,14 @@ c_functions! {
         ulCount: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = wanted(phKey)?;
-        let (mechanism, params) = match wrapping(pMechanism, false)? {
+        let phKey = non_null(phKey)?;
+        let (mechanism, params) = match read_wrap_params(pMechanism, false)? {
             Some((row, message, aad)) => (row, message.params(aad)?),
             None => mechanism(pMechanism)?,
         };
         let wrapped = bytes(pWrappedKey, ulWrappedKeyLen)?;
-        let template = template(pTemplate, ulCount, Use::Make)?;
-        write(phKey, library.unwrap_key(hSession, NewKey { mechanism, params, template }, hUnwrappingKey, wrapped)?)
+        let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;
+        write(phKey, library.unwrap_key(hSession, NewKeyRequest { mechanism, params, template }, hUnwrappingKey, wrapped)?)
     }
 
     fn C_WrapKeyAuthenticated(
@@ -102,13 +102,13 @@ c_functions! {
         pulWrappedKeyLen: *mut CK_ULONG,
     ) |library| {
         let (row, mut message) = message_mechanism(pMechanism, true)?;
-        let (wrapping, mut done) = (KeyToWrap { mechanism: row, by: hWrappingKey, key: hKey }, false);
+        let (wrapping, mut done) = (KeyToWrap { mechanism: row, wrapping_key: hWrappingKey, key: hKey }, false);
         let associated = (pAssociatedData.cast_const(), ulAssociatedDataLen);
         with_output(associated, pWrappedKey, pulWrappedKeyLen, |aad, output| {
             done = library.wrap_key_authenticated(hSession, wrapping, &mut message, aad, output)?;
             Ok(())
         })?;
-        if done { give_wrapped(&message, pMechanism) } else { Ok(()) }
+        if done { write_wrap_nonce_and_tag(&message, pMechanism) } else { Ok(()) }
     }
 
     fn C_UnwrapKeyAuthenticated(
@@ -123,13 +123,13 @@ c_functions! {
         ulAssociatedDataLen: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = wanted(phKey)?;
+        let phKey = non_null(phKey)?;
         let (mechanism, message) = message_mechanism(pMechanism, false)?;
         // The tag follows the key, as in the output of C_WrapKey.
         let wrapped = [bytes(pWrappedKey, ulWrappedKeyLen)?, &message.tag].concat();
         let params = message.params(bytes(pAssociatedData, ulAssociatedDataLen)?.to_vec())?;
-        let template = template(pTemplate, ulAttributeCount, Use::Make)?;
-        write(phKey, library.unwrap_key(hSession, NewKey { mechanism, params, template }, hUnwrappingKey, &wrapped)?)
+        let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
+        write(phKey, library.unwrap_key(hSession, NewKeyRequest { mechanism, params, template }, hUnwrappingKey, &wrapped)?)
     }
 
     fn C_EncapsulateKey(
@@ -143,11 +143,11 @@ c_functions! {
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
         if !pCiphertext.is_null() {
-            wanted(phKey)?;
+            non_null(phKey)?;
         }
         let (mechanism, params) = mechanism(pMechanism)?;
-        let template = template(pTemplate, ulAttributeCount, Use::Make)?;
-        let (new, mut key) = (NewKey { mechanism, params, template }, None);
+        let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
+        let (new, mut key) = (NewKeyRequest { mechanism, params, template }, None);
         with_output((null(), 0), pCiphertext, pulCiphertextLen, |_, output| {
             key = library.encapsulate_key(hSession, new, hPublicKey, output)?;
             Ok(())
@@ -165,11 +165,11 @@ c_functions! {
         ulCiphertextLen: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = wanted(phKey)?;
+        let phKey = non_null(phKey)?;
         let (mechanism, params) = mechanism(pMechanism)?;
         let ciphertext = bytes(pCiphertext, ulCiphertextLen)?;
-        let template = template(pTemplate, ulAttributeCount, Use::Make)?;
-        write(phKey, library.decapsulate_key(hSession, NewKey { mechanism, params, template }, hPrivateKey, ciphertext)?)
+        let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
+        write(phKey, library.decapsulate_key(hSession, NewKeyRequest { mechanism, params, template }, hPrivateKey, ciphertext)?)
     }
 
     fn C_DeriveKey(
@@ -182,22 +182,22 @@ c_functions! {
     ) |library| {
         let (mechanism, params) = mechanism(pMechanism)?;
         // For TLS 1.2's key block, the handles go into the mechanism's parameter.
-        let one = !matches!(mechanism.params, Shape::TlsKeys | Shape::TlsSafeKeys);
-        let phKey = if one { wanted(phKey)? } else { phKey };
-        let template = template(pTemplate, ulCount, Use::Make)?;
-        let (new, mut offending) = (NewKey { mechanism, params, template }, None);
+        let one = !matches!(mechanism.params, ParamShape::TlsKeys | ParamShape::TlsSafeKeys);
+        let phKey = if one { non_null(phKey)? } else { phKey };
+        let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;
+        let (new, mut offending) = (NewKeyRequest { mechanism, params, template }, None);
         match library.derive_key(hSession, new, hBaseKey, &mut offending) {
             Ok(derived) => {
                 let handles = &derived.handles;
-                give_handles(pMechanism, |place| handles.get(place + 1).copied())?;
-                give_derived(pMechanism, &derived)?;
+                write_additional_key_handles(pMechanism, |place| handles.get(place + 1).copied())?;
+                write_derivation_outputs(pMechanism, &derived)?;
                 match handles.first() {
                     Some(first) if one => write(phKey, *first as CK_OBJECT_HANDLE),
                     _ => Ok(()),
                 }
             }
             Err(error) => {
-                give_handles(pMechanism, |place| (offending == Some(place)).then_some(0))?;
+                write_additional_key_handles(pMechanism, |place| (offending == Some(place)).then_some(0))?;
                 Err(error)
             }
         }

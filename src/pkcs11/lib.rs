@@ -39,8 +39,8 @@ pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
 pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_3_2};
 
 /// Runs the body of a C function. Catches panics, which must not unwind into C, and converts errors to CK_RV.
-fn answer(name: &str, work: impl FnOnce() -> Result<()>) -> CK_RV {
-    match catch_unwind(AssertUnwindSafe(work)) {
+fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
+    match catch_unwind(AssertUnwindSafe(f)) {
         Ok(Ok(())) => CKR_OK,
         Ok(Err(error)) => {
             log::debug!("{name}: {}", error.name());
@@ -56,7 +56,7 @@ fn answer(name: &str, work: impl FnOnce() -> Result<()>) -> CK_RV {
 }
 
 /// The functions that are still allowed when memory is low. They free memory, and need almost none themselves.
-const GIVING: [&str; 10] = [
+const ALLOWED_WHEN_MEMORY_LOW: [&str; 10] = [
     "C_CloseAllSessions",
     "C_CloseSession",
     "C_DecryptFinal",
@@ -71,17 +71,17 @@ const GIVING: [&str; 10] = [
 
 /// Runs the body of a function that needs the initialised library. `session` is the call's session handle, if any. If
 /// that is invalid, the resulting error takes precedence over all others (PKCS#11 3.2 §5.1).
-fn call(
+fn call_with_library(
     name: &str,
     session: Option<CK_SESSION_HANDLE>,
-    work: impl FnOnce(&'static Library) -> Result<()>,
+    f: impl FnOnce(&'static Library) -> Result<()>,
 ) -> CK_RV {
-    answer(name, || {
+    catch_to_rv(name, || {
         let library = Library::current()?;
-        if !heap::has_reserve() && !GIVING.contains(&name) {
+        if !heap::has_reserve() && !ALLOWED_WHEN_MEMORY_LOW.contains(&name) {
             return Err(Error::HostMemory);
         }
-        match (work(library), session) {
+        match (f(library), session) {
             // The dry run of a remote call has no local session, and must report errors in the arguments.
             (Err(_), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
                 Err(Error::SessionHandleInvalid)
@@ -109,7 +109,7 @@ macro_rules! c_functions {
         $crate::c_function! { #[unsafe(no_mangle)] $name($($argument: $type),*) after {}
             // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
             // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
-            $crate::call(
+            $crate::call_with_library(
                 stringify!($name),
                 $crate::session_of!($($argument)*; $($argument)*),
                 |$library| unsafe { $body },
@@ -123,9 +123,9 @@ use c_functions;
 /// `src/module` exports them.
 macro_rules! early_c_functions {
     ($(fn $name:ident($($argument:ident: $type:ty),* $(,)?) $body:block)*) => {$(
-        $crate::c_function! { $name($($argument: $type),*) after { $crate::environment() }
+        $crate::c_function! { $name($($argument: $type),*) after { $crate::init_from_environment() }
             // SAFETY: as for `c_functions`.
-            $crate::answer(stringify!($name), || unsafe { $body })
+            $crate::catch_to_rv(stringify!($name), || unsafe { $body })
         }
     )*};
 }
@@ -166,7 +166,7 @@ macro_rules! c_function {
                     }
                 }
                 let arguments = [$($crate::remote::Word::argument($argument, stringify!($argument))),*];
-                if let Some(code) = $crate::remote::called(strongroom_client::pkcs11::function::Function::$name, &arguments, &again) {
+                if let Some(code) = $crate::remote::forward_if_remote(strongroom_client::pkcs11::function::Function::$name, &arguments, &again) {
                     return code;
                 }
             }
@@ -184,19 +184,19 @@ fn intercept_traced_calls() {
 }
 
 /// Decides, once, whether the environment variables are trusted, and starts the trace if they request one.
-fn environment() {
+fn init_from_environment() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // SAFETY: only reads a number that the kernel gave the process.
         if unsafe { libc::getauxval(libc::AT_SECURE) } != 0 {
             config::distrust_environment();
         }
-        tracer::from_environment();
+        tracer::start_from_environment();
         intercept_traced_calls();
     });
 }
 
 /// Checks that an output pointer is not NULL.
-fn wanted<T>(pointer: *mut T) -> Result<*mut T> {
+fn non_null<T>(pointer: *mut T) -> Result<*mut T> {
     if pointer.is_null() { Err(Error::ArgumentsBad) } else { Ok(pointer) }
 }

@@ -10,13 +10,15 @@
 //! and out would cost a third of an AES-GCM call. As a consequence, a program that changes its data during a call may
 //! get a result that matches neither version.
 
-use super::remote::{Access, at, expect, expect_count, is_answering, is_recording};
-use super::{trace, wanted};
+use super::remote::{
+    MemoryAccess, declare_count, declare_output, is_recording, is_serving_client, translate_address,
+};
+use super::{non_null, trace};
 use cryptoki_sys::CK_ULONG;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::guarded::heap;
-use strongroom_token::session::Output;
+use strongroom_token::session::OperationOutput;
 
 /// Converts a C length; `ArgumentsBad` if no memory can be that long.
 fn length(length: CK_ULONG) -> Result<usize> {
@@ -31,7 +33,7 @@ pub unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
     if pointer.is_null() {
         return Err(Error::ArgumentsBad);
     }
-    let pointer = at(pointer, size_of::<T>(), Access::Read)?;
+    let pointer = translate_address(pointer, size_of::<T>(), MemoryAccess::Read)?;
     // SAFETY: the pointer is not NULL, so it points to a `T`; the read needs no alignment.
     Ok(unsafe { pointer.read_unaligned() })
 }
@@ -47,17 +49,17 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
     if pointer.addr() < LOWEST_ADDRESS {
         return Err(Error::ArgumentsBad);
     }
-    if is_answering() {
+    if is_serving_client() {
         // SAFETY: at a service, `read` accesses a copy of the client's memory, or returns `ArgumentsBad`.
         return unsafe { read(pointer) };
     }
     let mut value = std::mem::MaybeUninit::<T>::uninit();
-    let ours = libc::iovec { iov_base: value.as_mut_ptr().cast(), iov_len: size_of::<T>() };
-    let theirs = libc::iovec { iov_base: pointer.cast_mut().cast(), iov_len: size_of::<T>() };
+    let local = libc::iovec { iov_base: value.as_mut_ptr().cast(), iov_len: size_of::<T>() };
+    let remote = libc::iovec { iov_base: pointer.cast_mut().cast(), iov_len: size_of::<T>() };
     // SAFETY: this writes at most one `T` into `value`, and the kernel reads only mapped memory.
-    let count = unsafe { libc::process_vm_readv(libc::getpid(), &ours, 1, &theirs, 1, 0) };
+    let count = unsafe { libc::process_vm_readv(libc::getpid(), &local, 1, &remote, 1, 0) };
     if usize::try_from(count) == Ok(size_of::<T>()) {
-        at(pointer, size_of::<T>(), Access::Read)?;
+        translate_address(pointer, size_of::<T>(), MemoryAccess::Read)?;
         // SAFETY: the kernel has written the whole value.
         return Ok(unsafe { value.assume_init() });
     }
@@ -74,7 +76,7 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
 /// # Safety
 /// `pointer` is NULL or valid for writing a `T`.
 pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
-    let pointer = at(wanted(pointer)?, size_of::<T>(), Access::Write)?;
+    let pointer = translate_address(non_null(pointer)?, size_of::<T>(), MemoryAccess::Write)?;
     // SAFETY: the pointer is not NULL, so it is valid for a `T`; the write needs no alignment.
     unsafe { pointer.write_unaligned(value) };
     Ok(())
@@ -92,7 +94,7 @@ pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]>
     if pointer.is_null() {
         return Err(Error::ArgumentsBad);
     }
-    let pointer = at(pointer, count, Access::Read)?;
+    let pointer = translate_address(pointer, count, MemoryAccess::Read)?;
     // SAFETY: not NULL, so there are `count` bytes; bytes need no alignment.
     Ok(unsafe { std::slice::from_raw_parts(pointer, count) })
 }
@@ -102,8 +104,8 @@ pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]>
 /// # Safety
 /// As for [`bytes`].
 pub unsafe fn secret(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
-    const LONGEST: CK_ULONG = 8192;
-    if pointer.is_null() || count > LONGEST {
+    const MAX_PIN_LENGTH: CK_ULONG = 8192;
+    if pointer.is_null() || count > MAX_PIN_LENGTH {
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: `bytes` has the same requirements as this function.
@@ -116,11 +118,11 @@ pub unsafe fn secret(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
 /// # Safety
 /// As for [`bytes`].
 pub unsafe fn user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<String>> {
-    const LONGEST: CK_ULONG = 4096;
+    const MAX_NAME_LENGTH: CK_ULONG = 4096;
     if count == 0 {
         return Ok(None);
     }
-    if count > LONGEST {
+    if count > MAX_NAME_LENGTH {
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: `bytes` has the same requirements as this function.
@@ -141,44 +143,46 @@ pub unsafe fn with_output(
     (input, input_length): (*const u8, CK_ULONG),
     buffer: *mut u8,
     buffer_length: *mut CK_ULONG,
-    work: impl FnOnce(&[u8], &mut Output<'_>) -> Result<()>,
+    f: impl FnOnce(&[u8], &mut OperationOutput<'_>) -> Result<()>,
 ) -> Result<()> {
     // SAFETY: the caller guarantees that the pointers are valid. The mutable slice aliases no other slice, because
     // overlapping input is copied first.
     unsafe {
-        let said = read(buffer_length)?;
+        let buffer_size = read(buffer_length)?;
         // In a length query this value means nothing.
-        trace::note(buffer_length, || if buffer.is_null() { "*".into() } else { said.to_string() });
-        let room = if buffer.is_null() { 0 } else { length(said)? };
-        expect_count(buffer_length, buffer, said, 1);
+        trace::note(buffer_length, || if buffer.is_null() { "*".into() } else { buffer_size.to_string() });
+        let capacity = if buffer.is_null() { 0 } else { length(buffer_size)? };
+        declare_count(buffer_length, buffer, buffer_size, 1);
         let data = bytes(input, input_length)?;
-        let place = if room == 0 { buffer } else { at(buffer, room, Access::Room)? };
+        let target =
+            if capacity == 0 { buffer } else { translate_address(buffer, capacity, MemoryAccess::Output)? };
         let copy;
-        let data = if overlap(data, place, room) {
-            heap::room_for(data.len())?;
+        let data = if overlaps(data, target, capacity) {
+            heap::check_allocation(data.len())?;
             copy = Secret::from(data);
             &copy
         } else {
             data
         };
-        let given = if buffer.is_null() { None } else { Some(std::slice::from_raw_parts_mut(place, room)) };
-        let mut output = Output { buffer: given, length: 0 };
-        let result = work(data, &mut output);
+        let slice =
+            if buffer.is_null() { None } else { Some(std::slice::from_raw_parts_mut(target, capacity)) };
+        let mut output = OperationOutput { buffer: slice, length: 0 };
+        let result = f(data, &mut output);
         if matches!(result, Ok(()) | Err(Error::BufferTooSmall)) {
             write(buffer_length, output.length as CK_ULONG)?;
         }
         if result.is_ok() && !buffer.is_null() && output.length > 0 {
-            at(buffer, output.length, Access::Write)?;
+            translate_address(buffer, output.length, MemoryAccess::Write)?;
         }
         result
     }
 }
 
-fn overlap(data: &[u8], buffer: *const u8, room: usize) -> bool {
+fn overlaps(data: &[u8], buffer: *const u8, capacity: usize) -> bool {
     let (data_start, start) = (data.as_ptr() as usize, buffer as usize);
     !buffer.is_null()
         && !data.is_empty()
-        && data_start < start.saturating_add(room)
+        && data_start < start.saturating_add(capacity)
         && start < data_start.saturating_add(data.len())
 }
 
@@ -186,12 +190,12 @@ fn overlap(data: &[u8], buffer: *const u8, room: usize) -> bool {
 ///
 /// # Safety
 /// `pointer` is NULL or valid for writing `count` bytes.
-pub unsafe fn room<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]> {
+pub unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]> {
     let count = length(count)?;
     if count == 0 {
         return Ok(&mut []);
     }
-    let pointer = at(wanted(pointer)?, count, Access::Write)?;
+    let pointer = translate_address(non_null(pointer)?, count, MemoryAccess::Write)?;
     // SAFETY: the pointer is not NULL, so it is valid for writing `count` bytes.
     Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
 }
@@ -204,16 +208,16 @@ pub unsafe fn room<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]
 pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T]) -> Result<()> {
     // SAFETY: the caller guarantees that the pointers are valid, and the list's capacity is checked before writing.
     unsafe {
-        let room = read(count)?;
+        let capacity = read(count)?;
         write(count, items.len() as CK_ULONG)?;
         if list.is_null() {
             return Ok(());
         }
-        if room < items.len() as CK_ULONG {
+        if capacity < items.len() as CK_ULONG {
             return Err(Error::BufferTooSmall);
         }
         if !items.is_empty() {
-            let list = at(list, size_of_val(items), Access::Write)?;
+            let list = translate_address(list, size_of_val(items), MemoryAccess::Write)?;
             // As bytes, because the list need not be aligned.
             std::ptr::copy_nonoverlapping(items.as_ptr().cast::<u8>(), list.cast(), size_of_val(items));
         }
@@ -228,9 +232,9 @@ pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T
 pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
     if is_recording() && !list.is_null() {
         // SAFETY: the caller guarantees that `count` is NULL or valid.
-        let room = unsafe { read(count)? };
-        expect(list, length(room)?.saturating_mul(size_of::<T>()));
-        expect_count(count, list, room, size_of::<T>());
+        let capacity = unsafe { read(count)? };
+        declare_output(list, length(capacity)?.saturating_mul(size_of::<T>()));
+        declare_count(count, list, capacity, size_of::<T>());
     }
     Ok(())
 }
@@ -241,20 +245,20 @@ pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<(
 /// # Safety
 /// `pointer` is NULL or points to a NUL-terminated string. Where the system lets the kernel check the memory, it may
 /// also be an arbitrary integer.
-pub unsafe fn string(pointer: *const u8, most: usize) -> Result<Option<String>> {
+pub unsafe fn string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
     const SMALLEST_PAGE: usize = 4096;
     if pointer.is_null() {
         return Ok(None);
     }
     let mut text = Vec::new();
-    while text.len() < most {
-        let place = pointer.wrapping_add(text.len());
-        if text.is_empty() || place.addr().is_multiple_of(SMALLEST_PAGE) {
+    while text.len() < max_length {
+        let address = pointer.wrapping_add(text.len());
+        if text.is_empty() || address.addr().is_multiple_of(SMALLEST_PAGE) {
             // SAFETY: `read_if_mapped` has the same requirements as this function.
-            unsafe { read_if_mapped(place)? };
+            unsafe { read_if_mapped(address)? };
         }
         // SAFETY: on a page that was just read, or part of the string.
-        let byte = unsafe { read(place)? };
+        let byte = unsafe { read(address)? };
         if byte == 0 {
             return Ok(String::from_utf8(text).ok());
         }
@@ -268,9 +272,9 @@ pub unsafe fn string(pointer: *const u8, most: usize) -> Result<Option<String>> 
 /// # Safety
 /// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.
 pub unsafe fn field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
-    let pointer = wanted(pointer.cast_mut())?;
+    let pointer = non_null(pointer.cast_mut())?;
     // SAFETY: a byte is read only if no earlier byte was zero.
-    let bytes = (0..width).map(|place| unsafe { read(pointer.wrapping_add(place).cast_const()) });
+    let bytes = (0..width).map(|index| unsafe { read(pointer.wrapping_add(index).cast_const()) });
     bytes.take_while(|byte| *byte != Ok(0)).collect()
 }
 
@@ -287,17 +291,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlap_is_seen_and_neighbours_are_not() {
+    fn overlapping_buffers_are_detected_but_adjacent_ones_are_not() {
         let memory = [0u8; 10];
         let base = memory.as_ptr();
-        assert!(overlap(&memory[..5], base, 5));
-        assert!(overlap(&memory[4..], base, 5));
-        assert!(!overlap(&memory[5..], base, 5));
-        assert!(!overlap(&[], base, 5));
+        assert!(overlaps(&memory[..5], base, 5));
+        assert!(overlaps(&memory[4..], base, 5));
+        assert!(!overlaps(&memory[5..], base, 5));
+        assert!(!overlaps(&[], base, 5));
     }
 
     #[test]
-    fn fields_are_cut_at_characters() {
+    fn padded_fields_are_truncated_at_character_boundaries() {
         assert_eq!(&padded::<4>("ab"), b"ab  ");
         assert_eq!(&padded::<4>("abcdef"), b"abcd");
         assert_eq!(&padded::<4>("abc\u{e9}"), b"abc ");

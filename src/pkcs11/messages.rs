@@ -3,13 +3,13 @@
 
 use super::c_functions;
 use super::memory::{bytes, with_output};
-use super::params::{give_message, message};
+use super::params::{message, write_nonce_and_tag};
 use super::remote::is_recording;
 use cryptoki_sys::*;
 use std::os::raw::c_void;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{Message, MessageShape, Params};
+use strongroom_model::mechanism::{MessageParams, MessageShape, Params};
 use strongroom_token::session::Library;
 
 /// C_MessageEncryptInit and C_MessageDecryptInit. The mechanism's parameter is ignored, because each message has its
@@ -18,15 +18,15 @@ unsafe fn start(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
-    given: *const CK_MECHANISM,
+    c_mechanism: *const CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> Result<()> {
-    if given.is_null() {
+    if c_mechanism.is_null() {
         return library.stop(session, purpose);
     }
     // SAFETY: this is the caller's CK_MECHANISM pointer, which is not NULL.
-    let given = unsafe { super::memory::read(given)? };
-    let row = strongroom_model::mechanism::find(given.mechanism)?;
+    let c_mechanism = unsafe { super::memory::read(c_mechanism)? };
+    let row = strongroom_model::mechanism::find(c_mechanism.mechanism)?;
     library.start(session, purpose, row, &mut Params::None, Some(key))
 }
 
@@ -49,22 +49,22 @@ unsafe fn read_message(
     purpose: Purpose,
     parameter: *const c_void,
     length: CK_ULONG,
-) -> Result<Message> {
+) -> Result<MessageParams> {
     let shape = if is_recording() { shape(length)? } else { library.message_shape(session, purpose)? };
     // SAFETY: the caller guarantees that `parameter` is valid for `length` bytes.
     unsafe { message(shape, parameter.cast(), length, purpose == Purpose::MessageEncrypt) }
 }
 
 /// Processes the next part of a message. An invalid pointer ends the message, like every other error.
-fn part(
+fn run_message_step(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
-    work: impl FnOnce() -> Result<()>,
+    f: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    work().inspect_err(|error| {
+    f().inspect_err(|error| {
         if *error == Error::ArgumentsBad {
-            library.drop_message(session, purpose);
+            library.abort_message(session, purpose);
         }
     })
 }
@@ -92,7 +92,7 @@ c_functions! {
             done = library.encrypt_message(hSession, &mut message, aad, plain, output)?;
             Ok(())
         })?;
-        if done { give_message(&message, pParameter.cast(), ulParameterLen, true) } else { Ok(()) }
+        if done { write_nonce_and_tag(&message, pParameter.cast(), ulParameterLen, true) } else { Ok(()) }
     }
 
     fn C_EncryptMessageBegin(
@@ -105,7 +105,7 @@ c_functions! {
         let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
         let aad = bytes(pAssociatedData, ulAssociatedDataLen)?;
         library.begin_cipher(hSession, Purpose::MessageEncrypt, &mut message, aad)?;
-        give_message(&message, pParameter.cast(), ulParameterLen, false)
+        write_nonce_and_tag(&message, pParameter.cast(), ulParameterLen, false)
     }
 
     fn C_EncryptMessageNext(
@@ -118,7 +118,7 @@ c_functions! {
         pulCiphertextPartLen: *mut CK_ULONG,
         flags: CK_FLAGS,
     ) |library| {
-        part(library, hSession, Purpose::MessageEncrypt, || {
+        run_message_step(library, hSession, Purpose::MessageEncrypt, || {
             let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
             // The nonce was generated when the message began.
             message.fixed_bits = None;
@@ -129,7 +129,7 @@ c_functions! {
                 ended = library.encrypt_next(hSession, plain, tag, output)?;
                 Ok(())
             })?;
-            give_message(&message, pParameter.cast(), ulParameterLen, last && ended)
+            write_nonce_and_tag(&message, pParameter.cast(), ulParameterLen, last && ended)
         })
     }
 
@@ -181,7 +181,7 @@ c_functions! {
         pulPlaintextPartLen: *mut CK_ULONG,
         flags: CK_FLAGS,
     ) |library| {
-        part(library, hSession, Purpose::MessageDecrypt, || {
+        run_message_step(library, hSession, Purpose::MessageDecrypt, || {
             let message = read_message(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
             let tag = (flags & CKF_END_OF_MESSAGE != 0).then_some(&message.tag[..]);
             with_output((pCiphertextPart, ulCiphertextPartLen), pPlaintextPart, pulPlaintextPartLen, |sealed, output| {
@@ -213,7 +213,7 @@ c_functions! {
     }
 
     fn C_SignMessageBegin(hSession: CK_SESSION_HANDLE, _pParameter: *mut c_void, _ulParameterLen: CK_ULONG) |library| {
-        library.begin_signed(hSession, Purpose::MessageSign)
+        library.begin_signature(hSession, Purpose::MessageSign)
     }
 
     fn C_SignMessageNext(
@@ -225,7 +225,7 @@ c_functions! {
         pSignature: *mut CK_BYTE,
         pulSignatureLen: *mut CK_ULONG,
     ) |library| {
-        part(library, hSession, Purpose::MessageSign, || {
+        run_message_step(library, hSession, Purpose::MessageSign, || {
             if pulSignatureLen.is_null() {
                 return library.sign_next(hSession, bytes(pData, ulDataLen)?, None);
             }
@@ -256,7 +256,7 @@ c_functions! {
     }
 
     fn C_VerifyMessageBegin(hSession: CK_SESSION_HANDLE, _pParameter: *mut c_void, _ulParameterLen: CK_ULONG) |library| {
-        library.begin_signed(hSession, Purpose::MessageVerify)
+        library.begin_signature(hSession, Purpose::MessageVerify)
     }
 
     fn C_VerifyMessageNext(
@@ -268,7 +268,7 @@ c_functions! {
         pSignature: *mut CK_BYTE,
         ulSignatureLen: CK_ULONG,
     ) |library| {
-        part(library, hSession, Purpose::MessageVerify, || {
+        run_message_step(library, hSession, Purpose::MessageVerify, || {
             let signature = bytes(pSignature, ulSignatureLen)?;
             let last = !pSignature.is_null();
             library.verify_next(hSession, bytes(pData, ulDataLen)?, last.then_some(signature))

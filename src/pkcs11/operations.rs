@@ -3,44 +3,44 @@
 
 use super::c_functions;
 use super::memory::{bytes, with_output};
-use super::params::{expect_iv, give_iv, mechanism_into};
+use super::params::{expect_iv, mechanism_into, write_iv};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::Params;
-use strongroom_token::session::{Library, Output};
+use strongroom_token::session::{Library, OperationOutput};
 
 /// C_…Init. A NULL mechanism ends the running operation (since PKCS#11 3.0).
 pub(super) unsafe fn start(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
-    given: *const CK_MECHANISM,
+    c_mechanism: *const CK_MECHANISM,
     key: Option<CK_OBJECT_HANDLE>,
 ) -> Result<()> {
-    if given.is_null() {
+    if c_mechanism.is_null() {
         return library.stop(session, purpose);
     }
     let mut params = Params::None;
     // SAFETY: this is the caller's CK_MECHANISM pointer.
-    let row = unsafe { mechanism_into(&mut params, given)? };
-    let made = match key {
+    let row = unsafe { mechanism_into(&mut params, c_mechanism)? };
+    let generated_iv = match key {
         Some(_) if purpose == Purpose::Encrypt => {
             // SAFETY: this is the caller's CK_MECHANISM pointer, which was read above.
-            unsafe { expect_iv(given, &params)? };
-            library.make_iv(session, &mut params)?
+            unsafe { expect_iv(c_mechanism, &params)? };
+            library.generate_iv(session, &mut params)?
         }
         _ => None,
     };
     library.start(session, purpose, row, &mut params, key)?;
     // SAFETY: this is the caller's CK_MECHANISM pointer, whose IV buffer has the length of the generated IV.
-    made.map_or(Ok(()), |iv| unsafe { give_iv(given, &iv) })
+    generated_iv.map_or(Ok(()), |iv| unsafe { write_iv(c_mechanism, &iv) })
 }
 
 /// Adds input to a digest or a signature, which produces no output.
 fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part: &[u8]) -> Result<()> {
-    library.update(session, purpose, part, &mut Output { buffer: None, length: 0 })
+    library.update(session, purpose, part, &mut OperationOutput { buffer: None, length: 0 })
 }
 
 /// Runs one step of these operations. An invalid pointer ends them, like every error except a short buffer. That is
@@ -49,9 +49,9 @@ fn step(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purposes: &[Purpose],
-    work: impl FnOnce() -> Result<()>,
+    f: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    work().inspect_err(|error| {
+    f().inspect_err(|error| {
         if *error == Error::ArgumentsBad {
             for purpose in purposes {
                 // This fails only for a closed session, which has no operations.
@@ -156,7 +156,7 @@ macro_rules! duals {
             ) |library| {
                 step(library, hSession, &[Purpose::$cipher, Purpose::$beside], || {
                     with_output((pPart, ulPartLen), pResult, pulResultLen, |part, output| {
-                        library.update_both(hSession, Purpose::$cipher, Purpose::$beside, part, output)
+                        library.dual_update(hSession, Purpose::$cipher, Purpose::$beside, part, output)
                     })
                 })
             }
@@ -220,7 +220,7 @@ c_functions! {
         }
         let mut params = Params::None;
         let row = mechanism_into(&mut params, pMechanism)?;
-        library.start_signature(hSession, row, &mut params, hKey, bytes(pSignature, ulSignatureLen)?)
+        library.start_verify_signature(hSession, row, &mut params, hKey, bytes(pSignature, ulSignatureLen)?)
     }
 
     fn C_VerifySignature(hSession: CK_SESSION_HANDLE, pData: *mut CK_BYTE, ulDataLen: CK_ULONG) |library| {

@@ -7,19 +7,22 @@ mod kdf;
 mod message;
 mod tls;
 
-pub use kdf::give_handles;
-pub use message::{give_message, give_nonce, give_wrapped, message, message_mechanism, wrapping};
-pub use tls::give_derived;
+pub use kdf::write_additional_key_handles;
+pub use message::{
+    message, message_mechanism, read_wrap_params, write_nonce_and_tag, write_wrap_nonce,
+    write_wrap_nonce_and_tag,
+};
+pub use tls::write_derivation_outputs;
 
-use super::memory::{bytes, read, room};
-use super::remote::{expect_also, is_recording};
+use super::memory::{bytes, output_buffer, read};
+use super::remote::{declare_in_out, is_recording};
 use super::{describe, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
-use strongroom_crypto::derive::Agreement;
-use strongroom_model::mechanism::params::{Input, Iv, Prf};
-use strongroom_model::mechanism::{self, Mechanism, Params, Shape};
+use strongroom_crypto::derive::AgreementKdf;
+use strongroom_model::mechanism::params::{BytesOrKey, Iv, Prf};
+use strongroom_model::mechanism::{self, Mechanism, ParamShape, Params};
 
 /// CK_GCM_PARAMS without the field ulIvBits, an older layout that some clients still use.
 #[repr(C)]
@@ -124,39 +127,39 @@ const HASHES: &[HashRow] = &[
     HashRow(CKM_BLAKE2B_512, None, None, Some(CKD_BLAKE2B_512_KDF), CKM_BLAKE2B_512_HMAC, Hash::Blake2b512),
 ];
 
-fn found(fits: impl Fn(&HashRow) -> bool) -> Result<Hash> {
+fn find_hash(fits: impl Fn(&HashRow) -> bool) -> Result<Hash> {
     HASHES.iter().find(|row| fits(row)).map(|row| row.5).ok_or(Error::MechanismParamInvalid)
 }
 
 fn hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
-    found(|row| row.0 == id)
+    find_hash(|row| row.0 == id)
 }
 
 fn mgf(id: CK_RSA_PKCS_MGF_TYPE) -> Result<Hash> {
-    found(|row| row.1 == Some(id))
+    find_hash(|row| row.1 == Some(id))
 }
 
 /// Maps a MAC mechanism to its pseudo-random function.
 fn prf(id: CK_MECHANISM_TYPE) -> Result<Prf> {
-    if id == CKM_AES_CMAC { Ok(Prf::AesCmac) } else { found(|row| row.4 == id).map(Prf::Hmac) }
+    if id == CKM_AES_CMAC { Ok(Prf::AesCmac) } else { find_hash(|row| row.4 == id).map(Prf::Hmac) }
 }
 
-fn ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<Agreement>> {
+fn ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<AgreementKdf>> {
     if id == CKD_NULL {
         return Ok(None);
     }
-    let x963 = found(|row| row.2 == Some(id)).map(Agreement::X963);
-    x963.or_else(|_| found(|row| row.3 == Some(id)).map(Agreement::OneStep)).map(Some)
+    let x963 = find_hash(|row| row.2 == Some(id)).map(AgreementKdf::X963);
+    x963.or_else(|_| find_hash(|row| row.3 == Some(id)).map(AgreementKdf::OneStep)).map(Some)
 }
 
 /// Reads a CK_MECHANISM. Returns its entry in the mechanism table, and its parameter as an owned value.
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter is valid for `ulParameterLen` bytes.
-pub unsafe fn mechanism(given: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
+pub unsafe fn mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
     let mut params = Params::None;
     // SAFETY: `mechanism_into` has the same requirements as this function.
-    let row = unsafe { mechanism_into(&mut params, given)? };
+    let row = unsafe { mechanism_into(&mut params, input)? };
     Ok((row, params))
 }
 
@@ -164,22 +167,22 @@ pub unsafe fn mechanism(given: *const CK_MECHANISM) -> Result<(&'static Mechanis
 ///
 /// # Safety
 /// As for [`mechanism`].
-pub unsafe fn mechanism_into(params: &mut Params, given: *const CK_MECHANISM) -> Result<&'static Mechanism> {
+pub unsafe fn mechanism_into(params: &mut Params, input: *const CK_MECHANISM) -> Result<&'static Mechanism> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
-        let place = given;
-        let given = read(place)?;
-        let row = mechanism::find(given.mechanism);
+        let address = input;
+        let input = read(address)?;
+        let row = mechanism::find(input.mechanism);
         let row = row.and_then(|row| {
-            fill(params, row.params, given.pParameter.cast(), given.ulParameterLen).map(|()| row)
+            read_params_into(params, row.params, input.pParameter.cast(), input.ulParameterLen).map(|()| row)
         });
-        trace::note(place, || describe::mechanism(&given, row.map(|_| &*params)));
+        trace::note(address, || describe::mechanism(&input, row.map(|_| &*params)));
         row
     }
 }
 
 /// Reads a structure; `MechanismParamInvalid` unless the length is exactly its size.
-unsafe fn structure<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T> {
+unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T> {
     if pointer.is_null() || length != size_of::<T>() as CK_ULONG {
         return Err(Error::MechanismParamInvalid);
     }
@@ -188,149 +191,162 @@ unsafe fn structure<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T> 
 }
 
 /// Copies the bytes that a field of a parameter points to.
-unsafe fn inner(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
-    const LARGEST: CK_ULONG = 16 << 20;
-    if length > LARGEST {
+unsafe fn copy_bytes(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
+    const MAX_FIELD_LENGTH: CK_ULONG = 16 << 20;
+    if length > MAX_FIELD_LENGTH {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
     unsafe { bytes(pointer, length) }.map(<[u8]>::to_vec).map_err(|_| Error::MechanismParamInvalid)
 }
 
-fn small(number: CK_ULONG) -> Result<usize> {
+fn bounded_usize(number: CK_ULONG) -> Result<usize> {
     usize::try_from(number).ok().filter(|n| *n <= 1 << 20).ok_or(Error::MechanismParamInvalid)
 }
 
-unsafe fn fill(out: &mut Params, shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<()> {
+unsafe fn read_params_into(
+    out: &mut Params,
+    shape: ParamShape,
+    pointer: *const u8,
+    length: CK_ULONG,
+) -> Result<()> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
         match shape {
             // Without a parameter, programs leave both fields uninitialised, so they are ignored.
-            Shape::None => *out = Params::None,
-            Shape::OptionalIv(_) | Shape::Eddsa | Shape::SignContext if pointer.is_null() => {
+            ParamShape::None => *out = Params::None,
+            ParamShape::OptionalIv(_) | ParamShape::Eddsa | ParamShape::SignContext if pointer.is_null() => {
                 *out = Params::None;
             }
             _ if pointer.is_null() && length > 0 => return Err(Error::ArgumentsBad),
-            Shape::Gcm => gcm(out, pointer, length)?,
+            ParamShape::Gcm => gcm(out, pointer, length)?,
             _ => *out = params(shape, pointer, length)?,
         }
     }
     Ok(())
 }
 
-unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
     // whole.
     unsafe {
         match shape {
-            Shape::OptionalIv(_) | Shape::Eddsa | Shape::SignContext if length == 0 => Ok(Params::None),
-            Shape::Iv(size) | Shape::OptionalIv(size) if length == size as CK_ULONG => {
-                inner(pointer, length).map(Params::Iv)
+            ParamShape::OptionalIv(_) | ParamShape::Eddsa | ParamShape::SignContext if length == 0 => {
+                Ok(Params::None)
             }
-            Shape::MacLength => small(structure::<CK_ULONG>(pointer, length)?).map(Params::MacLength),
-            Shape::Pss => {
-                let given: CK_RSA_PKCS_PSS_PARAMS = structure(pointer, length)?;
+            ParamShape::Iv(size) | ParamShape::OptionalIv(size) if length == size as CK_ULONG => {
+                copy_bytes(pointer, length).map(Params::Iv)
+            }
+            ParamShape::MacLength => {
+                bounded_usize(read_struct::<CK_ULONG>(pointer, length)?).map(Params::MacLength)
+            }
+            ParamShape::Pss => {
+                let input: CK_RSA_PKCS_PSS_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::Pss {
-                    hash: hash(given.hashAlg)?,
-                    mgf: mgf(given.mgf)?,
-                    salt_length: small(given.sLen)?,
+                    hash: hash(input.hashAlg)?,
+                    mgf: mgf(input.mgf)?,
+                    salt_length: bounded_usize(input.sLen)?,
                 })
             }
-            Shape::Oaep => {
-                let (hash, mgf, label) = oaep(structure(pointer, length)?)?;
+            ParamShape::Oaep => {
+                let (hash, mgf, label) = oaep(read_struct(pointer, length)?)?;
                 Ok(Params::Oaep { hash, mgf, label })
             }
-            Shape::RsaAes => {
-                let given: CK_RSA_AES_KEY_WRAP_PARAMS = structure(pointer, length)?;
-                let inner = read(given.pOAEPParams).map_err(|_| Error::MechanismParamInvalid)?;
+            ParamShape::RsaAes => {
+                let input: CK_RSA_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
+                let inner = read(input.pOAEPParams).map_err(|_| Error::MechanismParamInvalid)?;
                 let (hash, mgf, label) = oaep(inner)?;
-                Ok(Params::RsaAes { key_bits: small(given.ulAESKeyBits)?, hash, mgf, label })
+                Ok(Params::RsaAes { key_bits: bounded_usize(input.ulAESKeyBits)?, hash, mgf, label })
             }
-            Shape::Ctr => {
-                let given: CK_AES_CTR_PARAMS = structure(pointer, length)?;
-                let counter_bits = small(given.ulCounterBits)? as u32;
+            ParamShape::Ctr => {
+                let input: CK_AES_CTR_PARAMS = read_struct(pointer, length)?;
+                let counter_bits = bounded_usize(input.ulCounterBits)? as u32;
                 if !(1..=128).contains(&counter_bits) {
                     return Err(Error::MechanismParamInvalid);
                 }
-                Ok(Params::Ctr { counter_bits, block: given.cb })
+                Ok(Params::Ctr { counter_bits, block: input.cb })
             }
-            Shape::Ecdh => {
-                let given: CK_ECDH1_DERIVE_PARAMS = structure(pointer, length)?;
-                let kdf = ecdh_kdf(given.kdf)?;
+            ParamShape::Ecdh => {
+                let input: CK_ECDH1_DERIVE_PARAMS = read_struct(pointer, length)?;
+                let kdf = ecdh_kdf(input.kdf)?;
                 Ok(Params::Ecdh {
                     kdf,
-                    shared: shared(kdf, given.pSharedData, given.ulSharedDataLen)?,
-                    public: inner(given.pPublicData, given.ulPublicDataLen)?,
+                    shared: read_shared_data(kdf, input.pSharedData, input.ulSharedDataLen)?,
+                    public: copy_bytes(input.pPublicData, input.ulPublicDataLen)?,
                 })
             }
-            Shape::EcdhAes => {
-                let given: CK_ECDH_AES_KEY_WRAP_PARAMS = structure(pointer, length)?;
-                let kdf = ecdh_kdf(given.kdf)?;
+            ParamShape::EcdhAes => {
+                let input: CK_ECDH_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
+                let kdf = ecdh_kdf(input.kdf)?;
                 Ok(Params::EcdhAes {
-                    key_bits: small(given.ulAESKeyBits)?,
+                    key_bits: bounded_usize(input.ulAESKeyBits)?,
                     kdf,
-                    shared: shared(kdf, given.pSharedData, given.ulSharedDataLen)?,
+                    shared: read_shared_data(kdf, input.pSharedData, input.ulSharedDataLen)?,
                 })
             }
-            Shape::Ccm => {
-                let given: CK_CCM_PARAMS = structure(pointer, length)?;
+            ParamShape::Ccm => {
+                let input: CK_CCM_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::Ccm {
                     // A length that does not fit is larger than any message, so it is refused when the data turns
                     // out shorter.
-                    data_length: usize::try_from(given.ulDataLen).unwrap_or(usize::MAX),
-                    nonce: inner(given.pNonce, given.ulNonceLen)?,
-                    aad: inner(given.pAAD, given.ulAADLen)?,
-                    tag_length: small(given.ulMACLen)?,
+                    data_length: usize::try_from(input.ulDataLen).unwrap_or(usize::MAX),
+                    nonce: copy_bytes(input.pNonce, input.ulNonceLen)?,
+                    aad: copy_bytes(input.pAAD, input.ulAADLen)?,
+                    tag_length: bounded_usize(input.ulMACLen)?,
                 })
             }
-            Shape::ChaCha20 => chacha20(structure(pointer, length)?),
-            Shape::ChaCha20Poly1305 => {
-                let given: CK_SALSA20_CHACHA20_POLY1305_PARAMS = structure(pointer, length)?;
+            ParamShape::ChaCha20 => chacha20(read_struct(pointer, length)?),
+            ParamShape::ChaCha20Poly1305 => {
+                let input: CK_SALSA20_CHACHA20_POLY1305_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::ChaCha20Poly1305 {
-                    nonce: short_nonce(given.pNonce, given.ulNonceLen)?,
-                    aad: inner(given.pAAD, given.ulAADLen)?,
+                    nonce: short_nonce(input.pNonce, input.ulNonceLen)?,
+                    aad: copy_bytes(input.pAAD, input.ulAADLen)?,
                 })
             }
-            Shape::Eddsa => {
-                let given: CK_EDDSA_PARAMS = structure(pointer, length)?;
-                let context = inner(given.pContextData, given.ulContextDataLen)?;
-                Ok(Params::Eddsa { prehash: given.phFlag != 0, context })
+            ParamShape::Eddsa => {
+                let input: CK_EDDSA_PARAMS = read_struct(pointer, length)?;
+                let context = copy_bytes(input.pContextData, input.ulContextDataLen)?;
+                Ok(Params::Eddsa { prehash: input.phFlag != 0, context })
             }
-            Shape::Hkdf => kdf::hkdf(structure(pointer, length)?),
-            Shape::Kdf | Shape::FeedbackKdf => kdf::sp800_108(shape, pointer, length),
-            Shape::CloudHsmKdf => cloudhsm::kdf(structure(pointer, length)?),
-            Shape::KeyHandle => Ok(Params::Other(Input::Key(structure(pointer, length)?))),
-            Shape::StringData => {
-                let given: CK_KEY_DERIVATION_STRING_DATA = structure(pointer, length)?;
-                Ok(Params::Other(Input::Bytes(inner(given.pData, given.ulLen)?)))
+            ParamShape::Hkdf => kdf::hkdf(read_struct(pointer, length)?),
+            ParamShape::Kdf | ParamShape::FeedbackKdf => kdf::sp800_108(shape, pointer, length),
+            ParamShape::CloudHsmKdf => cloudhsm::kdf(read_struct(pointer, length)?),
+            ParamShape::KeyHandle => Ok(Params::Other(BytesOrKey::Key(read_struct(pointer, length)?))),
+            ParamShape::StringData => {
+                let input: CK_KEY_DERIVATION_STRING_DATA = read_struct(pointer, length)?;
+                Ok(Params::Other(BytesOrKey::Bytes(copy_bytes(input.pData, input.ulLen)?)))
             }
-            Shape::CbcData => {
-                let given: CK_AES_CBC_ENCRYPT_DATA_PARAMS = structure(pointer, length)?;
-                Ok(Params::CbcData { iv: given.iv, data: inner(given.pData, given.length)? })
+            ParamShape::CbcData => {
+                let input: CK_AES_CBC_ENCRYPT_DATA_PARAMS = read_struct(pointer, length)?;
+                Ok(Params::CbcData { iv: input.iv, data: copy_bytes(input.pData, input.length)? })
             }
-            Shape::PublicValue if length > 0 => Ok(Params::Other(Input::Bytes(inner(pointer, length)?))),
-            Shape::BitPosition => small(structure::<CK_ULONG>(pointer, length)?).map(Params::BitPosition),
-            Shape::TlsMaster
-            | Shape::TlsMasterDh
-            | Shape::TlsExtendedMaster
-            | Shape::TlsExtendedMasterDh
-            | Shape::TlsKeys
-            | Shape::TlsSafeKeys
-            | Shape::TlsKdf
-            | Shape::TlsMac => tls::params(shape, pointer, length),
-            Shape::IkePrf | Shape::Ike1Prf | Shape::Ike1Extended | Shape::Ike2PrfPlus => {
+            ParamShape::PublicValue if length > 0 => {
+                Ok(Params::Other(BytesOrKey::Bytes(copy_bytes(pointer, length)?)))
+            }
+            ParamShape::BitPosition => {
+                bounded_usize(read_struct::<CK_ULONG>(pointer, length)?).map(Params::BitPosition)
+            }
+            ParamShape::TlsMaster
+            | ParamShape::TlsMasterDh
+            | ParamShape::TlsExtendedMaster
+            | ParamShape::TlsExtendedMasterDh
+            | ParamShape::TlsKeys
+            | ParamShape::TlsSafeKeys
+            | ParamShape::TlsKdf
+            | ParamShape::TlsMac => tls::params(shape, pointer, length),
+            ParamShape::IkePrf | ParamShape::Ike1Prf | ParamShape::Ike1Extended | ParamShape::Ike2PrfPlus => {
                 ike::params(shape, pointer, length)
             }
-            Shape::Pbkdf2 => kdf::pbkdf2(structure(pointer, length)?),
-            Shape::SignContext => {
-                let given: CK_SIGN_ADDITIONAL_CONTEXT = structure(pointer, length)?;
-                sign_context(given.hedgeVariant, given.pContext, given.ulContextLen, None)
+            ParamShape::Pbkdf2 => kdf::pbkdf2(read_struct(pointer, length)?),
+            ParamShape::SignContext => {
+                let input: CK_SIGN_ADDITIONAL_CONTEXT = read_struct(pointer, length)?;
+                sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, None)
             }
-            Shape::HashSignContext => {
-                let given: CK_HASH_SIGN_ADDITIONAL_CONTEXT = structure(pointer, length)?;
-                let hash = hash(given.hash).ok().filter(|hash| hash.is_nist());
+            ParamShape::HashSignContext => {
+                let input: CK_HASH_SIGN_ADDITIONAL_CONTEXT = read_struct(pointer, length)?;
+                let hash = hash(input.hash).ok().filter(|hash| hash.is_nist());
                 let hash = hash.ok_or(Error::MechanismParamInvalid)?;
-                sign_context(given.hedgeVariant, given.pContext, given.ulContextLen, Some(hash))
+                sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, Some(hash))
             }
             _ => Err(Error::MechanismParamInvalid),
         }
@@ -338,22 +354,29 @@ unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<P
 }
 
 /// Reads the shared data of an ECDH key derivation function. CKD_NULL takes none, so the pointer is then not read.
-unsafe fn shared(kdf: Option<Agreement>, pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
+unsafe fn read_shared_data(
+    kdf: Option<AgreementKdf>,
+    pointer: *const u8,
+    length: CK_ULONG,
+) -> Result<Vec<u8>> {
     if kdf.is_none() && length > 0 {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
-    unsafe { inner(pointer, length) }
+    unsafe { copy_bytes(pointer, length) }
 }
 
 /// A little-endian block number of 4 or 8 bytes, and a nonce. Both lengths are given in bits.
-unsafe fn chacha20(given: CK_CHACHA20_PARAMS) -> Result<Params> {
-    if !matches!(given.blockCounterBits, 32 | 64) || !matches!(given.ulNonceBits, 64 | 96 | 192) {
+unsafe fn chacha20(input: CK_CHACHA20_PARAMS) -> Result<Params> {
+    if !matches!(input.blockCounterBits, 32 | 64) || !matches!(input.ulNonceBits, 64 | 96 | 192) {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that both pointers are valid for their lengths.
     let (counter, nonce) = unsafe {
-        (inner(given.pBlockCounter, given.blockCounterBits / 8)?, inner(given.pNonce, given.ulNonceBits / 8)?)
+        (
+            copy_bytes(input.pBlockCounter, input.blockCounterBits / 8)?,
+            copy_bytes(input.pNonce, input.ulNonceBits / 8)?,
+        )
     };
     let block = counter.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
     Ok(Params::ChaCha20 { block, nonce })
@@ -365,7 +388,7 @@ unsafe fn short_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u8; 12]> 
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that `pointer` is NULL or points to the nonce.
-    let bytes = unsafe { inner(pointer, 12)? };
+    let bytes = unsafe { copy_bytes(pointer, 12)? };
     bytes[..].try_into().map_err(|_| Error::MechanismParamInvalid)
 }
 
@@ -380,42 +403,42 @@ unsafe fn sign_context(
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that `context` is NULL or valid for `length` bytes.
-    let context = unsafe { inner(context, length)? };
+    let context = unsafe { copy_bytes(context, length)? };
     Ok(Params::SignContext { deterministic: hedge == CKH_DETERMINISTIC_REQUIRED, context, hash })
 }
 
 /// Returns the hash, the hash of MGF1, and the label.
-unsafe fn oaep(given: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> {
+unsafe fn oaep(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> {
     // Source 0 with no data is how several clients say "no label".
-    let labelled = given.source == CKZ_DATA_SPECIFIED;
-    if !labelled && (given.source != 0 || given.ulSourceDataLen != 0) {
+    let labelled = input.source == CKZ_DATA_SPECIFIED;
+    if !labelled && (input.source != 0 || input.ulSourceDataLen != 0) {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that the source data is valid for its length.
-    let label = unsafe { inner(given.pSourceData.cast(), given.ulSourceDataLen)? };
-    Ok((hash(given.hashAlg)?, mgf(given.mgf)?, label))
+    let label = unsafe { copy_bytes(input.pSourceData.cast(), input.ulSourceDataLen)? };
+    Ok((hash(input.hashAlg)?, mgf(input.mgf)?, label))
 }
 
 /// Returns the pointer to the caller's AES-GCM IV.
 ///
 /// # Safety
 /// `input` is a mechanism that was read before, with a GCM parameter.
-unsafe fn iv_place(given: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
+unsafe fn iv_pointer(input: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
     // SAFETY: the mechanism has a GCM parameter, and the IV pointer is the first field of both layouts.
-    unsafe { read(read(given)?.pParameter.cast::<*mut CK_BYTE>().cast_const()) }
+    unsafe { read(read(input)?.pParameter.cast::<*mut CK_BYTE>().cast_const()) }
 }
 
 /// Declares, for a remote call, the IV that [`write_iv`] will write for an encryption with this parameter.
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn expect_iv(given: *const CK_MECHANISM, params: &Params) -> Result<()> {
+pub unsafe fn expect_iv(input: *const CK_MECHANISM, params: &Params) -> Result<()> {
     if let Params::Gcm { iv, .. } = params
         && is_recording()
-        && params.has_blank_iv()
+        && params.has_zero_iv()
     {
         // SAFETY: the mechanism was read before, and has a GCM parameter.
-        expect_also(unsafe { iv_place(given)? }, iv.len());
+        declare_in_out(unsafe { iv_pointer(input)? }, iv.len());
     }
     Ok(())
 }
@@ -424,9 +447,9 @@ pub unsafe fn expect_iv(given: *const CK_MECHANISM, params: &Params) -> Result<(
 ///
 /// # Safety
 /// `input` is a mechanism that was read before, with a GCM parameter whose IV is as long as `generated`.
-pub unsafe fn give_iv(given: *const CK_MECHANISM, made: &[u8]) -> Result<()> {
+pub unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> Result<()> {
     // SAFETY: the caller guarantees that the IV buffer has this length.
-    unsafe { room(iv_place(given)?, made.len() as CK_ULONG)?.copy_from_slice(made) };
+    unsafe { output_buffer(iv_pointer(input)?, generated.len() as CK_ULONG)?.copy_from_slice(generated) };
     Ok(())
 }
 
@@ -435,18 +458,18 @@ unsafe fn gcm(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<
     unsafe {
         let (iv, iv_length, aad, aad_length, tag_bits) = if length == size_of::<ShortGcmParams>() as CK_ULONG
         {
-            let given: ShortGcmParams = structure(pointer, length)?;
-            (given.pIv, given.ulIvLen, given.pAAD, given.ulAADLen, given.ulTagBits)
+            let input: ShortGcmParams = read_struct(pointer, length)?;
+            (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
         } else {
-            let given: CK_GCM_PARAMS = structure(pointer, length)?;
-            (given.pIv, given.ulIvLen, given.pAAD, given.ulAADLen, given.ulTagBits)
+            let input: CK_GCM_PARAMS = read_struct(pointer, length)?;
+            (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
         };
-        small(iv_length)?;
-        let given = bytes(iv, iv_length).map_err(|_| Error::MechanismParamInvalid)?;
-        let (aad, tag_bits) = (inner(aad, aad_length)?, small(tag_bits)?);
+        bounded_usize(iv_length)?;
+        let input = bytes(iv, iv_length).map_err(|_| Error::MechanismParamInvalid)?;
+        let (aad, tag_bits) = (copy_bytes(aad, aad_length)?, bounded_usize(tag_bits)?);
         *out = Params::Gcm { iv: Iv::default(), aad, tag_bits };
         if let Params::Gcm { iv, .. } = out {
-            iv.set(given);
+            iv.set(input);
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
 //! Sessions and login (PKCS#11 3.2 §5.6).
 
-use super::memory::{bytes, room, secret, user_name, with_output, write};
-use super::signals::Quiet;
-use super::{c_functions, wanted};
+use super::memory::{bytes, output_buffer, secret, user_name, with_output, write};
+use super::signals::SignalBlockGuard;
+use super::{c_functions, non_null};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
-use strongroom_token::session::LONGEST_STATE;
+use strongroom_token::session::MAX_SAVED_STATE_LENGTH;
 
 /// A session flag: changes succeed as soon as this host has stored them, without waiting for the cluster
 /// (`include/strongroom.h`).
@@ -21,7 +21,7 @@ c_functions! {
         _Notify: CK_NOTIFY,
         phSession: *mut CK_SESSION_HANDLE,
     ) |library| {
-        let phSession = wanted(phSession)?;
+        let phSession = non_null(phSession)?;
         if flags & CKF_SERIAL_SESSION == 0 {
             return Err(Error::SessionParallelNotSupported);
         }
@@ -29,13 +29,13 @@ c_functions! {
             return Err(Error::SessionAsyncNotSupported);
         }
         let session = library.open_session(slotID, flags & CKF_RW_SESSION != 0)?;
-        if library.waits_for_thread(slotID) {
+        if library.needs_replication_thread(slotID) {
             // New threads inherit the blocked signals of the thread that starts them.
-            let _quiet = Quiet::new();
-            library.start_thread(slotID);
+            let _quiet = SignalBlockGuard::new();
+            library.start_replication_thread(slotID);
         }
         if flags & CKF_STRONGROOM_LOCAL != 0 {
-            library.change_locally(session)?;
+            library.use_local_durability(session)?;
         }
         write(phSession, session)
     }
@@ -90,7 +90,7 @@ c_functions! {
     }
 
     fn C_GenerateRandom(hSession: CK_SESSION_HANDLE, pRandom: *mut CK_BYTE, ulRandomLen: CK_ULONG) |library| {
-        library.generate_random(hSession, room(pRandom, ulRandomLen)?)
+        library.generate_random(hSession, output_buffer(pRandom, ulRandomLen)?)
     }
 
     fn C_GetFunctionStatus(hSession: CK_SESSION_HANDLE) |library| {
@@ -115,7 +115,7 @@ c_functions! {
         hAuthenticationKey: CK_OBJECT_HANDLE,
     ) |library| {
         // Copied, so that no other thread can change the state between its check and its use.
-        let state = Secret::from(bytes(pState, ulStateLen.min(LONGEST_STATE + 1))?);
+        let state = Secret::from(bytes(pState, ulStateLen.min(MAX_SAVED_STATE_LENGTH + 1))?);
         library.restore_state(hSession, &state, hEncryptionKey, hAuthenticationKey)
     }
 }

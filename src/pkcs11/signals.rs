@@ -5,30 +5,30 @@ use std::mem::MaybeUninit;
 use std::ptr::null_mut;
 
 /// Synchronous signals, which a fault or a sandbox raises in the thread itself. They are never blocked.
-const OWN: [libc::c_int; 6] =
+const SYNCHRONOUS_SIGNALS: [libc::c_int; 6] =
     [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
 
 /// Blocks all other signals in this thread until dropped. Threads started in the meantime inherit the mask. Signals
 /// that arrive stay pending.
-pub struct Quiet(Option<libc::sigset_t>);
+pub struct SignalBlockGuard(Option<libc::sigset_t>);
 
-impl Quiet {
-    pub fn new() -> Quiet {
+impl SignalBlockGuard {
+    pub fn new() -> SignalBlockGuard {
         let (mut all, mut before) = (MaybeUninit::uninit(), MaybeUninit::uninit());
         // SAFETY: sigfillset writes the set that the other calls change and read. `before` is read only if it was
         // written.
         unsafe {
             libc::sigfillset(all.as_mut_ptr());
-            for signal in OWN {
+            for signal in SYNCHRONOUS_SIGNALS {
                 libc::sigdelset(all.as_mut_ptr(), signal);
             }
-            let done = libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), before.as_mut_ptr());
-            Quiet((done == 0).then(|| before.assume_init()))
+            let code = libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), before.as_mut_ptr());
+            SignalBlockGuard((code == 0).then(|| before.assume_init()))
         }
     }
 }
 
-impl Drop for Quiet {
+impl Drop for SignalBlockGuard {
     fn drop(&mut self) {
         if let Some(before) = &self.0 {
             // SAFETY: `before` is this thread's previous signal mask, which is initialised.

@@ -2,8 +2,8 @@
 
 use super::memory::{read, string, write, write_list};
 use super::{
-    asynchronous::*, early_c_functions, general::*, keys::*, messages::*, objects::*, operations::*,
-    sessions::*, tokens::*, trace, wanted,
+    asynchronous::*, early_c_functions, general::*, keys::*, messages::*, non_null, objects::*,
+    operations::*, sessions::*, tokens::*, trace,
 };
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -77,7 +77,7 @@ static LIST_3_0: CK_FUNCTION_LIST_3_0 = with_3_0!(list_3_0);
 /// The PKCS#11 3.2 function list, which has all functions.
 pub static LIST_3_2: CK_FUNCTION_LIST_3_2 = with_3_2!(list_3_2);
 
-const NAME: &[u8; 8] = b"PKCS 11\0";
+const INTERFACE_NAME: &[u8; 8] = b"PKCS 11\0";
 
 struct Interfaces([(CK_INTERFACE, CK_VERSION); 3]);
 
@@ -86,7 +86,7 @@ unsafe impl Sync for Interfaces {}
 
 const fn interface<T>(list: &'static T) -> CK_INTERFACE {
     CK_INTERFACE {
-        pInterfaceName: NAME.as_ptr().cast_mut(),
+        pInterfaceName: INTERFACE_NAME.as_ptr().cast_mut(),
         pFunctionList: std::ptr::from_ref(list).cast_mut().cast(),
         flags: CKF_INTERFACE_FORK_SAFE,
     }
@@ -106,7 +106,7 @@ early_c_functions! {
 
     fn C_GetInterfaceList(pList: *mut CK_INTERFACE, pulCount: *mut CK_ULONG) {
         let list = INTERFACES.0.map(|(interface, _)| interface);
-        write_list(pList, wanted(pulCount)?, &list)
+        write_list(pList, non_null(pulCount)?, &list)
     }
 
     fn C_GetInterface(
@@ -131,14 +131,15 @@ unsafe fn find_interface(
     let text = unsafe { string(name, 64)? };
     trace::note(name, || format!("{text:?}"));
     let named = name.is_null() || text.as_deref() == Some("PKCS 11");
-    let place = version;
+    let entry = version;
     // SAFETY: the pointer is not NULL, so it points to a CK_VERSION.
-    let version = if place.is_null() { None } else { Some(unsafe { read(place)? }) };
-    version.inspect(|version| trace::note(place, || format!("{}.{}", version.major, version.minor)));
-    let fits = |place: &&(CK_INTERFACE, CK_VERSION)| {
-        let (interface, its) = place;
-        let right = version.is_none_or(|v| (v.major, v.minor) == (its.major, its.minor));
-        named && right && flags & !interface.flags == 0
+    let version = if entry.is_null() { None } else { Some(unsafe { read(entry)? }) };
+    version.inspect(|version| trace::note(entry, || format!("{}.{}", version.major, version.minor)));
+    let fits = |entry: &&(CK_INTERFACE, CK_VERSION)| {
+        let (interface, entry_version) = entry;
+        let version_matches =
+            version.is_none_or(|v| (v.major, v.minor) == (entry_version.major, entry_version.minor));
+        named && version_matches && flags & !interface.flags == 0
     };
     let (interface, _) = INTERFACES.0.iter().find(fits).ok_or(Error::FunctionFailed)?;
     // SAFETY: `found` is NULL or valid for writing a pointer.

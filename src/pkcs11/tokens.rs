@@ -2,16 +2,16 @@
 
 use super::general::{MANUFACTURER, VERSION};
 use super::memory::{expect_list, field, padded, secret, write, write_list};
-use super::{c_functions, remote, trace, wanted};
+use super::{c_functions, non_null, remote, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
 use strongroom_model::mechanism;
-use strongroom_model::token::Info;
+use strongroom_model::token::TokenDetails;
 use strongroom_token::session::SessionCounts;
 
-const LABEL: usize = 32;
+const LABEL_LENGTH: usize = 32;
 
-fn token_info(info: &Info, counts: SessionCounts) -> CK_TOKEN_INFO {
+fn token_info(info: &TokenDetails, counts: SessionCounts) -> CK_TOKEN_INFO {
     CK_TOKEN_INFO {
         label: padded(&info.label),
         manufacturerID: padded(MANUFACTURER),
@@ -38,13 +38,13 @@ c_functions! {
     fn C_GetSlotList(tokenPresent: CK_BBOOL, pSlotList: *mut CK_SLOT_ID, pulCount: *mut CK_ULONG) |library| {
         let mut slots = [library.slots(), remote::slots(tokenPresent != CK_FALSE)].concat();
         slots.sort_unstable();
-        write_list(pSlotList, wanted(pulCount)?, &slots)
+        write_list(pSlotList, non_null(pulCount)?, &slots)
     }
 
     fn C_GetSlotInfo(slotID: CK_SLOT_ID, pInfo: *mut CK_SLOT_INFO) |library| {
-        let is_here = library.slots().contains(&slotID);
-        let here = is_here.then_some(CKF_TOKEN_PRESENT);
-        let flags = here.or_else(|| remote::presence(slotID)).ok_or(Error::SlotIdInvalid)?;
+        let is_local = library.slots().contains(&slotID);
+        let local_flags = is_local.then_some(CKF_TOKEN_PRESENT);
+        let flags = local_flags.or_else(|| remote::slot_presence_flags(slotID)).ok_or(Error::SlotIdInvalid)?;
         let info = CK_SLOT_INFO {
             slotDescription: padded(&format!("Strongroom slot {slotID}")),
             manufacturerID: padded(MANUFACTURER),
@@ -56,34 +56,34 @@ c_functions! {
     }
 
     fn C_GetTokenInfo(slotID: CK_SLOT_ID, pInfo: *mut CK_TOKEN_INFO) |library| {
-        let pInfo = wanted(pInfo)?;
+        let pInfo = non_null(pInfo)?;
         let (info, counts) = library.token_info(slotID)?;
-        let given = token_info(&info, counts);
-        trace::note_result(pInfo, || format!("{:?}, flags {:#x}", info.label, given.flags));
-        write(pInfo, given)
+        let c_info = token_info(&info, counts);
+        trace::note_result(pInfo, || format!("{:?}, flags {:#x}", info.label, c_info.flags));
+        write(pInfo, c_info)
     }
 
     fn C_GetMechanismList(slotID: CK_SLOT_ID, pMechanismList: *mut CK_MECHANISM_TYPE, pulCount: *mut CK_ULONG) |library| {
         expect_list(pMechanismList, pulCount)?;
         let allowed = library.allowed(slotID)?;
-        let there = mechanism::all().filter(|row| row.flags_where(allowed) != 0);
-        let ids: Vec<CK_MECHANISM_TYPE> = there.map(|row| row.id).collect();
-        write_list(pMechanismList, wanted(pulCount)?, &ids)
+        let available = mechanism::all().filter(|row| row.enabled_flags(allowed) != 0);
+        let ids: Vec<CK_MECHANISM_TYPE> = available.map(|row| row.id).collect();
+        write_list(pMechanismList, non_null(pulCount)?, &ids)
     }
 
     fn C_GetMechanismInfo(slotID: CK_SLOT_ID, kind: CK_MECHANISM_TYPE, pInfo: *mut CK_MECHANISM_INFO) |library| {
         let allowed = library.allowed(slotID)?;
-        let (row, (least, most)) = mechanism::find(kind).map(|row| (row, row.reported_key_sizes()))?;
-        let flags = row.flags_where(allowed);
+        let (row, (min_size, max_size)) = mechanism::find(kind).map(|row| (row, row.reported_key_sizes()))?;
+        let flags = row.enabled_flags(allowed);
         if flags == 0 {
             return Err(Error::MechanismInvalid);
         }
-        write(pInfo, CK_MECHANISM_INFO { ulMinKeySize: least, ulMaxKeySize: most, flags })
+        write(pInfo, CK_MECHANISM_INFO { ulMinKeySize: min_size, ulMaxKeySize: max_size, flags })
     }
 
     fn C_InitToken(slotID: CK_SLOT_ID, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG, pLabel: *mut CK_UTF8CHAR) |library| {
         let pin = secret(pPin, ulPinLen)?;
-        let label = String::from_utf8(field(pLabel, LABEL)?).map_err(|_| Error::ArgumentsBad)?;
+        let label = String::from_utf8(field(pLabel, LABEL_LENGTH)?).map_err(|_| Error::ArgumentsBad)?;
         trace::note(pLabel, || format!("{label:?}"));
         library.init_token(slotID, &pin, label.trim_end_matches(' '))
     }

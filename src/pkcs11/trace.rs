@@ -6,7 +6,7 @@
 //!
 //! A new function needs no change here. A new way of reading the caller's memory needs a note.
 
-use super::answer;
+use super::catch_to_rv;
 use super::describe;
 use super::memory::read;
 use cryptoki_sys::*;
@@ -19,16 +19,16 @@ use strongroom_base::error::{Error, Reasons, with_reasons};
 use strongroom_token::session::tracer;
 
 /// Longer lines are truncated to this many bytes.
-const LONGEST: usize = 16 << 10;
+const MAX_LINE_LENGTH: usize = 16 << 10;
 
 /// An argument: its name in the function's definition, and its value.
-pub struct Argument {
+pub struct TracedArgument {
     name: &'static str,
-    what: What,
+    value: ArgumentValue,
 }
 
 #[derive(Clone, Copy)]
-enum What {
+enum ArgumentValue {
     Number(u64),
     /// Points to a CK_ULONG for a result, or to a list of them.
     Ulong(*const CK_ULONG),
@@ -38,38 +38,38 @@ enum What {
 
 /// The types that a C function's arguments can have.
 pub trait Traced: Copy {
-    fn traced(self, name: &'static str) -> Argument;
+    fn traced(self, name: &'static str) -> TracedArgument;
 }
 
 impl Traced for CK_ULONG {
-    fn traced(self, name: &'static str) -> Argument {
-        Argument { name, what: What::Number(self) }
+    fn traced(self, name: &'static str) -> TracedArgument {
+        TracedArgument { name, value: ArgumentValue::Number(self) }
     }
 }
 
 impl Traced for CK_BYTE {
-    fn traced(self, name: &'static str) -> Argument {
-        Argument { name, what: What::Number(self.into()) }
+    fn traced(self, name: &'static str) -> TracedArgument {
+        TracedArgument { name, value: ArgumentValue::Number(self.into()) }
     }
 }
 
 impl<T: 'static> Traced for *mut T {
-    fn traced(self, name: &'static str) -> Argument {
+    fn traced(self, name: &'static str) -> TracedArgument {
         let kind = TypeId::of::<T>();
-        let what = if kind == TypeId::of::<CK_ULONG>() {
-            What::Ulong(self.cast())
+        let value = if kind == TypeId::of::<CK_ULONG>() {
+            ArgumentValue::Ulong(self.cast())
         } else if kind == TypeId::of::<CK_BYTE>() {
-            What::Bytes(self.cast())
+            ArgumentValue::Bytes(self.cast())
         } else {
-            What::Other(self as usize)
+            ArgumentValue::Other(self as usize)
         };
-        Argument { name, what }
+        TracedArgument { name, value }
     }
 }
 
 impl Traced for CK_NOTIFY {
-    fn traced(self, name: &'static str) -> Argument {
-        Argument { name, what: What::Other(self.map_or(0, |function| function as usize)) }
+    fn traced(self, name: &'static str) -> TracedArgument {
+        TracedArgument { name, value: ArgumentValue::Other(self.map_or(0, |function| function as usize)) }
     }
 }
 
@@ -87,14 +87,14 @@ thread_local! {
 
 #[inline(always)]
 pub fn on() -> bool {
-    tracer::on()
+    tracer::is_enabled()
 }
 
 /// Records, for the trace, what the call read at an address.
 #[inline(always)]
 pub fn note<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
-        keep(pointer as usize, false, text());
+        add_note(pointer as usize, false, text());
     }
 }
 
@@ -102,12 +102,12 @@ pub fn note<T>(pointer: *const T, text: impl FnOnce() -> String) {
 #[inline(always)]
 pub fn note_result<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
-        keep(pointer as usize, true, text());
+        add_note(pointer as usize, true, text());
     }
 }
 
 #[cold]
-fn keep(address: usize, result: bool, text: String) {
+fn add_note(address: usize, result: bool, text: String) {
     NOTES.with(|notes| {
         if let Some(notes) = notes.borrow_mut().as_mut() {
             notes.push(Note { address, result, text });
@@ -119,7 +119,11 @@ fn keep(address: usize, result: bool, text: String) {
 /// second time, and now its body must run.
 #[cold]
 #[inline(never)]
-pub fn traced(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK_RV) -> Option<CK_RV> {
+pub fn traced(
+    name: &'static str,
+    arguments: &[TracedArgument],
+    reenter: &dyn Fn() -> CK_RV,
+) -> Option<CK_RV> {
     let inside = NOTES.with(|notes| {
         let mut notes = notes.borrow_mut();
         let inside = notes.is_some();
@@ -132,10 +136,10 @@ pub fn traced(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK
         return None;
     }
     let start = Instant::now();
-    let (code, reasons) = with_reasons(again);
+    let (code, reasons) = with_reasons(reenter);
     let micros = start.elapsed().as_micros();
     let notes = NOTES.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
-    answer("call trace", || {
+    catch_to_rv("call trace", || {
         tracer::write(&line(name, arguments, &notes, (code, &reasons), micros));
         Ok(())
     });
@@ -145,7 +149,7 @@ pub fn traced(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK
 /// Formats a call's trace line. `reasons` are the logged causes of its error.
 fn line(
     name: &str,
-    arguments: &[Argument],
+    arguments: &[TracedArgument],
     notes: &[Note],
     (code, reasons): (CK_RV, &Reasons),
     micros: u128,
@@ -155,9 +159,9 @@ fn line(
     let thread = unsafe { libc::syscall(libc::SYS_gettid) };
     let mut text =
         format!("{}.{:06} {}.{thread} {name}(", since.as_secs(), since.subsec_micros(), std::process::id());
-    for (place, argument) in arguments.iter().enumerate() {
-        let comma = if place > 0 { ", " } else { "" };
-        let _ = write!(text, "{comma}{}={}", argument.shown(), argument.given(notes));
+    for (index, argument) in arguments.iter().enumerate() {
+        let comma = if index > 0 { ", " } else { "" };
+        let _ = write!(text, "{comma}{}={}", argument.display_name(), argument.format_input(notes));
     }
     let _ = match Error::name_of(code) {
         Some(name) => write!(text, ") = {name}"),
@@ -169,17 +173,18 @@ fn line(
     }
     for argument in arguments {
         if let Some(result) = argument.result(arguments, notes, code) {
-            let _ = write!(text, " {}={result}", argument.shown());
+            let _ = write!(text, " {}={result}", argument.display_name());
         }
     }
-    let end = (0..=LONGEST.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
+    let end =
+        (0..=MAX_LINE_LENGTH.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     text.truncate(end);
     let _ = writeln!(text, " {micros} us");
     text
 }
 
 /// The notes for an address, if there are any.
-fn noted(notes: &[Note], address: usize, result: bool) -> Option<String> {
+fn notes_at(notes: &[Note], address: usize, result: bool) -> Option<String> {
     let here = |note: &&Note| note.address == address && note.result == result;
     let texts: Vec<&str> = notes.iter().filter(here).map(|note| note.text.as_str()).collect();
     match texts.as_slice() {
@@ -189,33 +194,33 @@ fn noted(notes: &[Note], address: usize, result: bool) -> Option<String> {
     }
 }
 
-impl Argument {
-    fn shown(&self) -> &'static str {
+impl TracedArgument {
+    fn display_name(&self) -> &'static str {
         self.name.trim_start_matches('_')
     }
 
     fn address(&self) -> usize {
-        match self.what {
-            What::Number(_) => 0,
-            What::Ulong(pointer) => pointer as usize,
-            What::Bytes(pointer) => pointer as usize,
-            What::Other(address) => address,
+        match self.value {
+            ArgumentValue::Number(_) => 0,
+            ArgumentValue::Ulong(pointer) => pointer as usize,
+            ArgumentValue::Bytes(pointer) => pointer as usize,
+            ArgumentValue::Other(address) => address,
         }
     }
 
-    fn given(&self, notes: &[Note]) -> String {
-        if let What::Number(number) = self.what {
+    fn format_input(&self, notes: &[Note]) -> String {
+        if let ArgumentValue::Number(number) = self.value {
             return self.number(number);
         }
         match self.address() {
             0 => "NULL".into(),
             // `*` stands for a pointer to something that is not shown.
-            address => noted(notes, address, false).unwrap_or_else(|| "*".into()),
+            address => notes_at(notes, address, false).unwrap_or_else(|| "*".into()),
         }
     }
 
     fn number(&self, number: u64) -> String {
-        match self.shown() {
+        match self.display_name() {
             // Hide the length of a PIN, which would help to guess it.
             "ulPinLen" | "ulOldLen" | "ulNewLen" if number > 0 => "*".into(),
             "kind" => describe::mechanism_name(number),
@@ -226,11 +231,11 @@ impl Argument {
         }
     }
 
-    fn result(&self, all: &[Argument], notes: &[Note], code: CK_RV) -> Option<String> {
-        if let Some(text) = noted(notes, self.address(), true) {
+    fn result(&self, all: &[TracedArgument], notes: &[Note], code: CK_RV) -> Option<String> {
+        if let Some(text) = notes_at(notes, self.address(), true) {
             return Some(text);
         }
-        let What::Ulong(pointer) = self.what else { return None };
+        let ArgumentValue::Ulong(pointer) = self.value else { return None };
         if pointer.is_null() {
             return None;
         }
@@ -240,11 +245,11 @@ impl Argument {
         match code {
             CKR_BUFFER_TOO_SMALL if is_length => number(pointer).map(|n| n.to_string()),
             CKR_OK if is_length => number(pointer).map(|n| n.to_string()),
-            CKR_OK if length_query(all) => None,
+            CKR_OK if is_length_query(all) => None,
             CKR_OK => match all.iter().find(|other| other.name == "pulCount") {
-                Some(Argument { what: What::Ulong(count), .. }) => {
+                Some(TracedArgument { value: ArgumentValue::Ulong(count), .. }) => {
                     let shown = number(*count)?.min(100) as usize;
-                    let items = (0..shown).filter_map(|place| number(pointer.wrapping_add(place)));
+                    let items = (0..shown).filter_map(|index| number(pointer.wrapping_add(index)));
                     let texts = items.map(|item| match self.name {
                         "pMechanismList" => describe::mechanism_name(item),
                         _ => item.to_string(),
@@ -259,9 +264,11 @@ impl Argument {
 }
 
 /// Whether the call is a length query: a NULL buffer is followed by a pointer to its length.
-fn length_query(all: &[Argument]) -> bool {
-    all.windows(2).any(|pair| match (pair[0].what, pair[1].what) {
-        (What::Bytes(buffer), What::Ulong(_)) => buffer.is_null() && pair[1].name.starts_with("pul"),
+fn is_length_query(all: &[TracedArgument]) -> bool {
+    all.windows(2).any(|pair| match (pair[0].value, pair[1].value) {
+        (ArgumentValue::Bytes(buffer), ArgumentValue::Ulong(_)) => {
+            buffer.is_null() && pair[1].name.starts_with("pul")
+        }
         _ => false,
     })
 }

@@ -9,8 +9,8 @@
 //! If the program closes the thread's file descriptors, the thread parks forever without dropping anything, and a new
 //! thread replaces it.
 
-use super::canary::{self, Canary};
-use super::run::{Agent, keep};
+use super::canary::{self, DescriptorCanary};
+use super::run::{AgentHooks, replicate};
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -26,27 +26,28 @@ use tokio::sync::Notify;
 
 /// How often the thread checks whether another process replicates this token. It also waits this long before it first
 /// opens a file, so that short-lived programs are not affected.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval for a token that does not exist yet, or is not in a cluster.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum backoff after a failure.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long C_Finalize waits for the thread. A thread that is still writing exits by itself later.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This lock has no rank, because no ranked lock is taken while it is held.
-static THREADS: Mutex<Threads> = Mutex::new(Threads { all: Vec::new(), resting: Vec::new() });
+static THREADS: Mutex<ThreadRegistry> =
+    Mutex::new(ThreadRegistry { all: Vec::new(), spare_tokens: Vec::new() });
 
-struct Threads {
-    all: Vec<Arc<Thread>>,
+struct ThreadRegistry {
+    all: Vec<Arc<ReplicationThread>>,
     /// The tokens of threads that have exited, for reuse after the next C_Initialize.
-    resting: Vec<&'static Token>,
+    spare_tokens: Vec<&'static Token>,
 }
 
-struct Thread {
+struct ReplicationThread {
     /// Never freed: a thread that C_Finalize did not wait for may still use it, and its locks are held during a fork.
     token: &'static Token,
-    state: Mutex<State>,
+    state: Mutex<ThreadState>,
     changed: Condvar,
     handle: Mutex<Option<JoinHandle<()>>>,
 }
@@ -55,18 +56,18 @@ struct Thread {
 /// descriptors.
 #[derive(Default)]
 struct Waker {
-    called: Notify,
-    canary: OnceLock<Canary>,
+    notify: Notify,
+    canary: OnceLock<DescriptorCanary>,
 }
 
 impl Waker {
     fn is_intact(&self) -> bool {
-        self.canary.get().is_none_or(Canary::is_intact)
+        self.canary.get().is_none_or(DescriptorCanary::is_intact)
     }
 }
 
 #[derive(Default)]
-struct State {
+struct ThreadState {
     stop: bool,
     woken: bool,
     ended: bool,
@@ -80,10 +81,10 @@ struct State {
 pub fn start(slot: &SlotConfig) {
     // Hold the lock until the new thread is in the list, so that a fork finds its token there.
     let mut threads = locked(&THREADS);
-    let rests = threads.resting.iter().position(|token| token.config() == slot);
-    let thread = Arc::new(Thread {
-        token: match rests {
-            Some(at) => threads.resting.swap_remove(at),
+    let spare_index = threads.spare_tokens.iter().position(|token| token.config() == slot);
+    let thread = Arc::new(ReplicationThread {
+        token: match spare_index {
+            Some(at) => threads.spare_tokens.swap_remove(at),
             None => Box::leak(Box::new(Token::new(slot.clone()))),
         },
         state: Mutex::default(),
@@ -93,7 +94,7 @@ pub fn start(slot: &SlotConfig) {
     match thread.spawn(|_| {}) {
         Ok(()) => threads.all.push(thread),
         Err(error) => {
-            threads.resting.push(thread.token);
+            threads.spare_tokens.push(thread.token);
             log::warn!("cluster: no thread could be started for slot {}: {error}", slot.id);
         }
     }
@@ -102,11 +103,14 @@ pub fn start(slot: &SlotConfig) {
 /// Stops all replication threads of this process, and waits for them to exit.
 pub fn stop() {
     let threads = locked(&THREADS).all.clone();
-    threads.iter().for_each(|thread| thread.tell(|state| state.stop = true));
-    let until = Instant::now() + PATIENCE;
+    threads.iter().for_each(|thread| thread.update_state(|state| state.stop = true));
+    let until = Instant::now() + SHUTDOWN_TIMEOUT;
     for thread in threads {
         if !thread.wait_for(until, |state| state.ended) {
-            log::warn!("cluster: the replication thread of {} has not stopped yet, and will exit later", thread.token.path().display());
+            log::warn!(
+                "cluster: the replication thread of {} has not stopped yet, and will exit later",
+                thread.token.path().display()
+            );
             continue;
         }
         // The thread sets `ended` last, so the join returns immediately.
@@ -116,10 +120,10 @@ pub fn stop() {
 }
 
 /// Wakes this process's replication thread for the token. Returns whether there is one.
-pub fn ring(token: &Path) -> bool {
+pub fn wake(token: &Path) -> bool {
     let threads = locked(&THREADS);
     let Some(thread) = threads.all.iter().find(|thread| thread.token.path() == token) else { return false };
-    thread.tell(|state| state.woken = true);
+    thread.update_state(|state| state.woken = true);
     true
 }
 
@@ -131,15 +135,15 @@ pub fn before_fork() -> (Vec<&'static Token>, Box<dyn Any>) {
 
 /// In a forked child: forgets the parent's threads. They are not freed, because their locks and handles are still in
 /// the state that they had in the parent.
-pub fn forget_parents() {
+pub fn forget_parent_threads() {
     let mut threads = locked(&THREADS);
     std::mem::take(&mut threads.all).into_iter().for_each(std::mem::forget);
 }
 
 /// Runs `f`, and returns `None` if it fails or panics. A panic is logged.
-fn guarded<T>(work: impl FnOnce() -> Result<T>) -> Option<T> {
-    match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(Ok(done)) => Some(done),
+fn catch_failure<T>(f: impl FnOnce() -> Result<T>) -> Option<T> {
+    match catch_unwind(AssertUnwindSafe(f)) {
+        Ok(Ok(result)) => Some(result),
         Ok(Err(_)) => None,
         Err(panic) => {
             // Dropping the panic's value could panic again.
@@ -150,19 +154,19 @@ fn guarded<T>(work: impl FnOnce() -> Result<T>) -> Option<T> {
     }
 }
 
-impl Thread {
-    fn tell(&self, change: impl FnOnce(&mut State)) {
+impl ReplicationThread {
+    fn update_state(&self, change: impl FnOnce(&mut ThreadState)) {
         let mut state = locked(&self.state);
         change(&mut state);
         let waker = state.waker.upgrade();
         drop(state);
         self.changed.notify_all();
         if let Some(waker) = waker.filter(|waker| waker.is_intact()) {
-            waker.called.notify_one();
+            waker.notify.notify_one();
         }
     }
 
-    fn spawn(self: &Arc<Self>, first: fn(&Thread)) -> std::io::Result<()> {
+    fn spawn(self: &Arc<Self>, first: fn(&ReplicationThread)) -> std::io::Result<()> {
         let (body, mut handle) = (Arc::clone(self), locked(&self.handle));
         *handle = Some(std::thread::Builder::new().name("strongroom-sync".into()).spawn(move || {
             first(&body);
@@ -182,7 +186,7 @@ impl Thread {
         };
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.on_thread_park(check.clone()).on_thread_unpark(check);
-        let (canary, runtime) = Canary::around(|| canary::build(&mut builder))?;
+        let (canary, runtime) = DescriptorCanary::around(|| canary::build(&mut builder))?;
         waker.canary.get_or_init(|| canary);
         locked(&self.state).waker = Arc::downgrade(&waker);
         Ok(runtime)
@@ -193,9 +197,9 @@ impl Thread {
     fn abandon(self: &Arc<Self>) -> ! {
         log::warn!("cluster: the program closed the descriptors of the background thread");
         // Unregister the descriptors: a forked child must not close whatever has these numbers now.
-        drop(strongroom_base::descriptors::of_parent());
+        drop(strongroom_base::descriptors::take_inherited());
         // This thread keeps its store, so the new one opens another.
-        if let Err(error) = self.spawn(Thread::close) {
+        if let Err(error) = self.spawn(ReplicationThread::close) {
             log::warn!("cluster: no thread could be started for {}: {error}", self.token.path().display());
         }
         loop {
@@ -204,17 +208,17 @@ impl Thread {
     }
 
     fn run(self: &Arc<Self>) {
-        let (mut pause, mut after_failure) = (LOOK, LOOK);
-        while self.rest(pause) {
-            pause = match guarded(|| self.attempt()) {
+        let (mut pause, mut backoff) = (POLL_INTERVAL, POLL_INTERVAL);
+        while self.sleep_interruptibly(pause) {
+            pause = match catch_failure(|| self.try_replicate()) {
                 Some(pause) => {
-                    after_failure = LOOK;
+                    backoff = POLL_INTERVAL;
                     pause
                 }
                 None => {
                     self.close();
-                    after_failure = (after_failure * 2).min(LONGEST_PAUSE);
-                    after_failure
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
+                    backoff
                 }
             };
         }
@@ -222,25 +226,25 @@ impl Thread {
         {
             let mut threads = locked(&THREADS);
             threads.all.retain(|thread| !Arc::ptr_eq(thread, self));
-            threads.resting.push(self.token);
+            threads.spare_tokens.push(self.token);
         }
-        self.tell(|state| state.ended = true);
+        self.update_state(|state| state.ended = true);
     }
 
     fn close(&self) {
-        guarded(|| {
+        catch_failure(|| {
             self.token.close();
             Ok(())
         });
     }
 
     /// Waits until the thread's state satisfies `predicate`, or until the deadline. Returns whether it does.
-    fn wait_for(&self, until: Instant, is: impl Fn(&State) -> bool) -> bool {
+    fn wait_for(&self, until: Instant, predicate: impl Fn(&ThreadState) -> bool) -> bool {
         let mut state = locked(&self.state);
         loop {
             let left = until.saturating_duration_since(Instant::now());
-            if is(&state) || left.is_zero() {
-                return is(&state);
+            if predicate(&state) || left.is_zero() {
+                return predicate(&state);
             }
             let waited = self.changed.wait_timeout(state, left);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -248,7 +252,7 @@ impl Thread {
     }
 
     /// Sleeps for `pause`, or until woken. Returns false if the thread should stop.
-    fn rest(&self, pause: Duration) -> bool {
+    fn sleep_interruptibly(&self, pause: Duration) -> bool {
         self.wait_for(Instant::now() + pause, |state| state.stop || state.woken);
         let mut state = locked(&self.state);
         state.woken = false;
@@ -256,46 +260,46 @@ impl Thread {
     }
 
     /// Replicates the token if no other process does. Returns how long to sleep afterwards.
-    fn attempt(self: &Arc<Self>) -> Result<Duration> {
-        let (Some(cluster), true) = (&self.token.config().cluster, self.token.is_made()) else {
-            return Ok(LOOK_AGAIN);
+    fn try_replicate(self: &Arc<Self>) -> Result<Duration> {
+        let (Some(cluster), true) = (&self.token.config().cluster, self.token.file_exists()) else {
+            return Ok(IDLE_POLL_INTERVAL);
         };
         // Open the token file before checking the locks. Opening fails if another copy of this library in the process
         // has the file open (`store::one_copy`), and this copy must then not touch the locks either.
         if self.token.member_id()?.is_none() {
             self.token.close();
-            return Ok(LOOK_AGAIN);
+            return Ok(IDLE_POLL_INTERVAL);
         }
         if self.token.was_removed()? {
-            return Ok(LOOK_AGAIN);
+            return Ok(IDLE_POLL_INTERVAL);
         }
         let path = self.token.path();
-        if sync_lock::agent(path).is_some() {
-            return Ok(LOOK);
+        if sync_lock::agent_pid(path).is_some() {
+            return Ok(POLL_INTERVAL);
         }
-        let Some(sync_lock) = SyncLock::become_for(path)? else { return Ok(LOOK) };
+        let Some(sync_lock) = SyncLock::try_acquire(path)? else { return Ok(POLL_INTERVAL) };
         self.runtime()?.block_on(async {
             let stopped = std::pin::pin!(self.stopped());
-            keep(self.token, cluster, &**self, sync_lock, stopped).await
+            replicate(self.token, cluster, &**self, sync_lock, stopped).await
         })?;
-        Ok(LOOK)
+        Ok(POLL_INTERVAL)
     }
 }
 
-impl Agent for Thread {
-    fn changed(&self, connected: bool, why: &str) {
+impl AgentHooks for ReplicationThread {
+    fn on_state_change(&self, connected: bool, reason: &str) {
         let before = std::mem::replace(&mut locked(&self.state).connected, connected);
         match connected {
             true if !before => log::info!("cluster: in step, by a thread of this program"),
-            false if before => log::warn!("cluster: cut off: {why}"),
+            false if before => log::warn!("cluster: cut off: {reason}"),
             _ => {}
         }
     }
 
     async fn stopped(&self) {
         let waker = locked(&self.state).waker.upgrade().unwrap_or_default();
-        while !locked(&self.state).stop && sync_lock::agent(self.token.path()).is_none() {
-            let _ = tokio::time::timeout(LOOK, waker.called.notified()).await;
+        while !locked(&self.state).stop && sync_lock::agent_pid(self.token.path()).is_none() {
+            let _ = tokio::time::timeout(POLL_INTERVAL, waker.notify.notified()).await;
         }
     }
 }
@@ -307,23 +311,23 @@ mod tests {
     use strongroom_model::config::ClusterConfig;
 
     #[test]
-    fn each_initialisation_goes_on_with_the_token_of_the_last() {
-        let folder = tempfile::tempdir().unwrap();
+    fn reinitialisation_reuses_the_previous_token() {
+        let directory = tempfile::tempdir().unwrap();
         let cluster = ClusterConfig { background: true, ..ClusterConfig::for_test() };
-        let slot = SlotConfig { cluster: Some(cluster), ..SlotConfig::for_test(folder.path()) };
+        let slot = SlotConfig { cluster: Some(cluster), ..SlotConfig::for_test(directory.path()) };
         let of_slot = |token: &&&'static Token| token.config() == &slot;
         for _ in 0..5 {
             start(&slot);
-            assert_eq!(locked(&THREADS).resting.iter().filter(of_slot).count(), 0);
+            assert_eq!(locked(&THREADS).spare_tokens.iter().filter(of_slot).count(), 0);
             stop();
-            assert_eq!(locked(&THREADS).resting.iter().filter(of_slot).count(), 1);
+            assert_eq!(locked(&THREADS).spare_tokens.iter().filter(of_slot).count(), 1);
         }
     }
 
     #[test]
-    fn a_panic_and_an_error_cost_a_pause() {
-        assert_eq!(guarded(|| Ok(LOOK)), Some(LOOK));
-        assert_eq!(guarded::<()>(|| Err(Error::DeviceError)), None);
-        assert_eq!(guarded::<()>(|| panic!("on purpose")), None);
+    fn panics_and_errors_are_caught() {
+        assert_eq!(catch_failure(|| Ok(POLL_INTERVAL)), Some(POLL_INTERVAL));
+        assert_eq!(catch_failure::<()>(|| Err(Error::DeviceError)), None);
+        assert_eq!(catch_failure::<()>(|| panic!("on purpose")), None);
     }
 }

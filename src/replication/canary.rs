@@ -7,7 +7,7 @@
 
 use std::os::unix::net::UnixDatagram;
 use std::sync::OnceLock;
-use strongroom_base::descriptors::Entry;
+use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_base::error::{Error, Result};
 use tokio::runtime::{Builder, Runtime};
 
@@ -16,46 +16,47 @@ use tokio::runtime::{Builder, Runtime};
 /// tokio creates a socket pair for signals with the first runtime, and every later runtime reads from it. If the
 /// program has closed it, the number may now be one of the program's files, and tokio cannot create a new pair.
 pub fn build(builder: &mut Builder) -> Result<Runtime> {
-    static FIRST: OnceLock<Canary> = OnceLock::new();
+    static FIRST_RUNTIME_CANARY: OnceLock<DescriptorCanary> = OnceLock::new();
     let mut build = || builder.enable_all().build().map_err(|error| Error::HostMemory.because(error));
-    match FIRST.get() {
+    match FIRST_RUNTIME_CANARY.get() {
         Some(first) if first.is_intact() => build(),
         Some(_) => Err(Error::TokenWriteProtected.because(
             "this program closed the library's descriptors, and cannot reach etcd any more: run `strongroom agent` \
              on this host, or close them before C_Initialize",
         )),
         None => {
-            let (canary, runtime) = Canary::around(build)?;
+            let (canary, runtime) = DescriptorCanary::around(build)?;
             // A forked child keeps tokio's pair, too.
-            canary.0.iter().for_each(|(entry, _)| entry.leave_to_children());
-            let _ = FIRST.set(canary);
+            canary.0.iter().for_each(|(entry, _)| entry.keep_open_in_children());
+            let _ = FIRST_RUNTIME_CANARY.set(canary);
             Ok(runtime)
         }
     }
 }
 
-pub struct Canary(Vec<(Entry, UnixDatagram)>);
+pub struct DescriptorCanary(Vec<(DescriptorRegistration, UnixDatagram)>);
 
-impl Canary {
+impl DescriptorCanary {
     /// Runs `open` between opening two canary sockets, to guard the descriptors that it creates.
-    pub fn around<T>(open: impl FnOnce() -> Result<T>) -> Result<(Canary, T)> {
+    pub fn around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
         let socket = || {
-            let socket = UnixDatagram::unbound().and_then(|socket| Ok((Entry::of(&socket)?, socket)));
+            let socket = UnixDatagram::unbound()
+                .and_then(|socket| Ok((DescriptorRegistration::register(&socket)?, socket)));
             socket.map_err(|error| Error::HostMemory.because(error))
         };
         let (before, opened) = (socket()?, open()?);
-        Ok((Canary(vec![before, socket()?]), opened))
+        Ok((DescriptorCanary(vec![before, socket()?]), opened))
     }
 
     pub fn is_intact(&self) -> bool {
-        self.0.iter().all(|(entry, socket)| entry.is_still(socket))
+        self.0.iter().all(|(entry, socket)| entry.is_same_file(socket))
     }
 }
 
-impl Drop for Canary {
+impl Drop for DescriptorCanary {
     fn drop(&mut self) {
         for (entry, socket) in self.0.drain(..) {
-            let is_ours = entry.is_still(&socket);
+            let is_ours = entry.is_same_file(&socket);
             drop(entry);
             if !is_ours {
                 std::mem::forget(socket);

@@ -4,19 +4,19 @@
 //! A host resends whatever etcd has lost. But an etcd without any member of the token counts as the wrong cluster until
 //! `cluster resync` is run. Otherwise the host would continue there alone, and mistake that for a majority.
 
-use super::engine::{Engine, Seen};
-use super::etcd::{Header, KeyValue};
-use super::pages::{PAGE, Pages};
+use super::etcd::{KeyValue, ResponseHeader};
+use super::etcd_client::{EtcdClient, KeyChange};
+use super::pages::{PAGE_SIZE, Paginator};
+use super::replica::Replica;
 use super::report;
-use super::stop::Stop;
-use super::this_host::ThisHost;
+use super::stop::ReplicationError;
 use std::collections::HashSet;
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::{Position, ReadRecords};
+use strongroom_token::store::{ReadRecords, ReplicationPosition};
 
-impl ThisHost<'_> {
+impl Replica<'_> {
     /// Reads and applies the changes in etcd since this host's position.
     ///
     /// Does a full resync if there is no position, if etcd is a different cluster or was restored from an older
@@ -24,61 +24,67 @@ impl ThisHost<'_> {
     /// the number of records read, and the total.
     pub async fn catch_up(
         &mut self,
-        engine: &mut Engine,
-        watch: &mut dyn FnMut(u64, u64),
-    ) -> std::result::Result<(), Stop> {
+        engine: &mut EtcdClient,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> std::result::Result<(), ReplicationError> {
         // By now, etcd may accept what it refused before.
-        self.etcd.skipped.clear();
-        let first = engine.all(&self.member.places.members()).await?;
-        let epochs = engine.all(&self.member.places.epochs()).await?;
+        self.etcd.unsendable.clear();
+        let first = engine.get_prefix(&self.member.etcd_keys.members()).await?;
+        let epochs = engine.get_prefix(&self.member.etcd_keys.epochs()).await?;
         let header = first.header.unwrap_or_default();
         // A former cluster member must not continue alone in an empty etcd. But if the host's own member record has not
         // been sent yet, the cluster is new, and etcd may be empty.
-        let was_there =
+        let was_member =
             self.etcd.position.revision > 0 && !self.member.store.is_pending(self.member.signer.id)?;
-        if first.kvs.is_empty() && was_there && !self.etcd.read_again {
-            return Err(Stop::WrongCluster(engine.endpoint.clone()));
+        if first.kvs.is_empty() && was_member && !self.etcd.needs_full_resync {
+            return Err(ReplicationError::WrongCluster(engine.endpoint.clone()));
         }
-        let (beside, mut seen) = ((first.kvs.len() + epochs.kvs.len()) as u64, HashSet::new());
-        let why = self.why_everything(engine, &header).await?;
-        if let Some(why) = why {
-            (self.etcd.newest, self.etcd.position) = (None, Position::default());
-            self.etcd.known.clear();
-            self.etcd.left_out = false;
-            self.report.numbers.newest = 0;
-            self.report.numbers.read_again += 1;
-            self.report.everything(why);
+        let (metadata_count, mut seen) = ((first.kvs.len() + epochs.kvs.len()) as u64, HashSet::new());
+        let reason = self.full_resync_reason(engine, &header).await?;
+        if let Some(reason) = reason {
+            (self.etcd.newest, self.etcd.position) = (None, ReplicationPosition::default());
+            self.etcd.record_revisions.clear();
+            self.etcd.has_skipped_values = false;
+            self.report.metrics.newest_revision = 0;
+            self.report.metrics.full_resyncs += 1;
+            self.report.log_full_resync(reason);
         }
-        self.take_page(first.kvs, &mut seen)?;
-        self.take_page(epochs.kvs, &mut seen)?;
+        self.apply_page(first.kvs, &mut seen)?;
+        self.apply_page(epochs.kvs, &mut seen)?;
         self.check_epoch()?;
-        let count = self.read_pages(engine, header.revision, &mut seen, watch).await?;
-        if why.is_some() {
-            self.send_what_lacks(&seen)?;
-        } else if self.member.store.summary()?.1 > beside + count + self.member.store.pending()? {
+        let count = self.read_pages(engine, header.revision, &mut seen, progress).await?;
+        if reason.is_some() {
+            self.resend_missing_records(&seen)?;
+        } else if self.member.store.digest_summary()?.1
+            > metadata_count + count + self.member.store.pending_count()?
+        {
             // Somebody deleted records in etcd while no host was connected.
-            self.report.notice("etcd has lost records: comparing all records".into());
-            self.read_again_because("etcd has lost records");
+            self.report.warn("etcd has lost records: comparing all records".into());
+            self.request_full_resync("etcd has lost records");
         }
-        self.save(Position { engine: header.cluster_id, revision: header.revision })?;
+        self.save_position(ReplicationPosition {
+            etcd_cluster_id: header.cluster_id,
+            revision: header.revision,
+        })?;
         Ok(())
     }
 
-    async fn why_everything(
+    async fn full_resync_reason(
         &mut self,
-        engine: &mut Engine,
-        now: &Header,
-    ) -> std::result::Result<Option<&'static str>, Stop> {
-        let asked = std::mem::take(&mut self.etcd.read_again);
-        let why = report::why_everything(asked, self.etcd.position, now.cluster_id, now.revision);
+        engine: &mut EtcdClient,
+        now: &ResponseHeader,
+    ) -> std::result::Result<Option<&'static str>, ReplicationError> {
+        let requested = std::mem::take(&mut self.etcd.needs_full_resync);
+        let reason = report::full_resync_reason(requested, self.etcd.position, now.cluster_id, now.revision);
         match &self.etcd.newest {
-            Some(etcd_state) if why.is_none() && !etcd_state.holds(engine).await? => {
-                self.report.notice(
-                    "etcd's history has changed (restored, or compacted long ago): comparing all records".into(),
+            Some(etcd_state) if reason.is_none() && !etcd_state.exists_in(engine).await? => {
+                self.report.warn(
+                    "etcd's history has changed (restored, or compacted long ago): comparing all records"
+                        .into(),
                 );
                 Ok(Some("etcd's history has changed"))
             }
-            _ => Ok(why),
+            _ => Ok(reason),
         }
     }
 
@@ -86,57 +92,62 @@ impl ThisHost<'_> {
     /// revision.
     async fn read_pages(
         &mut self,
-        engine: &mut Engine,
+        engine: &mut EtcdClient,
         revision: i64,
         seen: &mut HashSet<Id>,
-        watch: &mut dyn FnMut(u64, u64),
-    ) -> std::result::Result<u64, Stop> {
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> std::result::Result<u64, ReplicationError> {
         // Start at the value that `etcd_state` checked, if that is older than the position. There are no records in
         // between, unless etcd was restored from a snapshot and has been written to since.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
-        let news = self.etcd.position.revision.min(upto) + 1;
-        let mut pages = Pages::of(self.member.places.records(), PAGE).at(revision).since(news);
+        let first_revision = self.etcd.position.revision.min(upto) + 1;
+        let mut pages = Paginator::new(self.member.etcd_keys.records(), PAGE_SIZE)
+            .at_revision(revision)
+            .since(first_revision);
         let (mut next, mut count) = (pages.next(engine).await?, None);
         let traffic = Arc::clone(&engine.traffic);
         while let Some(page) = next {
-            count.get_or_insert(page.all);
-            watch(page.read, page.all);
-            self.member.store.expect_more(pages.more());
+            count.get_or_insert(page.total);
+            progress(page.read, page.total);
+            self.member.store.expect_more(pages.has_more());
             // While this page is applied, etcd sends the next one.
-            let take = || self.take_page(page.values, seen);
-            let (following, taken) = traffic.meanwhile(pages.next(engine), take).await;
+            let take = || self.apply_page(page.values, seen);
+            let (following, taken) = traffic.run_while_waiting(pages.next(engine), take).await;
             taken?;
             next = following?;
             if next.is_some() && self.report.condition.connected {
                 // Send pending changes between pages, so that local writers need not wait for a long read to finish.
-                self.send(engine).await?;
+                self.send_outbox(engine).await?;
             }
         }
         Ok(count.unwrap_or_default())
     }
 
     /// Reads the records of members and epochs.
-    pub async fn read_members(&mut self, engine: &mut Engine) -> std::result::Result<(), Stop> {
-        for folder in [self.member.places.members(), self.member.places.epochs()] {
-            let found = engine.all(&folder).await?;
-            self.take_page(found.kvs, &mut HashSet::new())?;
+    pub async fn read_members(
+        &mut self,
+        engine: &mut EtcdClient,
+    ) -> std::result::Result<(), ReplicationError> {
+        for prefix in [self.member.etcd_keys.members(), self.member.etcd_keys.epochs()] {
+            let found = engine.get_prefix(&prefix).await?;
+            self.apply_page(found.kvs, &mut HashSet::new())?;
         }
         Ok(())
     }
 
-    fn take_page(&mut self, page: Vec<KeyValue>, seen: &mut HashSet<Id>) -> Result<()> {
-        seen.extend(page.iter().filter_map(|kv| self.member.places.id(&kv.key)));
+    fn apply_page(&mut self, page: Vec<KeyValue>, seen: &mut HashSet<Id>) -> Result<()> {
+        seen.extend(page.iter().filter_map(|kv| self.member.etcd_keys.id(&kv.key)));
         let page = page.into_iter();
-        let page = page.map(|kv| Seen { key: kv.key, value: Some(kv.value), revision: kv.mod_revision });
-        self.take(page.collect())
+        let page = page.map(|kv| KeyChange { key: kv.key, value: Some(kv.value), revision: kv.mod_revision });
+        self.apply_changes(page.collect())
     }
 
-    fn send_what_lacks(&mut self, seen: &HashSet<Id>) -> Result<()> {
-        let lacks: Vec<Id> =
+    fn resend_missing_records(&mut self, seen: &HashSet<Id>) -> Result<()> {
+        let missing: Vec<Id> =
             self.member.store.all_ids()?.into_iter().filter(|id| !seen.contains(id)).collect();
-        if lacks.is_empty() {
+        if missing.is_empty() {
             return Ok(());
         }
-        self.member.write(|change| lacks.iter().try_for_each(|id| change.send(*id)))
+        self.member.write(|change| missing.iter().try_for_each(|id| change.add_to_outbox(*id)))
     }
 }

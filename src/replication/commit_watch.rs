@@ -1,6 +1,6 @@
 //! Detects when any process on this host commits a change that must be replicated.
 //!
-//! The writer touches the lock file (`store::sync_lock::ring`), and inotify reports that, so writers need not know
+//! The writer touches the lock file (`store::sync_lock::notify_changes`), and inotify reports that, so writers need not know
 //! which process is watching. The changes themselves are in the outbox. If no inotify instance is available, the outbox
 //! is polled every second.
 
@@ -8,29 +8,29 @@ use rustix::fs::inotify;
 use std::io::{ErrorKind, Result};
 use std::path::Path;
 use std::time::Duration;
-use strongroom_base::descriptors::Entry;
+use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_token::store::sync_lock;
 use tokio::net::unix::pipe::Receiver;
 
 /// How often the outbox is checked without inotify.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits for local commits. Contains `None` if no inotify instance is available.
-pub struct CommitWatch(Option<Watch>);
+pub struct CommitWatch(Option<InotifyWatch>);
 
 /// The field order matters: the entry must be dropped before its descriptor.
-struct Watch {
-    _entry: Entry,
+struct InotifyWatch {
+    _entry: DescriptorRegistration,
     events: Receiver,
 }
 
-impl Watch {
-    fn new(path: &Path) -> Result<Watch> {
+impl InotifyWatch {
+    fn new(path: &Path) -> Result<InotifyWatch> {
         let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
-        inotify::add_watch(&events, sync_lock::lock_of(path), inotify::WatchFlags::ATTRIB)?;
-        let _entry = Entry::of(&events)?;
+        inotify::add_watch(&events, sync_lock::lock_path(path), inotify::WatchFlags::ATTRIB)?;
+        let _entry = DescriptorRegistration::register(&events)?;
         // Not a pipe, but read in the same way.
-        Ok(Watch { _entry, events: Receiver::from_owned_fd_unchecked(events)? })
+        Ok(InotifyWatch { _entry, events: Receiver::from_owned_fd_unchecked(events)? })
     }
 }
 
@@ -38,7 +38,7 @@ impl CommitWatch {
     /// Watches for commits to the token file at `path`, which this process replicates. Must be called inside a tokio
     /// runtime.
     pub fn new(path: &Path) -> CommitWatch {
-        let watch = Watch::new(path).inspect_err(|error| {
+        let watch = InotifyWatch::new(path).inspect_err(|error| {
             log::warn!(
                 "cluster: inotify is unavailable ({error}): polling for local changes every second; raise \
                  fs.inotify.max_user_instances or max_user_watches"
@@ -48,8 +48,10 @@ impl CommitWatch {
     }
 
     /// Waits until something has been committed since the last call.
-    pub async fn committed(&self) {
-        let Some(Watch { events: watch, .. }) = &self.0 else { return tokio::time::sleep(LOOK).await };
+    pub async fn wait_for_commit(&self) {
+        let Some(InotifyWatch { events: watch, .. }) = &self.0 else {
+            return tokio::time::sleep(POLL_INTERVAL).await;
+        };
         let mut events = [0; 4096];
         loop {
             if watch.readable().await.is_err() {
@@ -71,19 +73,19 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn it_is_heard_once_and_nothing_else_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let token = folder.path().join("token.db");
-        let _sync_lock = sync_lock::SyncLock::become_for(&token).unwrap().unwrap();
-        crate::on_this_thread(async {
+    fn commits_are_coalesced_and_other_writes_are_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = directory.path().join("token.db");
+        let _sync_lock = sync_lock::SyncLock::try_acquire(&token).unwrap().unwrap();
+        crate::block_on(async {
             let watch = CommitWatch::new(&token);
-            let heard = |patience| tokio::time::timeout(patience, watch.committed());
+            let notified = |limit| tokio::time::timeout(limit, watch.wait_for_commit());
             std::fs::write(&token, "anything").unwrap();
-            assert!(heard(Duration::from_millis(20)).await.is_err());
-            sync_lock::ring(&token);
-            sync_lock::ring(&token);
-            heard(Duration::from_secs(10)).await.unwrap();
-            assert!(heard(Duration::from_millis(20)).await.is_err());
+            assert!(notified(Duration::from_millis(20)).await.is_err());
+            sync_lock::notify_changes(&token);
+            sync_lock::notify_changes(&token);
+            notified(Duration::from_secs(10)).await.unwrap();
+            assert!(notified(Duration::from_millis(20)).await.is_err());
         })
         .unwrap();
     }

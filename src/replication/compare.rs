@@ -3,40 +3,40 @@
 //! `compare` compares this host's records with etcd one by one, and changes nothing. `resync` reads everything from
 //! etcd again. It delegates to the process that replicates this token, if there is one.
 
-use super::engine::Engine;
 use super::etcd::KeyValue;
+use super::etcd_client::EtcdClient;
 use super::membership::Membership;
-use super::pages::{PAGE, Pages};
-use super::stop::Stop;
-use super::this_host::ThisHost;
-use super::{on_this_thread, status};
+use super::pages::{PAGE_SIZE, Paginator};
+use super::replica::Replica;
+use super::stop::ReplicationError;
+use super::{block_on, status};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
-use strongroom_token::store::merge::{Verdict, decide};
+use strongroom_token::store::merge::{MergeOutcome, resolve};
 use strongroom_token::store::sync_lock::{self, SyncLock};
-use strongroom_token::store::{Kind, ReadRecords, RecordRow};
+use strongroom_token::store::{ReadRecords, RecordKind, RecordRow};
 use tokio::time::sleep;
 
 /// How long a difference must persist before it is reported, because records may still be in transit.
-const LASTS: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The interval between rechecks of the differences. They are not rechecked if there are more than
 /// `MAX_RECHECKED_FINDINGS`.
-const LOOK: Duration = Duration::from_millis(200);
-const LOOKED_AT_AGAIN: usize = 1_000;
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_RECHECKED_FINDINGS: usize = 1_000;
 
 /// How a record differs between this host and etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Difference {
-    MissingHere,
+pub enum RecordDifference {
+    MissingLocally,
     MissingInEtcd,
-    NewerHere,
+    NewerLocally,
     NewerInEtcd,
     /// The contents differ, but neither is newer. Conflict resolution picks one when the host reads the record.
-    NotTheSame,
+    Conflicting,
     /// This host rejects the value in etcd, for this reason.
     Refused(String),
     /// The local record is corrupt, as described.
@@ -45,17 +45,17 @@ pub enum Difference {
 
 /// A record that differs between this host and etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct ComparisonFinding {
     /// The record's id, or its whole key in etcd if that has no id.
     pub record: String,
-    pub kind: Option<Kind>,
-    pub difference: Difference,
-    /// The record's local version. `in_etcd` is its version in etcd.
-    pub here: Option<u64>,
-    pub in_etcd: Option<u64>,
+    pub kind: Option<RecordKind>,
+    pub difference: RecordDifference,
+    /// The record's local version. `etcd_version` is its version in etcd.
+    pub local_version: Option<u64>,
+    pub etcd_version: Option<u64>,
     /// Whether the record is waiting in the outbox.
     pub pending: bool,
-    place: Vec<u8>,
+    etcd_key: Vec<u8>,
 }
 
 /// The result of comparing all records.
@@ -64,142 +64,160 @@ pub struct Comparison {
     /// etcd's revision when it was read.
     pub revision: i64,
     pub compared: u64,
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ComparisonFinding>,
 }
 
-type Asked<T> = std::result::Result<T, Stop>;
+type ReplicationResult<T> = std::result::Result<T, ReplicationError>;
 
 /// Compares all records with etcd. `progress` receives the number of records compared, and the total. Returns
 /// `ActionProhibited` if the token is not a member of a cluster.
 pub fn compare(
     token: &Token,
     config: &ClusterConfig,
-    watch: &mut dyn FnMut(u64, u64),
-) -> Result<Asked<Comparison>> {
-    let own = Membership::new(token, &config.prefix)?;
-    on_this_thread(async {
-        let mut engine = Engine::connect(config).await?;
-        let mut comparison = look_at_everything(&own, &mut engine, watch).await?;
-        let begun = Instant::now();
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<ReplicationResult<Comparison>> {
+    let membership = Membership::new(token, &config.prefix)?;
+    block_on(async {
+        let mut engine = EtcdClient::connect(config).await?;
+        let mut comparison = compare_all_records(&membership, &mut engine, progress).await?;
+        let start = Instant::now();
         while !comparison.findings.is_empty()
-            && comparison.findings.len() <= LOOKED_AT_AGAIN
-            && begun.elapsed() < LASTS
+            && comparison.findings.len() <= MAX_RECHECKED_FINDINGS
+            && start.elapsed() < SETTLE_TIME
         {
-            sleep(LOOK).await;
-            comparison.findings = look_again(&own, &mut engine, comparison.findings).await?;
+            sleep(RECHECK_INTERVAL).await;
+            comparison.findings = recheck_findings(&membership, &mut engine, comparison.findings).await?;
         }
         Ok(comparison)
     })
 }
 
-async fn look_at_everything(
-    own: &Membership<'_>,
-    engine: &mut Engine,
-    watch: &mut dyn FnMut(u64, u64),
-) -> Asked<Comparison> {
-    let members = engine.all(&own.places.members()).await?;
+async fn compare_all_records(
+    membership: &Membership<'_>,
+    engine: &mut EtcdClient,
+    progress: &mut dyn FnMut(u64, u64),
+) -> ReplicationResult<Comparison> {
+    let members = engine.get_prefix(&membership.etcd_keys.members()).await?;
     let revision = members.header.unwrap_or_default().revision;
     let (mut seen, mut findings, mut compared) = (HashSet::new(), Vec::new(), 0);
-    let mut look = |page: Vec<KeyValue>| -> Result<()> {
+    let mut compare_page = |page: Vec<KeyValue>| -> Result<()> {
         for kv in page {
             compared += 1;
-            seen.extend(own.places.id(&kv.key));
-            findings.extend(look_at(own, &kv.key, Some(&kv))?);
+            seen.extend(membership.etcd_keys.id(&kv.key));
+            findings.extend(compare_record(membership, &kv.key, Some(&kv))?);
         }
         Ok(())
     };
-    look(members.kvs)?;
-    look(engine.all(&own.places.epochs()).await?.kvs)?;
-    let mut pages = Pages::of(own.places.records(), PAGE).at(revision);
+    compare_page(members.kvs)?;
+    compare_page(engine.get_prefix(&membership.etcd_keys.epochs()).await?.kvs)?;
+    let mut pages = Paginator::new(membership.etcd_keys.records(), PAGE_SIZE).at_revision(revision);
     while let Some(page) = pages.next(engine).await? {
-        watch(page.read, page.all);
-        look(page.values)?;
+        progress(page.read, page.total);
+        compare_page(page.values)?;
     }
-    for id in own.store.all_ids()?.into_iter().filter(|id| !seen.contains(id)) {
+    for id in membership.store.all_ids()?.into_iter().filter(|id| !seen.contains(id)) {
         compared += 1;
-        let place = match own.store.whole(id) {
-            Ok(Some(whole)) => own.places.of_record(&whole),
+        let etcd_key = match membership.store.full_record(id) {
+            Ok(Some(whole)) => membership.etcd_keys.key_for_record(&whole),
             Ok(None) => continue,
-            Err(_) => own.places.of(Kind::Object, id),
+            Err(_) => membership.etcd_keys.key_for(RecordKind::Object, id),
         };
-        findings.extend(look_at(own, &place, None)?);
+        findings.extend(compare_record(membership, &etcd_key, None)?);
     }
     Ok(Comparison { revision, compared, findings })
 }
 
 /// Compares the records with differences again.
-async fn look_again(
-    own: &Membership<'_>,
-    engine: &mut Engine,
-    findings: Vec<Finding>,
-) -> Asked<Vec<Finding>> {
+async fn recheck_findings(
+    membership: &Membership<'_>,
+    engine: &mut EtcdClient,
+    findings: Vec<ComparisonFinding>,
+) -> ReplicationResult<Vec<ComparisonFinding>> {
     let mut left = Vec::new();
     for finding in findings {
-        let there = engine.get(&finding.place).await?;
-        left.extend(look_at(own, &finding.place, there.as_ref())?);
+        let stored = engine.get(&finding.etcd_key).await?;
+        left.extend(compare_record(membership, &finding.etcd_key, stored.as_ref())?);
     }
     Ok(left)
 }
 
 /// Compares what etcd has under one key with this host's record.
-fn look_at(own: &Membership<'_>, place: &[u8], there: Option<&KeyValue>) -> Result<Option<Finding>> {
-    let Some(id) = own.places.id(place) else {
-        let record = String::from_utf8_lossy(place).into_owned();
-        let difference = Difference::Refused("its name is not a Strongroom key name".into());
-        let found = there.map(|_| Finding::of(record, place, difference));
+fn compare_record(
+    membership: &Membership<'_>,
+    etcd_key: &[u8],
+    stored: Option<&KeyValue>,
+) -> Result<Option<ComparisonFinding>> {
+    let Some(id) = membership.etcd_keys.id(etcd_key) else {
+        let record = String::from_utf8_lossy(etcd_key).into_owned();
+        let difference = RecordDifference::Refused("its name is not a Strongroom key name".into());
+        let found = stored.map(|_| ComparisonFinding::of(record, etcd_key, difference));
         return Ok(found);
     };
-    let named = |difference| Finding::of(id.to_string(), place, difference);
-    let ours = match own.store.whole(id) {
-        Ok(ours) => ours,
-        Err(error) => return Ok(Some(named(Difference::Damaged(error.cause().to_owned())))),
+    let named = |difference| ComparisonFinding::of(id.to_string(), etcd_key, difference);
+    let local = match membership.store.full_record(id) {
+        Ok(local) => local,
+        Err(error) => return Ok(Some(named(RecordDifference::Damaged(error.cause().to_owned())))),
     };
-    let versions = |finding: Finding, theirs: Option<&RecordRow>| Finding {
-        kind: theirs.or(ours.as_ref()).map(|whole| whole.record.header.kind),
-        here: ours.as_ref().map(|ours| ours.record.header.version),
-        in_etcd: theirs.map(|theirs| theirs.record.header.version),
+    let versions = |finding: ComparisonFinding, remote: Option<&RecordRow>| ComparisonFinding {
+        kind: remote.or(local.as_ref()).map(|whole| whole.record.header.kind),
+        local_version: local.as_ref().map(|local| local.record.header.version),
+        etcd_version: remote.map(|remote| remote.record.header.version),
         ..finding
     };
-    let Some(there) = there else {
-        let missing = ours.is_some().then(|| versions(named(Difference::MissingInEtcd), None));
-        return missing.map(|finding| with_pending(own, id, finding)).transpose();
+    let Some(stored) = stored else {
+        let missing = local.is_some().then(|| versions(named(RecordDifference::MissingInEtcd), None));
+        return missing.map(|finding| with_pending(membership, id, finding)).transpose();
     };
-    let theirs = match own.unpack_record(place, &there.value) {
-        Ok(theirs) => theirs,
-        Err(refusal) => return Ok(Some(versions(named(Difference::Refused(refusal.to_string())), None))),
+    let remote = match membership.unpack_record(etcd_key, &stored.value) {
+        Ok(remote) => remote,
+        Err(refusal) => {
+            return Ok(Some(versions(named(RecordDifference::Refused(refusal.to_string())), None)));
+        }
     };
     let same_version =
-        ours.as_ref().is_some_and(|ours| ours.record.header.version == theirs.record.header.version);
-    let difference = match decide(ours.as_ref(), &theirs) {
-        Verdict::Same => return Ok(None),
-        Verdict::Theirs if ours.is_none() => Difference::MissingHere,
-        Verdict::Foreign => Difference::NotTheSame,
-        Verdict::Theirs | Verdict::Ours if same_version => Difference::NotTheSame,
-        Verdict::Theirs => Difference::NewerInEtcd,
-        Verdict::Ours => Difference::NewerHere,
+        local.as_ref().is_some_and(|local| local.record.header.version == remote.record.header.version);
+    let difference = match resolve(local.as_ref(), &remote) {
+        MergeOutcome::Identical => return Ok(None),
+        MergeOutcome::TakeRemote if local.is_none() => RecordDifference::MissingLocally,
+        MergeOutcome::KindMismatch => RecordDifference::Conflicting,
+        MergeOutcome::TakeRemote | MergeOutcome::KeepLocal if same_version => RecordDifference::Conflicting,
+        MergeOutcome::TakeRemote => RecordDifference::NewerInEtcd,
+        MergeOutcome::KeepLocal => RecordDifference::NewerLocally,
     };
-    with_pending(own, id, versions(named(difference), Some(&theirs))).map(Some)
+    with_pending(membership, id, versions(named(difference), Some(&remote))).map(Some)
 }
 
-fn with_pending(own: &Membership<'_>, id: Id, finding: Finding) -> Result<Finding> {
-    Ok(Finding { pending: own.store.is_pending(id)?, ..finding })
+fn with_pending(
+    membership: &Membership<'_>,
+    id: Id,
+    finding: ComparisonFinding,
+) -> Result<ComparisonFinding> {
+    Ok(ComparisonFinding { pending: membership.store.is_pending(id)?, ..finding })
 }
 
-impl Finding {
-    fn of(record: String, place: &[u8], difference: Difference) -> Finding {
-        let place = place.to_vec();
-        Finding { record, kind: None, difference, here: None, in_etcd: None, pending: false, place }
+impl ComparisonFinding {
+    fn of(record: String, etcd_key: &[u8], difference: RecordDifference) -> ComparisonFinding {
+        let etcd_key = etcd_key.to_vec();
+        ComparisonFinding {
+            record,
+            kind: None,
+            difference,
+            local_version: None,
+            etcd_version: None,
+            pending: false,
+            etcd_key,
+        }
     }
 }
 
 /// The result of a full resync.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resynced {
+pub struct ResyncSummary {
     /// Whether the resync was done by another process, which replicates this token.
     pub by_agent: bool,
     /// The number of records that changed locally. `sent` is the number that were sent to etcd. Both are `None` if
     /// another process did the resync.
-    pub taken: Option<u64>,
+    pub received: Option<u64>,
     pub sent: Option<u64>,
     /// The number of records that etcd lacked at the resync, and still lacks.
     pub pending: u64,
@@ -207,15 +225,15 @@ pub struct Resynced {
 
 /// The reason why a full resync has not happened, or not yet.
 #[derive(Debug)]
-pub enum Unread {
-    Stop(Stop),
+pub enum ResyncError {
+    Stop(ReplicationError),
     /// The replicating process cannot reach etcd, for this reason. It will resync when etcd is back.
-    Later(String),
+    Postponed(String),
 }
 
-impl<T: Into<Stop>> From<T> for Unread {
-    fn from(stop: T) -> Unread {
-        Unread::Stop(stop.into())
+impl<T: Into<ReplicationError>> From<T> for ResyncError {
+    fn from(stop: T) -> ResyncError {
+        ResyncError::Stop(stop.into())
     }
 }
 
@@ -224,59 +242,59 @@ impl<T: Into<Stop>> From<T> for Unread {
 pub fn resync(
     token: &Token,
     config: &ClusterConfig,
-    watch: &mut dyn FnMut(u64, u64),
-) -> std::result::Result<Resynced, Unread> {
-    let mut host = ThisHost::new(token, &config.prefix)?;
-    let Some(sync_lock) = SyncLock::become_for(token.path())? else {
-        return by_agent(&host.member, token, watch);
+    progress: &mut dyn FnMut(u64, u64),
+) -> std::result::Result<ResyncSummary, ResyncError> {
+    let mut host = Replica::new(token, &config.prefix)?;
+    let Some(sync_lock) = SyncLock::try_acquire(token.path())? else {
+        return delegate_resync(&host.member, token, progress);
     };
-    let done: Asked<u64> = on_this_thread(async {
-        let mut engine = Engine::connect(config).await?;
-        host.read_again_because("requested by `strongroom cluster resync`");
-        host.catch_up(&mut engine, watch).await?;
+    let done: ReplicationResult<u64> = block_on(async {
+        let mut engine = EtcdClient::connect(config).await?;
+        host.request_full_resync("requested by `strongroom cluster resync`");
+        host.catch_up(&mut engine, progress).await?;
         let lacking = host.member.store.outbox_mark()?;
-        while host.send(&mut engine).await? && host.member.store.pending_of(lacking)? > 0 {}
+        while host.send_outbox(&mut engine).await? && host.member.store.pending_count_up_to(lacking)? > 0 {}
         status::publish(&mut host, &mut engine, &mut None, Duration::ZERO).await?;
-        Ok(host.member.store.pending_of(lacking)?)
+        Ok(host.member.store.pending_count_up_to(lacking)?)
     })?;
     drop(sync_lock);
     let pending = done?;
-    let (taken, sent) = (Some(host.report.numbers.taken), Some(host.report.numbers.sent));
-    Ok(Resynced { by_agent: false, taken, sent, pending })
+    let (received, sent) = (Some(host.report.metrics.received), Some(host.report.metrics.sent));
+    Ok(ResyncSummary { by_agent: false, received, sent, pending })
 }
 
-fn by_agent(
-    own: &Membership<'_>,
+fn delegate_resync(
+    membership: &Membership<'_>,
     token: &Token,
-    watch: &mut dyn FnMut(u64, u64),
-) -> std::result::Result<Resynced, Unread> {
-    let request = sync_lock::ask_to_read_again(token.path())?;
-    let mut cut_off = None::<Instant>;
+    progress: &mut dyn FnMut(u64, u64),
+) -> std::result::Result<ResyncSummary, ResyncError> {
+    let request = sync_lock::request_resync(token.path())?;
+    let mut disconnected_since = None::<Instant>;
     loop {
-        let now = sync_lock::condition(token.path());
+        let now = sync_lock::read_status(token.path());
         match &now {
             Some(now) if now.resynced == request => break,
             Some(now) if now.connected || now.reading.is_some() => {
-                cut_off = None;
-                now.reading.iter().for_each(|(done, all)| watch(*done, *all));
+                disconnected_since = None;
+                now.reading.iter().for_each(|(done, all)| progress(*done, *all));
             }
             _ => {
-                let since = *cut_off.get_or_insert_with(Instant::now);
-                let why = || now.map_or("nobody keeps this host in step now".into(), |now| now.last_error);
-                if since.elapsed() >= LASTS {
-                    return Err(Unread::Later(why()));
+                let since = *disconnected_since.get_or_insert_with(Instant::now);
+                let reason = || now.map_or("nobody keeps this host in step now".into(), |now| now.last_error);
+                if since.elapsed() >= SETTLE_TIME {
+                    return Err(ResyncError::Postponed(reason()));
                 }
             }
         }
-        std::thread::sleep(LOOK / 4);
+        std::thread::sleep(RECHECK_INTERVAL / 4);
     }
-    let begun = Instant::now();
+    let start = Instant::now();
     // The other process now sends what etcd lacks. What etcd does not accept stays in the outbox.
-    let lacking = own.store.outbox_mark()?;
-    let mut pending = own.store.pending_of(lacking)?;
-    while pending > 0 && begun.elapsed() < LASTS {
-        std::thread::sleep(LOOK / 4);
-        pending = own.store.pending_of(lacking)?;
+    let lacking = membership.store.outbox_mark()?;
+    let mut pending = membership.store.pending_count_up_to(lacking)?;
+    while pending > 0 && start.elapsed() < SETTLE_TIME {
+        std::thread::sleep(RECHECK_INTERVAL / 4);
+        pending = membership.store.pending_count_up_to(lacking)?;
     }
-    Ok(Resynced { by_agent: true, pending, ..Resynced::default() })
+    Ok(ResyncSummary { by_agent: true, pending, ..ResyncSummary::default() })
 }

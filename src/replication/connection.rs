@@ -3,7 +3,7 @@
 //! It never raises SIGPIPE. Forked children close it, or it would stay open at etcd after their parent exits. It counts
 //! the bytes transferred, so that a slow response can be distinguished from a missing one.
 
-use super::name_lookup::{Names, addresses};
+use super::name_lookup::{LookupMode, resolve};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use strongroom_base::descriptors::Entry;
+use strongroom_base::descriptors::DescriptorRegistration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -22,41 +22,45 @@ use tonic::codegen::http::Uri;
 
 /// How many bytes a connection received and sent.
 #[derive(Default)]
-pub struct Traffic {
-    heard: AtomicU64,
-    said: AtomicU64,
+pub struct TrafficCounters {
+    bytes_received: AtomicU64,
+    bytes_sent: AtomicU64,
 }
 
 /// The maximum number of yields while waiting for a request to be sent. It counts as sent after `IDLE_YIELDS` yields
 /// without a new byte.
-const TURNS: u32 = 64;
-const CALM: u32 = 4;
+const MAX_YIELDS: u32 = 64;
+const IDLE_YIELDS: u32 = 4;
 
-impl Traffic {
-    pub fn heard(&self) -> u64 {
-        self.heard.load(Ordering::Relaxed)
+impl TrafficCounters {
+    pub fn bytes_received(&self) -> u64 {
+        self.bytes_received.load(Ordering::Relaxed)
     }
 
     /// Awaits `response`, and runs `f` on this thread while etcd processes the request.
-    pub async fn meanwhile<A, W>(&self, answer: impl Future<Output = A>, work: impl FnOnce() -> W) -> (A, W) {
-        let work = async {
-            self.request_sent().await;
-            work()
+    pub async fn run_while_waiting<A, W>(
+        &self,
+        response: impl Future<Output = A>,
+        f: impl FnOnce() -> W,
+    ) -> (A, W) {
+        let f = async {
+            self.wait_until_sent().await;
+            f()
         };
-        tokio::join!(answer, work)
+        tokio::join!(response, f)
     }
 
     /// Waits until the request has been sent. All tasks of the runtime share one thread, so nothing is sent while
     /// blocking code runs.
-    async fn request_sent(&self) {
-        let said = || self.said.load(Ordering::Relaxed);
-        let (before, mut last, mut calm) = (said(), said(), 0);
-        for _ in 0..TURNS {
+    async fn wait_until_sent(&self) {
+        let bytes_sent = || self.bytes_sent.load(Ordering::Relaxed);
+        let (before, mut last, mut idle_yields) = (bytes_sent(), bytes_sent(), 0);
+        for _ in 0..MAX_YIELDS {
             tokio::task::yield_now().await;
-            let now = said();
-            calm = if now == last && now != before { calm + 1 } else { 0 };
+            let now = bytes_sent();
+            idle_yields = if now == last && now != before { idle_yields + 1 } else { 0 };
             last = now;
-            if calm == CALM {
+            if idle_yields == IDLE_YIELDS {
                 break;
             }
         }
@@ -64,33 +68,33 @@ impl Traffic {
 }
 
 /// A TCP connection. The field order matters: the entry must be dropped before its descriptor.
-pub struct Connection {
-    _entry: Entry,
+pub struct EtcdStream {
+    _entry: DescriptorRegistration,
     stream: TcpStream,
-    traffic: Arc<Traffic>,
+    traffic: Arc<TrafficCounters>,
 }
 
-impl Connection {
-    async fn to(uri: Uri, names: Names, traffic: Arc<Traffic>) -> io::Result<Connection> {
+impl EtcdStream {
+    async fn connect(uri: Uri, names: LookupMode, traffic: Arc<TrafficCounters>) -> io::Result<EtcdStream> {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-        let stream = first_of(addresses(host, uri.port_u16().unwrap_or(443), names).await?).await?;
+        let stream = connect_to_any(resolve(host, uri.port_u16().unwrap_or(443), names).await?).await?;
         stream.set_nodelay(true)?;
-        Ok(Connection { _entry: Entry::of(&stream)?, stream, traffic })
+        Ok(EtcdStream { _entry: DescriptorRegistration::register(&stream)?, stream, traffic })
     }
 }
 
 /// The delay before the next address is tried in parallel: the "Connection Attempt Delay" of RFC 8305 §5.
-const HEAD_START: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to whichever address accepts first, with staggered attempts in the given order.
-async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "no address");
     let (mut addresses, mut attempts) = (addresses.into_iter(), JoinSet::new());
     loop {
         let ended = match addresses.next() {
             Some(address) => {
                 attempts.spawn(TcpStream::connect(address));
-                timeout(HEAD_START, attempts.join_next()).await
+                timeout(ATTEMPT_DELAY, attempts.join_next()).await
             }
             None => Ok(attempts.join_next().await),
         };
@@ -104,7 +108,7 @@ async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for EtcdStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -112,14 +116,14 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.traffic.heard.fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
+        self.traffic.bytes_received.fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
         read
     }
 }
 
 /// Writes one buffer at a time with `send`, which can suppress SIGPIPE. `writev` takes many buffers but cannot suppress
 /// it, and SIGPIPE kills a program that does not handle it.
-impl AsyncWrite for Connection {
+impl AsyncWrite for EtcdStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -127,7 +131,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
         if let Poll::Ready(Ok(length)) = written {
-            self.traffic.said.fetch_add(length as u64, Ordering::Relaxed);
+            self.traffic.bytes_sent.fetch_add(length as u64, Ordering::Relaxed);
         }
         written
     }
@@ -142,22 +146,22 @@ impl AsyncWrite for Connection {
 }
 
 /// The connector that opens connections for tonic.
-pub struct Dial {
-    pub names: Names,
-    pub traffic: Arc<Traffic>,
+pub struct EtcdConnector {
+    pub names: LookupMode,
+    pub traffic: Arc<TrafficCounters>,
 }
 
-impl Service<Uri> for Dial {
-    type Response = TokioIo<Connection>;
+impl Service<Uri> for EtcdConnector {
+    type Response = TokioIo<EtcdStream>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Connection>>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<EtcdStream>>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connection = Connection::to(uri, self.names, Arc::clone(&self.traffic));
+        let connection = EtcdStream::connect(uri, self.names, Arc::clone(&self.traffic));
         Box::pin(async move { connection.await.map(TokioIo::new) })
     }
 }
@@ -168,31 +172,34 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     /// A listener whose queue is full: further connections are neither accepted nor refused. The streams keep it full.
-    async fn silent() -> (TcpListener, Vec<TcpStream>) {
+    async fn unresponsive_listener() -> (TcpListener, Vec<TcpStream>) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let (listener, mut waiting) = (socket.listen(0).unwrap(), Vec::new());
         let address = listener.local_addr().unwrap();
-        while let Ok(stream) = timeout(HEAD_START, TcpStream::connect(address)).await {
+        while let Ok(stream) = timeout(ATTEMPT_DELAY, TcpStream::connect(address)).await {
             waiting.push(stream.unwrap());
         }
         (listener, waiting)
     }
 
     #[test]
-    fn an_address_that_is_silent_or_refuses_does_not_hide_the_next() {
+    fn unresponsive_or_refusing_address_falls_back_to_the_next() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let (silent, _waiting) = silent().await;
+            let (silent, _waiting) = unresponsive_listener().await;
             let good = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let refuses = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
             let (silent, good) = (silent.local_addr().unwrap(), good.local_addr().unwrap());
             for addresses in [vec![silent, refuses, good], vec![refuses, silent, good], vec![good, silent]] {
-                let found = timeout(Duration::from_secs(10), first_of(addresses)).await.unwrap();
+                let found = timeout(Duration::from_secs(10), connect_to_any(addresses)).await.unwrap();
                 assert_eq!(found.unwrap().peer_addr().unwrap(), good);
             }
-            assert_eq!(first_of(vec![refuses]).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-            assert_eq!(first_of(vec![]).await.unwrap_err().kind(), io::ErrorKind::NotFound);
+            assert_eq!(
+                connect_to_any(vec![refuses]).await.unwrap_err().kind(),
+                io::ErrorKind::ConnectionRefused
+            );
+            assert_eq!(connect_to_any(vec![]).await.unwrap_err().kind(), io::ErrorKind::NotFound);
         });
     }
 }

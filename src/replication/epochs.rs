@@ -4,110 +4,110 @@
 //! in etcd that still use an earlier epoch. Finally it discards the earlier secrets. All this happens in small steps
 //! between other work. A host that is interrupted starts over, and finds most of the work done.
 
-use super::engine::Engine;
+use super::etcd_client::EtcdClient;
 use super::membership::Membership;
-use super::pages::Pages;
+use super::pages::Paginator;
 use super::receive::resend;
-use super::stop::Stop;
-use super::this_host::ThisHost;
-use super::{on_this_thread, recognition, wire};
+use super::replica::Replica;
+use super::stop::ReplicationError;
+use super::{block_on, recognition, wire};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::audit::{Event, Note};
+use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::epochs;
-use strongroom_token::store::{Mark, OutboxMark};
+use strongroom_token::store::{OutboxMark, ReencryptCursor};
 use strongroom_token::{Access, Token};
 
 /// The number of records that are re-encrypted in one transaction.
-const BATCH: usize = 64;
+const REENCRYPT_BATCH_SIZE: usize = 64;
 /// The number of etcd values that are checked in one step.
-const PAGE: i64 = 500;
+const SCAN_PAGE_SIZE: i64 = 500;
 /// The minimum time for which both epochs are valid, so that values in transit at the start of the new one are
 /// accepted.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The member that began the epoch scans etcd first. Each further member waits this much longer, and then checks
 /// whether anything is left.
-const TURN: Duration = Duration::from_secs(2);
+const SCAN_STAGGER_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of attempts to begin an epoch when other hosts do so concurrently.
-const TRIES: usize = 16;
+const MAX_ROTATE_ATTEMPTS: usize = 16;
 
 /// This host's progress in moving to the current epoch.
 #[derive(Default)]
-pub struct Transition {
+pub struct EpochTransition {
     epoch: u32,
-    step: Step,
+    step: TransitionPhase,
 }
 
 #[derive(Default)]
-enum Step {
+enum TransitionPhase {
     /// Scanning the token file: the position, and whether this pass has found a record of an earlier epoch.
-    File { mark: Mark, found: bool },
+    ScanFile { mark: ReencryptCursor, found: bool },
     /// Scanning etcd: the remaining pages, when to start, which outbox entries must be sent first, and whether this
     /// pass has found a value of an earlier epoch.
-    Engine { pages: Pages, not_before: Instant, sent_before: OutboxMark, found: bool },
+    ScanEtcd { pages: Paginator, not_before: Instant, sent_before: OutboxMark, found: bool },
     #[default]
     Done,
 }
 
-impl Step {
-    fn file() -> Step {
-        Step::File { mark: Mark::default(), found: false }
+impl TransitionPhase {
+    fn file() -> TransitionPhase {
+        TransitionPhase::ScanFile { mark: ReencryptCursor::default(), found: false }
     }
 
     /// Starts a new scan of etcd after this delay.
-    fn engine(host: &ThisHost<'_>, after: Duration) -> Result<Step> {
-        let pages = Pages::of(host.member.places.records(), PAGE);
+    fn start_etcd_scan(host: &Replica<'_>, after: Duration) -> Result<TransitionPhase> {
+        let pages = Paginator::new(host.member.etcd_keys.records(), SCAN_PAGE_SIZE);
         let (not_before, sent_before) = (Instant::now() + after, host.member.store.outbox_mark()?);
-        Ok(Step::Engine { pages, not_before, sent_before, found: false })
+        Ok(TransitionPhase::ScanEtcd { pages, not_before, sent_before, found: false })
     }
 }
 
-impl Transition {
+impl EpochTransition {
     /// Performs the next step of the transition. Returns whether another step can follow immediately.
     pub async fn step(
         &mut self,
-        host: &mut ThisHost<'_>,
-        engine: &mut Engine,
-    ) -> std::result::Result<bool, Stop> {
+        host: &mut Replica<'_>,
+        client: &mut EtcdClient,
+    ) -> std::result::Result<bool, ReplicationError> {
         let store = &host.member.store;
         if store.ring().epochs.len() < 2 {
             return Ok(false);
         }
-        let present = store.ring().present();
-        if std::mem::replace(&mut self.epoch, present) != present {
-            self.step = Step::file();
+        let current = store.ring().current_epoch();
+        if std::mem::replace(&mut self.epoch, current) != current {
+            self.step = TransitionPhase::file();
         }
-        if let Step::Engine { not_before, sent_before, .. } = &self.step
-            && (*not_before > Instant::now() || store.pending_of(*sent_before)? > 0)
+        if let TransitionPhase::ScanEtcd { not_before, sent_before, .. } = &self.step
+            && (*not_before > Instant::now() || store.pending_count_up_to(*sent_before)? > 0)
         {
             return Ok(false);
         }
-        self.step = match std::mem::replace(&mut self.step, Step::file()) {
-            Step::File { mark, found } => go_through_file(host, mark, found)?,
-            Step::Engine { pages, found, .. } => go_through_etcd(host, engine, pages, found).await?,
-            Step::Done => Step::file(),
+        self.step = match std::mem::replace(&mut self.step, TransitionPhase::file()) {
+            TransitionPhase::ScanFile { mark, found } => scan_file(host, mark, found)?,
+            TransitionPhase::ScanEtcd { pages, found, .. } => scan_etcd(host, client, pages, found).await?,
+            TransitionPhase::Done => TransitionPhase::file(),
         };
-        Ok(!matches!(self.step, Step::Done))
+        Ok(!matches!(self.step, TransitionPhase::Done))
     }
 }
 
-fn go_through_file(host: &ThisHost<'_>, mark: Mark, found: bool) -> Result<Step> {
-    match host.member.write(|change| change.reseal(mark, BATCH))? {
-        Some(mark) => Ok(Step::File { mark, found: true }),
-        None if found => Ok(Step::file()),
+fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<TransitionPhase> {
+    match host.member.write(|change| change.reencrypt_batch(mark, REENCRYPT_BATCH_SIZE))? {
+        Some(mark) => Ok(TransitionPhase::ScanFile { mark, found: true }),
+        None if found => Ok(TransitionPhase::file()),
         None => {
-            let present = host.member.store.ring().present();
-            log::info!("cluster: all records in this file now belong to epoch {present}");
-            Step::engine(host, TURN * members_before(&host.member)?)
+            let current = host.member.store.ring().current_epoch();
+            log::info!("cluster: all records in this file now belong to epoch {current}");
+            TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * members_before(&host.member)?)
         }
     }
 }
 
 /// The number of members that scan etcd before this one.
 fn members_before(member: &Membership<'_>) -> Result<u32> {
-    let first = epochs::begun_by(&member.store)?;
+    let first = epochs::current_epoch_author(&member.store)?;
     let members: Vec<Id> = member.signers.keys().copied().collect();
     let at = |id: Id| members.iter().position(|member| *member == id).unwrap_or_default();
     let (own, first) = (at(member.signer.id), first.map_or(0, at));
@@ -115,19 +115,19 @@ fn members_before(member: &Membership<'_>) -> Result<u32> {
     Ok(((own + count - first) % count) as u32)
 }
 
-async fn go_through_etcd(
-    host: &mut ThisHost<'_>,
-    engine: &mut Engine,
-    mut pages: Pages,
+async fn scan_etcd(
+    host: &mut Replica<'_>,
+    client: &mut EtcdClient,
+    mut pages: Paginator,
     mut found: bool,
-) -> std::result::Result<Step, Stop> {
+) -> std::result::Result<TransitionPhase, ReplicationError> {
     let member = &host.member;
-    let values = pages.next(engine).await?.map(|page| page.values).unwrap_or_default();
-    let old = values.iter().filter(|kv| !wire::is_present(&member.store, &kv.key, &kv.value));
+    let values = pages.next(client).await?.map(|page| page.values).unwrap_or_default();
+    let old = values.iter().filter(|kv| !wire::is_current_epoch(&member.store, &kv.key, &kv.value));
     let mut again = Vec::new();
     for kv in old {
-        let Some(id) = member.places.id(&kv.key) else { continue };
-        if member.unpack_record(&kv.key, &kv.value).is_ok() || member.store.has(id)? {
+        let Some(id) = member.etcd_keys.id(&kv.key) else { continue };
+        if member.unpack_record(&kv.key, &kv.value).is_ok() || member.store.contains(id)? {
             again.push(id);
         }
     }
@@ -136,32 +136,35 @@ async fn go_through_etcd(
         member.write(|change| again.iter().try_for_each(|id| resend(change, *id)))?;
     }
     Ok(match found {
-        _ if pages.more() => {
-            Step::Engine { pages, not_before: Instant::now(), sent_before: OutboxMark::default(), found }
-        }
-        true => Step::engine(host, GRACE)?,
-        false => end_earlier(host)?,
+        _ if pages.has_more() => TransitionPhase::ScanEtcd {
+            pages,
+            not_before: Instant::now(),
+            sent_before: OutboxMark::default(),
+            found,
+        },
+        true => TransitionPhase::start_etcd_scan(host, GRACE_PERIOD)?,
+        false => discard_earlier_epochs(host)?,
     })
 }
 
 /// Discards the earlier epochs' secrets, once all records here and in etcd use the current epoch.
-fn end_earlier(host: &mut ThisHost<'_>) -> Result<Step> {
+fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
     let gone = host.member.write(|change| {
-        let gone = change.drop_epochs()?;
+        let gone = change.drop_old_epochs()?;
         for number in &gone {
-            change.enter(Note::of(Event::EpochEnded).detail("epoch", number))?;
+            change.append_audit_entry(PendingAuditEntry::of(Event::EpochEnded).detail("epoch", number))?;
         }
         Ok(gone)
     })?;
     if gone.is_empty() {
         // In the meantime, a local process that did not know the new epoch yet has written a record.
-        return Ok(Step::file());
+        return Ok(TransitionPhase::file());
     }
     host.member.store.refresh()?;
-    host.etcd.history.outdate(host.etcd.position.revision);
-    let present = host.member.store.ring().present();
-    log::info!("cluster: all records now belong to epoch {present}; earlier epochs are closed");
-    Ok(Step::Done)
+    host.etcd.compaction.schedule(host.etcd.position.revision);
+    let current = host.member.store.ring().current_epoch();
+    log::info!("cluster: all records now belong to epoch {current}; earlier epochs are closed");
+    Ok(TransitionPhase::Done)
 }
 
 /// Begins a new epoch and returns its number. If `remove` names a member, first removes it from the cluster. If this is
@@ -171,40 +174,40 @@ pub fn rotate(
     config: &ClusterConfig,
     access: Access<'_>,
     remove: Option<Id>,
-) -> std::result::Result<u32, Stop> {
-    let mut host = ThisHost::new(token, &config.prefix)?;
-    on_this_thread(async {
-        let mut engine = Engine::connect(config).await?;
+) -> std::result::Result<u32, ReplicationError> {
+    let mut host = Replica::new(token, &config.prefix)?;
+    block_on(async {
+        let mut client = EtcdClient::connect(config).await?;
         // Checked first: an officer who cannot begin an epoch must not remove a member either.
-        recognition::check_members(&mut host, &mut engine).await?;
+        recognition::check_members(&mut host, &mut client).await?;
         if let Some(member) = remove {
             token.remove_member(access, member)?;
-            host.expel(member)?;
+            host.revoke_member(member)?;
         }
         // Send these before the epoch begins, whatever durability is configured: hosts that see the new epoch must know
         // the current members.
-        host.send_members(&mut engine).await?;
-        for _ in 0..TRIES {
-            host.read_members(&mut engine).await?;
+        host.send_members(&mut client).await?;
+        for _ in 0..MAX_ROTATE_ATTEMPTS {
+            host.read_members(&mut client).await?;
             host.check_epoch()?;
             if let Some(member) = remove
-                && token.is_shut_out(member)?
+                && token.is_excluded_from_epoch(member)?
             {
-                return Ok(host.member.store.ring().present());
+                return Ok(host.member.store.ring().current_epoch());
             }
             let new = token.new_epoch(access)?;
-            let put = host.packed(&new.row)?;
+            let put = host.encode_put(&new.row)?;
             let key = put.key.clone();
-            match engine.swap(vec![put]).await? {
+            match client.compare_and_swap(vec![put]).await? {
                 Ok(_) => {
-                    token.keep_epoch(access, &host.member.store, &new)?;
+                    token.store_epoch(access, &host.member.store, &new)?;
                     return Ok(new.number);
                 }
                 // Another officer began an epoch first, which the next iteration reads. Or the value was not written by
                 // a member, and will be overwritten.
-                Err(there) => host.note_there(&key, new.row.record.header.id, there),
+                Err(existing) => host.handle_existing_value(&key, new.row.record.header.id, existing),
             }
         }
-        Err(Stop::Host(Error::FunctionFailed.because("other members keep starting new epochs")))
+        Err(ReplicationError::Local(Error::FunctionFailed.because("other members keep starting new epochs")))
     })?
 }

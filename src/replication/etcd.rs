@@ -5,7 +5,7 @@
 use prost::{Message, Oneof};
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Header {
+pub struct ResponseHeader {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
     #[prost(int64, tag = "3")]
@@ -44,13 +44,13 @@ pub struct RangeRequest {
 }
 
 /// Values of `sort_order` and `sort_target` that sort keys by modification revision, oldest first.
-pub const ASCENDING: i32 = 1;
-pub const BY_REVISION: i32 = 3;
+pub const SORT_ASCENDING: i32 = 1;
+pub const SORT_BY_MOD_REVISION: i32 = 3;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct RangeResponse {
     #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
+    pub header: Option<ResponseHeader>,
     #[prost(message, repeated, tag = "2")]
     pub kvs: Vec<KeyValue>,
     #[prost(bool, tag = "3")]
@@ -69,9 +69,9 @@ pub struct PutRequest {
 
 /// The response to a put, a delete or a compaction.
 #[derive(Clone, PartialEq, Message)]
-pub struct Acknowledged {
+pub struct AckResponse {
     #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
+    pub header: Option<ResponseHeader>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -100,7 +100,7 @@ pub struct Compare {
 }
 
 /// The value of `Compare::target` that compares a key's modification revision.
-pub const MODIFIED: i32 = 2;
+pub const COMPARE_MOD_REVISION: i32 = 2;
 
 #[derive(Clone, PartialEq, Oneof)]
 pub enum CompareWith {
@@ -109,7 +109,7 @@ pub enum CompareWith {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Step {
+pub struct RequestOp {
     #[prost(oneof = "Request", tags = "1, 2")]
     pub request: Option<Request>,
 }
@@ -127,13 +127,13 @@ pub struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
     pub compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
-    pub success: Vec<Step>,
+    pub success: Vec<RequestOp>,
     #[prost(message, repeated, tag = "3")]
-    pub failure: Vec<Step>,
+    pub failure: Vec<RequestOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Done {
+pub struct ResponseOp {
     #[prost(oneof = "Response", tags = "1, 2")]
     pub response: Option<Response>,
 }
@@ -143,27 +143,27 @@ pub enum Response {
     #[prost(message, tag = "1")]
     Range(RangeResponse),
     #[prost(message, tag = "2")]
-    Put(Acknowledged),
+    Put(AckResponse),
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct TxnResponse {
     #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
+    pub header: Option<ResponseHeader>,
     #[prost(bool, tag = "2")]
     pub succeeded: bool,
     #[prost(message, repeated, tag = "3")]
-    pub responses: Vec<Done>,
+    pub responses: Vec<ResponseOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct WatchRequest {
-    #[prost(oneof = "WatchOrder", tags = "1")]
-    pub order: Option<WatchOrder>,
+    #[prost(oneof = "WatchRequestUnion", tags = "1")]
+    pub order: Option<WatchRequestUnion>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub enum WatchOrder {
+pub enum WatchRequestUnion {
     #[prost(message, tag = "1")]
     Create(WatchCreate),
 }
@@ -184,7 +184,7 @@ pub struct WatchCreate {
 #[derive(Clone, PartialEq, Message)]
 pub struct WatchResponse {
     #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
+    pub header: Option<ResponseHeader>,
     #[prost(bool, tag = "4")]
     pub canceled: bool,
     #[prost(int64, tag = "5")]
@@ -207,7 +207,7 @@ pub struct Event {
     pub kv: Option<KeyValue>,
 }
 
-pub const DELETED: i32 = 1;
+pub const EVENT_DELETE: i32 = 1;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct AuthenticateRequest {

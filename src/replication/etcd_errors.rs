@@ -8,99 +8,105 @@ use tonic::{Code, Status};
 
 /// The reason why an etcd request failed. It displays as a human-readable sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum EtcdError {
     /// etcd is unreachable, or has no quorum.
-    CutOff(String),
+    Unavailable(String),
     /// etcd rejects all such requests: this host lacks permission, or etcd is out of space.
     Refused(String),
     /// etcd rejects this particular request, because it is too large or invalid.
-    Unfit(String),
+    InvalidRequest(String),
     /// The response exceeds this host's message size limit. Request fewer keys.
-    TooMuch,
+    ResponseTooLarge,
     /// etcd no longer has the requested revision. A full resync is needed.
     Compacted,
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for EtcdError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Fault::CutOff(why) => write!(f, "etcd cannot be reached: {why}"),
-            Fault::Refused(why) | Fault::Unfit(why) => write!(f, "etcd refuses: {why}"),
-            Fault::TooMuch => write!(f, "etcd's response is too long"),
-            Fault::Compacted => write!(f, "etcd no longer has the changes since the last read"),
+            EtcdError::Unavailable(reason) => write!(f, "etcd cannot be reached: {reason}"),
+            EtcdError::Refused(reason) | EtcdError::InvalidRequest(reason) => {
+                write!(f, "etcd refuses: {reason}")
+            }
+            EtcdError::ResponseTooLarge => write!(f, "etcd's response is too long"),
+            EtcdError::Compacted => write!(f, "etcd no longer has the changes since the last read"),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meaning {
+pub enum ErrorClass {
     /// This request's records are too large or too many. Other requests can succeed.
-    Record,
+    RequestTooLarge,
     /// The response exceeds this host's message size limit.
-    LongAnswer,
+    OversizedResponse,
     /// etcd does not have the requested revision.
-    Revision,
+    RevisionUnavailable,
     /// The auth token is missing or has expired. Log in and retry.
-    LogIn,
+    LoginRequired,
     /// etcd's authentication is disabled.
-    NoLogin,
+    AuthDisabled,
     /// A transient error. Another etcd member may work in the meantime.
-    Passes,
+    Transient,
     /// An operator must fix something, in etcd or in this host's configuration.
-    Operator,
+    NeedsOperator,
 }
 
-const MEANINGS: [(&str, Meaning); 22] = [
-    ("request is too large", Meaning::Record),
-    ("too many operations in txn request", Meaning::Record),
+const ERROR_CLASSES: [(&str, ErrorClass); 22] = [
+    ("request is too large", ErrorClass::RequestTooLarge),
+    ("too many operations in txn request", ErrorClass::RequestTooLarge),
     // gRPC's own size limit, which is higher than etcd's.
-    ("received message larger than max", Meaning::Record),
-    ("required revision has been compacted", Meaning::Revision),
-    ("required revision is a future revision", Meaning::Revision),
-    ("revision of auth store is old", Meaning::LogIn),
-    ("invalid auth token", Meaning::LogIn),
-    ("user name is empty", Meaning::LogIn),
-    ("authentication is not enabled", Meaning::NoLogin),
-    ("no leader", Meaning::Passes),
-    ("not leader", Meaning::Passes),
-    ("leader changed", Meaning::Passes),
-    ("request timed out", Meaning::Passes),
-    ("too many requests", Meaning::Passes),
-    ("server stopped", Meaning::Passes),
-    ("unhealthy cluster", Meaning::Passes),
-    ("not capable", Meaning::Passes),
-    ("rpc not supported for learner", Meaning::Passes),
-    ("database space exceeded", Meaning::Operator),
-    ("authentication failed", Meaning::Operator),
-    ("permission denied", Meaning::Operator),
-    ("corrupt cluster", Meaning::Operator),
+    ("received message larger than max", ErrorClass::RequestTooLarge),
+    ("required revision has been compacted", ErrorClass::RevisionUnavailable),
+    ("required revision is a future revision", ErrorClass::RevisionUnavailable),
+    ("revision of auth store is old", ErrorClass::LoginRequired),
+    ("invalid auth token", ErrorClass::LoginRequired),
+    ("user name is empty", ErrorClass::LoginRequired),
+    ("authentication is not enabled", ErrorClass::AuthDisabled),
+    ("no leader", ErrorClass::Transient),
+    ("not leader", ErrorClass::Transient),
+    ("leader changed", ErrorClass::Transient),
+    ("request timed out", ErrorClass::Transient),
+    ("too many requests", ErrorClass::Transient),
+    ("server stopped", ErrorClass::Transient),
+    ("unhealthy cluster", ErrorClass::Transient),
+    ("not capable", ErrorClass::Transient),
+    ("rpc not supported for learner", ErrorClass::Transient),
+    ("database space exceeded", ErrorClass::NeedsOperator),
+    ("authentication failed", ErrorClass::NeedsOperator),
+    ("permission denied", ErrorClass::NeedsOperator),
+    ("corrupt cluster", ErrorClass::NeedsOperator),
 ];
 
-pub fn meaning(status: &Status) -> Meaning {
-    let row = MEANINGS.iter().find(|(words, _)| status.message().contains(words));
-    row.map_or_else(|| of_code(status.code()), |(_, meaning)| *meaning)
+pub fn error_class(status: &Status) -> ErrorClass {
+    let row = ERROR_CLASSES.iter().find(|(message, _)| status.message().contains(message));
+    row.map_or_else(|| classify_by_code(status.code()), |(_, error_class)| *error_class)
 }
 
-fn of_code(code: Code) -> Meaning {
+fn classify_by_code(code: Code) -> ErrorClass {
     match code {
         // The limit that this host sets for a message.
-        Code::OutOfRange => Meaning::LongAnswer,
-        Code::Unauthenticated => Meaning::LogIn,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::PermissionDenied => Meaning::Operator,
-        Code::ResourceExhausted | Code::DataLoss | Code::Unimplemented => Meaning::Operator,
-        _ => Meaning::Passes,
+        Code::OutOfRange => ErrorClass::OversizedResponse,
+        Code::Unauthenticated => ErrorClass::LoginRequired,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::PermissionDenied => {
+            ErrorClass::NeedsOperator
+        }
+        Code::ResourceExhausted | Code::DataLoss | Code::Unimplemented => ErrorClass::NeedsOperator,
+        _ => ErrorClass::Transient,
     }
 }
 
 /// Converts a gRPC status into the error for callers, after any re-login has failed to help.
-pub fn fault(status: &Status) -> Fault {
-    let why = || status.message().to_owned();
-    match meaning(status) {
-        Meaning::Record => Fault::Unfit(why()),
-        Meaning::LongAnswer => Fault::TooMuch,
-        Meaning::Revision => Fault::Compacted,
-        Meaning::Passes => Fault::CutOff(format!("{} ({})", status.message(), status.code())),
-        Meaning::LogIn | Meaning::NoLogin | Meaning::Operator => Fault::Refused(why()),
+pub fn to_etcd_error(status: &Status) -> EtcdError {
+    let reason = || status.message().to_owned();
+    match error_class(status) {
+        ErrorClass::RequestTooLarge => EtcdError::InvalidRequest(reason()),
+        ErrorClass::OversizedResponse => EtcdError::ResponseTooLarge,
+        ErrorClass::RevisionUnavailable => EtcdError::Compacted,
+        ErrorClass::Transient => EtcdError::Unavailable(format!("{} ({})", status.message(), status.code())),
+        ErrorClass::LoginRequired | ErrorClass::AuthDisabled | ErrorClass::NeedsOperator => {
+            EtcdError::Refused(reason())
+        }
     }
 }
 
@@ -110,41 +116,57 @@ mod tests {
 
     /// The codes and messages are those that etcd sends. Some codes differ between its versions.
     #[test]
-    fn only_what_is_about_a_record_is_blamed_on_it() {
-        let meaning = |code, words: &str| meaning(&Status::new(code, words));
-        for (code, words, expected) in [
-            (Code::InvalidArgument, "etcdserver: request is too large", Meaning::Record),
-            (Code::InvalidArgument, "etcdserver: too many operations in txn request", Meaning::Record),
-            (Code::ResourceExhausted, "grpc: received message larger than max (3 vs. 2)", Meaning::Record),
-            (Code::InvalidArgument, "etcdserver: revision of auth store is old", Meaning::LogIn),
-            (Code::Unauthenticated, "etcdserver: invalid auth token", Meaning::LogIn),
-            (Code::InvalidArgument, "etcdserver: user name is empty", Meaning::LogIn),
-            (Code::FailedPrecondition, "etcdserver: authentication is not enabled", Meaning::NoLogin),
-            (Code::Unavailable, "etcdserver: no leader", Meaning::Passes),
-            (Code::FailedPrecondition, "etcdserver: not leader", Meaning::Passes),
-            (Code::Unavailable, "etcdserver: leader changed", Meaning::Passes),
-            (Code::Unavailable, "etcdserver: server stopped", Meaning::Passes),
-            (Code::Unavailable, "etcdserver: request timed out", Meaning::Passes),
+    fn etcd_errors_are_classified_by_message_then_by_code() {
+        let error_class = |code, message: &str| error_class(&Status::new(code, message));
+        for (code, message, expected) in [
+            (Code::InvalidArgument, "etcdserver: request is too large", ErrorClass::RequestTooLarge),
+            (
+                Code::InvalidArgument,
+                "etcdserver: too many operations in txn request",
+                ErrorClass::RequestTooLarge,
+            ),
+            (
+                Code::ResourceExhausted,
+                "grpc: received message larger than max (3 vs. 2)",
+                ErrorClass::RequestTooLarge,
+            ),
+            (Code::InvalidArgument, "etcdserver: revision of auth store is old", ErrorClass::LoginRequired),
+            (Code::Unauthenticated, "etcdserver: invalid auth token", ErrorClass::LoginRequired),
+            (Code::InvalidArgument, "etcdserver: user name is empty", ErrorClass::LoginRequired),
+            (Code::FailedPrecondition, "etcdserver: authentication is not enabled", ErrorClass::AuthDisabled),
+            (Code::Unavailable, "etcdserver: no leader", ErrorClass::Transient),
+            (Code::FailedPrecondition, "etcdserver: not leader", ErrorClass::Transient),
+            (Code::Unavailable, "etcdserver: leader changed", ErrorClass::Transient),
+            (Code::Unavailable, "etcdserver: server stopped", ErrorClass::Transient),
+            (Code::Unavailable, "etcdserver: request timed out", ErrorClass::Transient),
             (
                 Code::Unavailable,
                 "etcdserver: request timed out, possibly due to previous leader failure",
-                Meaning::Passes,
+                ErrorClass::Transient,
             ),
-            (Code::ResourceExhausted, "etcdserver: too many requests", Meaning::Passes),
-            (Code::Unknown, "etcdserver: too many requests", Meaning::Passes),
-            (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Meaning::Operator),
-            (Code::PermissionDenied, "etcdserver: permission denied", Meaning::Operator),
+            (Code::ResourceExhausted, "etcdserver: too many requests", ErrorClass::Transient),
+            (Code::Unknown, "etcdserver: too many requests", ErrorClass::Transient),
+            (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", ErrorClass::NeedsOperator),
+            (Code::PermissionDenied, "etcdserver: permission denied", ErrorClass::NeedsOperator),
             (
                 Code::InvalidArgument,
                 "etcdserver: authentication failed, invalid user ID or password",
-                Meaning::Operator,
+                ErrorClass::NeedsOperator,
             ),
-            (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted", Meaning::Revision),
-            (Code::OutOfRange, "Error, decoded message length too large", Meaning::LongAnswer),
-            (Code::InvalidArgument, "etcdserver: something that a later version says", Meaning::Operator),
-            (Code::Unavailable, "connection closed", Meaning::Passes),
+            (
+                Code::OutOfRange,
+                "etcdserver: mvcc: required revision has been compacted",
+                ErrorClass::RevisionUnavailable,
+            ),
+            (Code::OutOfRange, "Error, decoded message length too large", ErrorClass::OversizedResponse),
+            (
+                Code::InvalidArgument,
+                "etcdserver: something that a later version says",
+                ErrorClass::NeedsOperator,
+            ),
+            (Code::Unavailable, "connection closed", ErrorClass::Transient),
         ] {
-            assert_eq!(meaning(code, words), expected, "{words}");
+            assert_eq!(error_class(code, message), expected, "{message}");
         }
     }
 }

@@ -47,16 +47,16 @@ pub struct HostStatus {
 
 impl HostStatus {
     /// Collects this host's status from its token file and configuration.
-    pub fn of(token: &Token, store: &Store) -> Result<HostStatus> {
-        let (digest, records) = store.summary()?;
-        let log = store.log()?.tip;
+    pub fn collect(token: &Token, store: &Store) -> Result<HostStatus> {
+        let (digest, records) = store.digest_summary()?;
+        let log = store.audit_log_end()?.tip;
         Ok(HostStatus {
             time: time(SystemTime::now()),
             revision: store.position()?.revision,
             records,
             digest: hex(&digest[..8]),
-            pending: store.pending()?,
-            epoch: store.ring().present(),
+            pending: store.pending_count()?,
+            epoch: store.ring().current_epoch(),
             stale: store.stale()?,
             policy: token.policy(),
             audit_entries: log.sequence,
@@ -69,8 +69,12 @@ impl HostStatus {
     }
 
     /// Returns the status that a member has published, if it is valid, with its etcd revision.
-    pub fn published(members: &Membership<'_>, values: &[KeyValue], member: Id) -> Option<(i64, HostStatus)> {
-        let key = members.places.status(member);
+    pub fn find_published(
+        members: &Membership<'_>,
+        values: &[KeyValue],
+        member: Id,
+    ) -> Option<(i64, HostStatus)> {
+        let key = members.etcd_keys.status(member);
         let value = values.iter().find(|kv| kv.key == key)?;
         let plain = wire::unpack(&members.store, &members.signers, &key, &value.value).ok()?;
         // A member may only publish its own status.
@@ -80,18 +84,18 @@ impl HostStatus {
 
     /// Whether this host's audit log still contains the last entry that this status names. If that entry was pruned,
     /// only the log's length is checked.
-    pub fn is_in_log(&self, store: &Store) -> Result<bool> {
-        let there = store.lines(self.audit_entries, 1)?;
-        Ok(match there.first() {
+    pub fn matches_audit_log(&self, store: &Store) -> Result<bool> {
+        let entries = store.lines(self.audit_entries, 1)?;
+        Ok(match entries.first() {
             Some((number, Some(line))) if *number == self.audit_entries => {
                 hex(&audit::hash(line)) == self.audit_head
             }
-            _ => store.log()?.tip.sequence >= self.audit_entries,
+            _ => store.audit_log_end()?.tip.sequence >= self.audit_entries,
         })
     }
 }
 
 /// Returns this host's status for monitoring, while another thread replicates the token.
-pub fn measured(token: &Token) -> Result<HostStatus> {
-    HostStatus::of(token, &*token.store()?)
+pub fn current_host_status(token: &Token) -> Result<HostStatus> {
+    HostStatus::collect(token, &*token.store()?)
 }

@@ -10,10 +10,10 @@ use strongroom_token::Token;
 use strongroom_token::cluster::majority::{MajorityWriter, PendingWrite};
 use strongroom_token::cluster::sync::ClusterSync;
 
-pub struct InProcess;
+pub struct InProcessReplication;
 
-impl MajorityWriter for InProcess {
-    fn ready<'a>(
+impl MajorityWriter for InProcessReplication {
+    fn prepare_write<'a>(
         &self,
         token: &'a Token,
         cluster: &'a ClusterConfig,
@@ -23,13 +23,13 @@ impl MajorityWriter for InProcess {
     }
 }
 
-impl ClusterSync for InProcess {
+impl ClusterSync for InProcessReplication {
     fn start(&self, slot: &SlotConfig) {
         background::start(slot);
     }
 
     fn stop(&self) {
-        direct_write::forget();
+        direct_write::close_idle_connection();
         background::stop();
     }
 
@@ -37,7 +37,7 @@ impl ClusterSync for InProcess {
         background::before_fork()
     }
 
-    fn forget_parents(&self) {
-        background::forget_parents();
+    fn after_fork_in_child(&self) {
+        background::forget_parent_threads();
     }
 }

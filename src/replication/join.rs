@@ -1,65 +1,73 @@
 //! How a new host joins a cluster: it writes a join request to etcd, and an officer on an existing member writes the
 //! response.
 
-use super::engine::{Engine, Fault};
-use super::stop::Stop;
-use super::this_host::ThisHost;
-use super::{on_this_thread, recognition, wire};
+use super::etcd_client::{EtcdClient, EtcdError};
+use super::replica::Replica;
+use super::stop::ReplicationError;
+use super::{block_on, recognition, wire};
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::store::Kind;
-use strongroom_token::{Access, JoinRequest, Token, Welcome};
+use strongroom_token::store::RecordKind;
+use strongroom_token::{Access, JoinApproval, JoinRequest, Token};
 use tokio::time::sleep;
 
 /// How often a joining host polls for the response.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a request is retried while etcd is unavailable.
-const REPEATED: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Asked<T> = std::result::Result<T, Stop>;
+type ReplicationResult<T> = std::result::Result<T, ReplicationError>;
 
-fn asked<T>(work: impl Future<Output = std::result::Result<T, Fault>>) -> Asked<T> {
-    Ok(on_this_thread(work)??)
+fn run_etcd_request<T>(
+    future: impl Future<Output = std::result::Result<T, EtcdError>>,
+) -> ReplicationResult<T> {
+    Ok(block_on(future)??)
 }
 
 /// Polls etcd until `query` returns a value, or returns `None` after `timeout`. If the etcd member becomes unavailable,
 /// reconnects to another one, or to the same one when it is back.
-async fn until_there<T>(
+async fn poll_until_some<T>(
     config: &ClusterConfig,
-    patience: Duration,
-    mut ask: impl AsyncFnMut(&mut Engine) -> Asked<Option<T>>,
-) -> Asked<Option<T>> {
+    timeout: Duration,
+    mut query: impl AsyncFnMut(&mut EtcdClient) -> ReplicationResult<Option<T>>,
+) -> ReplicationResult<Option<T>> {
     let (mut connected, since) = (None, Instant::now());
     loop {
-        let answer = async {
-            let engine = match &mut connected {
-                Some(engine) => engine,
-                none => none.insert(Engine::connect(config).await?),
+        let response = async {
+            let client = match &mut connected {
+                Some(client) => client,
+                none => none.insert(EtcdClient::connect(config).await?),
             };
-            ask(engine).await
+            query(client).await
         };
-        let (answer, in_time) = (answer.await, since.elapsed() < patience);
-        match answer {
+        let (response, in_time) = (response.await, since.elapsed() < timeout);
+        match response {
             Ok(None) if in_time => {}
-            Err(Stop::Engine(Fault::CutOff(_))) if in_time => connected = None,
-            answer => return answer,
+            Err(ReplicationError::Etcd(EtcdError::Unavailable(_))) if in_time => connected = None,
+            response => return response,
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Publishes a join request and waits for the response. Returns `None` if none arrives in time.
-pub fn ask(config: &ClusterConfig, request: &JoinRequest, patience: Duration) -> Asked<Option<Vec<u8>>> {
+pub fn request_to_join(
+    config: &ClusterConfig,
+    request: &JoinRequest,
+    timeout: Duration,
+) -> ReplicationResult<Option<Vec<u8>>> {
     let fingerprint = request.fingerprint();
-    let (question, answer) =
-        (wire::request(&config.prefix, &fingerprint), wire::answer(&config.prefix, &fingerprint));
-    on_this_thread(async {
-        Engine::connect(config).await?.put(question.clone(), request.encode()).await?;
-        let found = until_there(config, patience, async |engine| Ok(engine.get(&answer).await?)).await?;
-        until_there(config, REPEATED, async |engine| {
-            engine.delete(question.clone()).await?;
-            Ok(Some(engine.delete(answer.clone()).await?))
+    let (request_key, response) = (
+        wire::join_request_key(&config.prefix, &fingerprint),
+        wire::join_response_key(&config.prefix, &fingerprint),
+    );
+    block_on(async {
+        EtcdClient::connect(config).await?.put(request_key.clone(), request.encode()).await?;
+        let found = poll_until_some(config, timeout, async |client| Ok(client.get(&response).await?)).await?;
+        poll_until_some(config, RETRY_TIMEOUT, async |client| {
+            client.delete(request_key.clone()).await?;
+            Ok(Some(client.delete(response.clone()).await?))
         })
         .await?;
         Ok(found.map(|found| found.value))
@@ -67,12 +75,14 @@ pub fn ask(config: &ClusterConfig, request: &JoinRequest, patience: Duration) ->
 }
 
 /// Lists the pending join requests.
-pub fn waiting(config: &ClusterConfig) -> Asked<Vec<JoinRequest>> {
-    let found = asked(async { Engine::connect(config).await?.all(&wire::requests(&config.prefix)).await })?;
+pub fn pending_requests(config: &ClusterConfig) -> ReplicationResult<Vec<JoinRequest>> {
+    let found = run_etcd_request(async {
+        EtcdClient::connect(config).await?.get_prefix(&wire::join_requests_prefix(&config.prefix)).await
+    })?;
     let request = |kv: super::etcd::KeyValue| {
         let request = JoinRequest::decode(&kv.value)?;
         // A request under another host's fingerprint is not valid.
-        (wire::request(&config.prefix, &request.fingerprint()) == kv.key).then_some(request)
+        (wire::join_request_key(&config.prefix, &request.fingerprint()) == kv.key).then_some(request)
     };
     Ok(found.kvs.into_iter().filter_map(request).collect())
 }
@@ -85,19 +95,19 @@ pub fn approve(
     config: &ClusterConfig,
     access: Access<'_>,
     (request, as_clone): (&JoinRequest, bool),
-) -> Asked<Welcome> {
-    let mut host = ThisHost::new(token, &config.prefix)?;
-    on_this_thread(async {
-        let mut engine = Engine::connect(config).await?;
-        recognition::check_members(&mut host, &mut engine).await?;
+) -> ReplicationResult<JoinApproval> {
+    let mut host = Replica::new(token, &config.prefix)?;
+    block_on(async {
+        let mut client = EtcdClient::connect(config).await?;
+        recognition::check_members(&mut host, &mut client).await?;
         let welcome = match as_clone {
-            true => token.welcome_clone(access, request)?,
-            false => token.welcome(access, request)?,
+            true => token.approve_clone(access, request)?,
+            false => token.approve_join(access, request)?,
         };
-        host.send_members(&mut engine).await?;
+        host.send_members(&mut client).await?;
         let fingerprint = request.fingerprint();
-        if engine.get(&wire::request(&config.prefix, &fingerprint)).await?.is_some() {
-            engine.put(wire::answer(&config.prefix, &fingerprint), welcome.sealed.clone()).await?;
+        if client.get(&wire::join_request_key(&config.prefix, &fingerprint)).await?.is_some() {
+            client.put(wire::join_response_key(&config.prefix, &fingerprint), welcome.sealed.clone()).await?;
         }
         Ok(welcome)
     })?
@@ -105,11 +115,16 @@ pub fn approve(
 
 /// Waits up to `timeout` until another member has signed the host's record in etcd. Until then, no member accepts the
 /// host.
-pub fn is_known(config: &ClusterConfig, token: Id, host: Id, patience: Duration) -> Asked<bool> {
-    let place = wire::Places::new(&config.prefix, token).of(Kind::Member, host);
-    on_this_thread(async {
-        let known = until_there(config, patience, async |engine| {
-            let found = engine.get(&place).await?;
+pub fn wait_until_admitted(
+    config: &ClusterConfig,
+    token: Id,
+    host: Id,
+    timeout: Duration,
+) -> ReplicationResult<bool> {
+    let key = wire::EtcdKeys::new(&config.prefix, token).key_for(RecordKind::Member, host);
+    block_on(async {
+        let known = poll_until_some(config, timeout, async |client| {
+            let found = client.get(&key).await?;
             Ok(found.filter(|found| found.value.get(..16) != Some(&host.0)))
         });
         Ok(known.await?.is_some())
@@ -117,12 +132,12 @@ pub fn is_known(config: &ClusterConfig, token: Id, host: Id, patience: Duration)
 }
 
 /// Whether etcd has any data of this token under the configured prefix, from another or an earlier cluster.
-pub fn holds(config: &ClusterConfig, token: Id) -> Asked<bool> {
-    let places = wire::Places::new(&config.prefix, token);
-    asked(async {
-        let mut engine = Engine::connect(config).await?;
-        for prefix in [places.members(), places.records()] {
-            if engine.has(&prefix).await? {
+pub fn has_token_data(config: &ClusterConfig, token: Id) -> ReplicationResult<bool> {
+    let keys = wire::EtcdKeys::new(&config.prefix, token);
+    run_etcd_request(async {
+        let mut client = EtcdClient::connect(config).await?;
+        for prefix in [keys.members(), keys.records()] {
+            if client.has_prefix(&prefix).await? {
                 return Ok(true);
             }
         }
@@ -131,10 +146,16 @@ pub fn holds(config: &ClusterConfig, token: Id) -> Asked<bool> {
 }
 
 /// Does the initial full sync of a new host. `progress` receives the number of records read, and the total.
-pub fn read_everything(token: &Token, config: &ClusterConfig, watch: &mut dyn FnMut(u64, u64)) -> Asked<()> {
-    let mut host = ThisHost::new(token, &config.prefix)?;
-    on_this_thread(async {
-        let read = until_there(config, REPEATED, async |engine| host.catch_up(engine, watch).await.map(Some));
+pub fn initial_sync(
+    token: &Token,
+    config: &ClusterConfig,
+    progress: &mut dyn FnMut(u64, u64),
+) -> ReplicationResult<()> {
+    let mut host = Replica::new(token, &config.prefix)?;
+    block_on(async {
+        let read = poll_until_some(config, RETRY_TIMEOUT, async |client| {
+            host.catch_up(client, progress).await.map(Some)
+        });
         read.await.map(drop)
     })?
 }

@@ -30,50 +30,50 @@ mod background;
 mod canary;
 mod catch_up;
 mod commit_watch;
+mod compaction;
 pub mod compare;
 #[cfg(test)]
 mod conflicts;
 mod connection;
+#[cfg(test)]
+mod convergence_tests;
 mod direct_write;
-pub mod engine;
 pub mod epochs;
 mod etcd;
+pub mod etcd_client;
 mod etcd_errors;
-mod etcd_state;
 mod etcd_view;
-#[cfg(test)]
-mod histories;
-mod history;
 mod host_status;
-#[cfg(test)]
-mod hosts;
 mod in_process;
 pub mod join;
-mod last_seen;
 mod membership;
 mod name_lookup;
 mod pages;
+mod peer_monitor;
+mod quota_monitor;
 mod receive;
 mod recognition;
+mod replica;
 mod report;
+mod restore_detection;
 mod run;
 mod send;
 pub mod status;
 mod stop;
-mod this_host;
-mod upkeep;
+#[cfg(test)]
+mod test_cluster;
 pub mod versions;
 mod wire;
 
-pub use engine::Fault;
-pub use host_status::{HostStatus, measured};
-pub use report::Numbers;
-pub use run::{Agent, run};
-pub use stop::Stop;
+pub use etcd_client::EtcdError;
+pub use host_status::{HostStatus, current_host_status};
+pub use report::ReplicationMetrics;
+pub use run::{AgentHooks, run};
+pub use stop::ReplicationError;
 
 /// Enables replication for the tokens that this process uses. Must be called before it uses any.
 pub fn register() {
-    strongroom_token::cluster::sync::set_cluster_sync(&in_process::InProcess);
+    strongroom_token::cluster::sync::set_cluster_sync(&in_process::InProcessReplication);
 }
 
 /// Builds a single-threaded tokio runtime, which runs on the caller's thread.
@@ -81,6 +81,6 @@ fn runtime() -> strongroom_base::error::Result<tokio::runtime::Runtime> {
     canary::build(&mut tokio::runtime::Builder::new_current_thread())
 }
 
-fn on_this_thread<T>(work: impl Future<Output = T>) -> strongroom_base::error::Result<T> {
-    Ok(runtime()?.block_on(work))
+fn block_on<T>(future: impl Future<Output = T>) -> strongroom_base::error::Result<T> {
+    Ok(runtime()?.block_on(future))
 }

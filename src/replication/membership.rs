@@ -1,6 +1,6 @@
 //! This host's identity in its cluster, and the public keys of the members.
 
-use super::wire::{self, Places, Refusal, Signer};
+use super::wire::{self, EtcdKeys, MemberSigner, ValueRejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -8,15 +8,15 @@ use strongroom_model::Id;
 use strongroom_token::Token;
 use strongroom_token::cluster::members;
 use strongroom_token::records::host;
-use strongroom_token::store::{Change, ReadRecords, RecordRow, Store};
+use strongroom_token::store::{ReadRecords, RecordRow, Store, WriteTransaction};
 
 pub struct Membership<'a> {
     pub token: &'a Token,
     pub store: Arc<Store>,
-    pub signer: Signer,
+    pub signer: MemberSigner,
     /// Each member's public key for verifying its signatures.
     pub signers: BTreeMap<Id, [u8; 32]>,
-    pub places: Places,
+    pub etcd_keys: EtcdKeys,
 }
 
 impl<'a> Membership<'a> {
@@ -29,9 +29,9 @@ impl<'a> Membership<'a> {
             return Err(Error::ActionProhibited.because("this host was removed from its cluster"));
         }
         let (id, key) = (store.member_id()?.ok_or_else(none)?, host::signing_key(&store)?.ok_or_else(none)?);
-        let signers = members::signers(token.members()?);
-        let places = Places::new(prefix, store.token_id());
-        Ok(Membership { token, store, signer: Signer { id, key }, signers, places })
+        let signers = members::signing_keys(token.members()?);
+        let etcd_keys = EtcdKeys::new(prefix, store.token_id());
+        Ok(Membership { token, store, signer: MemberSigner { id, key }, signers, etcd_keys })
     }
 
     /// Whether the token file still belongs to this member. It may have been recreated, or have left the cluster.
@@ -41,12 +41,12 @@ impl<'a> Membership<'a> {
     }
 
     /// Runs a write transaction for replication: it stores other members' records, or what they are known to have.
-    pub fn write<T>(&self, work: impl FnOnce(&mut Change<'_>) -> Result<T>) -> Result<T> {
-        self.token.write_from_members((&self.store, self.signer.id), work)
+    pub fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
+        self.token.write_from_members((&self.store, self.signer.id), f)
     }
 
     /// Verifies and decrypts the record that a member wrote under this etcd key.
-    pub fn unpack_record(&self, key: &[u8], value: &[u8]) -> std::result::Result<RecordRow, Refusal> {
-        wire::unpack_record(&self.store, &self.signers, (&self.places, key), value)
+    pub fn unpack_record(&self, key: &[u8], value: &[u8]) -> std::result::Result<RecordRow, ValueRejection> {
+        wire::unpack_record(&self.store, &self.signers, (&self.etcd_keys, key), value)
     }
 }

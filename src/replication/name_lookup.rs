@@ -8,63 +8,61 @@ use tokio::sync::oneshot;
 
 /// Selects the thread that resolves host names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Names {
+pub enum LookupMode {
     /// A new helper thread for each lookup.
-    ByThread,
+    HelperThread,
     /// The caller's thread, for programs that may not allow other threads.
-    ByCaller,
+    CallerThread,
 }
 
 /// The maximum number of concurrent lookups. Each uses a thread.
-const MOST: usize = 8;
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
-static UNDER_WAY: AtomicUsize = AtomicUsize::new(0);
+static LOOKUPS_IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
-pub async fn addresses(host: &str, port: u16, names: Names) -> io::Result<Vec<SocketAddr>> {
+pub async fn resolve(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<SocketAddr>> {
     if let Ok(number) = host.parse::<IpAddr>() {
         return Ok(vec![(number, port).into()]);
     }
     let host = host.to_owned();
     let look_up = move || (host.as_str(), port).to_socket_addrs().map(Iterator::collect);
-    match names {
-        Names::ByThread => by_thread(look_up).await,
-        Names::ByCaller => look_up(),
+    match mode {
+        LookupMode::HelperThread => on_helper_thread(look_up).await,
+        LookupMode::CallerThread => look_up(),
     }
 }
 
 /// Counts one lookup as in flight until it is dropped.
-struct Place;
+struct LookupPermit;
 
-impl Place {
-    fn take() -> io::Result<Place> {
-        let place = Place;
-        match UNDER_WAY.fetch_add(1, Ordering::Relaxed) {
-            0..MOST => Ok(place),
-            _ => {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the system's host name lookup timed out"))
-            }
+impl LookupPermit {
+    fn acquire() -> io::Result<LookupPermit> {
+        let permit = LookupPermit;
+        match LOOKUPS_IN_FLIGHT.fetch_add(1, Ordering::Relaxed) {
+            0..MAX_CONCURRENT_LOOKUPS => Ok(permit),
+            _ => Err(io::Error::new(io::ErrorKind::TimedOut, "the system's host name lookup timed out")),
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for LookupPermit {
     fn drop(&mut self) {
-        UNDER_WAY.fetch_sub(1, Ordering::Relaxed);
+        LOOKUPS_IN_FLIGHT.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Runs a lookup on a new thread, which inherits this one's signal mask. It exits by itself even if nobody waits for it
 /// any more.
-async fn by_thread<T: Send + 'static>(
+async fn on_helper_thread<T: Send + 'static>(
     look_up: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (say, hear) = oneshot::channel();
-    let place = Place::take()?;
+    let (sender, receiver) = oneshot::channel();
+    let permit = LookupPermit::acquire()?;
     std::thread::Builder::new().name("strongroom-names".into()).spawn(move || {
-        let _place = place;
-        let _ = say.send(look_up());
+        let _permit = permit;
+        let _ = sender.send(look_up());
     })?;
-    hear.await.map_err(io::Error::other)?
+    receiver.await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]
@@ -74,39 +72,39 @@ mod tests {
     use std::time::Duration;
 
     /// Duplicated here, because the cluster benchmark includes this file on its own.
-    fn on_this_thread<T>(work: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
     }
 
-    fn found(host: &str, names: Names) -> Vec<SocketAddr> {
-        on_this_thread(addresses(host, 7, names)).unwrap()
+    fn found(host: &str, mode: LookupMode) -> Vec<SocketAddr> {
+        block_on(resolve(host, 7, mode)).unwrap()
     }
 
     #[test]
-    fn hosts_are_names_or_numbers_of_either_kind() {
+    fn resolves_host_names_and_ip_literals() {
         for (host, want) in [("127.0.0.1", "127.0.0.1:7"), ("::1", "[::1]:7")] {
-            assert_eq!(found(host, Names::ByCaller), [want.parse().unwrap()]);
+            assert_eq!(found(host, LookupMode::CallerThread), [want.parse().unwrap()]);
         }
-        let here = found("localhost", Names::ByCaller);
+        let here = found("localhost", LookupMode::CallerThread);
         assert!(here.iter().all(|address| address.ip().is_loopback()) && !here.is_empty());
-        assert_eq!(found("localhost", Names::ByThread), here);
-        nobody_waits_for_a_look_up_that_hangs();
+        assert_eq!(found("localhost", LookupMode::HelperThread), here);
+        check_hanging_lookups_are_bounded();
     }
 
     /// Called by the other test instead of running in parallel, because both share the global lookup counter.
-    fn nobody_waits_for_a_look_up_that_hangs() {
+    fn check_hanging_lookups_are_bounded() {
         let mut hanging = Vec::new();
-        on_this_thread(async {
-            for _ in 0..MOST {
+        block_on(async {
+            for _ in 0..MAX_CONCURRENT_LOOKUPS {
                 let (end, ended) = channel::<()>();
                 hanging.push(end);
-                let hangs = by_thread(move || ended.recv().map_err(io::Error::other));
+                let hangs = on_helper_thread(move || ended.recv().map_err(io::Error::other));
                 assert!(tokio::time::timeout(Duration::from_millis(1), hangs).await.is_err());
             }
             // No further thread starts until one of them ends.
-            assert_eq!(by_thread(|| Ok(())).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert_eq!(on_helper_thread(|| Ok(())).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
             drop(hanging.pop());
-            while by_thread(|| Ok(())).await.is_err() {
+            while on_helper_thread(|| Ok(())).await.is_err() {
                 tokio::task::yield_now().await;
             }
         });

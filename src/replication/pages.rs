@@ -1,13 +1,13 @@
 //! Paginated reads of all keys under a prefix in etcd, in key order. Used for catching up, comparing and re-encrypting.
 
-use super::engine::{Engine, Fault, Result};
 use super::etcd::KeyValue;
+use super::etcd_client::{EtcdClient, EtcdError, Result};
 
 /// The default number of records per page.
-pub const PAGE: i64 = 2_000;
+pub const PAGE_SIZE: i64 = 2_000;
 
 /// A paginated read in progress.
-pub struct Pages {
+pub struct Paginator {
     prefix: Vec<u8>,
     /// The first key of the next page. `None` after the last page.
     from: Option<Vec<u8>>,
@@ -23,49 +23,49 @@ pub struct Page {
     pub values: Vec<KeyValue>,
     /// The number of keys read so far, including this page, out of `total`. Both also count unchanged keys.
     pub read: u64,
-    pub all: u64,
+    pub total: u64,
 }
 
-impl Pages {
+impl Paginator {
     /// Starts reading all keys under `prefix`.
-    pub fn of(prefix: Vec<u8>, limit: i64) -> Pages {
-        Pages { from: Some(prefix.clone()), prefix, limit, since: 0, revision: 0, read: 0 }
+    pub fn new(prefix: Vec<u8>, limit: i64) -> Paginator {
+        Paginator { from: Some(prefix.clone()), prefix, limit, since: 0, revision: 0, read: 0 }
     }
 
     /// Reads the values as of `revision`. If etcd compacts that revision, continues with the current values.
-    pub fn at(self, revision: i64) -> Pages {
-        Pages { revision, ..self }
+    pub fn at_revision(self, revision: i64) -> Paginator {
+        Paginator { revision, ..self }
     }
 
     /// Returns only values that were modified at this revision or later.
-    pub fn since(self, revision: i64) -> Pages {
-        Pages { since: revision, ..self }
+    pub fn since(self, revision: i64) -> Paginator {
+        Paginator { since: revision, ..self }
     }
 
     /// Whether there is another page.
-    pub fn more(&self) -> bool {
+    pub fn has_more(&self) -> bool {
         self.from.is_some()
     }
 
     /// Reads the next page. Returns `None` after the last one.
-    pub async fn next(&mut self, engine: &mut Engine) -> Result<Option<Page>> {
+    pub async fn next(&mut self, client: &mut EtcdClient) -> Result<Option<Page>> {
         let Some(from) = &self.from else { return Ok(None) };
         // To filter by revision, etcd scans all remaining keys, and would do so for each page. So only the first page
         // is filtered by etcd; later pages are filtered here.
         let since = if self.read == 0 { self.since } else { 0 };
         let found = loop {
-            match engine.range((&self.prefix, from), self.limit, since, self.revision).await {
-                Err(Fault::TooMuch) if self.limit > 1 => self.limit = (self.limit / 8).max(1),
+            match client.range((&self.prefix, from), self.limit, since, self.revision).await {
+                Err(EtcdError::ResponseTooLarge) if self.limit > 1 => self.limit = (self.limit / 8).max(1),
                 // Somebody compacted etcd's history while we read.
-                Err(Fault::Compacted) if self.revision > 0 => self.revision = 0,
-                answer => break answer?,
+                Err(EtcdError::Compacted) if self.revision > 0 => self.revision = 0,
+                response => break response?,
             }
         };
         self.from = found.kvs.last().filter(|_| found.more).map(|last| [&last.key[..], &[0]].concat());
-        let all = self.read + found.count as u64;
+        let total = self.read + found.count as u64;
         self.read += found.kvs.len() as u64;
         let mut values = found.kvs;
         values.retain(|kv| kv.mod_revision >= self.since);
-        Ok(Some(Page { values, read: self.read, all }))
+        Ok(Some(Page { values, read: self.read, total }))
     }
 }

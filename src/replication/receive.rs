@@ -1,4 +1,4 @@
-//! Applies other members' records to this host's token file (`send` handles the other direction).
+//! Applies other members' records to this host's token file (`add_to_outbox` handles the other direction).
 //!
 //! Before a value is stored, it is decrypted, its signature is verified, and its etcd key is checked against its
 //! content.
@@ -7,74 +7,76 @@
 //! epoch, or was signed by a removed member. It skips values that it cannot validate yet: those from an unknown signer,
 //! of an epoch whose secret it lacks, or in a newer format. When they may have become valid, it does a full resync.
 
-use super::engine::Seen;
 use super::etcd::KeyValue;
-use super::this_host::ThisHost;
-use super::wire::{self, Refusal};
+use super::etcd_client::KeyChange;
+use super::replica::Replica;
+use super::wire::{self, ValueRejection};
 use strongroom_base::error::{Result, printable};
 use strongroom_model::Id;
 use strongroom_model::object::Object;
-use strongroom_token::audit::{Event, Note};
+use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::{epochs, members, reconciliation};
-use strongroom_token::store::merge::{Verdict, decide, decide_unsent};
-use strongroom_token::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow};
+use strongroom_token::store::merge::{MergeOutcome, resolve, resolve_unreplicated};
+use strongroom_token::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 
 /// A value from etcd: the record in it, or the reason why it was rejected.
-struct Incoming {
+struct IncomingRecord {
     id: Id,
     revision: i64,
-    record: std::result::Result<RecordRow, Refusal>,
+    record: std::result::Result<RecordRow, ValueRejection>,
     /// Whether this is a member record that was signed by that same member.
-    by_itself: bool,
+    is_self_signed: bool,
 }
 
-impl ThisHost<'_> {
+impl Replica<'_> {
     /// Applies changes from etcd. Each is validated separately; an invalid one is skipped and reported.
-    pub fn take(&mut self, seen: Vec<Seen>) -> Result<()> {
-        let newest = seen.iter().map(|one| one.revision).max();
-        self.report.numbers.newest = self.report.numbers.newest.max(newest.unwrap_or_default());
-        let is_known = |id: Option<Id>, one: &Seen| {
-            id.and_then(|id| self.etcd.known.get(&id)).is_some_and(|known| *known >= one.revision)
+    pub fn apply_changes(&mut self, changes: Vec<KeyChange>) -> Result<()> {
+        let newest = changes.iter().map(|one| one.revision).max();
+        self.report.metrics.newest_revision =
+            self.report.metrics.newest_revision.max(newest.unwrap_or_default());
+        let is_known = |id: Option<Id>, one: &KeyChange| {
+            id.and_then(|id| self.etcd.record_revisions.get(&id)).is_some_and(|known| *known >= one.revision)
         };
-        let mut seen: Vec<_> = seen.into_iter().map(|one| (self.member.places.id(&one.key), one)).collect();
-        seen.retain(|(id, one)| !is_known(*id, one));
-        let all: Vec<_> = seen.iter().map(|(_, one)| one).collect();
-        let signed = wire::signed_together(&self.member.store, &self.member.signers, &all);
+        let mut changes: Vec<_> =
+            changes.into_iter().map(|one| (self.member.etcd_keys.id(&one.key), one)).collect();
+        changes.retain(|(id, one)| !is_known(*id, one));
+        let all: Vec<_> = changes.iter().map(|(_, one)| one).collect();
+        let signed = wire::batch_verify(&self.member.store, &self.member.signers, &all);
         let mut incoming = Vec::new();
-        for ((id, Seen { key, value, revision }), signed) in seen.into_iter().zip(signed) {
+        for ((id, KeyChange { key, value, revision }), signed) in changes.into_iter().zip(signed) {
             let Some(id) = id else {
                 // The deletion of an unrecognised key needs no report.
                 if value.is_some() {
-                    self.refuse(&key, &Refusal::Broken("not a Strongroom key name"), None);
+                    self.report_rejection(&key, &ValueRejection::Invalid("not a Strongroom key name"), None);
                 }
                 continue;
             };
             let Some(value) = value else {
-                self.report.notice(format!("record {id} was deleted in etcd"));
-                self.etcd.known.insert(id, 0);
+                self.report.warn(format!("record {id} was deleted in etcd"));
+                self.etcd.record_revisions.insert(id, 0);
                 self.member.write(|change| resend(change, id))?;
                 continue;
             };
-            self.etcd.note_value(&key, &value, revision);
-            let place = (&self.member.places, &key[..], signed);
+            self.etcd.update_newest(&key, &value, revision);
+            let place = (&self.member.etcd_keys, &key[..], signed);
             let record = wire::unpack_signed_record(&self.member.store, &self.member.signers, place, &value);
             if let Err(refusal) = &record {
-                self.refuse(&key, refusal, value.get(..16));
+                self.report_rejection(&key, refusal, value.get(..16));
             } else if let Ok(RecordRow { record: taken, .. }) = &record
-                && taken.header.kind == Kind::Member
+                && taken.header.kind == RecordKind::Member
             {
                 // This member may have signed the values that follow.
-                self.admit(record.as_ref().ok());
+                self.trust_member(record.as_ref().ok());
             }
-            let turns = record.as_ref().is_ok_and(|whole| is_turn(&whole.record.header));
-            let by_itself = value.get(..16) == Some(&id.0);
+            let is_barrier = record.as_ref().is_ok_and(|whole| changes_trust_or_epoch(&whole.record.header));
+            let is_self_signed = value.get(..16) == Some(&id.0);
             if let (Ok(whole), Some(signer)) = (&record, value.first_chunk())
-                && whole.record.header.kind == Kind::Member
+                && whole.record.header.kind == RecordKind::Member
             {
-                self.etcd.vouchers.insert(id, Id(*signer));
+                self.etcd.member_record_signers.insert(id, Id(*signer));
             }
-            incoming.push(Incoming { id, revision, record, by_itself });
-            if turns {
+            incoming.push(IncomingRecord { id, revision, record, is_self_signed });
+            if is_barrier {
                 // The values that follow may be of the new epoch, or signed by the removed member.
                 self.apply(std::mem::take(&mut incoming))?;
             }
@@ -82,34 +84,35 @@ impl ThisHost<'_> {
         self.apply(incoming)
     }
 
-    fn apply(&mut self, incoming: Vec<Incoming>) -> Result<()> {
+    fn apply(&mut self, incoming: Vec<IncomingRecord>) -> Result<()> {
         if incoming.is_empty() {
             return Ok(());
         }
-        let (overruled, taken) = self.member.write(|change| {
+        let (discarded, taken) = self.member.write(|change| {
             // Bulk-insert new records: on a host that is joining or was offline, nearly all are new.
-            let mut new = change.adopt_unknown(incoming.iter().filter_map(|one| one.record.as_ref().ok()))?;
-            let (mut overruled, mut taken) = (Vec::new(), new.len() as u64);
+            let mut new = change
+                .insert_new_remote_records(incoming.iter().filter_map(|one| one.record.as_ref().ok()))?;
+            let (mut discarded, mut taken) = (Vec::new(), new.len() as u64);
             for one in &incoming {
                 // The first version of a new record is stored already. Another version may follow.
                 if one.record.is_err() || !new.remove(&one.id) {
-                    taken += u64::from(take_one(change, one, &mut overruled)?);
+                    taken += u64::from(merge_record(change, one, &mut discarded)?);
                 }
             }
-            Ok((overruled, taken))
+            Ok((discarded, taken))
         })?;
-        self.report.numbers.taken += taken;
-        self.report.numbers.overruled += overruled.len() as u64;
-        for id in overruled {
+        self.report.metrics.received += taken;
+        self.report.metrics.lost_conflicts += discarded.len() as u64;
+        for id in discarded {
             log::warn!("cluster: a local change to {id} lost a conflict with another member's change");
         }
         self.etcd
-            .known
+            .record_revisions
             .extend(incoming.iter().filter(|one| one.record.is_ok()).map(|one| (one.id, one.revision)));
-        if let Some(Incoming { id, record: Ok(last), .. }) = incoming.last() {
+        if let Some(IncomingRecord { id, record: Ok(last), .. }) = incoming.last() {
             match last.record.header.kind {
-                Kind::Epoch => self.learn_epochs()?,
-                Kind::Gone if is_turn(&last.record.header) => self.expel(*id)?,
+                RecordKind::Epoch => self.load_epoch_secrets()?,
+                RecordKind::Gone if changes_trust_or_epoch(&last.record.header) => self.revoke_member(*id)?,
                 _ => {}
             }
         }
@@ -118,50 +121,50 @@ impl ThisHost<'_> {
 
     /// Handles an existing value under the etcd key of a new epoch. If the value is invalid, the next attempt
     /// overwrites it.
-    pub fn note_there(&mut self, key: &[u8], id: Id, there: Option<KeyValue>) {
+    pub fn handle_existing_value(&mut self, key: &[u8], id: Id, existing: Option<KeyValue>) {
         let mut revision = 0;
-        if let Some(there) = there {
-            match self.member.unpack_record(key, &there.value) {
+        if let Some(existing) = existing {
+            match self.member.unpack_record(key, &existing.value) {
                 Ok(_) => return,
-                Err(refusal) => self.refuse(key, &refusal, there.value.get(..16)),
+                Err(refusal) => self.report_rejection(key, &refusal, existing.value.get(..16)),
             }
-            revision = there.mod_revision;
+            revision = existing.mod_revision;
         }
-        self.etcd.known.insert(id, revision);
+        self.etcd.record_revisions.insert(id, revision);
     }
 
     /// Retries the values and records that were skipped, since they may be acceptable now.
-    fn look_again(&mut self) {
-        self.etcd.skipped.clear();
-        if std::mem::take(&mut self.etcd.later) {
-            self.read_again_because("a record belonged to an epoch that was not known yet");
+    fn retry_skipped(&mut self) {
+        self.etcd.unsendable.clear();
+        if std::mem::take(&mut self.etcd.saw_unknown_epoch) {
+            self.request_full_resync("a record belonged to an epoch that was not known yet");
         }
     }
 
     /// Counts and logs a rejected value. `signer` is the member id that the value claims as its signer.
-    pub fn refuse(&mut self, key: &[u8], refusal: &Refusal, signer: Option<&[u8]>) {
+    pub fn report_rejection(&mut self, key: &[u8], refusal: &ValueRejection, signer: Option<&[u8]>) {
         self.report.condition.refused += 1;
-        self.report.numbers.refused += 1;
-        self.etcd.leave_out(refusal);
+        self.report.metrics.refused += 1;
+        self.etcd.record_rejection(refusal);
         let what = format!("{} was refused: {refusal}", String::from_utf8_lossy(key));
-        if !self.report.names_refused() {
+        if !self.report.should_log_rejection() {
             self.report.condition.last_error = printable(&what);
             return;
         }
         let members = self.member.token.members().unwrap_or_default();
         let named = members.iter().find(|member| signer == Some(&member.id.0[..]));
         let by = named.map(|member| format!("; it names {} as its author", member.name)).unwrap_or_default();
-        self.report.notice(what + &by);
+        self.report.warn(what + &by);
     }
 
     /// Extracts the secrets of new epochs from their records.
-    fn learn_epochs(&mut self) -> Result<()> {
-        let learned = self.member.write(epochs::learn)?;
+    fn load_epoch_secrets(&mut self) -> Result<()> {
+        let learned = self.member.write(epochs::import_epoch_secrets)?;
         if let Some(number) = learned.new {
             self.member.store.refresh()?;
             let stale = self.member.store.stale()?;
             log::info!("cluster: epoch {number} begins: re-encrypting {stale} local records");
-            self.look_again();
+            self.retry_skipped();
         }
         self.etcd.missing_epoch = learned.missing;
         Ok(())
@@ -169,12 +172,13 @@ impl ThisHost<'_> {
 
     /// Stops accepting a removed member's signatures. This host re-signs the member records that it had signed;
     /// otherwise hosts that were offline would not accept those members.
-    pub fn expel(&mut self, member: Id) -> Result<()> {
+    pub fn revoke_member(&mut self, member: Id) -> Result<()> {
         self.etcd.removed |= member == self.member.signer.id;
         if self.member.signers.remove(&member).is_some() {
             log::info!("cluster: host {member} was removed");
         }
-        let orphans = self.etcd.vouchers.iter().filter(|(of, by)| **by == member && **of != member);
+        let orphans =
+            self.etcd.member_record_signers.iter().filter(|(of, by)| **by == member && **of != member);
         let orphans: Vec<Id> = orphans.map(|(of, _)| *of).collect();
         if orphans.is_empty() || self.etcd.removed {
             return Ok(());
@@ -183,90 +187,97 @@ impl ThisHost<'_> {
     }
 
     /// Starts trusting the signing key in a member's record.
-    pub fn admit(&mut self, member: Option<&RecordRow>) {
+    pub fn trust_member(&mut self, member: Option<&RecordRow>) {
         let Some(member) = member else { return };
         // A removed member may have replayed its old record. Its signature no longer counts.
-        if !matches!(self.member.store.is_gone(member.record.header.id), Ok(false)) {
+        if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
             return;
         }
-        let body = self.member.store.open_body(&member.record, BodyKey::Seal);
+        let body = self.member.store.decrypt_body(&member.record, BodyKey::Seal);
         let body = body.and_then(|body| Object::decode(&body));
-        let Some(signs) = body.ok().and_then(|fields| members::signs(&fields)) else { return };
+        let Some(signs) = body.ok().and_then(|fields| members::signing_key(&fields)) else { return };
         if self.member.signers.insert(member.record.header.id, signs).is_none() {
-            self.etcd.skipped.clear();
-            if std::mem::take(&mut self.etcd.strangers) {
-                self.read_again_because("a member is new, and some of its records may have been refused");
+            self.etcd.unsendable.clear();
+            if std::mem::take(&mut self.etcd.saw_unknown_signer) {
+                self.request_full_resync("a member is new, and some of its records may have been refused");
             }
         }
     }
 }
 
 /// Whether a record changes who may write (a member's removal), or under which secret (an epoch).
-fn is_turn(header: &Header) -> bool {
-    header.kind == Kind::Epoch || header.was(Kind::Member)
+fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
+    header.kind == RecordKind::Epoch || header.is_tombstone_of(RecordKind::Member)
 }
 
 /// Queues this host's version of a record for sending again, if there is one.
-pub fn resend(change: &mut Change<'_>, id: Id) -> Result<()> {
-    if change.whole(id)?.is_some() { change.send(id) } else { Ok(()) }
+pub fn resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
+    if change.full_record(id)?.is_some() { change.add_to_outbox(id) } else { Ok(()) }
 }
 
 /// Merges one record into the token file. Returns whether the incoming version was stored.
-fn take_one(change: &mut Change<'_>, incoming: &Incoming, overruled: &mut Vec<Id>) -> Result<bool> {
+fn merge_record(
+    change: &mut WriteTransaction<'_>,
+    incoming: &IncomingRecord,
+    discarded: &mut Vec<Id>,
+) -> Result<bool> {
     let id = incoming.id;
-    let Ok(theirs) = &incoming.record else {
+    let Ok(remote) = &incoming.record else {
         // The value is invalid, so overwrite it with this host's version, if there is one.
         return match incoming.record {
-            Err(Refusal::Broken(_) | Refusal::Removed(_)) => resend(change, id).map(|()| false),
+            Err(ValueRejection::Invalid(_) | ValueRejection::RemovedSigner(_)) => {
+                resend(change, id).map(|()| false)
+            }
             _ => Ok(false),
         };
     };
-    let ours = change.whole(id)?;
-    let verdict = match &ours {
-        Some(ours) if change.is_pending(id)? => decide_unsent(ours, theirs),
-        ours => decide(ours.as_ref(), theirs),
+    let local = change.full_record(id)?;
+    let verdict = match &local {
+        Some(local) if change.is_pending(id)? => resolve_unreplicated(local, remote),
+        local => resolve(local.as_ref(), remote),
     };
     match verdict {
-        Verdict::Same => {
-            change.sent(theirs)?;
-            vouch(change, incoming).map(|()| false)
+        MergeOutcome::Identical => {
+            change.mark_replicated(remote)?;
+            countersign(change, incoming).map(|()| false)
         }
-        Verdict::Ours => {
-            reconciliation::inherit(change, theirs)?;
-            change.send(id).map(|()| false)
+        MergeOutcome::KeepLocal => {
+            reconciliation::inherit(change, remote)?;
+            change.add_to_outbox(id).map(|()| false)
         }
-        Verdict::Foreign => Ok(false),
-        Verdict::Theirs => {
-            if let Some(ours) = ours.as_ref().filter(|_| change.is_pending(id).unwrap_or(false)) {
-                change.overruled(id, ours.record.header.version)?;
-                let note =
-                    Note::of(Event::Overruled).object(id).detail("version", ours.record.header.version);
-                change.enter(note.detail("by", theirs.record.header.author))?;
-                overruled.push(id);
+        MergeOutcome::KindMismatch => Ok(false),
+        MergeOutcome::TakeRemote => {
+            if let Some(local) = local.as_ref().filter(|_| change.is_pending(id).unwrap_or(false)) {
+                change.mark_overruled(id, local.record.header.version)?;
+                let note = PendingAuditEntry::of(Event::Overruled)
+                    .object(id)
+                    .detail("version", local.record.header.version);
+                change.append_audit_entry(note.detail("by", remote.record.header.author))?;
+                discarded.push(id);
             }
-            change.adopt(theirs)?;
-            vouch(change, incoming)?;
-            ours.map_or(Ok(()), |ours| reconciliation::inherit(change, &ours)).map(|()| true)
+            change.apply_remote(remote)?;
+            countersign(change, incoming)?;
+            local.map_or(Ok(()), |local| reconciliation::inherit(change, &local)).map(|()| true)
         }
     }
 }
 
 /// Countersigns another member's record if it is only self-signed. Hosts that do not know the member yet reject its own
 /// signature.
-fn vouch(change: &mut Change<'_>, incoming: &Incoming) -> Result<()> {
+fn countersign(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> Result<()> {
     let of_another = change.member_id() != Some(incoming.id);
-    if incoming.by_itself && of_another { change.send(incoming.id) } else { Ok(()) }
+    if incoming.is_self_signed && of_another { change.add_to_outbox(incoming.id) } else { Ok(()) }
 }
 
 /// For tests that pass records from host to host without etcd.
 #[cfg(test)]
-impl ThisHost<'_> {
+impl Replica<'_> {
     /// Returns a record's etcd key and value.
-    pub fn letter(&self, whole: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
-        self.packed(whole).map(|put| (put.key, put.value))
+    pub fn encode_record(&self, whole: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
+        self.encode_put(whole).map(|put| (put.key, put.value))
     }
 
-    pub fn posted(&self, sent: &[RecordRow]) -> Result<()> {
-        self.member.write(|change| sent.iter().try_for_each(|whole| change.sent(whole)))
+    pub fn mark_sent(&self, sent: &[RecordRow]) -> Result<()> {
+        self.member.write(|change| sent.iter().try_for_each(|whole| change.mark_replicated(whole)))
     }
 }

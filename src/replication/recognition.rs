@@ -4,50 +4,59 @@
 //! Each member lists the members that it knows in its status. Members that run the first release (08adc2c) list none;
 //! instead, their last error names the host that they last rejected.
 
-use super::engine::Engine;
 use super::etcd::KeyValue;
+use super::etcd_client::EtcdClient;
 use super::host_status::HostStatus;
-use super::stop::Stop;
-use super::this_host::ThisHost;
+use super::replica::Replica;
+use super::stop::ReplicationError;
 use super::versions;
-use super::wire::Refusal;
+use super::wire::ValueRejection;
 use strongroom_base::error::Result;
 use strongroom_token::Member;
 
 /// Returns the names of the other members that do not recognise this host. `statuses` are the members' statuses from
 /// etcd.
-pub fn strangers_to(host: &ThisHost<'_>, statuses: &[KeyValue]) -> Result<Vec<String>> {
+pub fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) -> Result<Vec<String>> {
     let me = host.member.signer.id;
     // A member that has not read this host's member record yet may still come to recognise it.
-    let Some(recorded) = host.etcd.known.get(&me).copied().filter(|revision| *revision > 0) else {
+    let Some(recorded) = host.etcd.record_revisions.get(&me).copied().filter(|revision| *revision > 0) else {
         return Ok(Vec::new());
     };
-    let (refused, by_itself) = (Refusal::Stranger(me).to_string(), host.etcd.vouchers.get(&me) == Some(&me));
-    let is_stranger_to = |status: &HostStatus| match status.members.is_empty() {
-        true => by_itself && status.last_error.contains(&refused),
+    let (refused, is_self_signed) = (
+        ValueRejection::UnknownSigner(me).to_string(),
+        host.etcd.member_record_signers.get(&me) == Some(&me),
+    );
+    let rejects_host = |status: &HostStatus| match status.members.is_empty() {
+        true => is_self_signed && status.last_error.contains(&refused),
         false => status.revision >= recorded && !status.members.contains(&me.to_string()),
     };
     let says_so = |member: &Member| {
         member.id != me
-            && HostStatus::published(&host.member, statuses, member.id)
-                .is_some_and(|(_, status)| is_stranger_to(&status))
+            && HostStatus::find_published(&host.member, statuses, member.id)
+                .is_some_and(|(_, status)| rejects_host(&status))
     };
     let members = host.member.token.members()?;
     Ok(members.into_iter().filter(says_so).map(|member| member.name).collect())
 }
 
 /// Fails if any member does not recognise this host.
-pub async fn check(host: &ThisHost<'_>, engine: &mut Engine) -> std::result::Result<(), Stop> {
-    let statuses = engine.all(&host.member.places.statuses()).await?;
-    versions::remember(&host.member, &statuses.kvs);
-    let strangers = strangers_to(host, &statuses.kvs)?;
-    if strangers.is_empty() { Ok(()) } else { Err(Stop::Stranger(strangers.join(", "))) }
+pub async fn check_recognised(
+    host: &Replica<'_>,
+    client: &mut EtcdClient,
+) -> std::result::Result<(), ReplicationError> {
+    let statuses = client.get_prefix(&host.member.etcd_keys.statuses()).await?;
+    versions::cache_feature_levels(&host.member, &statuses.kvs);
+    let rejecting = members_rejecting_host(host, &statuses.kvs)?;
+    if rejecting.is_empty() { Ok(()) } else { Err(ReplicationError::NotRecognised(rejecting.join(", "))) }
 }
 
 /// Reads the current members, and fails if they would reject this host's writes. Called before this host changes the
 /// membership.
-pub async fn check_members(host: &mut ThisHost<'_>, engine: &mut Engine) -> std::result::Result<(), Stop> {
-    host.read_members(engine).await?;
+pub async fn check_members(
+    host: &mut Replica<'_>,
+    client: &mut EtcdClient,
+) -> std::result::Result<(), ReplicationError> {
+    host.read_members(client).await?;
     host.check_epoch()?;
-    check(host, engine).await
+    check_recognised(host, client).await
 }

@@ -1,78 +1,79 @@
 //! Log messages and metrics of the replicating process. Each change of state is logged once.
 
-use super::last_seen::LastSeen;
+use super::peer_monitor::PeerMonitor;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
-use strongroom_token::store::sync_lock::Condition;
+use strongroom_token::store::sync_lock::ReplicationStatus;
 
 /// The maximum number of rejected values that are logged per minute. etcd may be full of foreign values.
-const NAMED: u64 = 20;
+const MAX_LOGGED_REJECTIONS: u64 = 20;
 
 /// Replication metrics: counters since the start, and gauges. All revisions are etcd revisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Numbers {
+pub struct ReplicationMetrics {
     pub connected: bool,
     /// Everything up to this revision is in the token file.
-    pub applied: i64,
+    pub applied_revision: i64,
     /// The latest revision at which any host wrote a record, as far as this host has read.
-    pub newest: i64,
+    pub newest_revision: i64,
     /// The latest revision at which any host wrote a record, according to any member's status.
-    pub anywhere: i64,
+    pub cluster_revision: i64,
     /// etcd's current revision. It also increases for values that are not records.
-    pub engine: i64,
+    pub etcd_revision: i64,
     /// The number of current warnings that etcd may run out of space.
     pub etcd_warnings: usize,
     /// The number of records that this host has sent.
     pub sent: u64,
     /// The number of other members' records that this host has stored.
-    pub taken: u64,
+    pub received: u64,
     pub refused: u64,
     /// The number of local changes that lost a conflict and were discarded.
-    pub overruled: u64,
+    pub lost_conflicts: u64,
     /// How often the connection to etcd was lost.
-    pub cut_off: u64,
+    pub disconnections: u64,
     /// The number of full resyncs.
-    pub read_again: u64,
+    pub full_resyncs: u64,
     /// The Unix time of etcd's last response, in seconds, or 0 if there was none.
-    pub contact: u64,
+    pub last_contact: u64,
 }
 
-impl Numbers {
+impl ReplicationMetrics {
     /// How many revisions this host is behind; `None` while it is not connected and cannot know.
     pub fn lag(&self) -> Option<i64> {
-        self.connected.then(|| (self.anywhere.max(self.newest) - self.applied).max(0))
+        self.connected
+            .then(|| (self.cluster_revision.max(self.newest_revision) - self.applied_revision).max(0))
     }
 }
 
 /// The replication state that this host reports to other processes, as metrics, and in the log.
-pub struct Report {
-    pub condition: Condition,
-    pub numbers: Numbers,
-    pub last_seen: LastSeen,
+pub struct ReplicationReport {
+    pub condition: ReplicationStatus,
+    pub metrics: ReplicationMetrics,
+    pub peers: PeerMonitor,
     /// Whether etcd is connected, and since when.
     since: Option<(bool, Instant)>,
     /// The reason for the next full resync, if known.
-    because: Option<String>,
+    resync_reason: Option<String>,
     /// The start of the current rate-limit minute, and the number of values rejected in it.
     refused: Option<(Instant, u64)>,
 }
 
-impl Default for Report {
-    fn default() -> Report {
-        Report {
-            condition: Condition { pid: std::process::id(), ..Condition::default() },
-            numbers: Numbers::default(),
-            last_seen: LastSeen::default(),
+impl Default for ReplicationReport {
+    fn default() -> ReplicationReport {
+        ReplicationReport {
+            condition: ReplicationStatus { pid: std::process::id(), ..ReplicationStatus::default() },
+            metrics: ReplicationMetrics::default(),
+            peers: PeerMonitor::default(),
             since: None,
-            because: None,
+            resync_reason: None,
             refused: None,
         }
     }
 }
 
-impl Report {
+impl ReplicationReport {
     /// Logs a warning, and keeps it as the last error.
-    pub fn notice(&mut self, what: String) {
+    pub fn warn(&mut self, what: String) {
         let what = printable(&what);
         log::warn!("cluster: {what}");
         self.condition.last_error = what;
@@ -84,67 +85,67 @@ impl Report {
         let after = away.map(|away| format!(", after {}", seconds(away))).unwrap_or_default();
         log::info!("cluster: connected to {endpoint}{after}");
         self.since = Some((true, now));
-        self.last_seen.resume(now);
+        self.peers.resume(now);
     }
 
     /// Logs why etcd is unreachable, once per disconnection.
-    pub fn cut_off(&mut self, why: &str) {
+    pub fn log_disconnected(&mut self, reason: &str) {
         let now = Instant::now();
         let after = match self.since {
             Some((false, _)) => return,
             Some((true, since)) => format!(" after {}", seconds(now - since)),
             None => String::new(),
         };
-        log::warn!("cluster: cut off{after}: {}", printable(why));
+        log::warn!("cluster: cut off{after}: {}", printable(reason));
         self.since = Some((false, now));
     }
 
     /// Sets the reason that the next call of `log_full_resync` logs.
-    pub fn read_again_because(&mut self, why: impl Into<String>) {
-        self.because = Some(why.into());
+    pub fn set_resync_reason(&mut self, reason: impl Into<String>) {
+        self.resync_reason = Some(reason.into());
     }
 
     /// Logs the start of a full resync.
-    pub fn everything(&mut self, why: &str) {
-        let why = self.because.take().unwrap_or_else(|| why.to_owned());
-        log::info!("cluster: everything is read again: {why}");
+    pub fn log_full_resync(&mut self, reason: &str) {
+        let reason = self.resync_reason.take().unwrap_or_else(|| reason.to_owned());
+        log::info!("cluster: everything is read again: {reason}");
     }
 
-    pub fn caught_up(&self, taken: u64, took: Duration, revision: i64) {
+    pub fn log_caught_up(&self, received: u64, took: Duration, revision: i64) {
         log::info!(
-            "cluster: caught up: {taken} records taken in {}, up to revision {revision}",
+            "cluster: caught up: {received} records taken in {}, up to revision {revision}",
             seconds(took)
         );
     }
 
     /// Counts a rejected value, and returns whether the rate limit allows logging it.
-    pub fn names_refused(&mut self) -> bool {
+    pub fn should_log_rejection(&mut self) -> bool {
         let now = Instant::now();
         let (_, count) = match &mut self.refused {
             Some(minute) if now - minute.0 < Duration::from_secs(60) => minute,
             other => other.insert((now, 0)),
         };
         *count += 1;
-        if *count == NAMED + 1 {
+        if *count == MAX_LOGGED_REJECTIONS + 1 {
             log::warn!("cluster: more values were refused in this minute than are logged here");
         }
-        *count <= NAMED
+        *count <= MAX_LOGGED_REJECTIONS
     }
 }
 
 /// Returns why a full resync is needed, or `None`. `requested`: one was requested. `position`: which etcd cluster was
 /// read, and how far. `cluster_id` and `revision` describe the etcd that is connected now.
-pub fn why_everything(
-    asked: bool,
-    position: strongroom_token::store::Position,
-    engine: u64,
+pub fn full_resync_reason(
+    requested: bool,
+    position: strongroom_token::store::ReplicationPosition,
+    cluster_id: u64,
     revision: i64,
 ) -> Option<&'static str> {
     match () {
         () if position.revision == 0 => Some("nothing has been read yet"),
-        () if position.engine != engine => Some("it is another etcd"),
+        () if position.etcd_cluster_id != cluster_id => Some("it is another etcd"),
         () if position.revision > revision => Some("etcd was rolled back to an older state"),
-        () if asked => Some("some records were skipped"),
+        () if requested => Some("some records were skipped"),
         () => None,
     }
 }
@@ -161,22 +162,25 @@ pub fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_token::store::Position;
+    use strongroom_token::store::ReplicationPosition;
 
     #[test]
-    fn everything_is_read_for_a_reason() {
-        let at = |revision| Position { engine: 1, revision };
-        assert_eq!(why_everything(false, at(5), 1, 5), None);
-        assert_eq!(why_everything(false, at(5), 1, 9), None);
-        assert!(why_everything(true, at(5), 1, 9).is_some());
-        assert!(why_everything(false, at(0), 1, 9).unwrap().contains("nothing"));
-        assert!(why_everything(false, at(5), 2, 9).unwrap().contains("another"));
-        assert!(why_everything(false, at(5), 1, 4).unwrap().contains("older"));
+    fn full_resync_reason_is_detected() {
+        let at = |revision| ReplicationPosition { etcd_cluster_id: 1, revision };
+        assert_eq!(full_resync_reason(false, at(5), 1, 5), None);
+        assert_eq!(full_resync_reason(false, at(5), 1, 9), None);
+        assert!(full_resync_reason(true, at(5), 1, 9).is_some());
+        assert!(full_resync_reason(false, at(0), 1, 9).unwrap().contains("nothing"));
+        assert!(full_resync_reason(false, at(5), 2, 9).unwrap().contains("another"));
+        assert!(full_resync_reason(false, at(5), 1, 4).unwrap().contains("older"));
     }
 
     #[test]
-    fn an_engine_full_of_foreign_values_does_not_fill_the_log() {
-        let mut report = Report::default();
-        assert_eq!((0..1_000).filter(|_| report.names_refused()).count() as u64, NAMED);
+    fn rejection_logging_is_rate_limited() {
+        let mut report = ReplicationReport::default();
+        assert_eq!(
+            (0..1_000).filter(|_| report.should_log_rejection()).count() as u64,
+            MAX_LOGGED_REJECTIONS
+        );
     }
 }

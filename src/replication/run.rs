@@ -2,13 +2,13 @@
 //! When the connection fails, it reconnects with backoff.
 
 use super::commit_watch::CommitWatch;
-use super::engine::{Engine, Fault};
-use super::epochs::Transition;
+use super::epochs::EpochTransition;
+use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
-use super::stop::Stop;
-use super::this_host::ThisHost;
-use super::upkeep::Upkeep;
-use super::{Numbers, on_this_thread, status};
+use super::quota_monitor::QuotaMonitor;
+use super::replica::Replica;
+use super::stop::ReplicationError;
+use super::{ReplicationMetrics, block_on, status};
 use std::convert::Infallible;
 use std::path::Path;
 use std::pin::Pin;
@@ -20,32 +20,32 @@ use strongroom_token::store::sync_lock::{self, SyncLock};
 use tokio::time::{MissedTickBehavior, sleep};
 
 /// How often this host checks that etcd has a quorum.
-const PULSE: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a host publishes its status when nothing has changed.
-const STATUS: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum backoff between two attempts to reach etcd.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// If etcd responded within this many seconds, it is probably still available, and only the connection broke.
-const LATELY: u64 = 3;
+const RECENT_CONTACT_SECONDS: u64 = 3;
 /// How often a long catch-up reports its progress.
-const PROGRESS: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a new agent checks whether the locks that it waits for are free.
-const LOOK: Duration = Duration::from_millis(50);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new agent waits for another process to release the replication lock before it reports the delay. The
 /// handover normally takes less.
-const SHOULD_BE_GONE: Duration = Duration::from_secs(2);
+const HANDOVER_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 /// Callbacks through which the replication loop reports its state, and learns when to stop.
-pub trait Agent {
+pub trait AgentHooks {
     /// Called when the state changes. `connected` means that the host has caught up and etcd has a quorum. `reason` is
     /// the last error, if any.
-    fn changed(&self, connected: bool, why: &str);
+    fn on_state_change(&self, connected: bool, reason: &str);
     /// Reports the progress of catching up: `done` of `all` records.
-    fn reading(&self, _done: u64, _all: u64) {}
+    fn on_progress(&self, _done: u64, _all: u64) {}
     /// Called whenever the metrics may have changed.
-    fn numbers(&self, _now: &Numbers) {}
+    fn on_metrics(&self, _now: &ReplicationMetrics) {}
     /// Called when another process holds a lock that this one needs. The argument is a message that names the process.
-    fn waits(&self, _why: &str) {}
+    fn on_lock_wait(&self, _reason: &str) {}
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
 }
@@ -55,102 +55,120 @@ pub trait Agent {
 ///
 /// Returns `ActionProhibited` if the token is not a member of a cluster. Returns `CantLock` if another agent is
 /// running, unless `standby` is set: then it waits for that agent to exit.
-pub fn run(token: &Token, config: &ClusterConfig, agent: &impl Agent, standby: bool) -> Result<()> {
+pub fn run(token: &Token, config: &ClusterConfig, agent: &impl AgentHooks, standby: bool) -> Result<()> {
     let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
     token.member_id()?.ok_or_else(none)?;
-    on_this_thread(async {
+    block_on(async {
         let mut stopped = std::pin::pin!(agent.stopped());
         let (_agent, sync_lock) = tokio::select! {
             // `biased` polls `stopped` first, so that from here on a signal shuts the process down cleanly.
             biased;
             () = &mut stopped => return Ok(()),
-            place = take_place(token.path(), agent, standby) => place?,
+            agent_lock = acquire_agent_locks(token.path(), agent, standby) => agent_lock?,
         };
-        keep(token, config, agent, sync_lock, stopped).await
+        replicate(token, config, agent, sync_lock, stopped).await
     })?
 }
 
 /// Acquires the agent lock and then the replication lock. Holding the first makes other processes release the second.
-async fn take_place(path: &Path, agent: &impl Agent, standby: bool) -> Result<(sync_lock::Agent, SyncLock)> {
-    let mut said = false;
-    let place = loop {
-        if let Some(place) = sync_lock::Agent::become_for(path)? {
-            break place;
+async fn acquire_agent_locks(
+    path: &Path,
+    agent: &impl AgentHooks,
+    standby: bool,
+) -> Result<(sync_lock::AgentLock, SyncLock)> {
+    let mut is_reported = false;
+    let agent_lock = loop {
+        if let Some(agent_lock) = sync_lock::AgentLock::try_acquire(path)? {
+            break agent_lock;
         }
-        let other = sync_lock::agent(path).unwrap_or_default();
-        let why = format!("another agent, process {other}, is already replicating this token");
+        let other = sync_lock::agent_pid(path).unwrap_or_default();
+        let reason = format!("another agent, process {other}, is already replicating this token");
         if !standby {
-            return Err(Error::CantLock.because(why));
+            return Err(Error::CantLock.because(reason));
         }
-        if !std::mem::replace(&mut said, true) {
-            agent.waits(&format!("standing by: {why}"));
+        if !std::mem::replace(&mut is_reported, true) {
+            agent.on_lock_wait(&format!("standing by: {reason}"));
         }
-        sleep(LOOK).await;
+        sleep(LOCK_POLL_INTERVAL).await;
     };
-    let (since, mut said) = (Instant::now(), false);
+    let (since, mut is_reported) = (Instant::now(), false);
     loop {
-        if let Some(sync_lock) = SyncLock::become_for(path)? {
-            return Ok((place, sync_lock));
+        if let Some(sync_lock) = SyncLock::try_acquire(path)? {
+            return Ok((agent_lock, sync_lock));
         }
-        if since.elapsed() > SHOULD_BE_GONE && !std::mem::replace(&mut said, true) {
-            let other = sync_lock::holder(path).unwrap_or_default();
-            agent.waits(&format!("waiting for process {other}, which has not handed over"));
+        if since.elapsed() > HANDOVER_WARNING_DELAY && !std::mem::replace(&mut is_reported, true) {
+            let other = sync_lock::holder_pid(path).unwrap_or_default();
+            agent.on_lock_wait(&format!("waiting for process {other}, which has not handed over"));
         }
-        sleep(LOOK).await;
+        sleep(LOCK_POLL_INTERVAL).await;
     }
 }
 
 /// Replicates a token until `stopped` completes.
-pub async fn keep(
+pub async fn replicate(
     token: &Token,
     config: &ClusterConfig,
-    agent: &impl Agent,
+    agent: &impl AgentHooks,
     sync_lock: SyncLock,
     mut stopped: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<()> {
-    let mut host = ThisHost::new(token, &config.prefix)?;
+    let mut host = Replica::new(token, &config.prefix)?;
     host.resume()?;
-    sync_lock.tell(&host.report.condition)?;
+    sync_lock.publish_status(&host.report.condition)?;
     let commit_watch = CommitWatch::new(token.path());
-    let (transition, upkeep) = (Transition::default(), Upkeep::default());
-    let mut work =
-        Work { host, is_shut_out: false, transition, upkeep, sync_lock, commit_watch, agent, config };
+    let (transition, quota_monitor) = (EpochTransition::default(), QuotaMonitor::default());
+    let mut state = ReplicationLoop {
+        host,
+        is_excluded: false,
+        transition,
+        quota_monitor,
+        sync_lock,
+        commit_watch,
+        agent,
+        config,
+    };
     let mut pause = Duration::from_millis(100);
     loop {
         let ended = tokio::select! {
-            ended = work.run() => ended,
+            ended = state.run() => ended,
             () = &mut stopped => return Ok(()),
         };
         // Reconnecting does not help in these cases, so writers need not wait for it.
-        work.is_shut_out =
-            matches!(ended, Stop::Stranger(_) | Stop::WrongEpoch(..) | Stop::WrongCluster(_) | Stop::Removed);
-        let is_engine = matches!(ended, Stop::Engine(_));
-        let why = match ended {
-            Stop::Host(Error::DeviceMemory) => "the disk is full".to_owned(),
-            Stop::Host(error) if work.host.member.is_valid() => error.cause().to_owned(),
+        state.is_excluded = matches!(
+            ended,
+            ReplicationError::NotRecognised(_)
+                | ReplicationError::WrongEpoch(..)
+                | ReplicationError::WrongCluster(_)
+                | ReplicationError::Removed
+        );
+        let is_etcd_error = matches!(ended, ReplicationError::Etcd(_));
+        let reason = match ended {
+            ReplicationError::Local(Error::DeviceMemory) => "the disk is full".to_owned(),
+            ReplicationError::Local(error) if state.host.member.is_valid() => error.cause().to_owned(),
             // The token file was recreated, or now belongs to another cluster.
-            Stop::Host(error) => return Err(error),
+            ReplicationError::Local(error) => return Err(error),
             stop => stop.to_string(),
         };
-        let report = &mut work.host.report;
+        let report = &mut state.host.report;
         let was_connected = report.condition.connected;
-        report.cut_off(&why);
-        report.numbers.cut_off += u64::from(was_connected);
-        report.numbers.connected = false;
-        agent.numbers(&report.numbers);
+        report.log_disconnected(&reason);
+        report.metrics.disconnections += u64::from(was_connected);
+        report.metrics.connected = false;
+        agent.on_metrics(&report.metrics);
         // A broken connection does not mean that etcd has lost its quorum. Only the next attempt will show that.
-        let answered = is_engine && super::report::now().saturating_sub(report.numbers.contact) < LATELY;
-        report.condition.returning = was_connected && answered;
+        let responded_recently = is_etcd_error
+            && super::report::now().saturating_sub(report.metrics.last_contact) < RECENT_CONTACT_SECONDS;
+        report.condition.returning = was_connected && responded_recently;
         report.condition.connected = false;
         report.condition.reading = None;
-        report.condition.last_error = why;
+        report.condition.last_error = reason;
         // A full disk also makes this write fail. The loop continues, and recovers when there is space.
-        let _ = work.sync_lock.tell(&report.condition);
-        agent.changed(false, &report.condition.last_error);
-        if work.host.etcd.removed {
+        let _ = state.sync_lock.publish_status(&report.condition);
+        agent.on_state_change(false, &report.condition.last_error);
+        if state.host.etcd.removed {
             return Err(Error::ActionProhibited);
         }
-        pause = if was_connected { Duration::from_millis(100) } else { (pause * 2).min(LONGEST_PAUSE) };
+        pause = if was_connected { Duration::from_millis(100) } else { (pause * 2).min(MAX_BACKOFF) };
         tokio::select! {
             () = sleep(pause) => {}
             () = &mut stopped => return Ok(()),
@@ -159,51 +177,51 @@ pub async fn keep(
 }
 
 /// The state of the replication loop.
-struct Work<'a, A> {
-    host: ThisHost<'a>,
+struct ReplicationLoop<'a, A> {
+    host: Replica<'a>,
     /// On its last connection this host could not participate: it was removed, was not recognised by other members,
     /// lacked the current epoch's secret, or was connected to the wrong etcd.
-    is_shut_out: bool,
-    transition: Transition,
-    upkeep: Upkeep,
+    is_excluded: bool,
+    transition: EpochTransition,
+    quota_monitor: QuotaMonitor,
     sync_lock: SyncLock,
     commit_watch: CommitWatch,
     agent: &'a A,
     config: &'a ClusterConfig,
 }
 
-impl<A: Agent> Work<'_, A> {
+impl<A: AgentHooks> ReplicationLoop<'_, A> {
     /// Replicates over one connection to etcd, until that fails.
-    async fn run(&mut self) -> Stop {
-        match self.connected().await {
+    async fn run(&mut self) -> ReplicationError {
+        match self.connect_and_replicate().await {
             Err(stop) => stop,
             Ok(never) => match never {},
         }
     }
 
-    async fn connected(&mut self) -> std::result::Result<Infallible, Stop> {
+    async fn connect_and_replicate(&mut self) -> std::result::Result<Infallible, ReplicationError> {
         let mut config = self.config.clone();
         // Try the previous endpoint last. It may be partitioned from the other etcd members too, and would respond late
         // or never.
         config.endpoints.sort_by_key(|endpoint| *endpoint == self.host.report.condition.endpoint);
-        let mut engine = Engine::connect(&config).await?;
-        self.host.report.connected(&engine.endpoint);
-        self.host.report.condition.endpoint.clone_from(&engine.endpoint);
-        if !self.is_shut_out {
+        let mut client = EtcdClient::connect(&config).await?;
+        self.host.report.connected(&client.endpoint);
+        self.host.report.condition.endpoint.clone_from(&client.endpoint);
+        if !self.is_excluded {
             // The reason for the disconnection has already been logged.
             self.host.report.condition.last_error.clear();
             self.host.report.condition.returning = true;
         }
-        self.sync_lock.tell(&self.host.report.condition)?;
-        self.host.etcd.read_again |= self.sync_lock.asked_to_read_again().is_some();
+        self.sync_lock.publish_status(&self.host.report.condition)?;
+        self.host.etcd.needs_full_resync |= self.sync_lock.pending_resync_request().is_some();
         loop {
-            match self.in_step(&mut engine).await {
+            match self.stay_in_sync(&mut client).await {
                 // The connection still works, so programs that write on this host notice nothing.
-                Err(Stop::Engine(fault @ Fault::Compacted)) => {
+                Err(ReplicationError::Etcd(fault @ EtcdError::Compacted)) => {
                     // If the host is not marked as connected yet, it has just done a full resync, during which etcd
                     // compacted its history. It continues from there.
                     if self.host.report.condition.connected {
-                        self.host.read_again_because(fault.to_string());
+                        self.host.request_full_resync(fault.to_string());
                     }
                 }
                 ended => return ended,
@@ -212,106 +230,114 @@ impl<A: Agent> Work<'_, A> {
     }
 
     /// Catches up, and then keeps applying other members' changes and sending this host's.
-    async fn in_step(&mut self, engine: &mut Engine) -> std::result::Result<Infallible, Stop> {
-        self.read(engine).await?;
+    async fn stay_in_sync(
+        &mut self,
+        client: &mut EtcdClient,
+    ) -> std::result::Result<Infallible, ReplicationError> {
+        self.catch_up_with_progress(client).await?;
         let host = &self.host;
-        let mut watch = engine.watch(&host.member.places.all(), host.etcd.position.revision + 1).await?;
+        let mut watch =
+            client.watch(&host.member.etcd_keys.watch_prefix(), host.etcd.position.revision + 1).await?;
         let (mut published, mut reported) = (None, None);
-        let mut pulse = tokio::time::interval(PULSE);
-        pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_epoch()?;
-            let more = self.host.send(engine).await?;
-            let turns = self.transition.step(&mut self.host, engine).await?;
-            if self.host.etcd.read_again {
-                self.read(engine).await?;
+            let more = self.host.send_outbox(client).await?;
+            let turns = self.transition.step(&mut self.host, client).await?;
+            if self.host.etcd.needs_full_resync {
+                self.catch_up_with_progress(client).await?;
                 continue;
             }
             let host = &mut self.host;
             if published.is_none() {
                 // A host counts as connected only after it could write to etcd, which may be full.
-                status::publish(host, engine, &mut published, STATUS).await?;
-                if std::mem::take(&mut self.is_shut_out) {
+                status::publish(host, client, &mut published, STATUS_INTERVAL).await?;
+                if std::mem::take(&mut self.is_excluded) {
                     host.report.condition.last_error.clear();
                 }
             }
             (host.report.condition.connected, host.report.condition.returning) = (true, false);
-            host.report.numbers.connected = true;
-            host.report.numbers.applied = host.etcd.position.revision;
-            host.report.numbers.engine = host.report.numbers.engine.max(host.etcd.position.revision);
-            self.agent.numbers(&host.report.numbers);
+            host.report.metrics.connected = true;
+            host.report.metrics.applied_revision = host.etcd.position.revision;
+            host.report.metrics.etcd_revision =
+                host.report.metrics.etcd_revision.max(host.etcd.position.revision);
+            self.agent.on_metrics(&host.report.metrics);
             if reported.as_ref() != Some(&host.report.condition) {
-                self.sync_lock.tell(&host.report.condition)?;
-                self.agent.changed(true, &host.report.condition.last_error);
+                self.sync_lock.publish_status(&host.report.condition)?;
+                self.agent.on_state_change(true, &host.report.condition.last_error);
                 reported = Some(host.report.condition.clone());
             }
             tokio::select! {
                 // `biased` keeps this order: the heartbeat comes first, however much there is to receive and send. Each
                 // iteration of the loop sends a batch.
                 biased;
-                _ = pulse.tick() => self.pulse(engine, &mut published).await?,
-                news = watch.next() => {
-                    let news = news?;
-                    let newest = news.iter().map(|seen| seen.revision).max();
-                    host.take(news)?;
+                _ = heartbeat.tick() => self.heartbeat(client, &mut published).await?,
+                changes = watch.next() => {
+                    let changes = changes?;
+                    let newest = changes.iter().map(|seen| seen.revision).max();
+                    host.apply_changes(changes)?;
                     host.etcd.position.revision = host.etcd.position.revision.max(newest.unwrap_or_default());
                 }
-                () = self.commit_watch.committed() => {}
+                () = self.commit_watch.wait_for_commit() => {}
                 () = std::future::ready(()), if more || turns => {}
             }
         }
     }
 
     /// Runs the tasks that are due once a second, however busy the loop is.
-    async fn pulse(
+    async fn heartbeat(
         &mut self,
-        engine: &mut Engine,
+        client: &mut EtcdClient,
         published: &mut Option<(Instant, HostStatus)>,
-    ) -> std::result::Result<(), Stop> {
+    ) -> std::result::Result<(), ReplicationError> {
         let position = self.host.etcd.position;
-        self.host.save(position)?;
-        let revision = self.host.report.numbers.engine;
-        self.host.etcd.history.compact(engine, revision).await?;
-        status::publish(&mut self.host, engine, published, STATUS).await?;
-        self.upkeep.check(&mut self.host, engine).await?;
-        if let Some(request) = self.sync_lock.asked_to_read_again() {
-            self.host.read_again_because("requested by `strongroom cluster resync`");
-            self.read(engine).await?;
-            self.sync_lock.has_read_again(&request);
+        self.host.save_position(position)?;
+        let revision = self.host.report.metrics.etcd_revision;
+        self.host.etcd.compaction.compact(client, revision).await?;
+        status::publish(&mut self.host, client, published, STATUS_INTERVAL).await?;
+        self.quota_monitor.check(&mut self.host, client).await?;
+        if let Some(request) = self.sync_lock.pending_resync_request() {
+            self.host.request_full_resync("requested by `strongroom cluster resync`");
+            self.catch_up_with_progress(client).await?;
+            self.sync_lock.complete_resync_request(&request);
             self.host.report.condition.resynced = request;
         }
         Ok(())
     }
 
     /// Catches up with etcd, and reports progress. Meanwhile programs keep using the local records.
-    async fn read(&mut self, engine: &mut Engine) -> std::result::Result<(), Stop> {
-        let (begun, taken) = (Instant::now(), self.host.report.numbers.taken);
+    async fn catch_up_with_progress(
+        &mut self,
+        client: &mut EtcdClient,
+    ) -> std::result::Result<(), ReplicationError> {
+        let (start, taken) = (Instant::now(), self.host.report.metrics.received);
         let (sync_lock, agent, mut reported) = (&self.sync_lock, self.agent, None::<Instant>);
         let mut condition = self.host.report.condition.clone();
         let mut progress = |done, all| {
-            if reported.is_some_and(|reported| reported.elapsed() < PROGRESS) {
+            if reported.is_some_and(|reported| reported.elapsed() < PROGRESS_INTERVAL) {
                 return;
             }
             reported = Some(Instant::now());
             condition.reading = Some((done, all));
             // Ignore a failure here: the report after catching up fails for the same reason, and returns the error.
-            let _ = sync_lock.tell(&condition);
-            agent.reading(done, all);
+            let _ = sync_lock.publish_status(&condition);
+            agent.on_progress(done, all);
         };
-        self.host.catch_up(engine, &mut progress).await?;
+        self.host.catch_up(client, &mut progress).await?;
         let host = &mut self.host;
-        host.report.numbers.contact = super::report::now();
-        host.report.caught_up(
-            host.report.numbers.taken - taken,
-            begun.elapsed(),
+        host.report.metrics.last_contact = super::report::now();
+        host.report.log_caught_up(
+            host.report.metrics.received - taken,
+            start.elapsed(),
             host.etcd.position.revision,
         );
-        self.agent.numbers(&host.report.numbers);
+        self.agent.on_metrics(&host.report.metrics);
         if reported.is_some() {
             // Clear the progress, so that other processes see that catching up has finished.
             condition.reading = None;
-            sync_lock.tell(&condition)?;
+            sync_lock.publish_status(&condition)?;
         }
         Ok(())
     }

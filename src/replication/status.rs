@@ -1,38 +1,38 @@
 //! Cluster status: publishes this host's status, and combines the members' published statuses with this host's
 //! observations.
 
-use super::engine::{Engine, Fault};
+use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
-use super::last_seen::{Heard, SILENT, standing};
 use super::membership::Membership;
-use super::stop::Stop;
-use super::this_host::ThisHost;
+use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT, classify_member};
+use super::replica::Replica;
+use super::stop::ReplicationError;
 use super::{etcd, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::store::sync_lock::{self, Condition, SeenMember, Standing};
+use strongroom_token::store::sync_lock::{self, MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::{Member, Token};
 
 /// A member, and the last valid status that it published.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct MemberOverview {
     pub member: Member,
     pub this_host: bool,
     pub status: Option<HostStatus>,
     /// The member's sync state. `None` if it is unknown because etcd is unreachable.
-    pub standing: Option<Standing>,
+    pub standing: Option<MemberSyncState>,
     /// The member's state as observed by this host's replicating process. `None` if there is no such process.
-    pub seen: Option<SeenMember>,
+    pub seen: Option<MemberSyncStatus>,
 }
 
 /// The cluster as seen from this host.
 #[derive(Clone, Debug)]
-pub struct Overview {
+pub struct ClusterOverview {
     /// The state of this host's replicating process. `None` if there is none.
-    pub agent: Option<Condition>,
+    pub agent: Option<ReplicationStatus>,
     /// This host's current status.
-    pub here: HostStatus,
+    pub local: HostStatus,
     /// This host has published an audit log entry that its token file lacks. The file is therefore an older copy, and
     /// its agent has not caught up yet.
     pub is_older_copy: bool,
@@ -41,33 +41,35 @@ pub struct Overview {
     /// The latest revision at which any host wrote a record, according to any member.
     pub newest: i64,
     /// etcd's current revision, and the endpoint that reported it.
-    pub engine: Option<(i64, String)>,
-    pub members: Vec<Row>,
+    pub etcd_revision: Option<(i64, String)>,
+    pub members: Vec<MemberOverview>,
 }
 
 /// Reads the other members' statuses, and publishes this host's if it has changed or is older than `interval`. Success
-/// also proves that etcd has a quorum. Returns [`Stop::Stranger`] if other members reject this host's writes.
+/// also proves that etcd has a quorum. Returns [`ReplicationError::NotRecognised`] if other members reject this host's writes.
 pub async fn publish(
-    host: &mut ThisHost<'_>,
-    engine: &mut Engine,
+    host: &mut Replica<'_>,
+    client: &mut EtcdClient,
     last: &mut Option<(Instant, HostStatus)>,
-    every: Duration,
-) -> std::result::Result<(), Stop> {
-    let all = engine.all(&host.member.places.statuses()).await?;
-    host.report.numbers.contact = report::now();
-    host.report.numbers.engine = all.header.as_ref().map_or(0, |header| header.revision);
-    let strangers = recognition::strangers_to(host, &all.kvs)?;
-    let stranger = (!strangers.is_empty()).then(|| Stop::Stranger(strangers.join(", ")));
+    interval: Duration,
+) -> std::result::Result<(), ReplicationError> {
+    let all = client.get_prefix(&host.member.etcd_keys.statuses()).await?;
+    host.report.metrics.last_contact = report::now();
+    host.report.metrics.etcd_revision = all.header.as_ref().map_or(0, |header| header.revision);
+    let rejecting = recognition::members_rejecting_host(host, &all.kvs)?;
+    let rejection = (!rejecting.is_empty()).then(|| ReplicationError::NotRecognised(rejecting.join(", ")));
     let now = HostStatus {
         revision: host.etcd.position.revision,
-        newest: host.report.numbers.newest,
+        newest: host.report.metrics.newest_revision,
         refused: host.report.condition.refused,
-        last_error: stranger.as_ref().map_or(host.report.condition.last_error.clone(), Stop::to_string),
-        ..HostStatus::of(host.member.token, &host.member.store)?
+        last_error: rejection
+            .as_ref()
+            .map_or(host.report.condition.last_error.clone(), ReplicationError::to_string),
+        ..HostStatus::collect(host.member.token, &host.member.store)?
     };
     if last.is_none()
-        && let Some((_, before)) = HostStatus::published(&host.member, &all.kvs, host.member.signer.id)
-        && !before.is_in_log(&host.member.store)?
+        && let Some((_, before)) = HostStatus::find_published(&host.member, &all.kvs, host.member.signer.id)
+        && !before.matches_audit_log(&host.member.store)?
     {
         log::warn!(
             "cluster: this host reported entry {} of its audit log to the other members, but the log does not \
@@ -75,123 +77,137 @@ pub async fn publish(
             before.audit_entries
         );
     }
-    judge_others(host, &all, &now)?;
-    versions::remember(&host.member, &all.kvs);
-    let key = host.member.places.status(host.member.signer.id);
+    observe_peers(host, &all, &now)?;
+    versions::cache_feature_levels(&host.member, &all.kvs);
+    let key = host.member.etcd_keys.status(host.member.signer.id);
     let old = |(at, status): &(Instant, HostStatus)| {
         // Each login adds an audit log entry, so a change of the log alone does not trigger publishing.
         let (time, audit_head) = (now.time.clone(), now.audit_head.clone());
         let same = HostStatus { time, audit_head, audit_entries: now.audit_entries, ..status.clone() } == now;
-        at.elapsed() >= every || !same
+        at.elapsed() >= interval || !same
     };
     if last.as_ref().is_none_or(old) {
         let plain = serde_json::to_vec(&now).unwrap_or_default();
-        engine.put(key.clone(), wire::pack(&host.member.store, &host.member.signer, &key, &plain)?).await?;
+        client.put(key.clone(), wire::pack(&host.member.store, &host.member.signer, &key, &plain)?).await?;
         *last = Some((Instant::now(), now));
     }
-    stranger.map_or(Ok(()), Err)
+    rejection.map_or(Ok(()), Err)
 }
 
-fn judge_others(host: &mut ThisHost<'_>, all: &etcd::RangeResponse, here: &HostStatus) -> Result<()> {
+fn observe_peers(host: &mut Replica<'_>, all: &etcd::RangeResponse, local: &HostStatus) -> Result<()> {
     let members = host.member.token.members()?;
     let others = members.iter().filter(|member| member.id != host.member.signer.id);
-    let heard = others.map(|member| Heard {
+    let peer_statuses = others.map(|member| PeerStatus {
         id: member.id,
         name: &member.name,
-        status: HostStatus::published(&host.member, &all.kvs, member.id),
+        status: HostStatus::find_published(&host.member, &all.kvs, member.id),
     });
-    let heard: Vec<Heard<'_>> = heard.collect();
-    let newest =
-        heard.iter().filter_map(|heard| heard.status.as_ref().map(|(_, status)| status.newest)).max();
-    let newest = newest.unwrap_or(0).max(here.newest);
-    host.report.numbers.anywhere = newest;
+    let peer_statuses: Vec<PeerStatus<'_>> = peer_statuses.collect();
+    let newest = peer_statuses
+        .iter()
+        .filter_map(|peer_statuses| peer_statuses.status.as_ref().map(|(_, status)| status.newest))
+        .max();
+    let newest = newest.unwrap_or(0).max(local.newest);
+    host.report.metrics.cluster_revision = newest;
     for (warning, line) in
-        host.report.last_seen.look(&heard, here, newest, (Instant::now(), SystemTime::now()))
+        host.report.peers.observe(&peer_statuses, local, newest, (Instant::now(), SystemTime::now()))
     {
         match warning {
             true => log::warn!("cluster: {line}"),
             false => log::info!("cluster: {line}"),
         }
     }
-    host.report.condition.members = host.report.last_seen.public();
+    host.report.condition.members = host.report.peers.member_states();
     Ok(())
 }
 
 /// Reads all members' statuses from etcd, reusing one connection.
-pub struct Observer<'a> {
+pub struct ClusterObserver<'a> {
     token: &'a Token,
     config: &'a ClusterConfig,
     runtime: tokio::runtime::Runtime,
-    engine: Option<Engine>,
+    client: Option<EtcdClient>,
 }
 
-impl<'a> Observer<'a> {
-    pub fn new(token: &'a Token, config: &'a ClusterConfig) -> Result<Observer<'a>> {
-        Ok(Observer { token, config, runtime: super::runtime()?, engine: None })
+impl<'a> ClusterObserver<'a> {
+    pub fn new(token: &'a Token, config: &'a ClusterConfig) -> Result<ClusterObserver<'a>> {
+        Ok(ClusterObserver { token, config, runtime: super::runtime()?, client: None })
     }
 
     /// Returns the current overview, or `ActionProhibited` if the token is not a member of a cluster.
-    pub fn look(&mut self) -> Result<Overview> {
-        let own = Membership::new(self.token, &self.config.prefix)?;
-        let (found, unreachable) = match self.ask(&own.places.statuses()) {
+    pub fn overview(&mut self) -> Result<ClusterOverview> {
+        let membership = Membership::new(self.token, &self.config.prefix)?;
+        let (found, unreachable) = match self.fetch_statuses(&membership.etcd_keys.statuses()) {
             Ok(found) => (Some(found), None),
             Err(fault) => (None, Some(fault.to_string())),
         };
-        let agent = sync_lock::condition(self.token.path());
-        let mut here = HostStatus::of(self.token, &own.store)?;
+        let agent = sync_lock::read_status(self.token.path());
+        let mut local = HostStatus::collect(self.token, &membership.store)?;
         let values = found.as_ref().map_or(&[][..], |(all, _)| &all.kvs[..]);
         let mut members = Vec::new();
         for member in self.token.members()? {
-            let this_host = member.id == own.signer.id;
-            let status = HostStatus::published(&own, values, member.id).map(|(_, status)| status);
+            let this_host = member.id == membership.signer.id;
+            let status = HostStatus::find_published(&membership, values, member.id).map(|(_, status)| status);
             let last_seen = agent.iter().flat_map(|agent| &agent.members);
             let seen = last_seen.into_iter().find(|one| one.id == member.id.to_string()).cloned();
-            members.push(Row { member, this_host, status, standing: None, seen });
+            members.push(MemberOverview { member, this_host, status, standing: None, seen });
         }
         let newest = members.iter().filter_map(|row| row.status.as_ref().map(|status| status.newest)).max();
         let newest = newest.unwrap_or(0);
         let published = members.iter().find(|row| row.this_host).and_then(|row| row.status.as_ref());
-        let is_older_copy = !published.map_or(Ok(true), |status| status.is_in_log(&own.store))?;
+        let is_older_copy =
+            !published.map_or(Ok(true), |status| status.matches_audit_log(&membership.store))?;
         // The published revision is more recent than the position in the file, but it is ignored if another copy of the
         // file published it.
         let published = published.filter(|_| !is_older_copy);
-        here.revision = published.map_or(0, |status| status.revision).max(here.revision);
-        here.refused = agent.as_ref().map_or(0, |agent| agent.refused);
+        local.revision = published.map_or(0, |status| status.revision).max(local.revision);
+        local.refused = agent.as_ref().map_or(0, |agent| agent.refused);
         if unreachable.is_none() {
-            members.iter_mut().for_each(|row| row.standing = Some(judged(row, &here, newest)));
+            members.iter_mut().for_each(|row| row.standing = Some(member_sync_state(row, &local, newest)));
         }
         let engine = found.map(|(all, endpoint)| (all.header.unwrap_or_default().revision, endpoint));
-        Ok(Overview { agent, here, is_older_copy, unreachable, newest, engine, members })
+        Ok(ClusterOverview {
+            agent,
+            local,
+            is_older_copy,
+            unreachable,
+            newest,
+            etcd_revision: engine,
+            members,
+        })
     }
 
-    fn ask(&mut self, places: &[u8]) -> std::result::Result<(etcd::RangeResponse, String), Fault> {
-        let (engine, config) = (&mut self.engine, self.config);
-        let asked = self.runtime.block_on(async {
+    fn fetch_statuses(
+        &mut self,
+        prefix: &[u8],
+    ) -> std::result::Result<(etcd::RangeResponse, String), EtcdError> {
+        let (engine, config) = (&mut self.client, self.config);
+        let result = self.runtime.block_on(async {
             let connected = match engine.take() {
                 Some(connected) => connected,
-                None => Engine::connect(config).await?,
+                None => EtcdClient::connect(config).await?,
             };
             let connected = engine.insert(connected);
-            Ok((connected.all(places).await?, connected.endpoint.clone()))
+            Ok((connected.get_prefix(prefix).await?, connected.endpoint.clone()))
         });
-        if asked.is_err() {
-            self.engine = None;
+        if result.is_err() {
+            self.client = None;
         }
-        asked
+        result
     }
 }
 
 /// Determines a member's sync state. If no process replicates on this host, the age of the member's status is taken
 /// from its timestamp.
-fn judged(row: &Row, here: &HostStatus, newest: i64) -> Standing {
+fn member_sync_state(row: &MemberOverview, local: &HostStatus, newest: i64) -> MemberSyncState {
     if row.this_host {
-        return standing(Some(here), false, here, newest);
+        return classify_member(Some(local), false, local, newest);
     }
     let at = row.status.as_ref().and_then(|status| humantime::parse_rfc3339(&status.time).ok());
     let age = at.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
     let silent = match &row.seen {
-        Some(seen) => seen.standing == Standing::Silent,
-        None => age >= SILENT,
+        Some(seen) => seen.standing == MemberSyncState::Silent,
+        None => age >= SILENCE_TIMEOUT,
     };
-    standing(row.status.as_ref(), silent, here, newest)
+    classify_member(row.status.as_ref(), silent, local, newest)
 }

@@ -27,7 +27,7 @@ type Levels = BTreeMap<String, u32>;
 
 /// The names of the other members that may not enforce a restriction.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Outdated {
+pub struct OutdatedMembers {
     /// Their last status had a lower level than this build's.
     pub older: Vec<String>,
     /// This host has never seen their status.
@@ -35,8 +35,8 @@ pub struct Outdated {
 }
 
 /// Reads the cache, and opens no connection. Empty for a token that is not a member of a cluster.
-pub fn outdated(token: &Token) -> Result<Outdated> {
-    let mut outdated = Outdated::default();
+pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
+    let mut outdated = OutdatedMembers::default();
     let Some(own) = token.member_id()? else { return Ok(outdated) };
     if token.was_removed()? {
         return Ok(outdated);
@@ -54,13 +54,13 @@ pub fn outdated(token: &Token) -> Result<Outdated> {
 
 /// Caches the feature levels in these statuses, if they changed. A failure, such as a full disk, must not stop
 /// replication, so it is ignored; the next call retries.
-pub(crate) fn remember(own: &Membership<'_>, statuses: &[KeyValue]) {
+pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) {
     let _ = quietly(|| {
         let (before, mut levels) = (cached(&own.store)?, Levels::new());
         for member in own.signers.keys().filter(|member| **member != own.signer.id) {
             let id = member.to_string();
             let published =
-                HostStatus::published(own, statuses, *member).map(|(_, status)| status.feature_level);
+                HostStatus::find_published(own, statuses, *member).map(|(_, status)| status.feature_level);
             // A status cannot be read for a moment while the epoch changes.
             levels.extend(published.or(before.get(&id).copied()).map(|level| (id, level)));
         }
@@ -72,31 +72,34 @@ pub(crate) fn remember(own: &Membership<'_>, statuses: &[KeyValue]) {
 }
 
 fn cached(store: &Store) -> Result<Levels> {
-    Ok(store.local(CACHE_ROW)?.and_then(|row| serde_json::from_slice(&row).ok()).unwrap_or_default())
+    Ok(store.local_value(CACHE_ROW)?.and_then(|row| serde_json::from_slice(&row).ok()).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hosts::Hosts;
+    use crate::test_cluster::TestCluster;
     use crate::wire;
     use strongroom_model::config::ResetPolicy;
 
     #[test]
-    fn a_member_without_a_level_is_named_until_it_publishes_one() {
-        let hosts = Hosts::new(ResetPolicy::Keeps);
+    fn member_is_outdated_until_it_publishes_a_feature_level() {
+        let hosts = TestCluster::new(ResetPolicy::Keeps);
         let [here, other] = [0, 1].map(|host| Membership::new(&hosts.tokens[host], "here/").unwrap());
         let after = |status: Option<&[u8]>| {
-            let key = other.places.status(other.signer.id);
+            let key = other.etcd_keys.status(other.signer.id);
             let value = status.map(|status| wire::pack(&other.store, &other.signer, &key, status).unwrap());
-            remember(&here, value.map(|value| KeyValue { key, value, ..KeyValue::default() }).as_slice());
+            cache_feature_levels(
+                &here,
+                value.map(|value| KeyValue { key, value, ..KeyValue::default() }).as_slice(),
+            );
             let found = outdated(here.token).unwrap();
             (found.older.len(), found.unknown.len())
         };
         assert_eq!(after(None), (0, 2));
         assert_eq!(after(Some(br#"{"revision":1}"#)), (1, 1));
         assert_eq!(after(None), (1, 1), "the last level stays");
-        let present = serde_json::to_vec(&HostStatus::of(other.token, &other.store).unwrap()).unwrap();
+        let present = serde_json::to_vec(&HostStatus::collect(other.token, &other.store).unwrap()).unwrap();
         assert_eq!(after(Some(&present)), (0, 1));
     }
 }

@@ -8,7 +8,7 @@
 //! all other records. `status/`, `join/` and `welcome/` are directly under the configured prefix. Member and epoch
 //! records belong to no epoch, so that every member can read them, whichever epoch secrets it has.
 
-use super::engine::Seen;
+use super::etcd_client::KeyChange;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::thread::Builder;
@@ -16,100 +16,109 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
 use strongroom_model::Id;
-use strongroom_token::store::{Kind, ReadRecords, RecordRow, Store};
+use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, Store};
 
-const SEALED: &str = "strongroom cluster";
+const ENCRYPTION_LABEL: &str = "strongroom cluster";
 /// The domain separation prefixes of signed data. Values with an epoch number use the second one.
-const SIGNED: [&[u8]; 2] = [b"strongroom cluster 1\n", b"strongroom cluster 2\n"];
+const SIGNATURE_PREFIXES: [&[u8]; 2] = [b"strongroom cluster 1\n", b"strongroom cluster 2\n"];
 /// The format version of a record's plaintext.
-const FORM: u8 = 1;
-const SIGNATURE: usize = 64;
+const FORMAT_VERSION: u8 = 1;
+const SIGNATURE_LENGTH: usize = 64;
 /// The minimum number of signatures for which batch verification is faster.
-const TOGETHER: usize = 4;
+const MIN_BATCH_VERIFY: usize = 4;
 /// The minimum number of signatures that are verified on two threads.
-const SHARED: usize = 200;
+const MIN_PARALLEL_VERIFY: usize = 200;
 
 /// The reason why a value from etcd is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ValueRejection {
     /// The value is corrupt or forged: no member wrote it like this under this key.
-    Broken(&'static str),
+    Invalid(&'static str),
     /// The signer is not known here as a member, or not yet.
-    Stranger(Id),
+    UnknownSigner(Id),
     /// Signed by a host that was removed.
-    Removed(Id),
+    RemovedSigner(Id),
     /// Signed and encrypted by a member, but in a format that this version does not know.
-    Newer,
+    NewerFormat,
     /// Signed by a member, and encrypted under an epoch whose secret this host does not have (yet).
-    Later(u32),
+    UnknownEpoch(u32),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ValueRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Broken(why) => write!(f, "{why}"),
-            Refusal::Stranger(id) => write!(f, "signed by {id}, who is not a member of this cluster"),
-            Refusal::Removed(id) => write!(f, "signed by {id}, who was removed from this cluster"),
-            Refusal::Newer => write!(f, "of a form that this version does not know"),
-            Refusal::Later(epoch) => write!(f, "from epoch {epoch}, whose key this host does not have"),
+            ValueRejection::Invalid(reason) => write!(f, "{reason}"),
+            ValueRejection::UnknownSigner(id) => {
+                write!(f, "signed by {id}, who is not a member of this cluster")
+            }
+            ValueRejection::RemovedSigner(id) => {
+                write!(f, "signed by {id}, who was removed from this cluster")
+            }
+            ValueRejection::NewerFormat => write!(f, "of a form that this version does not know"),
+            ValueRejection::UnknownEpoch(epoch) => {
+                write!(f, "from epoch {epoch}, whose key this host does not have")
+            }
         }
     }
 }
 
 /// Builds and parses the etcd keys of one token.
 #[derive(Clone)]
-pub struct Places {
+pub struct EtcdKeys {
     prefix: String,
     token: String,
     /// The prefixes of records, members and epochs.
-    folders: [Vec<u8>; 3],
+    prefixes: [Vec<u8>; 3],
 }
 
-impl Places {
-    pub fn new(prefix: &str, token: Id) -> Places {
-        let folder = |name| format!("{prefix}{token}/{name}/").into_bytes();
-        Places {
+impl EtcdKeys {
+    pub fn new(prefix: &str, token: Id) -> EtcdKeys {
+        let directory = |name| format!("{prefix}{token}/{name}/").into_bytes();
+        EtcdKeys {
             prefix: prefix.to_owned(),
             token: token.to_string(),
-            folders: [folder("r"), folder("m"), folder("e")],
+            prefixes: [directory("r"), directory("m"), directory("e")],
         }
     }
 
     /// The prefix of everything that hosts watch.
-    pub fn all(&self) -> Vec<u8> {
+    pub fn watch_prefix(&self) -> Vec<u8> {
         format!("{}{}/", self.prefix, self.token).into_bytes()
     }
 
     pub fn members(&self) -> Vec<u8> {
-        self.folders[1].clone()
+        self.prefixes[1].clone()
     }
 
     pub fn records(&self) -> Vec<u8> {
-        self.folders[0].clone()
+        self.prefixes[0].clone()
     }
 
     pub fn epochs(&self) -> Vec<u8> {
-        self.folders[2].clone()
+        self.prefixes[2].clone()
     }
 
-    pub fn of(&self, kind: Kind, id: Id) -> Vec<u8> {
-        let folder = match kind {
-            Kind::Member => self.members(),
-            Kind::Epoch => self.epochs(),
+    pub fn key_for(&self, kind: RecordKind, id: Id) -> Vec<u8> {
+        let directory = match kind {
+            RecordKind::Member => self.members(),
+            RecordKind::Epoch => self.epochs(),
             _ => self.records(),
         };
-        [folder, id.to_string().into_bytes()].concat()
+        [directory, id.to_string().into_bytes()].concat()
     }
 
     /// The etcd key of a record. The tombstone of a removed member keeps the key of the member's record.
-    pub fn of_record(&self, whole: &RecordRow) -> Vec<u8> {
+    pub fn key_for_record(&self, whole: &RecordRow) -> Vec<u8> {
         let header = &whole.record.header;
-        self.of(if header.was(Kind::Member) { Kind::Member } else { header.kind }, header.id)
+        self.key_for(
+            if header.is_tombstone_of(RecordKind::Member) { RecordKind::Member } else { header.kind },
+            header.id,
+        )
     }
 
     /// Parses the record id from an etcd key. Returns `None` if it is not a record key of this token.
     pub fn id(&self, key: &[u8]) -> Option<Id> {
-        self.folders.iter().find_map(|folder| key.strip_prefix(&folder[..])).and_then(Id::named)
+        self.prefixes.iter().find_map(|directory| key.strip_prefix(&directory[..])).and_then(Id::parse)
     }
 
     pub fn statuses(&self) -> Vec<u8> {
@@ -123,85 +132,86 @@ impl Places {
 
 /// The prefix of join requests. The keys of join requests and responses contain no token id, because a new host learns
 /// it from the response.
-pub fn requests(prefix: &str) -> Vec<u8> {
+pub fn join_requests_prefix(prefix: &str) -> Vec<u8> {
     format!("{prefix}join/").into_bytes()
 }
 
-pub fn request(prefix: &str, fingerprint: &str) -> Vec<u8> {
+pub fn join_request_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
     format!("{prefix}join/{fingerprint}").into_bytes()
 }
 
-pub fn answer(prefix: &str, fingerprint: &str) -> Vec<u8> {
+pub fn join_response_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
     format!("{prefix}welcome/{fingerprint}").into_bytes()
 }
 
 /// This host's member id, and the private key that signs its values.
-pub struct Signer {
+pub struct MemberSigner {
     pub id: Id,
     pub key: PrivateKey,
 }
 
-fn statement(token: Id, key: &[u8], tail: &[u8], says_epoch: bool) -> Vec<u8> {
-    let begin = SIGNED[usize::from(says_epoch)];
+fn signed_message(token: Id, key: &[u8], tail: &[u8], has_epoch_number: bool) -> Vec<u8> {
+    let begin = SIGNATURE_PREFIXES[usize::from(has_epoch_number)];
     [begin, &token.0, &(key.len() as u32).to_le_bytes(), key, tail].concat()
 }
 
 /// Whether this is the key of a member or epoch record. These records belong to no epoch.
-fn is_standing(key: &[u8]) -> bool {
-    let folder = key.rsplit(|byte| *byte == b'/').nth(1);
-    folder == Some(b"m") || folder == Some(b"e")
+fn is_epoch_independent(key: &[u8]) -> bool {
+    let directory = key.rsplit(|byte| *byte == b'/').nth(1);
+    directory == Some(b"m") || directory == Some(b"e")
 }
 
 /// Encrypts and signs the value for a key.
-pub fn pack(store: &Store, signer: &Signer, key: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
-    let epoch = (!is_standing(key)).then(|| store.ring().present());
-    let sealed = store.seal_for((SEALED, epoch), key, plain)?;
-    let (tail, says_epoch) = match epoch {
+pub fn pack(store: &Store, signer: &MemberSigner, key: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
+    let epoch = (!is_epoch_independent(key)).then(|| store.ring().current_epoch());
+    let sealed = store.seal_for((ENCRYPTION_LABEL, epoch), key, plain)?;
+    let (tail, has_epoch_number) = match epoch {
         Some(number @ 2..) => ([&number.to_le_bytes()[..], &sealed].concat(), true),
         _ => (sealed, false),
     };
-    let mut signature = [0; SIGNATURE];
-    signer.key.sign(&statement(store.token_id(), key, &tail, says_epoch), &mut signature)?;
+    let mut signature = [0; SIGNATURE_LENGTH];
+    signer.key.sign(&signed_message(store.token_id(), key, &tail, has_epoch_number), &mut signature)?;
     Ok([&signer.id.0[..], &signature, &tail].concat())
 }
 
 /// Parses the epoch number at the start of `tail`. Returns `None` if it cannot be one; values of epoch 1 have no
 /// number.
-fn marked(tail: &[u8]) -> Option<u32> {
+fn epoch_number(tail: &[u8]) -> Option<u32> {
     tail.first_chunk().map(|number| u32::from_le_bytes(*number)).filter(|number| *number > 1)
 }
 
 /// Whether a value claims to be encrypted under the current epoch. Does not verify it.
-pub fn is_present(store: &Store, key: &[u8], value: &[u8]) -> bool {
-    let present = store.ring().present();
-    let marked = parts(value).and_then(|(.., tail)| marked(tail));
-    is_standing(key) || present == 1 || marked == Some(present)
+pub fn is_current_epoch(store: &Store, key: &[u8], value: &[u8]) -> bool {
+    let present = store.ring().current_epoch();
+    let epoch_number = split_value(value).and_then(|(.., tail)| epoch_number(tail));
+    is_epoch_independent(key) || present == 1 || epoch_number == Some(present)
 }
 
 /// Decrypts a value. Returns the plaintext, and whether the value has an epoch number.
 fn open(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
-    if is_standing(key) {
-        return Some((store.open_for((SEALED, None), key, tail)?, false));
+    if is_epoch_independent(key) {
+        return Some((store.open_for((ENCRYPTION_LABEL, None), key, tail)?, false));
     }
-    let marked = marked(tail).and_then(|number| store.open_for((SEALED, Some(number)), key, &tail[4..]));
-    let first = || store.open_for((SEALED, Some(1)), key, tail).map(|plain| (plain, false));
-    marked.map(|plain| (plain, true)).or_else(first)
+    let epoch_number = epoch_number(tail)
+        .and_then(|number| store.open_for((ENCRYPTION_LABEL, Some(number)), key, &tail[4..]));
+    let first = || store.open_for((ENCRYPTION_LABEL, Some(1)), key, tail).map(|plain| (plain, false));
+    epoch_number.map(|plain| (plain, true)).or_else(first)
 }
 
 /// Encodes a record's plaintext: the format version (1 byte), then the record.
 pub fn plain(row: &RecordRow) -> Vec<u8> {
-    [&[FORM][..], &row.encode()].concat()
+    [&[FORMAT_VERSION][..], &row.encode()].concat()
 }
 
 /// Splits a value into its signer, its signature, and the rest.
-fn parts(value: &[u8]) -> Option<(Id, &[u8; SIGNATURE], &[u8])> {
+fn split_value(value: &[u8]) -> Option<(Id, &[u8; SIGNATURE_LENGTH], &[u8])> {
     let (signer, rest) = value.split_first_chunk()?;
     let (signature, sealed) = rest.split_first_chunk()?;
     Some((Id(*signer), signature, sealed))
 }
 
-fn all_good(signed: &[Signed<'_>]) -> bool {
-    if signed.len() < SHARED {
+fn verify_batch_parallel(signed: &[Signed<'_>]) -> bool {
+    if signed.len() < MIN_PARALLEL_VERIFY {
         return verify_all(signed);
     }
     let (some, others) = signed.split_at(signed.len() / 2);
@@ -213,21 +223,30 @@ fn all_good(signed: &[Signed<'_>]) -> bool {
 
 /// Batch-verifies the signatures of many values. For each value with a valid one, returns whether the signed data has
 /// an epoch number. `None` means that the value must be verified individually.
-pub fn signed_together(store: &Store, signers: &BTreeMap<Id, [u8; 32]>, seen: &[&Seen]) -> Vec<Option<bool>> {
-    let (token, present, mut statements) = (store.token_id(), store.ring().present(), Vec::new());
-    for (number, Seen { key, value, .. }) in seen.iter().enumerate() {
-        let Some((signer, signature, tail)) = value.as_ref().and_then(|value| parts(value)) else { continue };
+pub fn batch_verify(
+    store: &Store,
+    signers: &BTreeMap<Id, [u8; 32]>,
+    changes: &[&KeyChange],
+) -> Vec<Option<bool>> {
+    let (token, present, mut statements) = (store.token_id(), store.ring().current_epoch(), Vec::new());
+    for (number, KeyChange { key, value, .. }) in changes.iter().enumerate() {
+        let Some((signer, signature, tail)) = value.as_ref().and_then(|value| split_value(value)) else {
+            continue;
+        };
         if let Some(public) = signers.get(&signer) {
-            let says_epoch = !is_standing(key) && marked(tail).is_some_and(|epoch| epoch <= present);
-            let said = statement(token, key, tail, says_epoch);
-            statements.push((number, says_epoch, *public, said, *signature));
+            let has_epoch_number =
+                !is_epoch_independent(key) && epoch_number(tail).is_some_and(|epoch| epoch <= present);
+            let message = signed_message(token, key, tail, has_epoch_number);
+            statements.push((number, has_epoch_number, *public, message, *signature));
         }
     }
-    let mut good = vec![None; seen.len()];
-    let signed: Vec<_> =
-        statements.iter().map(|(.., public, said, signature)| (*public, &said[..], *signature)).collect();
-    if signed.len() >= TOGETHER && all_good(&signed) {
-        statements.iter().for_each(|(number, says_epoch, ..)| good[*number] = Some(*says_epoch));
+    let mut good = vec![None; changes.len()];
+    let signed: Vec<_> = statements
+        .iter()
+        .map(|(.., public, message, signature)| (*public, &message[..], *signature))
+        .collect();
+    if signed.len() >= MIN_BATCH_VERIFY && verify_batch_parallel(&signed) {
+        statements.iter().for_each(|(number, has_epoch_number, ..)| good[*number] = Some(*has_epoch_number));
     }
     good
 }
@@ -238,7 +257,7 @@ pub fn unpack(
     signers: &BTreeMap<Id, [u8; 32]>,
     key: &[u8],
     value: &[u8],
-) -> std::result::Result<Secret, Refusal> {
+) -> std::result::Result<Secret, ValueRejection> {
     unpack_signed(store, signers, (key, None), value)
 }
 
@@ -248,29 +267,32 @@ fn unpack_signed(
     signers: &BTreeMap<Id, [u8; 32]>,
     (key, signed): (&[u8], Option<bool>),
     value: &[u8],
-) -> std::result::Result<Secret, Refusal> {
-    let (signer, signature, tail) = parts(value).ok_or(Refusal::Broken("too short to be a Strongroom value"))?;
-    let is_signed = |public: &[u8; 32], says_epoch| {
-        let statement = statement(store.token_id(), key, tail, says_epoch);
-        signed == Some(says_epoch)
+) -> std::result::Result<Secret, ValueRejection> {
+    let (signer, signature, tail) =
+        split_value(value).ok_or(ValueRejection::Invalid("too short to be a Strongroom value"))?;
+    let is_signed = |public: &[u8; 32], has_epoch_number| {
+        let statement = signed_message(store.token_id(), key, tail, has_epoch_number);
+        signed == Some(has_epoch_number)
             || PublicKey::new(public).and_then(|public| public.verify(&statement, signature)).is_ok()
     };
     let public = signers.get(&signer);
-    if public.is_none() && store.is_gone(signer).unwrap_or(false) {
-        return Err(Refusal::Removed(signer));
+    if public.is_none() && store.has_tombstone(signer).unwrap_or(false) {
+        return Err(ValueRejection::RemovedSigner(signer));
     }
     // Decrypt before checking that the signer is known. Values of another cluster fail here, and "not of this cluster"
     // is a more helpful error than an unknown id.
-    let Some((plain, says_epoch)) = open(store, key, tail) else {
-        let later = marked(tail).filter(|number| *number > store.ring().present());
+    let Some((plain, has_epoch_number)) = open(store, key, tail) else {
+        let later = epoch_number(tail).filter(|number| *number > store.ring().current_epoch());
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
-            Some(number) => Refusal::Later(number),
-            None => Refusal::Broken("altered, from a closed epoch, or from another cluster or etcd key"),
+            Some(number) => ValueRejection::UnknownEpoch(number),
+            None => {
+                ValueRejection::Invalid("altered, from a closed epoch, or from another cluster or etcd key")
+            }
         });
     };
-    let public = public.ok_or(Refusal::Stranger(signer))?;
-    if !is_signed(public, says_epoch) {
-        return Err(Refusal::Broken("its signature is wrong"));
+    let public = public.ok_or(ValueRejection::UnknownSigner(signer))?;
+    if !is_signed(public, has_epoch_number) {
+        return Err(ValueRejection::Invalid("its signature is wrong"));
     }
     Ok(plain)
 }
@@ -279,9 +301,9 @@ fn unpack_signed(
 pub fn unpack_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    place: (&Places, &[u8]),
+    place: (&EtcdKeys, &[u8]),
     value: &[u8],
-) -> std::result::Result<RecordRow, Refusal> {
+) -> std::result::Result<RecordRow, ValueRejection> {
     unpack_signed_record(store, signers, (place.0, place.1, None), value)
 }
 
@@ -289,25 +311,25 @@ pub fn unpack_record(
 pub fn unpack_signed_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    (places, key, signed): (&Places, &[u8], Option<bool>),
+    (etcd_keys, key, signed): (&EtcdKeys, &[u8], Option<bool>),
     value: &[u8],
-) -> std::result::Result<RecordRow, Refusal> {
+) -> std::result::Result<RecordRow, ValueRejection> {
     let plain = unpack_signed(store, signers, (key, signed), value)?;
-    let whole = plain.split_first().filter(|(form, _)| **form == FORM);
-    let whole = whole.and_then(|(_, row)| RecordRow::decode(row)).ok_or(Refusal::Newer)?;
+    let whole = plain.split_first().filter(|(form, _)| **form == FORMAT_VERSION);
+    let whole = whole.and_then(|(_, row)| RecordRow::decode(row)).ok_or(ValueRejection::NewerFormat)?;
     let (kind, id) = (whole.record.header.kind, whole.record.header.id);
-    if places.id(key) != Some(id) || (kind != Kind::Gone && places.of(kind, id) != key) {
-        return Err(Refusal::Broken("a record that belongs under another etcd key"));
+    if etcd_keys.id(key) != Some(id) || (kind != RecordKind::Gone && etcd_keys.key_for(kind, id) != key) {
+        return Err(ValueRejection::Invalid("a record that belongs under another etcd key"));
     }
     if !store.has_epoch_of(&whole.record.header) {
         let number = whole.record.header.epoch;
-        if number > store.ring().present() {
-            return Err(Refusal::Later(number));
+        if number > store.ring().current_epoch() {
+            return Err(ValueRejection::UnknownEpoch(number));
         }
-        return Err(Refusal::Broken("a record of an epoch that is over"));
+        return Err(ValueRejection::Invalid("a record of an epoch that is over"));
     }
-    if (kind == Kind::Token) != (id == store.token_id()) {
-        return Err(Refusal::Broken("the description of another token"));
+    if (kind == RecordKind::Token) != (id == store.token_id()) {
+        return Err(ValueRejection::Invalid("the description of another token"));
     }
     Ok(whole)
 }
@@ -316,29 +338,36 @@ pub fn unpack_signed_record(
 mod tests {
     use super::*;
     use strongroom_model::config::SlotConfig;
-    use strongroom_token::store::{BodyKey, Header};
+    use strongroom_token::store::{BodyKey, RecordHeader};
 
-    fn signer(id: u8) -> (Signer, [u8; 32]) {
+    fn signer(id: u8) -> (MemberSigner, [u8; 32]) {
         let key = PrivateKey::new(&PrivateKey::generate().unwrap()).unwrap();
         let public = key.public();
-        (Signer { id: Id([id; 16]), key }, public)
+        (MemberSigner { id: Id([id; 16]), key }, public)
     }
 
     #[test]
-    fn only_what_a_member_put_in_its_very_place_is_taken() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::create(&SlotConfig::for_test(folder.path()), |_| Ok(())).unwrap();
+    fn only_member_signed_values_under_their_own_key_are_accepted() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
         let id = Id([5; 16]);
-        let header =
-            Header { kind: Kind::Object, id, version: 1, epoch: 1, author: id, owner: Id::NONE, flags: 0 };
+        let header = RecordHeader {
+            kind: RecordKind::Object,
+            id,
+            version: 1,
+            epoch: 1,
+            author: id,
+            owner: Id::NONE,
+            flags: 0,
+        };
         store.write(|change| change.put(header, BodyKey::Seal, b"body", &[(1, vec![2])])).unwrap();
-        let whole = store.write(|change| change.whole(id)).unwrap().unwrap();
-        let places = Places::new("here/", store.token_id());
-        let key = places.of(Kind::Object, id);
-        assert_eq!(places.id(&key), Some(id));
-        let ((member, public), (stranger, _)) = (signer(1), signer(2));
+        let whole = store.write(|change| change.full_record(id)).unwrap().unwrap();
+        let etcd_keys = EtcdKeys::new("here/", store.token_id());
+        let key = etcd_keys.key_for(RecordKind::Object, id);
+        assert_eq!(etcd_keys.id(&key), Some(id));
+        let ((member, public), (unknown_signer, _)) = (signer(1), signer(2));
         let signers = BTreeMap::from([(member.id, public)]);
-        let take = |key: &[u8], value: &[u8]| unpack_record(&store, &signers, (&places, key), value);
+        let take = |key: &[u8], value: &[u8]| unpack_record(&store, &signers, (&etcd_keys, key), value);
         let value = pack(&store, &member, &key, &plain(&whole)).unwrap();
         assert_eq!(take(&key, &value), Ok(whole.clone()));
         for at in [0, 15, 16, 79, 80, 96, value.len() - 1] {
@@ -347,37 +376,40 @@ mod tests {
             assert!(take(&key, &altered).is_err(), "byte {at}");
         }
         for length in [0, 15, 79, 80, 111, value.len() - 1] {
-            assert!(matches!(take(&key, &value[..length]), Err(Refusal::Broken(_))), "{length} bytes");
+            assert!(
+                matches!(take(&key, &value[..length]), Err(ValueRejection::Invalid(_))),
+                "{length} bytes"
+            );
         }
         // Rejected: under another key, as another kind, from an unknown signer, in a newer format, and of another
         // token.
-        let elsewhere = places.of(Kind::Object, Id([6; 16]));
-        assert!(matches!(take(&elsewhere, &value), Err(Refusal::Broken(_))));
+        let elsewhere = etcd_keys.key_for(RecordKind::Object, Id([6; 16]));
+        assert!(matches!(take(&elsewhere, &value), Err(ValueRejection::Invalid(_))));
         let moved = pack(&store, &member, &elsewhere, &plain(&whole)).unwrap();
-        assert!(matches!(take(&elsewhere, &moved), Err(Refusal::Broken(_))));
-        let as_member = places.of(Kind::Member, id);
+        assert!(matches!(take(&elsewhere, &moved), Err(ValueRejection::Invalid(_))));
+        let as_member = etcd_keys.key_for(RecordKind::Member, id);
         let disguised = pack(&store, &member, &as_member, &plain(&whole)).unwrap();
-        assert!(matches!(take(&as_member, &disguised), Err(Refusal::Broken(_))));
-        let strange = pack(&store, &stranger, &key, &plain(&whole)).unwrap();
-        assert_eq!(take(&key, &strange), Err(Refusal::Stranger(stranger.id)));
+        assert!(matches!(take(&as_member, &disguised), Err(ValueRejection::Invalid(_))));
+        let strange = pack(&store, &unknown_signer, &key, &plain(&whole)).unwrap();
+        assert_eq!(take(&key, &strange), Err(ValueRejection::UnknownSigner(unknown_signer.id)));
         let later = pack(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
-        assert_eq!(take(&key, &later), Err(Refusal::Newer));
-        let folder = tempfile::tempdir().unwrap();
-        let other = Store::create(&SlotConfig::for_test(folder.path()), |_| Ok(())).unwrap();
+        assert_eq!(take(&key, &later), Err(ValueRejection::NewerFormat));
+        let directory = tempfile::tempdir().unwrap();
+        let other = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
         let foreign = pack(&other, &member, &key, &plain(&whole)).unwrap();
-        assert!(matches!(take(&key, &foreign), Err(Refusal::Broken(_))));
+        assert!(matches!(take(&key, &foreign), Err(ValueRejection::Invalid(_))));
     }
 
     /// A removed host still has its own key and the secrets of its time. The members have gone on to a new epoch.
     /// Threat model, "Etcd and other hosts": has a removed host with all its keys
     /// Threat model, "Etcd and other hosts": the same, towards a member that was away since before the removal
     #[test]
-    fn what_a_removed_host_makes_or_kept_is_refused_and_opens_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::create(&SlotConfig::for_test(folder.path()), |_| Ok(())).unwrap();
+    fn removed_host_can_neither_write_nor_decrypt_new_values() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
         let ((member, public), (out, his)) = (signer(1), signer(2));
-        let as_member = Header {
-            kind: Kind::Member,
+        let as_member = RecordHeader {
+            kind: RecordKind::Member,
             id: out.id,
             version: 1,
             epoch: 1,
@@ -385,19 +417,26 @@ mod tests {
             owner: Id::NONE,
             flags: 0,
         };
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let (token, ring) = (store.token_id(), store.ring().clone());
-        let kept = Store::create_from(&SlotConfig::for_test(folder.path()), token, ring, |_| Ok(())).unwrap();
+        let kept =
+            Store::create_from(&SlotConfig::for_test(directory.path()), token, ring, |_| Ok(())).unwrap();
         store
             .write(|change| {
-                change.enlist(member.id)?;
+                change.join_cluster(member.id)?;
                 change.put(as_member, BodyKey::Seal, b"", &[])?;
-                change.put(Header { kind: Kind::Object, ..as_member }, BodyKey::Seal, b"body", &[])
+                change.put(
+                    RecordHeader { kind: RecordKind::Object, ..as_member },
+                    BodyKey::Seal,
+                    b"body",
+                    &[],
+                )
             })
             .unwrap();
-        let whole = store.write(|change| change.whole(out.id)).unwrap().unwrap();
-        let places = Places::new("here/", token);
-        let (key, standing) = (places.of(Kind::Object, out.id), places.of(Kind::Member, out.id));
+        let whole = store.write(|change| change.full_record(out.id)).unwrap().unwrap();
+        let etcd_keys = EtcdKeys::new("here/", token);
+        let (key, standing) =
+            (etcd_keys.key_for(RecordKind::Object, out.id), etcd_keys.key_for(RecordKind::Member, out.id));
         let (mut signers, plain) = (BTreeMap::from([(member.id, public), (out.id, his)]), plain(&whole));
         let earlier = [&member, &out].map(|signer| pack(&store, signer, &key, &plain).unwrap());
         assert!(earlier.iter().all(|value| unpack(&store, &signers, &key, value).is_ok()));
@@ -405,76 +444,79 @@ mod tests {
         let secret = Secret::random(32).unwrap();
         store
             .write(|change| {
-                change.remove(Kind::Member, out.id)?;
-                change.learn_epochs([(2, secret)])
+                change.remove(RecordKind::Member, out.id)?;
+                change.add_epochs([(2, secret)])
             })
             .unwrap();
         signers.remove(&out.id);
         let take = |value: &[u8]| unpack(&store, &signers, &key, value);
         assert!(take(&earlier[0]).is_ok(), "a member's, while records are sealed anew");
-        assert_eq!(take(&earlier[1]), Err(Refusal::Removed(out.id)));
+        assert_eq!(take(&earlier[1]), Err(ValueRejection::RemovedSigner(out.id)));
         let by_him = pack(&kept, &out, &key, &plain).unwrap();
-        assert_eq!(take(&by_him), Err(Refusal::Removed(out.id)));
+        assert_eq!(take(&by_him), Err(ValueRejection::RemovedSigner(out.id)));
         let mut in_anothers_name = by_him.clone();
         in_anothers_name[..16].copy_from_slice(&member.id.0);
-        assert_eq!(take(&in_anothers_name), Err(Refusal::Broken("its signature is wrong")));
+        assert_eq!(take(&in_anothers_name), Err(ValueRejection::Invalid("its signature is wrong")));
         // The earlier epoch's secret is discarded.
-        let mut mark = strongroom_token::store::Mark::default();
-        while let Some(next) = store.write(|change| change.reseal(mark, 9)).unwrap() {
+        let mut mark = strongroom_token::store::ReencryptCursor::default();
+        while let Some(next) = store.write(|change| change.reencrypt_batch(mark, 9)).unwrap() {
             mark = next;
         }
-        assert_eq!(store.write(|change| change.drop_epochs()), Ok(vec![1]));
+        assert_eq!(store.write(|change| change.drop_old_epochs()), Ok(vec![1]));
         store.refresh().unwrap();
         for value in [&earlier[0], &in_anothers_name] {
-            assert!(matches!(take(value), Err(Refusal::Broken(_))));
-            assert!(!is_present(&store, &key, value));
+            assert!(matches!(take(value), Err(ValueRejection::Invalid(_))));
+            assert!(!is_current_epoch(&store, &key, value));
         }
-        assert_eq!(take(&by_him), Err(Refusal::Removed(out.id)));
+        assert_eq!(take(&by_him), Err(ValueRejection::RemovedSigner(out.id)));
         // The removed host cannot decrypt new values, and reports the epoch that it lacks. It can still read member
         // records.
         let present = pack(&store, &member, &key, &plain).unwrap();
-        assert!(take(&present).is_ok() && is_present(&store, &key, &present));
+        assert!(take(&present).is_ok() && is_current_epoch(&store, &key, &present));
         let his_view = BTreeMap::from([(member.id, public)]);
-        assert_eq!(unpack(&kept, &his_view, &key, &present), Err(Refusal::Later(2)));
+        assert_eq!(unpack(&kept, &his_view, &key, &present), Err(ValueRejection::UnknownEpoch(2)));
         let members = pack(&store, &member, &standing, b"").unwrap();
         assert!(unpack(&kept, &his_view, &standing, &members).is_ok());
         // A member's value contains a record of an expired epoch, which no host could decrypt.
         let taken = |plain: &[u8]| {
             let value = pack(&store, &member, &key, plain).unwrap();
-            unpack_record(&store, &signers, (&places, &key), &value)
+            unpack_record(&store, &signers, (&etcd_keys, &key), &value)
         };
-        let object = store.load(Kind::Object, out.id).unwrap().unwrap();
+        let object = store.load(RecordKind::Object, out.id).unwrap().unwrap();
         let mut row = RecordRow { record: object, keys: Vec::new(), terms: Vec::new() };
         assert_eq!(taken(&super::plain(&row)), Ok(row.clone()));
         row.record.header.epoch = 1;
-        assert_eq!(taken(&super::plain(&row)), Err(Refusal::Broken("a record of an epoch that is over")));
+        assert_eq!(
+            taken(&super::plain(&row)),
+            Err(ValueRejection::Invalid("a record of an epoch that is over"))
+        );
         // The sender did not know the new epoch yet, and encrypted the value under the earlier one.
         row.record.header.epoch = 3;
-        assert_eq!(taken(&super::plain(&row)), Err(Refusal::Later(3)));
+        assert_eq!(taken(&super::plain(&row)), Err(ValueRejection::UnknownEpoch(3)));
         // The number of a later epoch counts only if a member signed it.
         let mut claimed = present.clone();
-        claimed[16 + SIGNATURE] = 9;
-        assert!(matches!(unpack(&kept, &his_view, &key, &claimed), Err(Refusal::Broken(_))));
+        claimed[16 + SIGNATURE_LENGTH] = 9;
+        assert!(matches!(unpack(&kept, &his_view, &key, &claimed), Err(ValueRejection::Invalid(_))));
     }
 
     #[test]
-    fn all_at_once_says_of_each_whether_it_is_signed() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::create(&SlotConfig::for_test(folder.path()), |_| Ok(())).unwrap();
-        let ((one, first), (other, second), (stranger, _)) = (signer(1), signer(2), signer(3));
+    fn batch_verification_reports_each_value() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
+        let ((one, first), (other, second), (unknown_signer, _)) = (signer(1), signer(2), signer(3));
         let signers = BTreeMap::from([(one.id, first), (other.id, second)]);
-        let seen = |signer: &Signer, number: u8| {
-            let (key, sealed, mut signature) = (vec![number], [number; 40], [0; SIGNATURE]);
-            let said = statement(store.token_id(), &key, &sealed, false);
-            signer.key.sign(&said, &mut signature).unwrap();
+        let seen = |signer: &MemberSigner, number: u8| {
+            let (key, sealed, mut signature) = (vec![number], [number; 40], [0; SIGNATURE_LENGTH]);
+            let message = signed_message(store.token_id(), &key, &sealed, false);
+            signer.key.sign(&message, &mut signature).unwrap();
             let value = [&signer.id.0[..], &signature, &sealed].concat();
-            Seen { key, value: Some(value), revision: 1 }
+            KeyChange { key, value: Some(value), revision: 1 }
         };
         let mut page =
-            vec![seen(&one, 1), seen(&other, 2), seen(&stranger, 3), seen(&one, 4), seen(&other, 5)];
-        page.push(Seen { key: vec![6], value: None, revision: 1 });
-        page.push(Seen { key: vec![7], value: Some(vec![1; 70]), revision: 1 });
-        let say = |page: &[Seen]| signed_together(&store, &signers, &page.iter().collect::<Vec<_>>());
+            vec![seen(&one, 1), seen(&other, 2), seen(&unknown_signer, 3), seen(&one, 4), seen(&other, 5)];
+        page.push(KeyChange { key: vec![6], value: None, revision: 1 });
+        page.push(KeyChange { key: vec![7], value: Some(vec![1; 70]), revision: 1 });
+        let say = |page: &[KeyChange]| batch_verify(&store, &signers, &page.iter().collect::<Vec<_>>());
         let (yes, no) = (Some(false), None);
         assert_eq!(say(&page), [yes, yes, no, yes, yes, no, no]);
         let few = page.split_off(3);
@@ -488,14 +530,14 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_ours_name_nothing() {
-        let places = Places::new("here/", Id([1; 16]));
-        let name = String::from_utf8(places.of(Kind::User, Id([0xab; 16]))).unwrap();
-        assert_eq!(places.id(name.as_bytes()), Some(Id([0xab; 16])));
+    fn malformed_etcd_keys_have_no_record_id() {
+        let etcd_keys = EtcdKeys::new("here/", Id([1; 16]));
+        let name = String::from_utf8(etcd_keys.key_for(RecordKind::User, Id([0xab; 16]))).unwrap();
+        assert_eq!(etcd_keys.id(name.as_bytes()), Some(Id([0xab; 16])));
         let base = name.rsplit_once('/').unwrap().0;
         for wrong in [format!("{base}/no-name"), name.to_uppercase(), name.replace("ab-", "ab"), name + "00"]
         {
-            assert_eq!(places.id(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(etcd_keys.id(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

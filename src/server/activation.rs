@@ -9,7 +9,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The first descriptor that systemd passes on. The others follow.
-const FIRST: i32 = 3;
+const LISTEN_FDS_START: i32 = 3;
 
 /// Takes the sockets that systemd passed to this process. Later calls return an empty list. The error is the 1-based
 /// position of a descriptor that is not a usable listening Unix socket.
@@ -18,14 +18,14 @@ pub fn listeners() -> Result<Vec<UnixListener>, i32> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let is_ours = number("LISTEN_PID") == Some(std::process::id()) && !TAKEN.swap(true, Ordering::Relaxed);
     let count = number("LISTEN_FDS").filter(|_| is_ours).and_then(|count| i32::try_from(count).ok());
-    let listener = |place: i32| {
+    let listener = |index: i32| {
         // SAFETY: systemd left this descriptor to this process, and nobody else here takes it.
-        let socket = unsafe { OwnedFd::from_raw_fd(FIRST + place) };
-        let is_right =
+        let socket = unsafe { OwnedFd::from_raw_fd(LISTEN_FDS_START + index) };
+        let is_unix_listener =
             socket_domain(&socket) == Ok(AddressFamily::UNIX) && socket_acceptconn(&socket) == Ok(true);
         // Child processes must not inherit the socket.
-        let closes = fcntl_setfd(&socket, FdFlags::CLOEXEC);
-        if is_right && closes.is_ok() { Ok(socket.into()) } else { Err(place + 1) }
+        let set_cloexec = fcntl_setfd(&socket, FdFlags::CLOEXEC);
+        if is_unix_listener && set_cloexec.is_ok() { Ok(socket.into()) } else { Err(index + 1) }
     };
     (0..count.unwrap_or(0)).map(listener).collect()
 }

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use strongroom_base::error::Result;
 use strongroom_token::Client;
-use strongroom_token::audit::Process;
-use strongroom_token::session::application::{Application, Host};
+use strongroom_token::audit::AuditProcess;
+use strongroom_token::session::application::{Application, ApplicationHost};
 
 /// The identity to which quotas and metrics apply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +17,7 @@ pub enum Account {
 
 impl Account {
     /// Returns whether this account could write the token files directly: root, or the service's own account.
-    pub fn is_of_the_house(&self) -> bool {
+    pub fn is_privileged(&self) -> bool {
         matches!(self, Account::Unix(uid) if *uid == 0 || *uid == rustix::process::geteuid().as_raw())
     }
 }
@@ -34,41 +34,41 @@ impl std::fmt::Display for Account {
 #[derive(Clone)]
 pub struct Caller {
     pub account: Account,
-    pub process: Process,
+    pub process: AuditProcess,
     /// The users that it may log in as. Empty means any user.
     pub users: Vec<String>,
     /// `None` for an account of this host.
-    pub enrolled: Option<Enrolled>,
+    pub enrolled: Option<EnrolledClient>,
 }
 
 /// An enrolled client, and the only slot that it can access.
 #[derive(Clone)]
-pub struct Enrolled {
+pub struct EnrolledClient {
     pub slot: u64,
     pub client: Client,
 }
 
 impl Caller {
-    pub fn on_this_host(process: Process, uid: u32, users: Vec<String>) -> Caller {
+    pub fn local(process: AuditProcess, uid: u32, users: Vec<String>) -> Caller {
         Caller { account: Account::Unix(uid), process, users, enrolled: None }
     }
 
-    pub fn on_another_machine(enrolled: Enrolled, users: Vec<String>, address: IpAddr) -> Caller {
+    pub fn remote(enrolled: EnrolledClient, users: Vec<String>, address: IpAddr) -> Caller {
         let name = enrolled.client.name.clone();
         let process =
-            Process { pid: 0, program: address.to_string(), account: None, client: Some(name.clone()) };
+            AuditProcess { pid: 0, program: address.to_string(), account: None, client: Some(name.clone()) };
         Caller { account: Account::Client(name), process, users, enrolled: Some(enrolled) }
     }
 
     /// Creates a PKCS#11 application restricted to this caller's rights.
-    pub fn application<'a>(&self, host: &'a Host) -> Result<Application<'a>> {
+    pub fn application<'a>(&self, host: &'a ApplicationHost) -> Result<Application<'a>> {
         let mut application = host.application()?;
         if let Some(enrolled) = &self.enrolled {
             application.confine_to(enrolled.slot);
         }
-        application.admit_only(&self.users);
-        if self.account.is_of_the_house() {
-            application.is_of_the_house();
+        application.restrict_to_users(&self.users);
+        if self.account.is_privileged() {
+            application.mark_privileged();
         }
         Ok(application)
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_client::transport::tls::{self, PublicKey};
 use strongroom_crypto::ed25519::PrivateKey;
-use strongroom_keyfile::x509::{Content, Signed};
+use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
 use strongroom_token::records::host;
 use strongroom_token::{Client, Token};
 use tokio_rustls::rustls::sign::{CertifiedKey, Signer, SigningKey};
@@ -20,20 +20,20 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 use x509_cert::time::{Time, Validity};
 
 /// The subject name of a host's certificate. Clients identify a host by its public key, not by this name.
-const HOST: &str = "Strongroom host";
+const HOST_COMMON_NAME: &str = "Strongroom host";
 
 /// This host's identity key, which is kept in guarded memory.
 #[derive(Clone)]
 pub struct HostKey(Arc<PrivateKey>);
 
 impl HostKey {
-    pub fn of(token: &Token) -> Result<HostKey> {
+    pub fn load(token: &Token) -> Result<HostKey> {
         Ok(HostKey(Arc::new(host::signing_key(&*token.store()?)?.ok_or(Error::TokenNotRecognized)?)))
     }
 
     /// Pairs the key with a self-signed certificate, for use by rustls.
-    pub fn certified(self) -> Result<CertifiedKey> {
-        let certificate = self.certify(HOST, &self.0.public(), None)?;
+    pub fn into_certified_key(self) -> Result<CertifiedKey> {
+        let certificate = self.certify(HOST_COMMON_NAME, &self.0.public(), None)?;
         Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
     }
 
@@ -44,29 +44,29 @@ impl HostKey {
 
     /// Issues a certificate for `key`. `until` is the expiry in seconds since the Unix epoch, or `None` for no expiry.
     fn certify(&self, name: &str, key: &PublicKey, until: Option<u64>) -> Result<Vec<u8>> {
-        let unwritten = |error: der::Error| Error::GeneralError.because(error);
+        let encoding_error = |error: der::Error| Error::GeneralError.because(error);
         let content = || {
             let named = |name| Name::from_str(&format!("CN={name}"));
             let time = |seconds| Time::try_from(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
-            let is_no_authority = BasicConstraints { ca: false, path_len_constraint: None };
-            der::Result::Ok(Content {
-                issuer: named(HOST)?,
+            let end_entity = BasicConstraints { ca: false, path_len_constraint: None };
+            der::Result::Ok(CertificateFields {
+                issuer: named(HOST_COMMON_NAME)?,
                 subject: named(name)?,
-                key: SubjectPublicKeyInfoOwned::from_der(&tls::key_info(key))?,
+                key: SubjectPublicKeyInfoOwned::from_der(&tls::encode_spki(key))?,
                 validity: Validity::new(time(0)?, until.map_or(Ok(Time::INFINITY), time)?),
-                extensions: vec![(true, &is_no_authority).to_extension(&Name::default(), &[])?],
+                extensions: vec![(true, &end_entity).to_extension(&Name::default(), &[])?],
             })
         };
-        let content = content().map_err(unwritten)?;
+        let content = content().map_err(encoding_error)?;
         // Ed25519 uses the same algorithm identifier for keys and for signatures.
         let algorithm = content.key.algorithm.clone();
-        let statement = content.statement(algorithm.clone())?;
-        Signed::der(&statement, algorithm, &self.signature(&statement)?).map_err(unwritten)
+        let tbs_der = content.into_tbs_der(algorithm.clone())?;
+        SignedStructure::der(&tbs_der, algorithm, &self.signature(&tbs_der)?).map_err(encoding_error)
     }
 }
 
-pub fn of_client(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
-    HostKey::of(token)?.certify(&client.name, key, client.valid_until)
+pub fn issue_client_certificate(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
+    HostKey::load(token)?.certify(&client.name, key, client.valid_until)
 }
 
 impl std::fmt::Debug for HostKey {
@@ -77,7 +77,7 @@ impl std::fmt::Debug for HostKey {
 
 impl SigningKey for HostKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        offered.contains(&tls::SCHEME).then(|| Box::new(self.clone()) as _)
+        offered.contains(&tls::SIGNATURE_SCHEME).then(|| Box::new(self.clone()) as _)
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -91,6 +91,6 @@ impl Signer for HostKey {
     }
 
     fn scheme(&self) -> SignatureScheme {
-        tls::SCHEME
+        tls::SIGNATURE_SCHEME
     }
 }

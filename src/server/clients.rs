@@ -1,8 +1,8 @@
 //! The registry of connected clients, and admission control for new connections.
 
-use super::callers::{Account, Caller, Enrolled};
-use super::numbers::{self, Counts, Group, Numbers};
-use super::share::{Share, Shares};
+use super::callers::{Account, Caller, EnrolledClient};
+use super::counters::{self, ConnectionCounters, UsageGroup, UsageTotals};
+use super::quota::{AccountQuota, AccountQuotas};
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::net::Shutdown;
@@ -10,77 +10,81 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_client::transport::stream::Socket;
 use strongroom_model::config::ServiceConfig;
-use strongroom_token::audit::{Process, time};
+use strongroom_token::audit::{AuditProcess, time};
 use strongroom_token::session::Library;
 
 /// How long shutdown waits for calls in progress.
-const LAST_CALLS: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Client {
     caller: Arc<Caller>,
-    is_of_the_house: bool,
+    is_privileged: bool,
     since: SystemTime,
     socket: Arc<Socket>,
-    group: Group,
-    counts: Arc<Counts>,
+    group: UsageGroup,
+    counts: Arc<ConnectionCounters>,
     /// The client's sessions and logins, or `None` if it has none yet.
     library: Option<&'static Library>,
 }
 
 #[derive(Default)]
-struct Present {
-    last: u64,
+struct RegistryState {
+    last_id: u64,
     clients: BTreeMap<u64, Client>,
     /// Accumulated usage metrics. The calls of open connections are not included yet.
-    numbers: BTreeMap<Group, Numbers>,
-    shares: Shares,
+    usage: BTreeMap<UsageGroup, UsageTotals>,
+    quotas: AccountQuotas,
     /// Set at shutdown, after which no connections are admitted.
     closed: bool,
 }
 
 /// The clients of a service.
-pub struct Clients {
-    most: usize,
+pub struct ClientRegistry {
+    max_connections: usize,
     /// The maximum number of connections per account. A quarter of the total is reserved for other accounts, if there
     /// are any.
-    share: usize,
+    max_connections_per_account: usize,
     /// How long a login lasts before the PIN is required again. `None` means as long as the client runs.
-    login_time: Option<Duration>,
+    max_login_age: Option<Duration>,
     /// The accounts that may connect to the socket, each with the users that it may log in as. `None` allows any
     /// account and any user.
     accounts: Option<Vec<(u32, Vec<String>)>>,
-    present: Mutex<Present>,
-    gone: Condvar,
+    state: Mutex<RegistryState>,
+    disconnected: Condvar,
 }
 
 /// An admitted connection. Dropping it removes the client from the registry.
-pub struct Admitted<'a> {
-    clients: &'a Clients,
-    number: u64,
+pub struct AdmittedClient<'a> {
+    clients: &'a ClientRegistry,
+    id: u64,
     caller: Arc<Caller>,
-    counts: Arc<Counts>,
-    share: Arc<Share>,
+    counts: Arc<ConnectionCounters>,
+    quota: Arc<AccountQuota>,
 }
 
-impl Clients {
+impl ClientRegistry {
     /// Creates the registry. `accounts` holds the uids of the configured client accounts, in configuration order.
-    pub fn new(config: &ServiceConfig, accounts: &[u32]) -> Clients {
+    pub fn new(config: &ServiceConfig, accounts: &[u32]) -> ClientRegistry {
         let named = accounts.iter().zip(&config.clients);
         let accounts = named.map(|(uid, client)| (*uid, client.users.clone())).collect();
-        let (most, is_alone) =
+        let (max_connections, is_alone) =
             (config.connections as usize, config.clients.len() == 1 && config.listen.is_none());
-        Clients {
-            most,
-            share: if is_alone { most } else { (most - most / 4).max(1) },
-            login_time: config.login_hours.map(|hours| Duration::from_secs(3600 * u64::from(hours))),
+        ClientRegistry {
+            max_connections,
+            max_connections_per_account: if is_alone {
+                max_connections
+            } else {
+                (max_connections - max_connections / 4).max(1)
+            },
+            max_login_age: config.login_hours.map(|hours| Duration::from_secs(3600 * u64::from(hours))),
             accounts: (!config.clients.is_empty()).then_some(accounts),
-            present: Mutex::default(),
-            gone: Condvar::new(),
+            state: Mutex::default(),
+            disconnected: Condvar::new(),
         }
     }
 
     /// Returns the caller for a local process. If its account may not connect, logs that and returns `None`.
-    pub fn on_this_host(&self, process: Process, uid: u32) -> Option<Caller> {
+    pub fn identify_local_caller(&self, process: AuditProcess, uid: u32) -> Option<Caller> {
         let users = match &self.accounts {
             None => Some(Vec::new()),
             Some(accounts) => {
@@ -88,57 +92,60 @@ impl Clients {
             }
         };
         if users.is_none() {
-            log::warn!("{process} may not connect: its account {uid} is not listed in any [[service.client]]");
-            self.present.lock().numbers(&Account::Unix(uid), &process).1.refused += 1;
+            log::warn!(
+                "{process} may not connect: its account {uid} is not listed in any [[service.client]]"
+            );
+            self.state.lock().usage(&Account::Unix(uid), &process).1.refused += 1;
         }
-        Some(Caller::on_this_host(process, uid, users?))
+        Some(Caller::local(process, uid, users?))
     }
 
     /// Admits a connection that the current thread will serve. If a connection limit is reached, logs that and returns
     /// `None`.
-    pub fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<Admitted<'_>> {
+    pub fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<AdmittedClient<'_>> {
         let caller = Arc::new(caller);
         let Caller { account, process, .. } = &*caller;
-        let (is_of_the_house, counts) = (account.is_of_the_house(), Arc::new(Counts::of_this_thread()));
-        let mut present = self.present.lock();
-        if present.closed {
+        let (is_privileged, counts) =
+            (account.is_privileged(), Arc::new(ConnectionCounters::for_current_thread()));
+        let mut state = self.state.lock();
+        if state.closed {
             return None;
         }
         // Root and the service's account have a separate connection limit, so that they can always administer the
         // service.
-        let alike = present.clients.values().filter(|one| one.is_of_the_house == is_of_the_house);
-        let (all, own) = alike
+        let same_class = state.clients.values().filter(|one| one.is_privileged == is_privileged);
+        let (all, own) = same_class
             .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
-        if all >= self.most || own >= self.share && !is_of_the_house {
+        if all >= self.max_connections || own >= self.max_connections_per_account && !is_privileged {
             log::warn!(
                 "{process} was rejected: there are {all} connections already, and {own} of them belong to its \
                  account"
             );
-            present.numbers(account, process).1.refused += 1;
+            state.usage(account, process).1.refused += 1;
             return None;
         }
-        present.last += 1;
-        let number = present.last;
-        let (group, numbers) = present.numbers(account, process);
-        numbers.accepted += 1;
+        state.last_id += 1;
+        let id = state.last_id;
+        let (group, usage) = state.usage(account, process);
+        usage.accepted += 1;
         let client = Client {
             caller: Arc::clone(&caller),
-            is_of_the_house,
+            is_privileged,
             since: SystemTime::now(),
             socket: Arc::clone(socket),
             group,
             counts: Arc::clone(&counts),
             library: None,
         };
-        present.clients.insert(number, client);
-        let share =
-            if is_of_the_house { Arc::new(Share::of_the_house()) } else { present.shares.of(account) };
-        share.take_memory();
-        Some(Admitted { clients: self, number, caller, counts, share })
+        state.clients.insert(id, client);
+        let quota =
+            if is_privileged { Arc::new(AccountQuota::privileged()) } else { state.quotas.of(account) };
+        quota.charge_current_thread();
+        Some(AdmittedClient { clients: self, id, caller, counts, quota })
     }
 
-    pub fn login_time(&self) -> Option<Duration> {
-        self.login_time
+    pub fn max_login_age(&self) -> Option<Duration> {
+        self.max_login_age
     }
 
     /// Returns one tab-separated line per client: connection time, account, pid, program, number of calls, and
@@ -151,93 +158,97 @@ impl Clients {
             let since = time(client.since);
             format!("{since}\t{account}\t{}\t{program}\t{calls}\t{users}\n", process.pid)
         };
-        self.present.lock().clients.values().map(line).collect()
+        self.state.lock().clients.values().map(line).collect()
     }
 
     /// Returns the usage metrics so far, including open connections.
-    pub fn numbers(&self) -> BTreeMap<Group, Numbers> {
-        let present = self.present.lock();
-        let mut all = present.numbers.clone();
-        for client in present.clients.values() {
-            let numbers = all.entry(client.group.clone()).or_default();
-            numbers.connected += 1;
-            numbers.add(&client.counts, client.counts.busy());
+    pub fn usage(&self) -> BTreeMap<UsageGroup, UsageTotals> {
+        let state = self.state.lock();
+        let mut all = state.usage.clone();
+        for client in state.clients.values() {
+            let usage = all.entry(client.group.clone()).or_default();
+            usage.connected += 1;
+            usage.add(&client.counts, client.counts.cpu_time());
         }
         all
     }
 
     /// Returns the connections of a slot's enrolled clients.
     pub fn enrolled_at(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
-        let present = self.present.lock();
-        let is_there = |enrolled: &Enrolled| enrolled.slot == slot;
+        let state = self.state.lock();
+        let is_at_slot = |enrolled: &EnrolledClient| enrolled.slot == slot;
         let all =
-            present.clients.values().filter(|client| client.caller.enrolled.as_ref().is_some_and(is_there));
+            state.clients.values().filter(|client| client.caller.enrolled.as_ref().is_some_and(is_at_slot));
         all.map(|client| (Arc::clone(&client.caller), Arc::clone(&client.socket))).collect()
     }
 
     /// Returns whether the service is shutting down.
     pub fn is_closed(&self) -> bool {
-        self.present.lock().closed
+        self.state.lock().closed
     }
 
     /// Closes all connections, and waits up to `SHUTDOWN_TIMEOUT` for calls in progress.
-    pub fn hang_up(&self) {
-        let mut present = self.present.lock();
-        present.closed = true;
-        for client in present.clients.values() {
+    pub fn disconnect_all(&self) {
+        let mut state = self.state.lock();
+        state.closed = true;
+        for client in state.clients.values() {
             // Shut down only the read side, so that calls in progress still get their responses.
             let _ = client.socket.shutdown(Shutdown::Read);
         }
-        let waits = |present: &mut Present| !present.clients.is_empty();
-        self.gone.wait_while_for(&mut present, waits, LAST_CALLS);
+        let has_clients = |state: &mut RegistryState| !state.clients.is_empty();
+        self.disconnected.wait_while_for(&mut state, has_clients, SHUTDOWN_TIMEOUT);
     }
 }
 
-impl Present {
+impl RegistryState {
     /// Returns the metrics group of a program, and that group's totals.
-    fn numbers(&mut self, account: &Account, process: &Process) -> (Group, &mut Numbers) {
-        let group = numbers::group(&self.numbers, account, &process.program);
-        (group.clone(), self.numbers.entry(group).or_default())
+    fn usage(&mut self, account: &Account, process: &AuditProcess) -> (UsageGroup, &mut UsageTotals) {
+        let group = counters::select_group(&self.usage, account, &process.program);
+        (group.clone(), self.usage.entry(group).or_default())
     }
 }
 
-impl Admitted<'_> {
+impl AdmittedClient<'_> {
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    pub fn counts(&self) -> &Counts {
+    pub fn counts(&self) -> &ConnectionCounters {
         &self.counts
     }
 
-    pub fn share(&self) -> &Share {
-        &self.share
+    pub fn quota(&self) -> &AccountQuota {
+        &self.quota
     }
 
-    pub fn login_time(&self) -> Option<Duration> {
-        self.clients.login_time()
+    pub fn max_login_age(&self) -> Option<Duration> {
+        self.clients.max_login_age()
     }
 
     /// Registers the library instance that serves this client.
-    pub fn is_answered_by(&self, library: &'static Library) {
-        if let Some(client) = self.clients.present.lock().clients.get_mut(&self.number) {
+    pub fn set_library(&self, library: &'static Library) {
+        if let Some(client) = self.clients.state.lock().clients.get_mut(&self.id) {
             client.library = Some(library);
         }
     }
 
     /// Returns whether the connection is closing because the service is shutting down.
-    pub fn is_sent_away(&self) -> bool {
+    pub fn is_shutting_down(&self) -> bool {
         self.clients.is_closed()
     }
 }
 
-impl Drop for Admitted<'_> {
+impl Drop for AdmittedClient<'_> {
     fn drop(&mut self) {
-        let mut present = self.clients.present.lock();
-        if let Some(client) = present.clients.remove(&self.number) {
-            present.numbers.entry(client.group).or_default().add(&client.counts, numbers::busy_here());
+        let mut state = self.clients.state.lock();
+        if let Some(client) = state.clients.remove(&self.id) {
+            state
+                .usage
+                .entry(client.group)
+                .or_default()
+                .add(&client.counts, counters::current_thread_cpu_time());
         }
-        drop(present);
-        self.clients.gone.notify_all();
+        drop(state);
+        self.clients.disconnected.notify_all();
     }
 }

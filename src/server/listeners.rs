@@ -1,9 +1,9 @@
 //! Accepts the service's connections, and gives each one a thread once it has authenticated.
 //!
-//! Until then, a connection is an async task of its listener and occupies an entry in [`Newcomers`]. On the Unix socket
+//! Until then, a connection is an async task of its listener and occupies an entry in [`PendingConnections`]. On the Unix socket
 //! the kernel identifies the peer's account, so a connection only has to send its first byte.
 
-use crate::newcomers::{Newcomers, Source};
+use crate::pending_connections::{ConnectionSource, PendingConnections};
 use crate::{Server, usable_memory, usable_threads};
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixListener;
@@ -15,7 +15,7 @@ use strongroom_model::config::ServiceConfig;
 /// The stack size of a client's thread, in bytes. A mechanism that needs more runs on a separate stack.
 const STACK_SIZE: usize = 256 << 10;
 /// The maximum memory that a connection uses during its handshake, in bytes.
-const HANDSHAKE_COST: usize = 48 << 10;
+const HANDSHAKE_MEMORY: usize = 48 << 10;
 /// How long a connection has to authenticate.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before retrying `accept` after a transient error, such as running out of file descriptors.
@@ -23,15 +23,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Admission control shared by all listeners of a service: limits pending connections and client threads.
 pub struct Admission {
-    pub newcomers: Arc<Newcomers>,
+    pub pending_connections: Arc<PendingConnections>,
     max_threads: usize,
     threads: AtomicUsize,
 }
 
 /// Counts one thread in [`Admission::threads`], and decrements the count when dropped.
-struct ThreadCount(&'static AtomicUsize);
+struct ThreadCountGuard(&'static AtomicUsize);
 
-impl Drop for ThreadCount {
+impl Drop for ThreadCountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -52,21 +52,25 @@ impl Admission {
             );
             config.connections = connections;
         }
-        let newcomers = Newcomers::within(usable_memory(config.memory_mib), HANDSHAKE_COST);
-        Box::leak(Box::new(Admission { newcomers, max_threads, threads: AtomicUsize::new(0) }))
+        let pending_connections =
+            PendingConnections::within(usable_memory(config.memory_mib), HANDSHAKE_MEMORY);
+        Box::leak(Box::new(Admission { pending_connections, max_threads, threads: AtomicUsize::new(0) }))
     }
 
     /// Serves a connection on a new thread, or closes it if no thread is available.
-    pub fn spawn(&'static self, answer: impl FnOnce() -> io::Result<()> + Send + 'static) {
-        let (running, counted) = (self.threads.fetch_add(1, Ordering::Relaxed), ThreadCount(&self.threads));
-        let answered = move || {
-            let _counted = counted;
-            if let Some(error) = answer().err().filter(|error| !is_hang_up(error)) {
+    pub fn spawn(&'static self, serve: impl FnOnce() -> io::Result<()> + Send + 'static) {
+        let (running, guard) =
+            (self.threads.fetch_add(1, Ordering::Relaxed), ThreadCountGuard(&self.threads));
+        let thread_main = move || {
+            let _guard = guard;
+            if let Some(error) = serve().err().filter(|error| !is_hang_up(error)) {
                 log::warn!("a connection ended: {error}");
             }
         };
         let spawned = match running < self.max_threads {
-            true => std::thread::Builder::new().name("client".into()).stack_size(STACK_SIZE).spawn(answered),
+            true => {
+                std::thread::Builder::new().name("client".into()).stack_size(STACK_SIZE).spawn(thread_main)
+            }
             false => Err(ErrorKind::OutOfMemory.into()),
         };
         if let Err(error) = spawned {
@@ -82,7 +86,7 @@ pub fn run(listener: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 }
 
 /// Accepts the next connection, retrying after transient errors. Fails only if the listening socket is broken.
-pub async fn next<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+pub async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match accept().await {
             Err(error) if is_transient(&error) => log::warn!("a connection could not be accepted: {error}"),
@@ -93,7 +97,7 @@ pub async fn next<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// Serves clients on a Unix socket. Returns only if the socket fails.
-pub async fn at_socket(
+pub async fn serve_unix_socket(
     server: &'static Server,
     admission: &'static Admission,
     listener: UnixListener,
@@ -101,17 +105,19 @@ pub async fn at_socket(
     listener.set_nonblocking(true)?;
     let listener = tokio::net::UnixListener::from_std(listener)?;
     loop {
-        let (stream, _) = next(async || listener.accept().await).await?;
+        let (stream, _) = accept_with_retry(async || listener.accept().await).await?;
         let Ok(peer) = stream.peer_cred() else { continue };
-        let newcomer = admission.newcomers.admit(Source::Account(peer.uid())).await;
+        let pending = admission.pending_connections.admit(ConnectionSource::Account(peer.uid())).await;
         tokio::spawn(async move {
             let peek = || Ok(rustix::net::recv(&stream, &mut [0], rustix::net::RecvFlags::PEEK)?);
             let first = stream.async_io(tokio::io::Interest::READABLE, peek);
-            let (length, _) = newcomer.within(HANDSHAKE_TIMEOUT, first).await?.ok()?;
+            let (length, _) = pending.within(HANDSHAKE_TIMEOUT, first).await?.ok()?;
             let stream = stream.into_std().ok()?;
             // Do not spawn a thread for a connection that was closed without sending anything.
             (length > 0).then(|| {
-                admission.spawn(move || stream.set_nonblocking(false).and_then(|()| server.converse(stream)));
+                admission.spawn(move || {
+                    stream.set_nonblocking(false).and_then(|()| server.serve_local_client(stream))
+                });
             })
         });
     }
@@ -126,9 +132,9 @@ fn is_hang_up(error: &io::Error) -> bool {
 /// are temporarily exhausted.
 fn is_transient(error: &io::Error) -> bool {
     use rustix::io::Errno;
-    const SHORTAGES: [Errno; 4] = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
+    const RESOURCE_ERRORS: [Errno; 4] = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     // On Linux, `accept` also reports network errors that are pending on the new connection.
-    const OF_NETWORK: [Errno; 11] = [
+    const NETWORK_ERRORS: [Errno; 11] = [
         Errno::CONNABORTED,
         Errno::INTR,
         Errno::NETDOWN,
@@ -141,5 +147,6 @@ fn is_transient(error: &io::Error) -> bool {
         Errno::NONET,
         Errno::OPNOTSUPP,
     ];
-    Errno::from_io_error(error).is_some_and(|code| SHORTAGES.contains(&code) || OF_NETWORK.contains(&code))
+    Errno::from_io_error(error)
+        .is_some_and(|code| RESOURCE_ERRORS.contains(&code) || NETWORK_ERRORS.contains(&code))
 }

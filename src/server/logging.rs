@@ -1,7 +1,7 @@
 //! Log formatting for the service. Each line is prefixed with the client whose request caused it.
 
 use strongroom_model::config::Config;
-use strongroom_token::audit::Process;
+use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::logger::LogFile;
 
 /// Returns a function that gives the text of a line for standard error, and also writes it to the file that `log` names.
@@ -9,7 +9,7 @@ use strongroom_token::session::logger::LogFile;
 pub fn formatter(config: &Config) -> impl Fn(&log::Record<'_>) -> String + Send + Sync + use<> {
     let file = LogFile::open(config);
     move |record| {
-        let line = match Process::client() {
+        let line = match AuditProcess::client() {
             Some(client) => format!("{client}: {}", record.args()),
             None => record.args().to_string(),
         };

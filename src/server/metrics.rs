@@ -1,6 +1,6 @@
 //! The service's Prometheus metrics, labelled by each client's account and program.
 
-use crate::{Account, Group, Numbers, Server, account, metrics_endpoint as metrics};
+use crate::{Account, Server, UsageGroup, UsageTotals, account, metrics_endpoint as metrics};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -14,23 +14,21 @@ const OTHER: &str = "other";
 
 type Labels = [(&'static str, String); 2];
 
-pub struct Source {
+pub struct ServiceMetrics {
     server: &'static Server,
     /// A cache of account names, by UID.
     names: Mutex<BTreeMap<u32, String>>,
 }
 
-impl Source {
-    pub fn new(server: &'static Server) -> Source {
-        Source { server, names: Mutex::default() }
+impl ServiceMetrics {
+    pub fn new(server: &'static Server) -> ServiceMetrics {
+        ServiceMetrics { server, names: Mutex::default() }
     }
 
-    fn labels(&self, group: &Group) -> Labels {
+    fn labels(&self, group: &UsageGroup) -> Labels {
         let mut names = self.names.lock();
         let account = match &group.account {
-            Some(Account::Unix(number)) => {
-                names.entry(*number).or_insert_with(|| account::name(*number)).clone()
-            }
+            Some(Account::Unix(uid)) => names.entry(*uid).or_insert_with(|| account::name(*uid)).clone(),
             Some(client) => client.to_string(),
             None => OTHER.into(),
         };
@@ -38,36 +36,36 @@ impl Source {
     }
 }
 
-impl metrics::Source for Source {
+impl metrics::MetricsSource for ServiceMetrics {
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
-        let all = self.server.numbers();
-        let all: Vec<(Labels, Numbers)> =
-            all.iter().map(|(group, numbers)| (self.labels(group), *numbers)).collect();
+        let all = self.server.usage();
+        let all: Vec<(Labels, UsageTotals)> =
+            all.iter().map(|(group, counters)| (self.labels(group), *counters)).collect();
         let service = registry.sub_registry_with_prefix("service");
         let connected = Family::<Labels, Gauge>::default();
-        for (labels, numbers) in &all {
-            connected.get_or_create(labels).set(numbers.connected as i64);
+        for (labels, counters) in &all {
+            connected.get_or_create(labels).set(counters.connected as i64);
         }
         service.register("connections", "Connections that there are now", connected);
-        let mut counter = |name, help, value: fn(&Numbers) -> u64| {
+        let mut counter = |name, help, value: fn(&UsageTotals) -> u64| {
             let family = Family::<Labels, Counter>::default();
-            for (labels, numbers) in &all {
-                family.get_or_create(labels).inc_by(value(numbers));
+            for (labels, counters) in &all {
+                family.get_or_create(labels).inc_by(value(counters));
             }
             service.register(name, help, family);
         };
-        counter("accepted_connections", "Connections that were accepted", |numbers| numbers.accepted);
+        counter("accepted_connections", "Connections that were accepted", |counters| counters.accepted);
         counter(
             "refused_connections",
             "Connections of accounts that may not connect, or beyond the most at once",
-            |numbers| numbers.refused,
+            |counters| counters.refused,
         );
-        counter("calls", "Calls that were answered", |numbers| numbers.calls);
-        counter("failed_calls", "Calls that were answered with an error", |numbers| numbers.failed);
-        counter("logins", "Logins that succeeded", |numbers| numbers.logins);
+        counter("calls", "Calls that were answered", |counters| counters.calls);
+        counter("failed_calls", "Calls that were answered with an error", |counters| counters.failed);
+        counter("logins", "Logins that succeeded", |counters| counters.logins);
         let busy = Family::<Labels, Counter<f64, AtomicU64>>::default();
-        for (labels, numbers) in &all {
-            busy.get_or_create(labels).inc_by(numbers.busy.as_secs_f64());
+        for (labels, counters) in &all {
+            busy.get_or_create(labels).inc_by(counters.cpu_time.as_secs_f64());
         }
         service.register_with_unit("processor", "Processor time that the calls took", Unit::Seconds, busy);
         Ok(())

@@ -1,7 +1,7 @@
 //! The HTTP endpoint that serves metrics in OpenMetrics format. It runs on a dedicated thread, so that it responds even
 //! while all other threads are waiting for etcd or the disk.
 
-use crate::newcomers::Newcomers;
+use crate::pending_connections::PendingConnections;
 use crate::supervision::bind_failure;
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -20,20 +20,20 @@ use strongroom_base::problem::Problem;
 use strongroom_base::text::escape_with;
 
 /// The maximum duration of one connection.
-const PATIENCE: Duration = Duration::from_secs(10);
-const AT_ONCE: usize = 64;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_CONNECTIONS: usize = 64;
 /// The maximum size of a request line and its headers, in bytes.
-const MAX_HEAD: usize = 16 << 10;
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const MAX_HEADER_SIZE: usize = 16 << 10;
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A provider of metrics for the endpoint.
-pub trait Source: Send + Sync + 'static {
+pub trait MetricsSource: Send + Sync + 'static {
     /// Adds the current metrics to `registry`, or returns the reason why they are unavailable.
     fn register(&self, registry: &mut Registry) -> Result<(), String>;
 }
 
 /// Serves the metrics on a new thread until the process ends.
-pub fn serve(address: SocketAddr, source: impl Source) -> Result<(), Problem> {
+pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Problem> {
     let failed = |error: std::io::Error| {
         let failure = Problem::new(format!("Metrics cannot be served on {address}."))
             .because(&error)
@@ -43,67 +43,67 @@ pub fn serve(address: SocketAddr, source: impl Source) -> Result<(), Problem> {
     let listener = TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    let source: Arc<dyn Source> = Arc::new(source);
-    let work = move || runtime.block_on(listen(listener, source));
-    std::thread::Builder::new().name("metrics".into()).spawn(work).map(drop).map_err(failed)
+    let source: Arc<dyn MetricsSource> = Arc::new(source);
+    let thread_main = move || runtime.block_on(listen(listener, source));
+    std::thread::Builder::new().name("metrics".into()).spawn(thread_main).map(drop).map_err(failed)
 }
 
-async fn listen(listener: TcpListener, source: Arc<dyn Source>) {
+async fn listen(listener: TcpListener, source: Arc<dyn MetricsSource>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     // This endpoint has no authentication, so each connection counts as pending until it closes.
-    let room = Newcomers::new(AT_ONCE, 2 * MAX_HEAD);
+    let connections = PendingConnections::new(MAX_CONNECTIONS, 2 * MAX_HEADER_SIZE);
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             // The usual cause is a lack of file descriptors, so wait and retry.
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        let (source, place) = (Arc::clone(&source), room.admit(from.ip().into()).await);
+        let (source, pending) = (Arc::clone(&source), connections.admit(from.ip().into()).await);
         tokio::spawn(async move {
             let service = service_fn(|request| {
-                let answer = answered(&*source, &request);
-                async { Ok::<_, Infallible>(answer) }
+                let response = handle_request(&*source, &request);
+                async { Ok::<_, Infallible>(response) }
             });
             let mut http = hyper::server::conn::http1::Builder::new();
             http.timer(TokioTimer::new())
-                .header_read_timeout(PATIENCE)
+                .header_read_timeout(CONNECTION_TIMEOUT)
                 .keep_alive(false)
-                .max_buf_size(MAX_HEAD);
+                .max_buf_size(MAX_HEADER_SIZE);
             let served = http.serve_connection(TokioIo::new(stream), service);
             // Ignore errors: a client that disconnected or timed out can retry.
-            place.within(PATIENCE, served).await;
+            pending.within(CONNECTION_TIMEOUT, served).await;
         });
     }
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
-fn answer(status: StatusCode, text: String) -> Answer {
-    let mut answer = Response::new(Full::new(text.into()));
-    *answer.status_mut() = status;
-    answer
+fn text_response(status: StatusCode, text: String) -> HttpResponse {
+    let mut text_response = Response::new(Full::new(text.into()));
+    *text_response.status_mut() = status;
+    text_response
 }
 
-fn answered<B>(source: &dyn Source, request: &Request<B>) -> Answer {
+fn handle_request<B>(source: &dyn MetricsSource, request: &Request<B>) -> HttpResponse {
     if request.uri().path() != "/metrics" {
-        return answer(StatusCode::NOT_FOUND, "metrics are at /metrics\n".into());
+        return text_response(StatusCode::NOT_FOUND, "metrics are at /metrics\n".into());
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut refused = answer(StatusCode::METHOD_NOT_ALLOWED, String::new());
+        let mut refused = text_response(StatusCode::METHOD_NOT_ALLOWED, String::new());
         refused.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return refused;
     }
     match text(source) {
         Ok(text) => {
-            let mut shown = answer(StatusCode::OK, text);
-            shown.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENMETRICS));
-            shown
+            let mut response = text_response(StatusCode::OK, text);
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENMETRICS_CONTENT_TYPE));
+            response
         }
-        Err(why) => answer(StatusCode::SERVICE_UNAVAILABLE, why + "\n"),
+        Err(reason) => text_response(StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
     }
 }
 
-fn text(source: &dyn Source) -> Result<String, String> {
+fn text(source: &dyn MetricsSource) -> Result<String, String> {
     let mut registry = Registry::with_prefix("strongroom");
     let build = [("version", env!("CARGO_PKG_VERSION"))];
     registry.register("build", "What runs here", Info::new(build));

@@ -2,8 +2,8 @@
 //! mechanism, and lets one application use several connections.
 
 use super::callers::{Account, Caller};
-use super::clients::Admitted;
-use super::requests::Executor;
+use super::clients::AdmittedClient;
+use super::requests::RequestExecutor;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,56 +12,56 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::protocol::{self, CHANGED, Request, VERSION, Writer};
-use strongroom_client::transport::incoming::{Incoming, KEPT};
+use strongroom_client::protocol::{self, CHANGE_NOTICE, Request, VERSION, Writer};
+use strongroom_client::transport::incoming::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::random;
-use strongroom_token::marks;
-use strongroom_token::session::application::{Application, Host};
+use strongroom_token::session::application::{Application, ApplicationHost};
+use strongroom_token::write_tokens;
 use subtle::ConstantTimeEq;
 
 /// A PKCS#11 application shared by one or more connections. It lives until the last one closes.
-struct Joined {
+struct SharedApplication {
     application: Application<'static>,
     account: Account,
-    name: protocol::Application,
+    name: protocol::ApplicationCredential,
 }
 
 /// How long a resumable login is kept after its client disconnected without logging out.
-const LEFT: Duration = Duration::from_secs(24 * 60 * 60);
-const MOST_LEFT: usize = 1000;
+const ABANDONED_LOGIN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_ABANDONED_LOGINS: usize = 1000;
 
 #[derive(Default)]
 pub struct Applications {
     /// The applications that further connections may join, by id.
-    all: Mutex<HashMap<u64, Weak<Joined>>>,
+    all: Mutex<HashMap<u64, Weak<SharedApplication>>>,
     /// The resumable logins of clients that disconnected without logging out, oldest first.
-    left: Mutex<VecDeque<(Instant, PathBuf)>>,
+    abandoned_logins: Mutex<VecDeque<(Instant, PathBuf)>>,
 }
 
 /// Removes resumable login files. They cannot be decrypted without the clients' secrets.
-fn forget(kept: impl IntoIterator<Item = PathBuf>) {
-    kept.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
+fn remove_login_files(login_files: impl IntoIterator<Item = PathBuf>) {
+    login_files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
 }
 
-fn number(name: &protocol::Application) -> u64 {
-    name.first_chunk().map_or(0, |number| u64::from_le_bytes(*number))
+fn application_id(name: &protocol::ApplicationCredential) -> u64 {
+    name.first_chunk().map_or(0, |application_id| u64::from_le_bytes(*application_id))
 }
 
 impl Applications {
     /// Returns the application that a client names, or creates a new one. Joining requires the application's secret and
     /// the same account.
-    fn find(
+    fn find_or_create(
         &self,
-        host: &'static Host,
+        host: &'static ApplicationHost,
         caller: &Caller,
-        name: &protocol::Application,
-    ) -> Result<Arc<Joined>> {
-        static NUMBERS: AtomicU64 = AtomicU64::new(1);
+        name: &protocol::ApplicationCredential,
+    ) -> Result<Arc<SharedApplication>> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let mut all = self.all.lock();
-        all.retain(|_, joined| joined.strong_count() > 0);
-        let known = all.get(&number(name)).and_then(Weak::upgrade);
+        all.retain(|_, shared| shared.strong_count() > 0);
+        let known = all.get(&application_id(name)).and_then(Weak::upgrade);
         if let Some(known) = known
             && known.account == caller.account
             && bool::from(known.name.ct_eq(name))
@@ -70,19 +70,21 @@ impl Applications {
         }
         let mut name = [0; 24];
         random::fill(&mut name[8..])?;
-        name[..8].copy_from_slice(&NUMBERS.fetch_add(1, Ordering::Relaxed).to_le_bytes());
+        name[..8].copy_from_slice(&NEXT_ID.fetch_add(1, Ordering::Relaxed).to_le_bytes());
         let application = caller.application(host)?;
         application.initialize()?;
-        let joined = Arc::new(Joined { application, account: caller.account.clone(), name });
-        all.insert(number(&name), Arc::downgrade(&joined));
-        Ok(joined)
+        let shared = Arc::new(SharedApplication { application, account: caller.account.clone(), name });
+        all.insert(application_id(&name), Arc::downgrade(&shared));
+        Ok(shared)
     }
 
-    fn leave(&self, kept: Vec<PathBuf>) {
-        let mut left = self.left.lock();
-        left.extend(kept.into_iter().map(|file| (Instant::now(), file)));
-        while left.len() > MOST_LEFT || left.front().is_some_and(|(since, _)| since.elapsed() > LEFT) {
-            forget(left.pop_front().map(|(_, file)| file));
+    fn retain_abandoned_logins(&self, login_files: Vec<PathBuf>) {
+        let mut abandoned_logins = self.abandoned_logins.lock();
+        abandoned_logins.extend(login_files.into_iter().map(|file| (Instant::now(), file)));
+        while abandoned_logins.len() > MAX_ABANDONED_LOGINS
+            || abandoned_logins.front().is_some_and(|(since, _)| since.elapsed() > ABANDONED_LOGIN_LIFETIME)
+        {
+            remove_login_files(abandoned_logins.pop_front().map(|(_, file)| file));
         }
     }
 
@@ -90,60 +92,61 @@ impl Applications {
     /// a request, in bytes.
     pub fn serve(
         &self,
-        host: &'static Host,
+        host: &'static ApplicationHost,
         stream: &mut Stream,
-        client: &Admitted<'_>,
-        most: usize,
+        client: &AdmittedClient<'_>,
+        max_length: usize,
     ) -> io::Result<()> {
         let mut name = [0; 24];
         stream.read_exact(&mut name)?;
-        let joined =
-            self.find(host, client.caller(), &name).map_err(|error| io::Error::other(error.name()))?;
-        stream.write_all(&[&[VERSION][..], &joined.name].concat())?;
-        client.is_answered_by(joined.application.library());
-        let mut executor = Executor::new(&joined.application, client);
-        let ended = answer_all(stream, &mut executor, client, most);
-        match joined.application.library().logged_in_users().is_empty() {
+        let shared = self
+            .find_or_create(host, client.caller(), &name)
+            .map_err(|error| io::Error::other(error.name()))?;
+        stream.write_all(&[&[VERSION][..], &shared.name].concat())?;
+        client.set_library(shared.application.library());
+        let mut executor = RequestExecutor::new(&shared.application, client);
+        let ended = handle_requests(stream, &mut executor, client, max_length);
+        match shared.application.library().logged_in_users().is_empty() {
             // The service is shutting down. Keep the logins, so that any process on this connection, such as a forked
             // child, can resume them after the restart.
-            _ if client.is_sent_away() => {}
+            _ if client.is_shutting_down() => {}
             // The client logged out, and none of its children has this connection.
-            true => forget(executor.kept),
+            true => remove_login_files(executor.login_files),
             // The client closed all its descriptors, or was killed.
-            false => self.leave(executor.kept),
+            false => self.retain_abandoned_logins(executor.login_files),
         }
         ended
     }
 }
 
 /// Handles requests until the client disconnects.
-fn answer_all(
+fn handle_requests(
     stream: &mut Stream,
-    executor: &mut Executor<'_>,
-    client: &Admitted<'_>,
-    most: usize,
+    executor: &mut RequestExecutor<'_>,
+    client: &AdmittedClient<'_>,
+    max_length: usize,
 ) -> io::Result<()> {
-    let (mut incoming, mut responses) = (Incoming::new(heap::room_for), Writer::default());
-    while let Some(message) = incoming.message(&mut *stream, most)? {
+    let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Writer::default());
+    while let Some(message) = incoming.message(&mut *stream, max_length)? {
         responses.begin();
-        let (done, changed) = marks::of_changes(|| {
+        let (result, changed) = write_tokens::collect_write_tokens(|| {
             let request = message.and_then(Request::read)?;
-            let _turn = client.share().turn();
+            let _turn = client.quota().acquire_call_permit();
             Ok((request.name, executor.execute(&request, &mut responses)?))
         });
-        let (name, code) = match done {
-            Ok(done) => done,
-            Err(Error::HostMemory) => ("", responses.refuse(Error::HostMemory)),
+        let (name, code) = match result {
+            Ok(result) => result,
+            Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
             Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "a malformed request")),
         };
-        client.counts().answered(name, code);
+        client.counts().record_call(name, code);
         responses.end();
         if !changed.is_empty() && client.caller().enrolled.is_some() {
-            responses.put_before_last(&[&CHANGED[..], &changed].concat());
+            responses.insert_before_last(&[&CHANGE_NOTICE[..], &changed].concat());
         }
-        incoming.forget();
+        incoming.wipe_consumed();
         // Batch the responses to pipelined requests, so that the client is woken only once.
-        if !incoming.has_message() || responses.written().len() > KEPT {
+        if !incoming.has_message() || responses.written().len() > MAX_RETAINED_BUFFER_SIZE {
             stream.write_all(responses.written())?;
             responses.clear();
         }

@@ -3,22 +3,22 @@
 
 use crate::certificates::{self, HostKey};
 use crate::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
-use crate::newcomers::{Limited, Newcomer};
+use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::bind_failure;
-use crate::{Enrolled, Server};
+use crate::{EnrolledClient, Server};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use strongroom_base::codec::{Fields, Limits, Reader, Writer};
+use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::problem::Problem;
-use strongroom_client::admin::{FIRST, frame};
-use strongroom_client::transport::alive::STATUS;
-use strongroom_client::transport::enrolment::{Code, ENROLL};
+use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, frame};
+use strongroom_client::transport::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode};
+use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls::{self, PublicKey};
-use strongroom_token::audit::Process;
+use strongroom_token::audit::AuditProcess;
 use strongroom_token::{Client, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -36,23 +36,24 @@ use tokio_rustls::rustls::{
 use tokio_rustls::server::TlsStream;
 
 /// How long a rejected connection stays open, so that the peer can read the reason.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of an enrolment request, in bytes.
-const LONGEST: usize = 1024;
+const MAX_ENROLMENT_REQUEST_LENGTH: usize = 1024;
 /// The maximum number of bytes that a peer may send before it has authenticated. A handshake takes 1 KiB, or 3 KiB with
 /// ML-KEM.
 const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
 
-type Wire = Limited<TcpStream>;
+type LimitedTcpStream = ReadLimitedStream<TcpStream>;
 
 pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> {
     TcpListener::bind(address).map_err(|error| {
-        let is_walled = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
-        let failure =
-            Problem::new(format!("The service cannot listen at {address}: {error}.")).next(match is_walled {
+        let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
+        let failure = Problem::new(format!("The service cannot listen at {address}: {error}.")).next(
+            match is_sandboxed {
                 true => "give its unit network access, as examples/hosts/README.md shows.",
                 false => "name another address with `listen` in [service], or with --listen.",
-            });
+            },
+        );
         bind_failure(failure, &error)
     })
 }
@@ -66,24 +67,24 @@ pub async fn run(
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
     loop {
-        let (socket, from) = listeners::next(async || listener.accept().await).await?;
+        let (socket, from) = listeners::accept_with_retry(async || listener.accept().await).await?;
         let from = from.ip().to_canonical();
-        let newcomer = admission.newcomers.admit(from.into()).await;
+        let pending = admission.pending_connections.admit(from.into()).await;
         tokio::spawn(async move {
-            let mut wire = Limited { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
-            match identify(server, &mut wire, &newcomer, from).await {
+            let mut wire = ReadLimitedStream { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
+            match identify(server, &mut wire, &pending, from).await {
                 Ok(Some((enrolled, tls))) => admission.spawn({
                     let socket = wire.stream.into_std();
                     move || {
-                        let mut stream = Stream::accepted(socket?, tls)?;
-                        stream.limit(Some(HANDSHAKE_TIMEOUT))?;
-                        server.answer_client(stream, enrolled, from)
+                        let mut stream = Stream::from_accepted_tls(socket?, tls)?;
+                        stream.set_time_limit(Some(HANDSHAKE_TIMEOUT))?;
+                        server.serve_remote_client(stream, enrolled, from)
                     }
                 }),
                 Ok(None) => {}
                 Err(error) => {
                     log::warn!("a connection from {from} was refused: {error}");
-                    newcomer.within(LAST_WORDS, close_gently(&mut wire)).await;
+                    pending.within(LINGER_TIMEOUT, close_gracefully(&mut wire)).await;
                 }
             }
         });
@@ -92,99 +93,106 @@ pub async fn run(
 
 /// Shuts down the connection and drains its input. Closing a socket with unread data sends a TCP reset, and the client
 /// would not learn why it was rejected.
-async fn close_gently(wire: &mut Wire) -> io::Result<()> {
+async fn close_gracefully(wire: &mut LimitedTcpStream) -> io::Result<()> {
     wire.shutdown().await?;
     while wire.read(&mut [0; 256]).await? > 0 {}
     Ok(())
 }
 
 /// The outcome of a handshake: an enrolled client, an enrolment request or a health check.
-enum Arrival<'a> {
-    Client(Enrolled, Box<ServerConnection>),
-    Enrolment(&'static Token, Code, PublicKey, Box<TlsStream<&'a mut Wire>>),
+enum HandshakeOutcome<'a> {
+    Client(EnrolledClient, Box<ServerConnection>),
+    Enrolment(&'static Token, EnrolmentCode, PublicKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
     /// A health check, which needs no further response.
-    Probe,
+    HealthCheck,
 }
 
 /// Authenticates the peer, and returns the enrolled client. Returns `None` if the connection was a health check or an
 /// enrolment, both of which are handled here, or if it timed out.
 async fn identify(
     server: &'static Server,
-    wire: &mut Wire,
-    newcomer: &Newcomer,
+    wire: &mut LimitedTcpStream,
+    pending: &PendingConnection,
     from: IpAddr,
-) -> io::Result<Option<(Enrolled, ServerConnection)>> {
-    match newcomer.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
-        Some(Arrival::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
-        Some(Arrival::Enrolment(token, code, key, mut tls)) => {
+) -> io::Result<Option<(EnrolledClient, ServerConnection)>> {
+    match pending.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
+        Some(HandshakeOutcome::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
+        Some(HandshakeOutcome::Enrolment(token, code, key, mut tls)) => {
             // Enrolment may block on the disk and on etcd. It consumes a valid code, so it is not cancelled by a
             // timeout or an eviction.
-            let answer = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
-            let sent = async { tls.write_all(&answer).await.and(tls.flush().await) };
-            newcomer.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
+            let response = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
+            let sent = async { tls.write_all(&response).await.and(tls.flush().await) };
+            pending.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
         }
-        Some(Arrival::Probe) | None => Ok(None),
+        Some(HandshakeOutcome::HealthCheck) | None => Ok(None),
     }
 }
 
-async fn handshake<'a>(server: &'static Server, wire: &'a mut Wire) -> io::Result<Arrival<'a>> {
+async fn handshake<'a>(
+    server: &'static Server,
+    wire: &'a mut LimitedTcpStream,
+) -> io::Result<HandshakeOutcome<'a>> {
     let mut first = [0];
-    if wire.stream.peek(&mut first).await? == 0 || first == [STATUS] {
-        return wire.read(&mut first).await.map(|_| Arrival::Probe);
+    if wire.stream.peek(&mut first).await? == 0 || first == [STATUS_REQUEST_BYTE] {
+        return wire.read(&mut first).await.map(|_| HandshakeOutcome::HealthCheck);
     }
     wire.stream.set_nodelay(true)?;
     let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
-    let slot = hello.client_hello().server_name().and_then(tls::slot_named);
+    let slot = hello.client_hello().server_name().and_then(tls::slot_from_server_name);
     let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
-    let door = Arc::new(Door { token, client: OnceLock::new() });
-    let mut tls = hello.into_stream(Arc::new(Arc::clone(&door).config()?)).await?;
+    let verifier = Arc::new(HandshakeVerifier { token, client: OnceLock::new() });
+    let mut tls = hello.into_stream(Arc::new(Arc::clone(&verifier).config()?)).await?;
     let token = token.ok_or(ErrorKind::NotFound)?;
-    if let Some(client) = door.client.get() {
-        let enrolled = Enrolled { slot: token.config().id, client: client.clone() };
-        return Ok(Arrival::Client(enrolled, Box::new(tls.into_inner().1)));
+    if let Some(client) = verifier.client.get() {
+        let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
+        return Ok(HandshakeOutcome::Client(enrolled, Box::new(tls.into_inner().1)));
     }
     let (code, key) = read_enrolment(&mut tls).await?;
-    Ok(Arrival::Enrolment(token, code, key, Box::new(tls)))
+    Ok(HandshakeOutcome::Enrolment(token, code, key, Box::new(tls)))
 }
 
 /// Reads an enrolment request, the only request that is allowed without a client certificate.
-async fn read_enrolment(tls: &mut TlsStream<&mut Wire>) -> io::Result<(Code, PublicKey)> {
-    if tls.read_u8().await? != FIRST {
+async fn read_enrolment(
+    tls: &mut TlsStream<&mut LimitedTcpStream>,
+) -> io::Result<(EnrolmentCode, PublicKey)> {
+    if tls.read_u8().await? != ADMIN_PROTOCOL_BYTE {
         return Err(io::Error::other("it has no certificate"));
     }
-    tls.write_u8(FIRST).await?;
+    tls.write_u8(ADMIN_PROTOCOL_BYTE).await?;
     tls.flush().await?;
-    let unwanted = || io::Error::other("it has no certificate, and did not request enrolment");
-    let length = usize::try_from(tls.read_u32_le().await?).ok().filter(|length| *length <= LONGEST);
-    let mut request = vec![0; length.ok_or_else(unwanted)?];
+    let not_an_enrolment = || io::Error::other("it has no certificate, and did not request enrolment");
+    let length = usize::try_from(tls.read_u32_le().await?)
+        .ok()
+        .filter(|length| *length <= MAX_ENROLMENT_REQUEST_LENGTH);
+    let mut request = vec![0; length.ok_or_else(not_an_enrolment)?];
     tls.read_exact(&mut request).await?;
-    enrolment(&request).ok_or_else(unwanted)
+    parse_enrolment_request(&request).ok_or_else(not_an_enrolment)
 }
 
 /// Enrols the client at address `from`, and returns the encoded response.
-fn enroll(token: &Token, code: &Code, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
-    let machine = Process { pid: 0, program: from.to_string(), account: None, client: None };
-    let certify = |client: &Client| certificates::of_client(token, client, key);
-    let enrolled = Process::answered(machine, || token.enroll(code, certify));
-    let mut answer = Writer::after(frame::begin());
+fn enroll(token: &Token, code: &EnrolmentCode, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
+    let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
+    let certify = |client: &Client| certificates::issue_client_certificate(token, client, key);
+    let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll(code, certify));
+    let mut response = Writer::with_prefix(frame::begin());
     match enrolled.and_then(|certificate| Ok((certificate, strongroom_token::admin::hosts_of(token)?.keys))) {
-        Ok(value) => answer.fields(&[("value", &value)]),
-        Err(error) => answer.fields(&[("error", &error)]),
+        Ok(value) => response.fields(&[("value", &value)]),
+        Err(error) => response.fields(&[("error", &error)]),
     }
-    Ok(frame::end(answer.finish()).ok_or(ErrorKind::OutOfMemory)?)
+    Ok(frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?)
 }
 
 /// Parses an enrolment request into its code and public key.
-fn enrolment(request: &[u8]) -> Option<(Code, PublicKey)> {
-    let limits = Limits::new(LONGEST, |_| Ok(()));
+fn parse_enrolment_request(request: &[u8]) -> Option<(EnrolmentCode, PublicKey)> {
+    let limits = DecodeLimits::new(MAX_ENROLMENT_REQUEST_LENGTH, |_| Ok(()));
     let mut fields = Fields::read(&mut Reader::new(request, &limits)).ok()?;
-    fields.take::<String>("call").ok().filter(|call| call == ENROLL)?;
+    fields.take::<String>("call").ok().filter(|call| call == ENROLL_REQUEST_NAME)?;
     Some((fields.take("code").ok()?, fields.take("key").ok()?))
 }
 
 /// Verifies the client certificate and supplies the host certificate for one TLS handshake. It queries the token each
 /// time, so a revocation takes effect immediately.
-struct Door {
+struct HandshakeVerifier {
     /// The requested token, or `None` if the service has no such slot.
     token: Option<&'static Token>,
     /// The client whose certificate was presented. Possession of its private key is proved only once the handshake
@@ -192,14 +200,14 @@ struct Door {
     client: OnceLock<Client>,
 }
 
-impl std::fmt::Debug for Door {
+impl std::fmt::Debug for HandshakeVerifier {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         to.write_str("Door")
     }
 }
 
-impl Door {
-    fn config(self: Arc<Door>) -> io::Result<ServerConfig> {
+impl HandshakeVerifier {
+    fn config(self: Arc<HandshakeVerifier>) -> io::Result<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(tls::provider());
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
         let mut config = builder.with_client_cert_verifier(Arc::clone(&self) as _).with_cert_resolver(self);
@@ -215,17 +223,17 @@ impl Door {
         if token.was_removed()? {
             return Err(Error::TokenNotRecognized);
         }
-        HostKey::of(token)?.certified()
+        HostKey::load(token)?.into_certified_key()
     }
 }
 
-impl ResolvesServerCert for Door {
+impl ResolvesServerCert for HandshakeVerifier {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.host_key().ok().map(Arc::new)
     }
 }
 
-impl ClientCertVerifier for Door {
+impl ClientCertVerifier for HandshakeVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -240,7 +248,7 @@ impl ClientCertVerifier for Door {
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> std::result::Result<ClientCertVerified, rustls::Error> {
-        let client = self.token.map_or(Ok(None), |token| token.client_with(certificate));
+        let client = self.token.map_or(Ok(None), |token| token.client_by_certificate(certificate));
         let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
         let client = client.ok_or(CertificateError::UnknownIssuer)?;
         if client.has_expired() {
@@ -269,6 +277,6 @@ impl ClientCertVerifier for Door {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![tls::SCHEME]
+        vec![tls::SIGNATURE_SCHEME]
     }
 }

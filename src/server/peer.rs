@@ -4,17 +4,17 @@
 use std::io::{Error, ErrorKind, Result};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
-use strongroom_token::audit::Process;
+use strongroom_token::audit::AuditProcess;
 
 /// Returns the connecting process and its uid. The pid is 0 if the peer is in a container whose processes are not
 /// visible here. This calls libc directly, because rustix treats that pid as an error and drops the uid.
-pub fn process(stream: &UnixStream) -> Result<(Process, u32)> {
+pub fn process(stream: &UnixStream) -> Result<(AuditProcess, u32)> {
     let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
-    let whole = size_of_val(&peer) as libc::socklen_t;
-    let mut length = whole;
+    let expected_length = size_of_val(&peer) as libc::socklen_t;
+    let mut length = expected_length;
     // SAFETY: the kernel writes at most `length` bytes to `peer`, which is that large, and any bytes are a valid
     // `ucred`.
-    let answer = unsafe {
+    let result = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
             libc::SOL_SOCKET,
@@ -23,12 +23,12 @@ pub fn process(stream: &UnixStream) -> Result<(Process, u32)> {
             &raw mut length,
         )
     };
-    if answer != 0 {
+    if result != 0 {
         return Err(Error::last_os_error());
     }
     // After a short read the uid could still be 0, which would mean root.
-    if length != whole {
+    if length != expected_length {
         return Err(ErrorKind::InvalidData.into());
     }
-    Ok((Process::of(peer.pid.unsigned_abs(), peer.uid), peer.uid))
+    Ok((AuditProcess::of(peer.pid.unsigned_abs(), peer.uid), peer.uid))
 }

@@ -22,7 +22,7 @@ pub fn concerns_caller(error: Error) -> bool {
 /// Returns the details to send with an error response. An account that can read the token files gets all of them.
 pub fn for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a str)> {
     let shown = |(error, reason): &'a (Error, String)| match *error {
-        error if caller.account.is_of_the_house() => Some((error, &**reason)),
+        error if caller.account.is_privileged() => Some((error, &**reason)),
         // The details would reveal which users exist.
         Error::PinIncorrect => None,
         error if concerns_caller(error) => Some((error, &**reason)),

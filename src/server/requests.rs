@@ -2,27 +2,27 @@
 //! requests.
 
 use super::callers::Caller;
-use super::clients::Admitted;
+use super::clients::AdmittedClient;
 use super::reasons;
 use cryptoki_sys::{CK_RV, CKR_OK};
 use std::path::PathBuf;
 use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_client::pkcs11::function::Function;
-use strongroom_client::pkcs11::response::{SealedObject, Trailer};
+use strongroom_client::pkcs11::response::{self, Trailer};
 use strongroom_client::protocol::{Request, Writer};
-use strongroom_pkcs11::remote::answer;
+use strongroom_pkcs11::remote::reply;
 use strongroom_token::session::application::Application;
-use strongroom_token::{Sealed, Token, boot_id, numbered};
+use strongroom_token::{SealedObject, Token, boot_id, idempotency};
 
-pub struct Executor<'a> {
+pub struct RequestExecutor<'a> {
     application: &'a Application<'static>,
-    client: &'a Admitted<'a>,
+    client: &'a AdmittedClient<'a>,
     /// What sealed session objects are bound to.
     scope: Vec<u8>,
     /// Whether the previous request logged in or set a new PIN.
-    has_proved_pin: bool,
+    pin_just_verified: bool,
     /// The resumable login files created for this connection.
-    pub kept: Vec<PathBuf>,
+    pub login_files: Vec<PathBuf>,
 }
 
 /// Returns the scope to which a caller's sealed session objects are bound. They can be restored until an enrolled
@@ -36,14 +36,14 @@ fn scope(caller: &Caller) -> Vec<u8> {
     }
 }
 
-impl<'a> Executor<'a> {
-    pub fn new(application: &'a Application<'static>, client: &'a Admitted<'a>) -> Executor<'a> {
-        Executor {
+impl<'a> RequestExecutor<'a> {
+    pub fn new(application: &'a Application<'static>, client: &'a AdmittedClient<'a>) -> RequestExecutor<'a> {
+        RequestExecutor {
             application,
             client,
             scope: scope(client.caller()),
-            has_proved_pin: false,
-            kept: Vec::new(),
+            pin_just_verified: false,
+            login_files: Vec::new(),
         }
     }
 
@@ -51,20 +51,21 @@ impl<'a> Executor<'a> {
     /// executed or written.
     pub fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
         use Function::*;
-        let has_proved_pin = std::mem::take(&mut self.has_proved_pin);
-        let Some(function) = Function::named(request.name) else {
-            return Ok(response.refuse(Error::FunctionNotSupported));
+        let pin_just_verified = std::mem::take(&mut self.pin_just_verified);
+        let Some(function) = Function::from_name(request.name) else {
+            return Ok(response.write_error(Error::FunctionNotSupported));
         };
         let (executed, reasons) = with_reasons(|| match function {
-            KeepLogin | RestoreLogin | RestoreObject | CatchUp => {
-                (Ok(self.execute_own(function, request, has_proved_pin, response)), Vec::new())
-            }
-            _ => {
-                numbered::carry_out(request, || self.application.run(|| answer(function, request, response)))
-            }
+            KeepLogin | RestoreLogin | RestoreObject | CatchUp => (
+                Ok(self.execute_protocol_request(function, request, pin_just_verified, response)),
+                Vec::new(),
+            ),
+            _ => idempotency::with_request(request, || {
+                self.application.run(|| reply(function, request, response))
+            }),
         });
         let (code, created) = (executed.0?, executed.1);
-        self.has_proved_pin =
+        self.pin_just_verified =
             code == CKR_OK && matches!(function, C_Login | C_LoginUser | C_SetPIN | C_InitPIN);
         if request.wants_trailer {
             let session = request.words.first().copied().unwrap_or_default();
@@ -77,7 +78,7 @@ impl<'a> Executor<'a> {
                 _ => created,
             };
             let sealed = self.seal(session, &changed);
-            let objects = sealed.iter().map(|one| SealedObject {
+            let objects = sealed.iter().map(|one| response::SealedObject {
                 handle: one.handle,
                 is_private: one.is_private,
                 sealed: &one.bytes,
@@ -93,42 +94,42 @@ impl<'a> Executor<'a> {
 
     /// Seals those of these objects that are session objects. One that cannot be sealed is reported without content: it exists
     /// here, and cannot be restored elsewhere.
-    fn seal(&self, session: u64, handles: &[u64]) -> Vec<Sealed> {
+    fn seal(&self, session: u64, handles: &[u64]) -> Vec<SealedObject> {
         let seal = |&handle| {
-            let unsealed = |_| Some(Sealed { handle, is_private: false, bytes: Vec::new() });
+            let unsealed = |_| Some(SealedObject { handle, is_private: false, bytes: Vec::new() });
             self.application.library().seal_object(session, &self.scope, handle).unwrap_or_else(unsealed)
         };
         handles.iter().filter_map(seal).collect()
     }
 
-    fn execute_own(
+    fn execute_protocol_request(
         &mut self,
         function: Function,
         request: &Request<'_>,
-        has_proved_pin: bool,
+        pin_just_verified: bool,
         response: &mut Writer,
     ) -> CK_RV {
         let library = self.application.library();
         let word = |index: usize| request.words.get(index).copied().unwrap_or_default();
-        let input = request.first_content().unwrap_or_default();
+        let input = request.first_input().unwrap_or_default();
         let client = self.client.caller().enrolled.as_ref().map(|enrolled| &enrolled.client);
         let output = match function {
-            Function::KeepLogin if !has_proved_pin => Err(Error::UserNotLoggedIn),
-            Function::KeepLogin => library.keep_login(word(0), |token, login| match client {
-                Some(client) => token.ticket(login, client).map(Some),
+            Function::KeepLogin if !pin_just_verified => Err(Error::UserNotLoggedIn),
+            Function::KeepLogin => library.make_login_resumable(word(0), |token, login| match client {
+                Some(client) => token.issue_ticket(login, client).map(Some),
                 None => {
-                    let (secret, file) = token.keep_login(login)?;
-                    self.kept.push(file);
+                    let (secret, file) = token.save_resumable_login(login)?;
+                    self.login_files.push(file);
                     Ok(Some(secret))
                 }
             }),
             Function::RestoreLogin => {
-                let max_age = self.client.login_time();
-                let prove = |token: &Token| match client {
+                let max_age = self.client.max_login_age();
+                let authenticate = |token: &Token| match client {
                     Some(client) => token.log_in_by_ticket(input, client, max_age),
-                    None => token.log_in_again(input, max_age),
+                    None => token.resume_login(input, max_age),
                 };
-                library.log_in_again(word(0), word(1), prove).map(|()| None)
+                library.resume_login(word(0), word(1), authenticate).map(|()| None)
             }
             Function::RestoreObject => {
                 library.restore_object(word(0), &self.scope, word(1), input).map(|()| None)
@@ -140,7 +141,7 @@ impl<'a> Executor<'a> {
         };
         let output = match output {
             Ok(output) => output,
-            Err(error) => return response.refuse(error),
+            Err(error) => return response.write_error(error),
         };
         response.word(CKR_OK);
         response.count(output.iter().len());

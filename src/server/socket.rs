@@ -15,7 +15,7 @@ use strongroom_model::config::ServiceConfig;
 const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the listening sockets that systemd passed to this process.
-pub fn of_systemd() -> Result<Vec<UnixListener>, Problem> {
+pub fn systemd_listeners() -> Result<Vec<UnixListener>, Problem> {
     crate::listeners().map_err(|number| {
         Problem::new(format!("Socket {number} from systemd is not a listening Unix socket."))
             .next("give each ListenStream= in strongroom-serve.socket the path of a socket.")
@@ -45,9 +45,9 @@ pub fn new(config: &ServiceConfig) -> Result<UnixListener, Problem> {
         Problem::new(format!("The socket {} cannot be created: {error}.", path.display()))
             .next("use --socket to choose a path in a directory that you own.")
     };
-    remove_old(path)?;
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).map_err(failed)?;
+    remove_stale_socket(path)?;
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory).map_err(failed)?;
     }
     let listener = UnixListener::bind(path).map_err(failed)?;
     std::fs::set_permissions(path, Permissions::from_mode(mode(config))).map_err(failed)?;
@@ -61,7 +61,7 @@ pub fn mode(config: &ServiceConfig) -> u32 {
 }
 
 /// Removes a stale socket left by a previous service. Fails if a service is still listening on it.
-fn remove_old(path: &Path) -> Result<(), Problem> {
+fn remove_stale_socket(path: &Path) -> Result<(), Problem> {
     match UnixStream::connect(path) {
         Ok(_) => Err(Problem::new(format!("A service answers at {} already.", path.display()))
             .next("nothing; or stop it first; or name another socket with --socket.")),

@@ -4,15 +4,15 @@ use strongroom_base::problem::Problem;
 use strongroom_model::config::variable;
 
 /// The exit code for a failure that a restart would not fix. The systemd unit does not restart the service after it.
-pub const STAYS_DOWN: u8 = 78;
+pub const EXIT_NO_RESTART: u8 = 78;
 
 /// The environment variable set by units that treat [`EXIT_NO_RESTART`] as a configuration error. Without it, such
 /// errors use the default exit code.
-pub const SUPERVISED: &str = "STRONGROOM_SUPERVISED";
+pub const SUPERVISED_VARIABLE: &str = "STRONGROOM_SUPERVISED";
 
 /// Whether this process runs under a service unit that Strongroom generated.
 pub fn is_supervised() -> bool {
-    variable(SUPERVISED).is_some()
+    variable(SUPERVISED_VARIABLE).is_some()
 }
 
 /// Sets the exit code of a bind failure to [`EXIT_NO_RESTART`] if the unit's sandbox forbids the port. Other failures
@@ -20,7 +20,7 @@ pub fn is_supervised() -> bool {
 pub fn bind_failure(problem: Problem, error: &std::io::Error) -> Problem {
     match error.raw_os_error() {
         Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => {
-            Problem { exit_code: STAYS_DOWN, ..problem }
+            Problem { exit_code: EXIT_NO_RESTART, ..problem }
         }
         _ => problem,
     }

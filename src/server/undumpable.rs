@@ -11,7 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Makes the process non-dumpable. Afterwards only root can trace it, read its memory or environment, or open its file
 /// descriptors.
-pub fn begin() -> Result<(), Problem> {
+pub fn protect_memory() -> Result<(), Problem> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
         Problem::new(format!("The service cannot protect its memory from its own account: {error}."))
             .next("allow the system call prctl in its sandbox.")
@@ -20,14 +20,14 @@ pub fn begin() -> Result<(), Problem> {
 
 /// Starts a thread that releases deleted `-wal` and `-shm` files, so that all processes can switch to new ones. Other
 /// processes normally reopen a deleted file through /proc, but cannot access the descriptors of a non-dumpable process.
-pub fn release_removed_logs(tokens: &'static [Token]) {
+pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
     let watch = move || {
         loop {
             std::thread::sleep(POLL_INTERVAL);
-            if strongroom_token::store::holds_removed_log_alone() {
+            if strongroom_token::store::is_sole_user_of_unlinked_wal() {
                 let stores =
-                    tokens.iter().filter(|token| token.is_made()).filter_map(|token| token.store().ok());
-                stores.for_each(|store| store.release_removed_log());
+                    tokens.iter().filter(|token| token.file_exists()).filter_map(|token| token.store().ok());
+                stores.for_each(|store| store.release_unlinked_wal());
             }
         }
     };

@@ -3,9 +3,9 @@
 
 mod calls;
 
-use crate::session::{Library, Output};
-use crate::store::make_file;
-use crate::token::cluster::majority::{Way, way};
+use crate::session::{Library, OperationOutput};
+use crate::store::create_file;
+use crate::token::cluster::majority::{QuorumReachability, quorum_reachability};
 use crate::token::{Access, Login, Token};
 use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
 use std::cell::OnceCell;
@@ -19,7 +19,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::{Handle, Role};
-use strongroom_model::token::{Hosts, Rules, User};
+use strongroom_model::token::{HostsInfo, SlotSettings, User};
 
 pub struct LocalSession {
     library: &'static Library,
@@ -27,12 +27,12 @@ pub struct LocalSession {
     /// Opened lazily, because an uninitialised token supports `info` but not sessions.
     session: OnceCell<u64>,
     /// Maximum number of objects in one page of a listing.
-    page: usize,
+    page_size: usize,
 }
 
 impl LocalSession {
-    pub fn new(library: &'static Library, slot: u64, page: usize) -> LocalSession {
-        LocalSession { library, slot, session: OnceCell::new(), page }
+    pub fn new(library: &'static Library, slot: u64, page_size: usize) -> LocalSession {
+        LocalSession { library, slot, session: OnceCell::new(), page_size }
     }
 
     fn token(&self) -> Result<&'static Token> {
@@ -49,13 +49,13 @@ impl LocalSession {
     }
 
     pub fn current_login(&self) -> Result<Option<Arc<Login>>> {
-        self.library.logged_in(self.slot)
+        self.library.current_login(self.slot)
     }
 
     /// Runs `f` with the access rights of the logged-in user.
-    fn run<T>(&self, work: impl FnOnce(&Token, Access<'_>) -> Result<T>) -> Result<T> {
+    fn run<T>(&self, f: impl FnOnce(&Token, Access<'_>) -> Result<T>) -> Result<T> {
         let (session, login) = (self.session()?, self.current_login()?);
-        work(self.token()?, Access { login: login.as_ref(), write: true, session })
+        f(self.token()?, Access { login: login.as_ref(), write: true, session })
     }
 
     fn confirm(&self, password: &[u8]) -> Result<()> {
@@ -65,61 +65,66 @@ impl LocalSession {
         self.library.login(self.session()?, CKU_CONTEXT_SPECIFIC, None, &pin)
     }
 
-    fn rules(&self) -> Result<Rules> {
+    fn rules(&self) -> Result<SlotSettings> {
         let config = self.token()?.config();
-        Ok(Rules { max_failures: config.max_failures, token_ivs: config.token_ivs })
+        Ok(SlotSettings { max_failures: config.max_failures, token_ivs: config.token_ivs })
     }
 
     fn user(&self, name: &str) -> Result<Option<User>> {
         let token = self.token()?;
-        if !token.admits(name) {
+        if !token.is_user_allowed(name) {
             return Ok(None);
         }
         Ok(token.user(name)?.map(|user| User { name: user.name, role: user.role }))
     }
 
     /// Returns the users that this client may log in as, sorted by name.
-    fn admitted(&self) -> Result<Vec<User>> {
+    fn permitted_users(&self) -> Result<Vec<User>> {
         let token = self.token()?;
-        let users = token.users()?.into_iter().filter(|user| token.admits(&user.name));
+        let users = token.users()?.into_iter().filter(|user| token.is_user_allowed(&user.name));
         Ok(users.map(|user| User { name: user.name, role: user.role }).collect())
     }
 
-    fn usual_user(&self, role: Role) -> Result<Option<String>> {
+    fn default_user(&self, role: Role) -> Result<Option<String>> {
         let config = self.token()?.config();
         let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
         if self.user(default)?.is_some() {
             return Ok(Some(default.clone()));
         }
-        let mut others = self.admitted()?.into_iter().filter(|user| user.role == role).map(|user| user.name);
+        let mut others =
+            self.permitted_users()?.into_iter().filter(|user| user.role == role).map(|user| user.name);
         let (first, second) = (others.next(), others.next());
-        let default =
-            Some(default.clone()).filter(|default| self.token().is_ok_and(|token| token.admits(default)));
+        let default = Some(default.clone())
+            .filter(|default| self.token().is_ok_and(|token| token.is_user_allowed(default)));
         Ok(if second.is_none() { first.or(default) } else { default.or(first) })
     }
 
     /// Calls `create` unless an object matches one of the `absent` templates. Holds the import lock, so that two
     /// concurrent imports of one file create only one key.
-    fn unless_there<T>(&self, absent: &[Template], make: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+    fn create_unless_exists<T>(
+        &self,
+        absent: &[Template],
+        create: impl FnOnce() -> Result<T>,
+    ) -> Result<Option<T>> {
         // Without a login nothing can be created, so the lock is not needed.
-        let waits = !absent.is_empty() && self.current_login()?.is_some();
-        let _alone = if waits { Some(alone(self.token()?)?) } else { None };
+        let needs_lock = !absent.is_empty() && self.current_login()?.is_some();
+        let _import_lock = if needs_lock { Some(lock_imports(self.token()?)?) } else { None };
         for template in absent {
             if !self.run(|token, access| token.find(access, template))?.is_empty() {
                 return Ok(None);
             }
         }
-        make().map(Some)
+        create().map(Some)
     }
 
     /// Calls `f` twice, first as a length query and then with a buffer, and returns the output.
-    fn filled(&self, work: impl Fn(&mut Output<'_>) -> Result<()>) -> Result<Vec<u8>> {
-        let mut length = Output { buffer: None, length: 0 };
-        work(&mut length)?;
-        heap::room_for(length.length)?;
+    fn collect_output(&self, f: impl Fn(&mut OperationOutput<'_>) -> Result<()>) -> Result<Vec<u8>> {
+        let mut length = OperationOutput { buffer: None, length: 0 };
+        f(&mut length)?;
+        heap::check_allocation(length.length)?;
         let mut result = vec![0; length.length];
-        let mut output = Output { buffer: Some(&mut result), length: 0 };
-        work(&mut output)?;
+        let mut output = OperationOutput { buffer: Some(&mut result), length: 0 };
+        f(&mut output)?;
         let length = output.length;
         result.truncate(length);
         Ok(result)
@@ -129,10 +134,10 @@ impl LocalSession {
         let session = self.session()?;
         // These produce no output until the final call, so skip the length query.
         if matches!(purpose, Purpose::Digest | Purpose::Sign) {
-            let mut nothing = Output { buffer: None, length: 0 };
+            let mut nothing = OperationOutput { buffer: None, length: 0 };
             return self.library.update(session, purpose, part, &mut nothing).map(|()| Vec::new());
         }
-        self.filled(|output| self.library.update(session, purpose, part, output))
+        self.collect_output(|output| self.library.update(session, purpose, part, output))
     }
 
     fn start(
@@ -144,7 +149,7 @@ impl LocalSession {
     ) -> Result<Option<Vec<u8>>> {
         let (library, session) = (self.library, self.session()?);
         let iv = match (purpose, key) {
-            (Purpose::Encrypt, Some(_)) => library.make_iv(session, &mut params)?,
+            (Purpose::Encrypt, Some(_)) => library.generate_iv(session, &mut params)?,
             _ => None,
         };
         library.start(session, purpose, mechanism, &mut params, key)?;
@@ -153,26 +158,26 @@ impl LocalSession {
 }
 
 /// Describes this host and the other hosts that have the token.
-pub fn hosts_of(token: &Token) -> Result<Hosts> {
-    let own = token.appliance()?.ok_or(Error::TokenNotRecognized)?;
+pub fn hosts_of(token: &Token) -> Result<HostsInfo> {
+    let own = token.host_identity()?.ok_or(Error::TokenNotRecognized)?;
     let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
-    Ok(Hosts {
+    Ok(HostsInfo {
         name: this.into_iter().map(|member| member.name).collect(),
-        is_cut_off: matches!(way(token.path()), Way::Shut(_)),
-        keys: [own.public].into_iter().chain(others.iter().map(|member| member.signs)).collect(),
+        is_partitioned: matches!(quorum_reachability(token.path()), QuorumReachability::Unreachable(_)),
+        keys: [own.public].into_iter().chain(others.iter().map(|member| member.signing_key)).collect(),
     })
 }
 
 /// Takes this host's import lock. It is released when the file is dropped or the process exits.
-fn alone(token: &Token) -> Result<File> {
+fn lock_imports(token: &Token) -> Result<File> {
     let path = token.path().with_extension("import-lock");
     // Every user who may write the token's file may import into it.
     let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
     // Fails if the file exists, in which case it is simply opened.
-    let _ = make_file(&path, mode, Some(token.path()));
+    let _ = create_file(&path, mode, Some(token.path()));
     let file = OpenOptions::new().write(true).open(&path);
     file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {
-        let why = "imports need a directory that this user can write to";
-        Error::TokenWriteProtected.because(format_args!("{}: {error}; {why}", path.display()))
+        let hint = "imports need a directory that this user can write to";
+        Error::TokenWriteProtected.because(format_args!("{}: {error}; {hint}", path.display()))
     })
 }

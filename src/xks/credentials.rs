@@ -8,21 +8,24 @@ use strongroom_base::error::Result;
 use strongroom_crypto::{Secret, random};
 use zeroize::Zeroizing;
 
-pub struct Credentials {
+pub struct SigV4Credentials {
     /// 20 characters of A-Z and 2-7.
     pub access_key_id: String,
     /// 32 random bytes in Base64.
     pub secret: Secret,
 }
 
-impl Credentials {
-    pub fn new() -> Result<Credentials> {
-        const LETTERS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+impl SigV4Credentials {
+    pub fn new() -> Result<SigV4Credentials> {
+        const BASE32_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
         let mut id = [0; 20];
         random::fill(&mut id)?;
-        let letter = |byte: &u8| char::from(LETTERS[usize::from(byte % 32)]);
+        let letter = |byte: &u8| char::from(BASE32_ALPHABET[usize::from(byte % 32)]);
         let secret = Zeroizing::new(STANDARD.encode(&*Secret::random(32)?));
-        Ok(Credentials { access_key_id: id.iter().map(letter).collect(), secret: secret.as_bytes().into() })
+        Ok(SigV4Credentials {
+            access_key_id: id.iter().map(letter).collect(),
+            secret: secret.as_bytes().into(),
+        })
     }
 
     /// Returns the proxy configuration file to upload in the AWS KMS console.

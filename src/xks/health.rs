@@ -1,22 +1,22 @@
 //! Health checks: tests that the token can encrypt and decrypt, and reports the status of the cluster's hosts to KMS.
 
-use crate::accounts::Account;
-use crate::store::View;
-use crate::work::{decrypt, encrypt};
+use crate::accounts::XksAccount;
+use crate::operations::{decrypt, encrypt};
+use crate::store::UserView;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Value;
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, Condition, Standing};
+use strongroom_token::store::sync_lock::{self, MemberSyncState, ReplicationStatus};
 
 /// The maximum number of hosts listed in a response.
-const MOST: usize = 10;
-const TEXT: &[u8] = b"health";
+const MAX_LISTED_HOSTS: usize = 10;
+const TEST_PLAINTEXT: &[u8] = b"health";
 
 /// Runs a self-test: encrypts and decrypts with a temporary session key.
-fn tried(view: &View) -> Result<()> {
+fn self_test(view: &UserView) -> Result<()> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
         (CKA_TOKEN, Value::Bool(false)),
@@ -25,37 +25,38 @@ fn tried(view: &View) -> Result<()> {
     ];
     let (library, session) = (view.library, view.session);
     let key = library.generate_key(session, mechanism::find(CKM_AES_KEY_GEN)?, Params::None, template)?;
-    let opened = encrypt(library, session, key, TEXT, Vec::new())
-        .and_then(|(iv, sealed)| decrypt(library, session, key, &sealed, &iv, Vec::new()));
+    let decrypted = encrypt(library, session, key, TEST_PLAINTEXT, Vec::new())
+        .and_then(|(iv, ciphertext)| decrypt(library, session, key, &ciphertext, &iv, Vec::new()));
     library.destroy_object(session, key)?;
-    if *opened? == *TEXT { Ok(()) } else { Err(Error::GeneralError) }
+    if *decrypted? == *TEST_PLAINTEXT { Ok(()) } else { Err(Error::GeneralError) }
 }
 
 /// Checks an account's health. Fails if the token cannot be read, the user is not logged in, or the self-test fails.
-pub fn check(account: &Account) -> Result<()> {
+pub fn check(account: &XksAccount) -> Result<()> {
     account.with_view(|view| {
         view.stores()?;
-        tried(view)
+        self_test(view)
     })
 }
 
 /// Returns the health status of this host, given that its token works.
-fn own(condition: Option<&Condition>, in_cluster: bool) -> &'static str {
-    let in_step =
-        |condition: &Condition| condition.connected && !condition.returning && condition.reading.is_none();
-    if !in_cluster || condition.is_some_and(in_step) { "ACTIVE" } else { "DEGRADED" }
+fn local_status(condition: Option<&ReplicationStatus>, in_cluster: bool) -> &'static str {
+    let is_in_sync = |condition: &ReplicationStatus| {
+        condition.connected && !condition.returning && condition.reading.is_none()
+    };
+    if !in_cluster || condition.is_some_and(is_in_sync) { "ACTIVE" } else { "DEGRADED" }
 }
 
-fn of_standing(standing: Standing) -> &'static str {
+fn peer_status(standing: MemberSyncState) -> &'static str {
     match standing {
-        Standing::InStep => "ACTIVE",
-        Standing::Behind | Standing::Differs => "DEGRADED",
-        Standing::Silent | Standing::Unheard => "UNAVAILABLE",
+        MemberSyncState::InStep => "ACTIVE",
+        MemberSyncState::Behind | MemberSyncState::Differs => "DEGRADED",
+        MemberSyncState::Silent | MemberSyncState::Unheard => "UNAVAILABLE",
     }
 }
 
 /// Builds the response to a GetHealthStatus request.
-pub fn describe(account: &Account) -> Json {
+pub fn health_status(account: &XksAccount) -> Json {
     let works = check(account);
     if let Err(error) = works {
         log::warn!("the token's health check failed for {}: {}", account.user, error.cause());
@@ -68,17 +69,17 @@ pub fn describe(account: &Account) -> Json {
         "xksProxyVendor": "Strongroom",
         "xksProxyModel": model,
         "ekmVendor": "Strongroom",
-        "ekmFleetDetails": hosts.iter().take(MOST).map(host).collect::<Vec<_>>(),
+        "ekmFleetDetails": hosts.iter().take(MAX_LISTED_HOSTS).map(host).collect::<Vec<_>>(),
     })
 }
 
 /// Returns the name and status of each host that has the token, starting with this one.
 fn hosts(token: &Token, works: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
-    let condition = sync_lock::condition(token.path());
-    let status = if works { own(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
+    let condition = sync_lock::read_status(token.path());
+    let status = if works { local_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
-    let own_id = token.appliance().ok().flatten().map(|host| host.id.to_string());
+    let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
     let mut hosts = Vec::new();
     let members = condition.map(|condition| condition.members).unwrap_or_default();
     for member in token.members().unwrap_or_default() {
@@ -87,7 +88,7 @@ fn hosts(token: &Token, works: bool) -> Vec<(String, &'static str)> {
             hosts.insert(0, (member.name, status));
         } else {
             let seen = members.iter().find(|seen| seen.id == id);
-            hosts.push((member.name, seen.map_or("UNAVAILABLE", |seen| of_standing(seen.standing))));
+            hosts.push((member.name, seen.map_or("UNAVAILABLE", |seen| peer_status(seen.standing))));
         }
     }
     if hosts.is_empty() { vec![(format!("token {serial}"), status)] } else { hosts }

@@ -1,13 +1,13 @@
 //! The proxy's HTTPS server: accepts connections from KMS, and handles TLS, HTTP/1.1 and timeouts. Complete requests
 //! are passed to `request`.
 
-use crate::accounts::Account;
-use crate::api::{Kind, LONGEST_BODY, Refusal};
+use crate::access_log::{AccessLog, AccessLogEntry};
+use crate::accounts::XksAccount;
+use crate::api::{MAX_BODY_LENGTH, XksError, XksErrorKind};
 use crate::health;
-use crate::journal::{Entry, Journal};
-use crate::numbers::Numbers;
+use crate::metrics::XksMetrics;
 use crate::request::{Request as Whole, Route};
-use crate::tls::Tls;
+use crate::tls::ReloadingTlsAcceptor;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
@@ -22,47 +22,47 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use strongroom_server::newcomers::{self, Newcomer, Newcomers};
+use strongroom_server::pending_connections::{self, PendingConnection, PendingConnections};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 /// The timeout for each of: the TLS handshake, the wait for the first signed request, and reading a request body.
-const PATIENCE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time from one request until the next request's headers are complete. KMS keeps its connections alive.
-const IDLE: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long the result of the `/ping` health check is cached.
-const LOOK: Duration = Duration::from_secs(5);
+const PING_CACHE_TTL: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent connections.
-pub const CONNECTIONS: usize = 10_000;
-const LONGEST_HEAD: usize = 16 << 10;
+pub const MAX_CONNECTIONS: usize = 10_000;
+const MAX_HEADER_SIZE: usize = 16 << 10;
 /// The maximum number of bytes that a client may send in its TLS handshake, which may include a chain of RSA
 /// certificates.
 const MAX_HANDSHAKE_BYTES: usize = 24 << 10;
 /// The maximum memory that a connection uses before its first signed request, in bytes. This includes a body, which
 /// must be read before the signature can be verified.
-pub const NEWCOMER_COST: usize = LONGEST_BODY + LONGEST_HEAD + (112 << 10);
+pub const PENDING_CONNECTION_MEMORY: usize = MAX_BODY_LENGTH + MAX_HEADER_SIZE + (112 << 10);
 
-pub struct Proxy {
-    pub accounts: Vec<Account>,
-    pub tls: Tls,
-    pub journal: Journal,
-    pub numbers: Numbers,
-    newcomers: Arc<Newcomers>,
+pub struct XksProxy {
+    pub accounts: Vec<XksAccount>,
+    pub tls: ReloadingTlsAcceptor,
+    pub access_log: AccessLog,
+    pub metrics: XksMetrics,
+    pending_connections: Arc<PendingConnections>,
     /// The number of requests in flight.
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
     /// Set when shutdown begins: each connection closes after its next response.
-    is_ending: AtomicBool,
+    is_draining: AtomicBool,
     /// Set late in shutdown: new requests are no longer processed.
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
     /// The time and result of the last health check for `/ping`.
-    seen: Mutex<Option<(Instant, bool)>>,
+    last_health_check: Mutex<Option<(Instant, bool)>>,
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
-fn answer(status: u16, body: Vec<u8>) -> Answer {
+fn answer(status: u16, body: Vec<u8>) -> HttpResponse {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -70,84 +70,106 @@ fn answer(status: u16, body: Vec<u8>) -> Answer {
 }
 
 /// Builds the response for a connection that lacks a required client certificate.
-fn stranger() -> (Entry, Answer) {
-    let refusal = Kind::AuthenticationFailed
+fn missing_certificate_response() -> (AccessLogEntry, HttpResponse) {
+    let refusal = XksErrorKind::AuthenticationFailed
         .because("the connection has no client certificate, and client_ca asks for one");
     let mut refused = answer(refusal.kind.status(), refusal.body());
     refused.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    (Entry { refusal: Some(refusal), ..Entry::default() }, refused)
+    (AccessLogEntry { refusal: Some(refusal), ..AccessLogEntry::default() }, refused)
 }
 
 /// Reads a request body. Returns `None` after a timeout or a read error, which leaves the connection unusable.
-async fn read(mut body: Incoming) -> Option<Result<Zeroizing<Vec<u8>>, Refusal>> {
+async fn read_body(mut body: Incoming) -> Option<Result<Zeroizing<Vec<u8>>, XksError>> {
     // Copy each chunk immediately. Keeping a chunk, even of one byte, would keep its whole read buffer alive.
     let copy = async {
-        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(LONGEST_BODY);
-        let mut whole = Zeroizing::new(Vec::with_capacity(announced.min(LONGEST_BODY)));
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(MAX_BODY_LENGTH);
+        let mut whole = Zeroizing::new(Vec::with_capacity(announced.min(MAX_BODY_LENGTH)));
         while let Some(frame) = body.frame().await {
             let part = frame.ok()?.into_data().unwrap_or_default();
-            if whole.len() + part.len() > LONGEST_BODY {
-                let why = "the request is longer than this proxy supports";
-                return Some(Err(Kind::UnsupportedOperation.because(why)));
+            if whole.len() + part.len() > MAX_BODY_LENGTH {
+                let reason = "the request is longer than this proxy supports";
+                return Some(Err(XksErrorKind::UnsupportedOperation.because(reason)));
             }
             whole.extend_from_slice(&part);
         }
         Some(Ok(whole))
     };
-    timeout(PATIENCE, copy).await.ok()?
+    timeout(READ_TIMEOUT, copy).await.ok()?
 }
 
-impl Proxy {
-    pub fn new(accounts: Vec<Account>, tls: Tls, newcomers: Arc<Newcomers>, journal: Journal) -> Proxy {
-        let (numbers, under_way, is_ending, is_over, seen) = Default::default();
-        Proxy { accounts, tls, journal, numbers, newcomers, under_way, is_ending, is_over, seen }
+impl XksProxy {
+    pub fn new(
+        accounts: Vec<XksAccount>,
+        tls: ReloadingTlsAcceptor,
+        pending_connections: Arc<PendingConnections>,
+        access_log: AccessLog,
+    ) -> XksProxy {
+        let (metrics, in_flight, is_draining, is_stopped, last_health_check) = Default::default();
+        XksProxy {
+            accounts,
+            tls,
+            access_log,
+            metrics,
+            pending_connections,
+            in_flight,
+            is_draining,
+            is_stopped,
+            last_health_check,
+        }
     }
 
     /// Shuts down gracefully: closes busy connections after their next response, stops processing new requests, and
     /// waits up to about a second for those in flight.
-    pub async fn finish(&self) {
-        let moment = || tokio::time::sleep(Duration::from_millis(10));
-        self.is_ending.store(true, Ordering::Relaxed);
-        moment().await;
-        self.is_over.store(true, Ordering::SeqCst);
+    pub async fn shut_down(&self) {
+        let pause = || tokio::time::sleep(Duration::from_millis(10));
+        self.is_draining.store(true, Ordering::Relaxed);
+        pause().await;
+        self.is_stopped.store(true, Ordering::SeqCst);
         for _ in 0..100 {
-            if self.under_way.load(Ordering::SeqCst) == 0 {
+            if self.in_flight.load(Ordering::SeqCst) == 0 {
                 return;
             }
-            moment().await;
+            pause().await;
         }
     }
 
     /// Runs the accept loop.
-    pub async fn listen(self: Arc<Self>, listener: std::net::TcpListener, room: Arc<Semaphore>) {
+    pub async fn listen(self: Arc<Self>, listener: std::net::TcpListener, permits: Arc<Semaphore>) {
         let listener = match TcpListener::from_std(listener) {
             Ok(listener) => listener,
             Err(error) => return log::error!("a thread cannot serve KMS requests: {error}"),
         };
         loop {
-            let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let Ok((stream, client)) = listener.accept().await else {
                 // The usual cause is a lack of file descriptors, so wait and retry.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let (proxy, newcomer) = (Arc::clone(&self), self.newcomers.admit(client.ip().into()).await);
+            let (proxy, pending) =
+                (Arc::clone(&self), self.pending_connections.admit(client.ip().into()).await);
             tokio::spawn(async move {
-                proxy.converse(stream, client, newcomer).await;
-                drop(place);
+                proxy.serve_connection(stream, client, pending).await;
+                drop(permit);
             });
         }
     }
 
-    async fn converse(self: Arc<Self>, stream: TcpStream, client: SocketAddr, newcomer: Newcomer) {
+    async fn serve_connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        client: SocketAddr,
+        pending: PendingConnection,
+    ) {
         let _ = stream.set_nodelay(true);
-        let stream = newcomers::Limited { stream, remaining: Some(MAX_HANDSHAKE_BYTES) };
+        let stream = pending_connections::ReadLimitedStream { stream, remaining: Some(MAX_HANDSHAKE_BYTES) };
         // Failed handshakes are not logged, because port scanners and load balancers cause them routinely.
-        let Some(Ok(mut stream)) = newcomer.within(PATIENCE, self.tls.acceptor().accept(stream)).await else {
+        let Some(Ok(mut stream)) = pending.within(READ_TIMEOUT, self.tls.acceptor().accept(stream)).await
+        else {
             return;
         };
         stream.get_mut().0.remaining = None;
-        let is_known = self.tls.is_known(stream.get_ref().1);
+        let is_known = self.tls.is_authorized(stream.get_ref().1);
         let client: Arc<str> = client.ip().to_string().into();
         let signed = Arc::new(Notify::new());
         let service = service_fn(|request| {
@@ -155,18 +177,18 @@ impl Proxy {
             async move { Ok::<_, Infallible>(proxy.answer(request, (&client, is_known), &signed).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(LONGEST_HEAD);
+        http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_HEADER_SIZE);
         let mut served = pin!(http.serve_connection(TokioIo::new(stream), service));
         // Ignore errors: a client that disconnected or timed out can reconnect.
         tokio::select! {
             _ = served.as_mut() => return,
-            first = newcomer.within(PATIENCE, signed.notified()) => {
+            first = pending.within(READ_TIMEOUT, signed.notified()) => {
                 if first.is_none() {
                     return;
                 }
             }
         }
-        drop(newcomer);
+        drop(pending);
         let _ = served.await;
     }
 
@@ -176,73 +198,73 @@ impl Proxy {
         request: Request<Incoming>,
         client: (&str, bool),
         signed: &Notify,
-    ) -> Answer {
+    ) -> HttpResponse {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         if path == "/ping" && matches!(head.method, Method::GET | Method::HEAD) {
-            return answer(if self.works() { 200 } else { 503 }, b"{}".to_vec());
+            return answer(if self.is_healthy() { 200 } else { 503 }, b"{}".to_vec());
         }
         let since = Instant::now();
-        self.under_way.fetch_add(1, Ordering::SeqCst);
-        if self.is_over.load(Ordering::SeqCst) {
-            self.under_way.fetch_sub(1, Ordering::SeqCst);
+        self.in_flight.fetch_add(1, Ordering::SeqCst);
+        if self.is_stopped.load(Ordering::SeqCst) {
+            self.in_flight.fetch_sub(1, Ordering::SeqCst);
             // Never respond: the tokens are closed, so the response would be an error. The connection closes when the
             // process exits, and KMS retries.
             return std::future::pending().await;
         }
-        let (mut entry, done) = match client.1 {
+        let (mut entry, response) = match client.1 {
             true => self.request(head, body).await,
-            false => stranger(),
+            false => missing_certificate_response(),
         };
-        entry.status = done.status().as_u16();
+        entry.status = response.status().as_u16();
         if entry.is_signed {
             signed.notify_one();
         }
-        let took = since.elapsed();
-        self.numbers.add(&entry, took);
-        self.journal.add(client.0, &entry, took);
-        self.under_way.fetch_sub(1, Ordering::SeqCst);
-        done
+        let elapsed = since.elapsed();
+        self.metrics.add(&entry, elapsed);
+        self.access_log.add(client.0, &entry, elapsed);
+        self.in_flight.fetch_sub(1, Ordering::SeqCst);
+        response
     }
 
-    async fn request(self: &Arc<Self>, head: Parts, body: Incoming) -> (Entry, Answer) {
-        let route = Route::of(head.uri.path());
+    async fn request(self: &Arc<Self>, head: Parts, body: Incoming) -> (AccessLogEntry, HttpResponse) {
+        let route = Route::parse(head.uri.path());
         if route.is_some() && head.method != Method::POST {
             let mut refused = answer(405, Vec::new());
             refused.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
-            return (Entry::default(), refused);
+            return (AccessLogEntry::default(), refused);
         }
-        let body = read(body).await;
+        let body = read_body(body).await;
         let closes = !matches!(body, Some(Ok(_)));
-        let body = body.unwrap_or(Err(Kind::Validation.because("the request's body did not come")));
+        let body = body.unwrap_or(Err(XksErrorKind::Validation.because("the request's body did not come")));
         let request = Whole::new(&self.accounts, route, head, body);
-        let (entry, answered) = if request.is_slow() {
+        let (entry, result) = if request.blocks_on_disk() {
             let proxy = Arc::clone(self);
-            match tokio::task::spawn_blocking(move || request.answer(&proxy.accounts)).await {
-                Ok(done) => done,
-                Err(_) => return (Entry::default(), answer(500, Vec::new())),
+            match tokio::task::spawn_blocking(move || request.handle(&proxy.accounts)).await {
+                Ok(response) => response,
+                Err(_) => return (AccessLogEntry::default(), answer(500, Vec::new())),
             }
         } else {
-            request.answer(&self.accounts)
+            request.handle(&self.accounts)
         };
-        let mut done = match answered {
+        let mut response = match result {
             Ok(text) => answer(200, text),
             Err(refusal) => answer(refusal.kind.status(), refusal.body()),
         };
-        if closes || self.is_ending.load(Ordering::Relaxed) {
-            done.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        if closes || self.is_draining.load(Ordering::Relaxed) {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        (entry, done)
+        (entry, response)
     }
 
     /// The health check for load balancers: whether the token works for every user. The result is cached for
     /// [`PING_CACHE_TTL`], because `/ping` needs no authentication.
-    fn works(&self) -> bool {
-        let mut seen = self.seen.lock();
-        if seen.is_none_or(|(at, _)| at.elapsed() > LOOK) {
-            *seen =
+    fn is_healthy(&self) -> bool {
+        let mut last_health_check = self.last_health_check.lock();
+        if last_health_check.is_none_or(|(at, _)| at.elapsed() > PING_CACHE_TTL) {
+            *last_health_check =
                 Some((Instant::now(), self.accounts.iter().all(|account| health::check(account).is_ok())));
         }
-        seen.is_some_and(|(_, works)| works)
+        last_health_check.is_some_and(|(_, is_healthy)| is_healthy)
     }
 }

@@ -5,16 +5,16 @@
 //! every host of a cluster serves the same key stores. The entry point is [`http`].
 #![forbid(unsafe_code)]
 
+pub mod access_log;
 pub mod accounts;
 pub mod api;
 pub mod credentials;
 mod health;
 pub mod http;
-pub mod journal;
-pub mod numbers;
-mod repeats;
+pub mod metrics;
+pub mod operations;
+mod replay_cache;
 mod request;
 mod signature;
 pub mod store;
 pub mod tls;
-pub mod work;

@@ -1,12 +1,12 @@
 //! Handles a fully received request: finds the key store, verifies the signature, and performs the operation. This
 //! module does no network I/O.
 
-use crate::accounts::{Account, ServedStore};
-use crate::api::{Body, Kind, Operation, Refusal};
+use crate::access_log::AccessLogEntry;
+use crate::accounts::{ServedStore, XksAccount};
+use crate::api::{RequestBody, XksError, XksErrorKind, XksOperation};
 use crate::health;
-use crate::journal::Entry;
-use crate::signature::{self, Claim};
-use crate::work::Asked;
+use crate::operations::RequestedKey;
+use crate::signature::{self, SignatureHeaders};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::CONTENT_TYPE;
@@ -17,31 +17,33 @@ use std::time::SystemTime;
 use strongroom_token::audit;
 use zeroize::Zeroizing;
 
-const API: &str = "/kms/xks/v1/";
-const NO_PATH: Refusal = Kind::InvalidUriPath.because("no key store has this path");
-const REPEATED: Refusal = Kind::AuthenticationFailed.because("the request was accepted before");
-const TWO_STORES: Refusal = Kind::InvalidUriPath.because("two users have a key store with this path");
+const API_PATH: &str = "/kms/xks/v1/";
+const UNKNOWN_PATH: XksError = XksErrorKind::InvalidUriPath.because("no key store has this path");
+const REPLAYED_REQUEST: XksError =
+    XksErrorKind::AuthenticationFailed.because("the request was accepted before");
+const AMBIGUOUS_PATH: XksError =
+    XksErrorKind::InvalidUriPath.because("two users have a key store with this path");
 
 /// A parsed URI path: the key store's prefix, the key ID and the operation.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Route {
     prefix: String,
     key_id: Option<String>,
-    operation: Operation,
+    operation: XksOperation,
 }
 
 impl Route {
-    pub fn of(path: &str) -> Option<Route> {
-        let at = path.rfind(API)?;
-        let (prefix, rest) = (path[..at].trim_start_matches('/').to_owned(), &path[at + API.len()..]);
+    pub fn parse(path: &str) -> Option<Route> {
+        let at = path.rfind(API_PATH)?;
+        let (prefix, rest) = (path[..at].trim_start_matches('/').to_owned(), &path[at + API_PATH.len()..]);
         if rest == "health" {
-            return Some(Route { prefix, key_id: None, operation: Operation::Health });
+            return Some(Route { prefix, key_id: None, operation: XksOperation::Health });
         }
         let (key_id, operation) = rest.strip_prefix("keys/")?.split_once('/')?;
         let operation = match operation {
-            "metadata" => Operation::Metadata,
-            "encrypt" => Operation::Encrypt,
-            "decrypt" => Operation::Decrypt,
+            "metadata" => XksOperation::Metadata,
+            "encrypt" => XksOperation::Encrypt,
+            "decrypt" => XksOperation::Decrypt,
             _ => return None,
         };
         Some(Route { prefix, key_id: Some(key_id.to_owned()), operation })
@@ -50,8 +52,8 @@ impl Route {
 
 pub struct Request {
     head: Parts,
-    body: Result<Zeroizing<Vec<u8>>, Refusal>,
-    target: Result<Target, Refusal>,
+    body: Result<Zeroizing<Vec<u8>>, XksError>,
+    target: Result<Target, XksError>,
 }
 
 /// The key store and route that a request's path resolves to.
@@ -64,16 +66,16 @@ struct Target {
 
 /// Finds the key store with this prefix, and returns its account's index and the store. Fails if two users have a store
 /// with the same prefix.
-fn find(accounts: &[Account], prefix: &str) -> Result<(usize, Arc<ServedStore>), Refusal> {
-    let (mut failure, mut found) = (NO_PATH, None);
-    for (number, account) in accounts.iter().enumerate() {
+fn find(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<ServedStore>), XksError> {
+    let (mut failure, mut found) = (UNKNOWN_PATH, None);
+    for (index, account) in accounts.iter().enumerate() {
         match account.stores() {
             Ok(stores) => {
                 let mut served = stores.into_iter();
                 if let Some(store) = served.find(|served| served.store.settings.prefix == prefix)
-                    && found.replace((number, store)).is_some()
+                    && found.replace((index, store)).is_some()
                 {
-                    return Err(TWO_STORES);
+                    return Err(AMBIGUOUS_PATH);
                 }
             }
             Err(error) => failure = error.into(),
@@ -85,12 +87,12 @@ fn find(accounts: &[Account], prefix: &str) -> Result<(usize, Arc<ServedStore>),
 impl Request {
     /// Creates a request from its headers and its body, or the error from reading the body. `route` is the parsed path.
     pub fn new(
-        accounts: &[Account],
+        accounts: &[XksAccount],
         route: Option<Route>,
         head: Parts,
-        body: Result<Zeroizing<Vec<u8>>, Refusal>,
+        body: Result<Zeroizing<Vec<u8>>, XksError>,
     ) -> Request {
-        let route = route.filter(|_| head.uri.query().is_none()).ok_or(NO_PATH);
+        let route = route.filter(|_| head.uri.query().is_none()).ok_or(UNKNOWN_PATH);
         let target = route.and_then(|route| {
             let (account, store) = find(accounts, &route.prefix)?;
             Ok(Target { account, store, route })
@@ -99,20 +101,20 @@ impl Request {
     }
 
     /// Checks whether handling the request will block on a disk write, because every use of the key is audited.
-    pub fn is_slow(&self) -> bool {
+    pub fn blocks_on_disk(&self) -> bool {
         let Ok(Target { store, route, .. }) = &self.target else { return false };
         route.key_id.as_ref().is_some_and(|key_id| store.is_audited(key_id))
     }
 
     /// Handles the request, and returns its access log entry and the response.
-    pub fn answer(self, accounts: &[Account]) -> (Entry, Result<Vec<u8>, Refusal>) {
-        let mut entry = Entry::default();
-        let answered = self.respond(accounts, &mut entry);
-        entry.refusal = answered.as_ref().err().copied();
-        (entry, answered)
+    pub fn handle(self, accounts: &[XksAccount]) -> (AccessLogEntry, Result<Vec<u8>, XksError>) {
+        let mut entry = AccessLogEntry::default();
+        let result = self.respond(accounts, &mut entry);
+        entry.refusal = result.as_ref().err().copied();
+        (entry, result)
     }
 
-    fn respond(&self, accounts: &[Account], entry: &mut Entry) -> Result<Vec<u8>, Refusal> {
+    fn respond(&self, accounts: &[XksAccount], entry: &mut AccessLogEntry) -> Result<Vec<u8>, XksError> {
         let Target { account, store, route } = self.target.as_ref().map_err(|refusal| *refusal)?;
         let account = &accounts[*account];
         entry.store = Some(store.store.name.clone());
@@ -120,59 +122,71 @@ impl Request {
         // Truncate to the maximum length of a key ID, because an unauthenticated client can send a longer one.
         entry.key = route.key_id.as_ref().map(|key_id| key_id.chars().take(128).collect());
         let body = self.body.as_ref().map_err(|refusal| *refusal)?;
-        authorized(&self.head, account, store, body)?;
+        authenticate(&self.head, account, store, body)?;
         entry.is_signed = true;
-        work(route, account, store, &self.head, body, entry)
+        dispatch(route, account, store, &self.head, body, entry)
     }
 }
 
-fn authorized(head: &Parts, account: &Account, store: &ServedStore, body: &[u8]) -> Result<(), Refusal> {
+fn authenticate(
+    head: &Parts,
+    account: &XksAccount,
+    store: &ServedStore,
+    body: &[u8],
+) -> Result<(), XksError> {
     let now = SystemTime::now();
-    let claim = Claim::read(&head.headers, &store.store.settings.region, now)?;
-    let key = store.signing_key(account, claim.access_key_id, claim.day)?.ok_or_else(signature::unknown)?;
-    claim.check(&key, head.uri.path(), &head.headers, body)?;
-    if account.accepted.is_repeated(&claim.signature, claim.date, now) { Err(REPEATED) } else { Ok(()) }
+    let claim = SignatureHeaders::read(&head.headers, &store.store.settings.region, now)?;
+    let key = store
+        .signing_key(account, claim.access_key_id, claim.day)?
+        .ok_or_else(signature::unknown_credentials_error)?;
+    claim.verify(&key, head.uri.path(), &head.headers, body)?;
+    if account.replay_cache.is_replay(&claim.signature, claim.date, now) {
+        Err(REPLAYED_REQUEST)
+    } else {
+        Ok(())
+    }
 }
 
 /// Performs the operation of an authenticated request.
-fn work(
+fn dispatch(
     route: &Route,
-    account: &Account,
+    account: &XksAccount,
     store: &ServedStore,
     head: &Parts,
     body: &[u8],
-    entry: &mut Entry,
-) -> Result<Vec<u8>, Refusal> {
+    entry: &mut AccessLogEntry,
+) -> Result<Vec<u8>, XksError> {
     let kind = head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if !kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")) {
-        return Err(Kind::Validation.because("Content-Type must be application/json"));
+        return Err(XksErrorKind::Validation.because("Content-Type must be application/json"));
     }
-    let body = Body::read(body)?;
+    let body = RequestBody::read(body)?;
     // The specification defines no ValidationException for GetHealthStatus, but AWS's test client requires one.
     entry.caller = body.caller(route.operation)?;
     let Some(key_id) = &route.key_id else {
-        return Ok(health::describe(account).to_string().into_bytes());
+        return Ok(health::health_status(account).to_string().into_bytes());
     };
-    if !account.lets_use(&store.store.name, key_id, entry.caller.principal.as_deref()) {
-        return Err(Kind::AccessDenied.because("[[kms.allow]] does not name the caller for this key"));
+    if !account.is_key_use_allowed(&store.store.name, key_id, entry.caller.principal.as_deref()) {
+        return Err(XksErrorKind::AccessDenied.because("[[kms.allow]] does not name the caller for this key"));
     }
-    let run = |asked: &Asked<'_>| match route.operation {
-        Operation::Encrypt => {
-            let encrypted = asked.encrypt(&body.encryption()?)?;
-            serde_json::to_vec(&encrypted).map_err(|_| Kind::Internal.because("the answer cannot be written"))
+    let run = |key: &RequestedKey<'_>| match route.operation {
+        XksOperation::Encrypt => {
+            let encrypted = key.encrypt(&body.encryption()?)?;
+            serde_json::to_vec(&encrypted)
+                .map_err(|_| XksErrorKind::Internal.because("the answer cannot be written"))
         }
-        Operation::Decrypt => {
-            let plaintext = asked.decrypt(&body.decryption()?)?;
+        XksOperation::Decrypt => {
+            let plaintext = key.decrypt(&body.decryption()?)?;
             let text = Zeroizing::new(STANDARD.encode(&*plaintext));
             Ok(format!("{{\"plaintext\":\"{}\"}}", *text).into_bytes())
         }
-        _ => Ok(json!(asked.describe()?).to_string().into_bytes()),
+        _ => Ok(json!(key.describe()?).to_string().into_bytes()),
     };
     // Add the KMS request ID and the principal to the audit log entries.
     let caller = &entry.caller;
     let mut details = vec![("kms_request", caller.request_id.clone())];
     details.extend(caller.principal.clone().map(|principal| ("kms_principal", principal)));
-    audit::with_details(&mut details, || Asked::run(account, store, key_id, run))
+    audit::with_details(&mut details, || RequestedKey::run(account, store, key_id, run))
 }
 
 #[cfg(test)]
@@ -180,14 +194,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_names_prefix_key_and_operation() {
+    fn path_is_parsed_into_prefix_key_and_operation() {
         let key = |prefix: &str, key_id: Option<&str>, operation| {
             Some(Route { prefix: prefix.to_owned(), key_id: key_id.map(str::to_owned), operation })
         };
-        assert_eq!(Route::of("/kms/xks/v1/health"), key("", None, Operation::Health));
+        assert_eq!(Route::parse("/kms/xks/v1/health"), key("", None, XksOperation::Health));
         assert_eq!(
-            Route::of("/a/b/kms/xks/v1/keys/k.1/encrypt"),
-            key("a/b", Some("k.1"), Operation::Encrypt)
+            Route::parse("/a/b/kms/xks/v1/keys/k.1/encrypt"),
+            key("a/b", Some("k.1"), XksOperation::Encrypt)
         );
         let wrong = [
             "/",
@@ -196,6 +210,6 @@ mod tests {
             "/a/kms/xks/v1/keys/k",
             "/a/kms/xks/v1/keys/k/sign",
         ];
-        assert!(wrong.into_iter().all(|path| Route::of(path).is_none()));
+        assert!(wrong.into_iter().all(|path| Route::parse(path).is_none()));
     }
 }

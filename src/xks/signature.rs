@@ -1,6 +1,6 @@
 //! Verifies AWS Signature Version 4 (SigV4). The credentials belong to a key store, and are unrelated to IAM.
 
-use crate::api::{Kind, Refusal};
+use crate::api::{XksError, XksErrorKind};
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
 use std::time::{Duration, SystemTime};
@@ -11,13 +11,14 @@ use strongroom_crypto::{Hash, Secret};
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SERVICE: &str = "kms-xks-proxy";
 /// The maximum difference between a request's timestamp and the local clock.
-pub const TOLERANCE: Duration = Duration::from_secs(300);
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 
-const REFUSED: Refusal = Kind::AuthenticationFailed.because("the signature or its credentials are wrong");
+const INVALID_SIGNATURE: XksError =
+    XksErrorKind::AuthenticationFailed.because("the signature or its credentials are wrong");
 
 /// The signature fields parsed from a request's headers, not yet verified.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Claim<'a> {
+pub struct SignatureHeaders<'a> {
     pub access_key_id: &'a str,
     /// The day for which the signing key is derived: YYYYMMDD.
     pub day: &'a str,
@@ -30,7 +31,7 @@ pub struct Claim<'a> {
 }
 
 /// Parses an `X-Amz-Date` timestamp (YYYYMMDDTHHMMSSZ).
-fn moment(text: &str) -> Option<SystemTime> {
+fn parse_amz_date(text: &str) -> Option<SystemTime> {
     if text.len() != 16 || !text.is_ascii() {
         return None;
     }
@@ -41,25 +42,28 @@ fn moment(text: &str) -> Option<SystemTime> {
     humantime::parse_rfc3339(&readable).ok()
 }
 
-impl<'a> Claim<'a> {
+impl<'a> SignatureHeaders<'a> {
     /// Parses the signature headers. Fails if the region differs or the timestamp is outside the allowed clock skew.
-    pub fn read(headers: &'a HeaderMap, region: &str, now: SystemTime) -> Result<Claim<'a>, Refusal> {
-        let claim = Claim::parse(headers).ok_or(REFUSED)?;
+    pub fn read(
+        headers: &'a HeaderMap,
+        region: &str,
+        now: SystemTime,
+    ) -> Result<SignatureHeaders<'a>, XksError> {
+        let claim = SignatureHeaders::parse(headers).ok_or(INVALID_SIGNATURE)?;
         if claim.region != region {
-            return Err(
-                Kind::AuthenticationFailed.because("the request is for another region than this key store")
-            );
+            return Err(XksErrorKind::AuthenticationFailed
+                .because("the request is for another region than this key store"));
         }
         let date = claim.date;
-        let off = now.duration_since(date).or_else(|_| date.duration_since(now)).unwrap_or(Duration::MAX);
-        if off > TOLERANCE {
+        let skew = now.duration_since(date).or_else(|_| date.duration_since(now)).unwrap_or(Duration::MAX);
+        if skew > MAX_CLOCK_SKEW {
             let reason = "the request's date is more than 5 minutes off this host's clock";
-            return Err(Kind::AuthenticationFailed.because(reason));
+            return Err(XksErrorKind::AuthenticationFailed.because(reason));
         }
         Ok(claim)
     }
 
-    fn parse(headers: &'a HeaderMap) -> Option<Claim<'a>> {
+    fn parse(headers: &'a HeaderMap) -> Option<SignatureHeaders<'a>> {
         let time = headers.get("x-amz-date")?.to_str().ok()?;
         let text = headers.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix(ALGORITHM)?;
         let (mut credential, mut signed, mut signature) = (None, None, None);
@@ -79,31 +83,31 @@ impl<'a> Claim<'a> {
         };
         let headers = signed?;
         let has = |wanted| headers.split(';').any(|name| name == wanted);
-        let fits = scope.next().is_none()
+        let is_valid = scope.next().is_none()
             && time.starts_with(day)
             && day.len() == 8
             && has("host")
             && has("x-amz-date");
-        fits.then_some(())?;
-        let (date, signature) = (moment(time)?, Secret::from(signature?));
-        Some(Claim { access_key_id, day, region, time, date, headers, signature })
+        is_valid.then_some(())?;
+        let (date, signature) = (parse_amz_date(time)?, Secret::from(signature?));
+        Some(SignatureHeaders { access_key_id, day, region, time, date, headers, signature })
     }
 
     /// Verifies the signature of a POST request without a query string. `key` comes from [`signing_key`].
-    pub fn check(&self, key: &[u8], path: &str, headers: &HeaderMap, body: &[u8]) -> Result<(), Refusal> {
+    pub fn verify(&self, key: &[u8], path: &str, headers: &HeaderMap, body: &[u8]) -> Result<(), XksError> {
         let mut request = format!("POST\n{path}\n\n");
         for name in self.headers.split(';') {
             if !headers.contains_key(name) {
-                return Err(REFUSED);
+                return Err(INVALID_SIGNATURE);
             }
             request += name;
             request += ":";
-            for (place, value) in headers.get_all(name).iter().enumerate() {
-                let words = value.to_str().map_err(|_| REFUSED)?.split_ascii_whitespace();
+            for (index, value) in headers.get_all(name).iter().enumerate() {
+                let words = value.to_str().map_err(|_| INVALID_SIGNATURE)?.split_ascii_whitespace();
                 for (count, word) in words.enumerate() {
                     request += if count > 0 {
                         " "
-                    } else if place > 0 {
+                    } else if index > 0 {
                         ","
                     } else {
                         ""
@@ -117,23 +121,23 @@ impl<'a> Claim<'a> {
         let digest = hex(&Hash::Sha256.digest(request.as_bytes()));
         let (time, day, region) = (self.time, self.day, self.region);
         let signed = format!("{ALGORITHM}\n{time}\n{day}/{region}/{SERVICE}/aws4_request\n{digest}");
-        let right = Hmac::sha256(key, &[signed.as_bytes()]);
+        let expected = Hmac::sha256(key, &[signed.as_bytes()]);
         // Compared in constant time.
-        if self.signature == Secret::from(&right[..]) { Ok(()) } else { Err(REFUSED) }
+        if self.signature == Secret::from(&expected[..]) { Ok(()) } else { Err(INVALID_SIGNATURE) }
     }
 }
 
 /// Returns the error for an unknown access key ID, which is the same as for a wrong signature.
-pub fn unknown() -> Refusal {
-    REFUSED
+pub fn unknown_credentials_error() -> XksError {
+    INVALID_SIGNATURE
 }
 
 /// Derives the SigV4 signing key. `date_key` is the HMAC of the date, keyed with `AWS4` followed by the secret access
 /// key.
-pub fn signing_key(of_day: &[u8], region: &str) -> Secret {
-    let of_region = Secret::from(&Hmac::sha256(of_day, &[region.as_bytes()])[..]);
-    let of_service = Secret::from(&Hmac::sha256(&of_region, &[SERVICE.as_bytes()])[..]);
-    Secret::from(&Hmac::sha256(&of_service, &[b"aws4_request"])[..])
+pub fn signing_key(date_key: &[u8], region: &str) -> Secret {
+    let region_key = Secret::from(&Hmac::sha256(date_key, &[region.as_bytes()])[..]);
+    let service_key = Secret::from(&Hmac::sha256(&region_key, &[SERVICE.as_bytes()])[..]);
+    Secret::from(&Hmac::sha256(&service_key, &[b"aws4_request"])[..])
 }
 
 #[cfg(test)]
@@ -162,30 +166,34 @@ mod tests {
     }
 
     #[test]
-    fn a_right_signature_is_taken_and_each_changed_part_refused() {
+    fn valid_signature_is_accepted_and_tampering_is_rejected() {
         let headers = headers("eu-central-1", SIGNATURE);
-        let claim = Claim::read(&headers, "eu-central-1", now()).unwrap();
+        let claim = SignatureHeaders::read(&headers, "eu-central-1", now()).unwrap();
         let key = signing_key(&Hmac::sha256(b"AWS4secret", &[claim.day.as_bytes()]), "eu-central-1");
-        assert_eq!(claim.check(&key, PATH, &headers, b"{}"), Ok(()));
-        assert!(claim.check(&key, PATH, &headers, b"{ }").is_err());
-        assert!(claim.check(&key, "/other", &headers, b"{}").is_err());
-        assert!(claim.check(&key[1..], PATH, &headers, b"{}").is_err());
+        assert_eq!(claim.verify(&key, PATH, &headers, b"{}"), Ok(()));
+        assert!(claim.verify(&key, PATH, &headers, b"{ }").is_err());
+        assert!(claim.verify(&key, "/other", &headers, b"{}").is_err());
+        assert!(claim.verify(&key[1..], PATH, &headers, b"{}").is_err());
     }
 
     #[test]
-    fn other_regions_dates_and_headers_are_refused() {
+    fn wrong_region_date_or_headers_are_rejected() {
         let good = headers("eu-central-1", SIGNATURE);
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
-        assert!(Claim::read(&good, "eu-west-1", now()).is_err());
-        assert!(Claim::read(&good, "eu-central-1", now() + minutes(4)).is_ok());
-        assert!(Claim::read(&good, "eu-central-1", now() - minutes(6)).is_err());
+        assert!(SignatureHeaders::read(&good, "eu-west-1", now()).is_err());
+        assert!(SignatureHeaders::read(&good, "eu-central-1", now() + minutes(4)).is_ok());
+        assert!(SignatureHeaders::read(&good, "eu-central-1", now() - minutes(6)).is_err());
         for (from, to) in
             [("host;", ""), ("aws4_request", "aws4"), ("20261222/", "20261221/"), ("Signature", "S")]
         {
-            let mut spoiled = good.clone();
+            let mut malformed = good.clone();
             let text = good["authorization"].to_str().unwrap().replace(from, to);
-            spoiled.insert("authorization", text.parse().unwrap());
-            assert_eq!(Claim::read(&spoiled, "eu-central-1", now()), Err(REFUSED), "{from}");
+            malformed.insert("authorization", text.parse().unwrap());
+            assert_eq!(
+                SignatureHeaders::read(&malformed, "eu-central-1", now()),
+                Err(INVALID_SIGNATURE),
+                "{from}"
+            );
         }
     }
 }

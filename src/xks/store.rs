@@ -3,16 +3,16 @@
 //!
 //! | what | object | label | content |
 //! |---|---|---|---|
-//! | a key store | data object, application [`STORE`] | its name | [`Settings`] as JSON |
-//! | a key in its list | data object, application [`KEY`] | `STORE/KEY_ID` | CKA_UNIQUE_ID of the key's first version |
+//! | a key store | data object, application [`STORE_APPLICATION`] | its name | [`KeyStoreSettings`] as JSON |
+//! | a key in its list | data object, application [`KEY_APPLICATION`] | `STORE/KEY_ID` | CKA_UNIQUE_ID of the key's first version |
 //! | credentials | non-extractable HMAC key | `AWS KMS STORE ACCESSKEYID` | `AWS4` and the secret access key |
 
-use crate::credentials::Credentials;
+use crate::credentials::SigV4Credentials;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::problem::Problem;
-use strongroom_model::key_store::{KEY, STORE, Settings, label_of_credentials};
+use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION, credentials_label};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::attribute::{
     CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
@@ -23,12 +23,12 @@ use strongroom_token::session::Library;
 use strongroom_token::{Access, Login, Token};
 
 /// The maximum number of valid credentials per key store.
-const VALID: usize = 2;
+const MAX_CREDENTIALS: usize = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Store {
+pub struct XksKeyStore {
     pub name: String,
-    pub settings: Settings,
+    pub settings: KeyStoreSettings,
     /// The handle of the store's data object, or 0 if it has not been saved yet.
     pub object: Handle,
 }
@@ -39,14 +39,14 @@ pub struct ListedKey {
     /// The number and handle of each version, newest first. All versions can decrypt, including a pending one, because
     /// earlier builds encrypted with it.
     pub versions: Vec<(u32, Handle)>,
-    /// The version that encrypts: see [`View::encrypting_version`].
+    /// The version that encrypts: see [`UserView::encrypting_version`].
     pub active: Option<(u32, Handle)>,
     /// Whether any version has CKA_STRONGROOM_AUDIT_USE, in which case each use costs a durable write.
     pub is_audited: bool,
 }
 
 /// Access to the token through one logged-in user's session.
-pub struct View {
+pub struct UserView {
     pub library: &'static Library,
     pub token: &'static Token,
     pub login: Arc<Login>,
@@ -69,7 +69,7 @@ fn data_object(application: &str, label: &str, content: Vec<u8>) -> Template {
     ]
 }
 
-impl View {
+impl UserView {
     pub fn access(&self) -> Access<'_> {
         Access { login: Some(&self.login), write: true, session: self.session }
     }
@@ -82,14 +82,14 @@ impl View {
 
     /// Finds matching objects that this user created. Others are ignored, because any user can publish, share or
     /// transfer an object with the same label.
-    fn own(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
-        let mut own = Vec::new();
+    fn find_owned(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
+        let mut find_owned = Vec::new();
         for object in self.find(class, terms)? {
-            if self.token.is_own(self.access(), object)? {
-                own.push(object);
+            if self.token.is_created_by_caller(self.access(), object)? {
+                find_owned.push(object);
             }
         }
-        Ok(own)
+        Ok(find_owned)
     }
 
     fn attributes(&self, object: Handle, kinds: &[u64]) -> Result<Vec<Result<Value>>> {
@@ -97,13 +97,13 @@ impl View {
     }
 
     /// Returns the user's key stores, sorted by name. A store with malformed settings is logged and skipped.
-    pub fn stores(&self) -> Result<Vec<Store>> {
+    pub fn stores(&self) -> Result<Vec<XksKeyStore>> {
         let mut stores = Vec::new();
-        for object in self.own(CKO_DATA, &[text(CKA_APPLICATION, STORE)])? {
+        for object in self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, STORE_APPLICATION)])? {
             let values = self.attributes(object, &[CKA_LABEL, CKA_VALUE])?;
             let name = string(values.first());
             match serde_json::from_str(&string(values.get(1))) {
-                Ok(settings) => stores.push(Store { name, settings, object }),
+                Ok(settings) => stores.push(XksKeyStore { name, settings, object }),
                 Err(error) => log::warn!("the settings of the key store {name} are invalid: {error}"),
             }
         }
@@ -112,10 +112,10 @@ impl View {
     }
 
     /// Saves a key store's settings, creating its data object if necessary.
-    fn save(&self, store: &mut Store) -> Result<()> {
+    fn save(&self, store: &mut XksKeyStore) -> Result<()> {
         let content = serde_json::to_vec(&store.settings).map_err(|_| Error::GeneralError)?;
         if store.object == 0 {
-            let template = data_object(STORE, &store.name, content);
+            let template = data_object(STORE_APPLICATION, &store.name, content);
             store.object = self.library.create_object(self.session, template)?;
             return Ok(());
         }
@@ -123,7 +123,7 @@ impl View {
     }
 
     /// Adds new credentials, and revokes all older ones except the most recent.
-    pub fn add_credentials(&self, store: &mut Store, made: &Credentials) -> Result<()> {
+    pub fn add_credentials(&self, store: &mut XksKeyStore, credentials: &SigV4Credentials) -> Result<()> {
         let template = vec![
             (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
             (CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)),
@@ -133,24 +133,24 @@ impl View {
             (CKA_EXTRACTABLE, Value::Bool(false)),
             (CKA_SIGN, Value::Bool(true)),
             (CKA_VERIFY, Value::Bool(false)),
-            text(CKA_LABEL, &label_of_credentials(&store.name, &made.access_key_id)),
-            (CKA_VALUE, Value::Bytes([b"AWS4", &made.secret[..]].concat())),
+            text(CKA_LABEL, &credentials_label(&store.name, &credentials.access_key_id)),
+            (CKA_VALUE, Value::Bytes([b"AWS4", &credentials.secret[..]].concat())),
         ];
         self.library.create_object(self.session, template)?;
-        store.settings.credentials.insert(0, made.access_key_id.clone());
-        self.keep_credentials(store, VALID)
+        store.settings.credentials.insert(0, credentials.access_key_id.clone());
+        self.retain_newest_credentials(store, MAX_CREDENTIALS)
     }
 
     /// Keeps the newest `count` credentials, and revokes the rest.
-    pub fn keep_credentials(&self, store: &mut Store, most: usize) -> Result<()> {
-        let kept = most.min(store.settings.credentials.len());
-        let ended = store.settings.credentials.split_off(kept);
+    pub fn retain_newest_credentials(&self, store: &mut XksKeyStore, count: usize) -> Result<()> {
+        let kept = count.min(store.settings.credentials.len());
+        let revoked = store.settings.credentials.split_off(kept);
         // Update the list first, so that it never refers to credentials whose key has been destroyed.
         self.save(store)?;
-        ended.iter().try_for_each(|id| self.end_credentials(&store.name, id))
+        revoked.iter().try_for_each(|id| self.destroy_credentials(&store.name, id))
     }
 
-    fn end_credentials(&self, store: &str, access_key_id: &str) -> Result<()> {
+    fn destroy_credentials(&self, store: &str, access_key_id: &str) -> Result<()> {
         self.destroy(&self.credentials(store, access_key_id)?)
     }
 
@@ -160,19 +160,19 @@ impl View {
 
     /// Returns the HMAC keys for an access key ID. Normally there is exactly one.
     pub fn credentials(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
-        self.own(CKO_SECRET_KEY, &[text(CKA_LABEL, &label_of_credentials(store, access_key_id))])
+        self.find_owned(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
     }
 
-    fn entries(&self, store: &Store, key_id: &str) -> Result<Vec<Handle>> {
+    fn entries(&self, store: &XksKeyStore, key_id: &str) -> Result<Vec<Handle>> {
         let label = format!("{}/{key_id}", store.name);
-        self.own(CKO_DATA, &[text(CKA_APPLICATION, KEY), text(CKA_LABEL, &label)])
+        self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)])
     }
 
     /// The ids of the keys in a store's list.
-    pub fn keys(&self, store: &Store) -> Result<Vec<String>> {
+    pub fn keys(&self, store: &XksKeyStore) -> Result<Vec<String>> {
         let in_store = |label: String| Some(label.strip_prefix(&store.name)?.strip_prefix('/')?.to_owned());
         let mut keys = Vec::new();
-        for entry in self.own(CKO_DATA, &[text(CKA_APPLICATION, KEY)])? {
+        for entry in self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION)])? {
             keys.extend(in_store(string(self.attributes(entry, &[CKA_LABEL])?.first())));
         }
         keys.sort();
@@ -181,14 +181,14 @@ impl View {
 
     /// Looks up a key in a store's list, with all its versions. Returns `None` if it is not listed. If the key was
     /// deleted, the result has no versions.
-    pub fn listed(&self, store: &Store, key_id: &str) -> Result<Option<ListedKey>> {
+    pub fn find_listed_key(&self, store: &XksKeyStore, key_id: &str) -> Result<Option<ListedKey>> {
         let Some(entry) = self.entries(store, key_id)?.first().copied() else { return Ok(None) };
         let first = string(self.attributes(entry, &[CKA_VALUE])?.first());
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
         // The first version has no series attribute until its first rotation, or if it was restored from a backup made
         // before that.
-        let alone = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
-        found.extend(alone.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
+        let first_version = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
+        found.extend(first_version.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
         let mut key = ListedKey { versions: Vec::new(), active: None, is_audited: false };
         for handle in found {
             let values = self.attributes(handle, &[CKA_STRONGROOM_VERSION, CKA_STRONGROOM_AUDIT_USE])?;
@@ -219,24 +219,25 @@ impl View {
     }
 
     /// Adds a key to a store's list, and returns the unique ID of its first version.
-    pub fn add_key(&self, store: &Store, key_id: &str, key: Handle) -> Result<String> {
+    pub fn add_key(&self, store: &XksKeyStore, key_id: &str, key: Handle) -> Result<String> {
         let ids = self.attributes(key, &[CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID])?;
         let series = string(ids.first());
         let first = if series.is_empty() { string(ids.get(1)) } else { series };
-        let template = data_object(KEY, &format!("{}/{key_id}", store.name), first.clone().into_bytes());
+        let template =
+            data_object(KEY_APPLICATION, &format!("{}/{key_id}", store.name), first.clone().into_bytes());
         self.library.create_object(self.session, template)?;
         Ok(first)
     }
 
     /// Removes a key from a store's list. Returns false if it was not listed.
-    pub fn remove_key(&self, store: &Store, key_id: &str) -> Result<bool> {
+    pub fn remove_key(&self, store: &XksKeyStore, key_id: &str) -> Result<bool> {
         let entries = self.entries(store, key_id)?;
         self.destroy(&entries)?;
         Ok(!entries.is_empty())
     }
 
     /// Generates an AES key.
-    pub fn make_key(&self, template: Template) -> Result<Handle> {
+    pub fn generate_key(&self, template: Template) -> Result<Handle> {
         self.library.generate_key(self.session, mechanism::find(CKM_AES_KEY_GEN)?, Params::None, template)
     }
 
@@ -256,7 +257,7 @@ impl View {
     }
 
     /// Deletes a store with its list and credentials.
-    pub fn delete_store(&self, store: &Store) -> Result<()> {
+    pub fn delete_store(&self, store: &XksKeyStore) -> Result<()> {
         let mut objects = vec![store.object];
         for key_id in self.keys(store)? {
             objects.extend(self.entries(store, &key_id)?);

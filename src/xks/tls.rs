@@ -22,29 +22,29 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 /// The minimum interval between checks for changed certificate files.
-const LOOK: Duration = Duration::from_secs(1);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The configured certificate and key files, and the allowed client names.
-struct Files {
+struct TlsFiles {
     certificate: PathBuf,
     private_key: PathBuf,
     client_ca: Option<PathBuf>,
     client_names: Vec<String>,
 }
 
-struct Current {
-    looked: Instant,
+struct LoadedConfig {
+    checked_at: Instant,
     /// The modification time of each file.
-    changed: Vec<Option<SystemTime>>,
+    modification_times: Vec<Option<SystemTime>>,
     acceptor: TlsAcceptor,
 }
 
-pub struct Tls {
-    files: Files,
-    current: Mutex<Current>,
+pub struct ReloadingTlsAcceptor {
+    files: TlsFiles,
+    current: Mutex<LoadedConfig>,
 }
 
-fn unusable(path: &Path, error: impl std::fmt::Display) -> Problem {
+fn invalid_file_error(path: &Path, error: impl std::fmt::Display) -> Problem {
     Problem::new(format!("{} cannot be used: {error}.", path.display()))
         .next("name PEM files with --certificate, --private-key and --client-ca.")
 }
@@ -53,13 +53,13 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(unusable(path, "there is no certificate in it")),
-        Err(error) => Err(unusable(path, error)),
+        Ok(_) => Err(invalid_file_error(path, "there is no certificate in it")),
+        Err(error) => Err(invalid_file_error(path, error)),
     }
 }
 
-impl Files {
-    fn changed(&self) -> Vec<Option<SystemTime>> {
+impl TlsFiles {
+    fn modification_times(&self) -> Vec<Option<SystemTime>> {
         let files = [Some(&self.certificate), Some(&self.private_key), self.client_ca.as_ref()];
         files.into_iter().flatten().map(|file| std::fs::metadata(file).ok()?.modified().ok()).collect()
     }
@@ -67,16 +67,16 @@ impl Files {
     fn acceptor(&self) -> Result<TlsAcceptor, Problem> {
         let provider = Arc::new(ring::default_provider());
         let key = PrivateKeyDer::from_pem_file(&self.private_key);
-        let key = key.map_err(|error| unusable(&self.private_key, error))?;
+        let key = key.map_err(|error| invalid_file_error(&self.private_key, error))?;
         let builder =
             ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
-        let builder = builder.map_err(|error| unusable(&self.certificate, error))?;
+        let builder = builder.map_err(|error| invalid_file_error(&self.certificate, error))?;
         let builder = match &self.client_ca {
             None => builder.with_no_client_auth(),
             Some(path) => builder.with_client_cert_verifier(self.verifier(path, provider)?),
         };
         let config = builder.with_single_cert(certificates(&self.certificate)?, key);
-        let mut config = config.map_err(|error| unusable(&self.certificate, error))?;
+        let mut config = config.map_err(|error| invalid_file_error(&self.certificate, error))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
@@ -88,34 +88,37 @@ impl Files {
     ) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
         let mut roots = RootCertStore::empty();
         for certificate in certificates(path)? {
-            roots.add(certificate).map_err(|error| unusable(path, error))?;
+            roots.add(certificate).map_err(|error| invalid_file_error(path, error))?;
         }
         // Allow connections without a certificate, for the health checks of load balancers. `http` serves them only
         // `/ping`.
         let inner =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).allow_unauthenticated();
-        let inner = inner.build().map_err(|error| unusable(path, error))?;
+        let inner = inner.build().map_err(|error| invalid_file_error(path, error))?;
         let names = self.client_names.clone();
-        Ok(if names.is_empty() { inner } else { Arc::new(Named { inner, names }) })
+        Ok(if names.is_empty() { inner } else { Arc::new(ClientNameVerifier { inner, names }) })
     }
 }
 
-impl Tls {
-    pub fn new(config: &KmsConfig) -> Result<Tls, Problem> {
+impl ReloadingTlsAcceptor {
+    pub fn new(config: &KmsConfig) -> Result<ReloadingTlsAcceptor, Problem> {
         let (Some(certificate), Some(private_key)) = (config.certificate.clone(), config.private_key.clone())
         else {
             return Err(Problem::usage("KMS connects by HTTPS only, and there is no certificate.")
                 .next("name one with --certificate and --private-key, or in [kms] of the configuration."));
         };
         let (client_ca, client_names) = (config.client_ca.clone(), config.client_names.clone());
-        let files = Files { certificate, private_key, client_ca, client_names };
-        let current =
-            Current { looked: Instant::now(), changed: files.changed(), acceptor: files.acceptor()? };
-        Ok(Tls { files, current: Mutex::new(current) })
+        let files = TlsFiles { certificate, private_key, client_ca, client_names };
+        let current = LoadedConfig {
+            checked_at: Instant::now(),
+            modification_times: files.modification_times(),
+            acceptor: files.acceptor()?,
+        };
+        Ok(ReloadingTlsAcceptor { files, current: Mutex::new(current) })
     }
 
     /// Checks whether a client may request more than `/ping`: it presented a certificate, or none is required.
-    pub fn is_known(&self, client: &ServerConnection) -> bool {
+    pub fn is_authorized(&self, client: &ServerConnection) -> bool {
         self.files.client_ca.is_none() || client.peer_certificates().is_some()
     }
 
@@ -123,11 +126,11 @@ impl Tls {
     /// warning and keeps the previous configuration.
     pub fn acceptor(&self) -> TlsAcceptor {
         let mut current = self.current.lock();
-        if current.looked.elapsed() > LOOK {
-            current.looked = Instant::now();
-            let changed = self.files.changed();
-            if changed != current.changed {
-                current.changed = changed;
+        if current.checked_at.elapsed() > RELOAD_CHECK_INTERVAL {
+            current.checked_at = Instant::now();
+            let modification_times = self.files.modification_times();
+            if modification_times != current.modification_times {
+                current.modification_times = modification_times;
                 match self.files.acceptor() {
                     Ok(acceptor) => {
                         current.acceptor = acceptor;
@@ -145,22 +148,22 @@ impl Tls {
 
 /// A client certificate verifier that requires one of the allowed names in addition to a trusted CA.
 #[derive(Debug)]
-struct Named {
+struct ClientNameVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     names: Vec<String>,
 }
 
 /// Checks whether a certificate has one of these names as its subject CN or as a DNS subject alternative name.
-fn is_for(certificate: &[u8], names: &[String]) -> bool {
+fn has_allowed_name(certificate: &[u8], names: &[String]) -> bool {
     let Ok((_, certificate)) = parse_x509_certificate(certificate) else { return false };
-    let is_right = |found: &str| names.iter().any(|name| name == found);
-    let common = certificate.subject().iter_common_name().any(|common| common.as_str().is_ok_and(is_right));
+    let is_allowed = |found: &str| names.iter().any(|name| name == found);
+    let common = certificate.subject().iter_common_name().any(|common| common.as_str().is_ok_and(is_allowed));
     let alternatives = certificate.subject_alternative_name().ok().flatten();
-    let is_dns = |other: &GeneralName<'_>| matches!(other, GeneralName::DNSName(dns) if is_right(dns));
+    let is_dns = |other: &GeneralName<'_>| matches!(other, GeneralName::DNSName(dns) if is_allowed(dns));
     common || alternatives.is_some_and(|names| names.value.general_names.iter().any(is_dns))
 }
 
-impl ClientCertVerifier for Named {
+impl ClientCertVerifier for ClientNameVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }
@@ -176,7 +179,7 @@ impl ClientCertVerifier for Named {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(certificate, intermediates, now)?;
-        match is_for(certificate, &self.names) {
+        match has_allowed_name(certificate, &self.names) {
             true => Ok(verified),
             false => Err(CertificateError::ApplicationVerificationFailure.into()),
         }

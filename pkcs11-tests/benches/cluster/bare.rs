@@ -2,20 +2,20 @@
 
 use std::time::{Duration, Instant};
 use strongroom_model::config::ClusterConfig;
-use strongroom_replication::engine::{Engine, Put};
+use strongroom_replication::etcd_client::{ConditionalPut, EtcdClient};
 use tokio::runtime::Runtime;
 
-pub struct Bare {
+pub struct EtcdBaseline {
     runtime: Runtime,
-    engine: Engine,
+    engine: EtcdClient,
     next: u64,
 }
 
-impl Bare {
-    pub fn connect(config: &ClusterConfig) -> Bare {
+impl EtcdBaseline {
+    pub fn connect(config: &ClusterConfig) -> EtcdBaseline {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let engine = runtime.block_on(Engine::connect(config)).expect("etcd");
-        Bare { runtime, engine, next: 0 }
+        let engine = runtime.block_on(EtcdClient::connect(config)).expect("etcd");
+        EtcdBaseline { runtime, engine, next: 0 }
     }
 
     /// Returns a new key name as long as Strongroom's, under a prefix that no host watches.
@@ -36,12 +36,14 @@ impl Bare {
     }
 
     /// Measures new keys per second, in transactions like those of replication.
-    pub fn stream(&mut self, (name, value): (usize, usize), batch: usize, time: Duration) -> f64 {
+    pub fn measure_throughput(&mut self, (name, value): (usize, usize), batch: usize, time: Duration) -> f64 {
         let (begun, mut count) = (Instant::now(), 0);
         while begun.elapsed() < time {
-            let put = |key| Put { key, value: vec![7; value], since: 0 };
+            let put = |key| ConditionalPut { key, value: vec![7; value], since: 0 };
             let puts = (0..batch).map(|_| put(self.name(name))).collect();
-            assert!(self.runtime.block_on(self.engine.swap(puts)).expect("a transaction").is_ok());
+            assert!(
+                self.runtime.block_on(self.engine.compare_and_swap(puts)).expect("a transaction").is_ok()
+            );
             count += batch;
         }
         count as f64 / begun.elapsed().as_secs_f64()
@@ -55,14 +57,14 @@ impl Bare {
 
     /// Returns the name and value lengths of the newest key with this prefix.
     pub fn size_of_newest(&mut self, prefix: &str) -> (usize, usize) {
-        let found = self.runtime.block_on(self.engine.all(prefix.as_bytes())).expect("a range");
+        let found = self.runtime.block_on(self.engine.get_prefix(prefix.as_bytes())).expect("a range");
         let newest = found.kvs.last().expect("a key");
         (newest.key.len(), newest.value.len())
     }
 
     /// Returns the first key with this prefix.
     pub fn first(&mut self, prefix: &str) -> String {
-        let found = self.runtime.block_on(self.engine.all(prefix.as_bytes())).expect("a range");
+        let found = self.runtime.block_on(self.engine.get_prefix(prefix.as_bytes())).expect("a range");
         String::from_utf8(found.kvs.into_iter().next().expect("a key").key).expect("a name")
     }
 }

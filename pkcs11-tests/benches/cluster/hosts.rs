@@ -2,8 +2,8 @@
 //! the start, and C joins on request. The agents are processes that can be paused, so that etcd can be measured without
 //! their load.
 
-use crate::bare::Bare;
-use crate::promises::{Costs, costs_of};
+use crate::bare::EtcdBaseline;
+use crate::promises::{ResourceUsage, resource_usage_of};
 use cryptoki_sys::*;
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
@@ -18,23 +18,23 @@ pub const A: usize = 0;
 pub const B: usize = 1;
 pub const C: usize = 2;
 
-const LIMIT: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Polls `poll` every `pause` until it returns a value. Panics after [`WAIT_TIMEOUT`].
-pub fn soon<T>(what: &str, pause: Duration, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(what: &str, pause: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(since.elapsed() < LIMIT, "not in {LIMIT:?}: {what}");
+        assert!(since.elapsed() < WAIT_TIMEOUT, "not in {WAIT_TIMEOUT:?}: {what}");
         std::thread::sleep(pause);
     }
 }
 
 pub struct Hosts {
     pub module: Module,
-    pub bare: Bare,
+    pub baseline: EtcdBaseline,
     tool: PathBuf,
     folder: tempfile::TempDir,
     agents: [Option<Child>; 3],
@@ -61,7 +61,7 @@ impl Hosts {
             std::fs::write(file, configuration(&etcd.endpoints(), durability)).expect("configuration");
         }
         let file = |name: &str| folder.path().join(name);
-        let bare = Bare::connect(&ClusterConfig {
+        let baseline = EtcdBaseline::connect(&ClusterConfig {
             endpoints: etcd.endpoints(),
             ca: file("ca.pem"),
             certificate: file("host.pem"),
@@ -73,7 +73,7 @@ impl Hosts {
         unsafe { std::env::set_var("STRONGROOM_MODULE", library) };
         let module = Module::load();
         let (tool, agents) = (library.with_file_name("strongroom"), [const { None }; 3]);
-        let mut hosts = Hosts { module, bare, tool, folder, agents, _etcd: etcd };
+        let mut hosts = Hosts { module, baseline, tool, folder, agents, _etcd: etcd };
         hosts.strongroom(A, &["cluster", "activate"]);
         hosts.strongroom(A, &["user", "create", "user", "--role", "CU"]);
         hosts.strongroom(A, &["cluster", "init", "--name", "a"]);
@@ -109,14 +109,14 @@ impl Hosts {
 
     /// Joins a host to the cluster. Returns the time from approval to full replication, and the process's resource
     /// usage.
-    pub fn join(&self, host: usize) -> (Duration, Costs) {
+    pub fn join(&self, host: usize) -> (Duration, ResourceUsage) {
         let mut join = self.command(host, &["cluster", "join", "--name", &format!("host-{host}")]);
         join.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut join = join.spawn().expect("strongroom");
         let mut lines = BufReader::new(join.stderr.take().expect("stderr")).lines();
         let fingerprint = lines.by_ref().map(|line| line.expect("line").trim().to_owned());
         let fingerprint = fingerprint.skip_while(|line| !line.is_empty()).nth(1).expect("a fingerprint");
-        let code = soon("the request is there", Duration::from_millis(50), || {
+        let code = wait_for("the request is there", Duration::from_millis(50), || {
             let approve = self.command(A, &["cluster", "approve", &fingerprint, "--json"]).output();
             let approve = approve.expect("strongroom");
             let said = String::from_utf8(approve.stdout).expect("text");
@@ -126,7 +126,7 @@ impl Hosts {
         writeln!(join.stdin.take().expect("stdin"), "{code}").expect("the code");
         let (begun, mut costs) = (Instant::now(), None);
         while join.try_wait().expect("strongroom").is_none() {
-            costs = costs_of(join.id()).or(costs);
+            costs = resource_usage_of(join.id()).or(costs);
             std::thread::sleep(Duration::from_millis(2));
         }
         let time = begun.elapsed();
@@ -139,11 +139,13 @@ impl Hosts {
     pub fn start_agent(&mut self, host: usize) {
         let log = std::fs::File::create(self.folder.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
-        soon("the agent is connected", Duration::from_millis(2), || self.is_connected(host).then_some(()));
+        wait_for("the agent is connected", Duration::from_millis(2), || {
+            self.is_connected(host).then_some(())
+        });
     }
 
     /// Starts a host's agent without waiting.
-    pub fn begin_agent(&mut self, host: usize) {
+    pub fn spawn_agent(&mut self, host: usize) {
         let log = std::fs::File::create(self.folder.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
     }
@@ -155,8 +157,8 @@ impl Hosts {
         said.is_some_and(|said| said["connected"] == true)
     }
 
-    pub fn agent_costs(&self, host: usize) -> Costs {
-        costs_of(self.agents[host].as_ref().expect("an agent").id()).expect("it runs")
+    pub fn agent_costs(&self, host: usize) -> ResourceUsage {
+        resource_usage_of(self.agents[host].as_ref().expect("an agent").id()).expect("it runs")
     }
 
     fn signal(&self, host: usize, signal: i32) {
@@ -165,11 +167,11 @@ impl Hosts {
         assert_eq!(unsafe { libc::kill(id as i32, signal) }, 0);
     }
 
-    pub fn freeze(&self, host: usize) {
+    pub fn pause_agent(&self, host: usize) {
         self.signal(host, libc::SIGSTOP);
     }
 
-    pub fn thaw(&self, host: usize) {
+    pub fn resume_agent(&self, host: usize) {
         self.signal(host, libc::SIGCONT);
     }
 
@@ -180,13 +182,13 @@ impl Hosts {
     }
 
     /// Creates `records` records on A, half of them private keys, in the local file only.
-    pub fn make_records(&self, records: usize, name: &str) {
+    pub fn create_records(&self, records: usize, name: &str) {
         let folder = self.folder.path().join(name);
         std::fs::create_dir(&folder).expect("folder");
         let mut random = std::fs::File::open("/dev/urandom").expect("random");
         for (number, left) in (0..records / 2).step_by(5_000).map(|done| (done / 5_000, records / 2 - done)) {
             let mut text = String::new();
-            (0..left.min(5_000)).for_each(|_| text.push_str(&pem(&mut random)));
+            (0..left.min(5_000)).for_each(|_| text.push_str(&random_ed25519_pem(&mut random)));
             std::fs::write(folder.join(format!("{name}-{number}.pem")), text).expect("a file of keys");
         }
         self.strongroom(A, &["key", "import", "pem", folder.to_str().expect("path")]);
@@ -195,7 +197,7 @@ impl Hosts {
     /// Returns the etcd prefix of the token's records.
     pub fn records(&mut self) -> String {
         // Reads the token's ID from the first status key.
-        let token: String = self.bare.first("strongroom/status/");
+        let token: String = self.baseline.first("strongroom/status/");
         format!("strongroom/{}/r/", token.split('/').nth(2).expect("a token"))
     }
 
@@ -210,8 +212,8 @@ impl Hosts {
     }
 
     /// Waits until this host and A hold the same data, by comparing their digests.
-    pub fn are_the_same(&self, host: usize) {
-        soon("both hold the same", Duration::from_millis(200), || {
+    pub fn wait_until_in_sync(&self, host: usize) {
+        wait_for("both hold the same", Duration::from_millis(200), || {
             let said = [A, host].map(|host| {
                 let said = self.strongroom(host, &["cluster", "status", "--json"]);
                 let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
@@ -233,7 +235,7 @@ impl Drop for Hosts {
 }
 
 /// Generates an Ed25519 private key, as PKCS#8 in PEM.
-fn pem(random: &mut impl std::io::Read) -> String {
+fn random_ed25519_pem(random: &mut impl std::io::Read) -> String {
     let mut seed = [0; 32];
     random.read_exact(&mut seed).expect("random");
     let der = [&b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20"[..], &seed].concat();

@@ -5,42 +5,42 @@ use std::time::Duration;
 
 /// Compares measurements with performance targets, and counts the missed ones.
 #[derive(Default)]
-pub struct Promises {
-    pub broken: usize,
+pub struct PerformanceTargets {
+    pub missed: usize,
 }
 
-impl Promises {
+impl PerformanceTargets {
     pub fn at_most(&mut self, what: &str, measured: f64, promised: f64) {
-        self.said(what, measured, promised, measured <= promised);
+        self.report(what, measured, promised, measured <= promised);
     }
 
     pub fn at_least(&mut self, what: &str, measured: f64, promised: f64) {
-        self.said(what, measured, promised, measured >= promised);
+        self.report(what, measured, promised, measured >= promised);
     }
 
-    fn said(&mut self, what: &str, measured: f64, promised: f64, kept: bool) {
+    fn report(&mut self, what: &str, measured: f64, promised: f64, is_met: bool) {
         println!("  {what}: {measured:.2} (promised {promised})");
-        if !kept {
+        if !is_met {
             println!("BROKEN PROMISE: {what}: {measured:.2}, promised {promised}");
-            self.broken += 1;
+            self.missed += 1;
         }
     }
 }
 
 /// Returns the one-minute load average.
-pub fn load() -> String {
+pub fn load_average() -> String {
     std::fs::read_to_string("/proc/loadavg").unwrap_or_default().split(' ').take(1).collect()
 }
 
 /// The resource usage of a `strongroom` process.
-pub struct Costs {
+pub struct ResourceUsage {
     /// Peak resident memory so far, in MiB.
     pub memory: f64,
     /// The CPU time of all threads.
-    pub processor: Duration,
+    pub cpu_time: Duration,
 }
 
-pub fn costs_of(pid: u32) -> Option<Costs> {
+pub fn resource_usage_of(pid: u32) -> Option<ResourceUsage> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     let kibibytes: f64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -48,7 +48,7 @@ pub fn costs_of(pid: u32) -> Option<Costs> {
     // The 12th and 13th fields after the parenthesised name are the user and system ticks.
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
-    Some(Costs { memory: kibibytes / 1024.0, processor: Duration::from_millis(ticks * 10) })
+    Some(ResourceUsage { memory: kibibytes / 1024.0, cpu_time: Duration::from_millis(ticks * 10) })
 }
 
 pub fn milliseconds(time: Duration) -> f64 {
@@ -56,7 +56,7 @@ pub fn milliseconds(time: Duration) -> f64 {
 }
 
 /// Returns the given percentile of the times, in milliseconds.
-pub fn share(times: &mut [Duration], of_hundred: usize) -> f64 {
+pub fn percentile_ms(times: &mut [Duration], percentile: usize) -> f64 {
     times.sort();
-    milliseconds(times[(times.len() * of_hundred / 100).min(times.len() - 1)])
+    milliseconds(times[(times.len() * percentile / 100).min(times.len() - 1)])
 }

@@ -1,8 +1,8 @@
 //! The scenarios of the cluster benchmark: write latency, replication throughput, catch-up, joining, and signing during
 //! replication. Each is compared with its baseline or target.
 
-use crate::hosts::{A, B, C, Hosts, soon};
-use crate::promises::{Costs, Promises, share};
+use crate::hosts::{A, B, C, Hosts, wait_for};
+use crate::promises::{PerformanceTargets, ResourceUsage, percentile_ms};
 use cryptoki_sys::*;
 use pkcs11_tests::call;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 /// The number of keys created one at a time for the latency measurement.
 const ROUNDS: usize = 200;
 /// The number of records in one replication transaction.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 /// How long each side of a comparison runs before the other takes over.
-const SLICE: Duration = Duration::from_millis(700);
+const TIME_SLICE: Duration = Duration::from_millis(700);
 
 /// The target for a host that catches up, in records per second of wall-clock time.
-const CATCH_UP: f64 = 10_000.0;
+const CATCH_UP_TARGET_RATE: f64 = 10_000.0;
 
 /// Measures how long it takes to create a key on A with durability `quorum`, and until it appears on B. Alternates with
 /// plain etcd puts of the same size.
-pub fn latency(hosts: &mut Hosts, promises: &mut Promises) {
+pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
     println!("\nOne key at a time, with durability quorum ({ROUNDS} times):");
     let (here, there) = (hosts.user(A), hosts.user(B));
     let records = hosts.records();
@@ -31,106 +31,106 @@ pub fn latency(hosts: &mut Hosts, promises: &mut Promises) {
         hosts.module.generate(here, CKM_AES_KEY_GEN, &template).expect("a key");
     };
     make(hosts, "first");
-    let size = hosts.bare.size_of_newest(&records);
+    let size = hosts.baseline.size_of_newest(&records);
     let (mut puts, mut made, mut seen) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
-        puts.push(hosts.bare.put(size));
+        puts.push(hosts.baseline.put(size));
         let label = format!("key-{round}");
         let wanted = [bytes(CKA_LABEL, label.as_bytes())];
         let begun = Instant::now();
         make(hosts, &label);
         made.push(begun.elapsed());
-        soon("the key is on B", Duration::from_micros(200), || {
+        wait_for("the key is on B", Duration::from_micros(200), || {
             (hosts.module.find(there, &wanted).expect("find").len() == 1).then_some(())
         });
         seen.push(begun.elapsed());
     }
-    let (put, create) = (share(&mut puts, 50), share(&mut made, 50));
+    let (put, create) = (percentile_ms(&mut puts, 50), percentile_ms(&mut made, 50));
     println!("  a put of {} bytes: {put:.2} ms; a key: {create:.2} ms (median)", size.1);
-    println!("  99 of 100: {:.2} ms; {:.2} ms", share(&mut puts, 99), share(&mut made, 99));
-    promises.at_most("a key in puts", create / put, 3.0);
-    promises.at_most("found on the other host after ms (median)", share(&mut seen, 50), 50.0);
-    promises.at_most("found on the other host after ms (99 of 100)", share(&mut seen, 99), 250.0);
+    println!("  99 of 100: {:.2} ms; {:.2} ms", percentile_ms(&mut puts, 99), percentile_ms(&mut made, 99));
+    targets.at_most("a key in puts", create / put, 3.0);
+    targets.at_most("found on the other host after ms (median)", percentile_ms(&mut seen, 50), 50.0);
+    targets.at_most("found on the other host after ms (99 of 100)", percentile_ms(&mut seen, 99), 250.0);
     assert_eq!(call!(hosts.module, C_Logout, here), CKR_OK);
     assert_eq!(call!(hosts.module, C_Logout, there), CKR_OK);
 }
 
 /// Measures how fast A's agent sends a backlog of records, alternating with plain etcd transactions. B's agent is
 /// stopped.
-pub fn stream(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
+pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nA stream of {count} records from A:");
     hosts.stop_agent(B);
     hosts.stop_agent(A);
     let begun = Instant::now();
-    hosts.make_records(count, "stream");
+    hosts.create_records(count, "stream");
     println!("  made in {:.1} s", begun.elapsed().as_secs_f64());
     let records = hosts.records();
-    let there = hosts.bare.count(&records);
+    let there = hosts.baseline.count(&records);
     let (mut ours, mut bare, mut processor) = (Vec::new(), Vec::new(), Duration::ZERO);
     hosts.start_agent(A);
     let mut size = None;
     loop {
-        hosts.freeze(A);
-        let size = *size.get_or_insert_with(|| hosts.bare.size_of_newest(&records));
-        let before = hosts.bare.count(&records);
+        hosts.pause_agent(A);
+        let size = *size.get_or_insert_with(|| hosts.baseline.size_of_newest(&records));
+        let before = hosts.baseline.count(&records);
         if before == there + count {
             break;
         }
-        bare.push(hosts.bare.stream(size, BATCH, SLICE));
-        let spent = hosts.agent_costs(A).processor;
+        bare.push(hosts.baseline.measure_throughput(size, BATCH_SIZE, TIME_SLICE));
+        let spent = hosts.agent_costs(A).cpu_time;
         let begun = Instant::now();
-        hosts.thaw(A);
-        std::thread::sleep(SLICE);
-        hosts.freeze(A);
+        hosts.resume_agent(A);
+        std::thread::sleep(TIME_SLICE);
+        hosts.pause_agent(A);
         let time = begun.elapsed().as_secs_f64();
-        let after = hosts.bare.count(&records);
+        let after = hosts.baseline.count(&records);
         if after < there + count {
             ours.push((after - before) as f64 / time);
-            processor += hosts.agent_costs(A).processor - spent;
+            processor += hosts.agent_costs(A).cpu_time - spent;
         }
-        hosts.thaw(A);
+        hosts.resume_agent(A);
     }
-    hosts.thaw(A);
+    hosts.resume_agent(A);
     let mean = |rates: &[f64]| rates.iter().sum::<f64>() / rates.len() as f64;
-    let sent = mean(&ours) * SLICE.as_secs_f64() * ours.len() as f64;
+    let sent = mean(&ours) * TIME_SLICE.as_secs_f64() * ours.len() as f64;
     println!(
-        "  {:.0} records a second, {:.0} in bare transactions of {BATCH} of the same size ({} bytes)",
+        "  {:.0} records a second, {:.0} in bare transactions of {BATCH_SIZE} of the same size ({} bytes)",
         mean(&ours),
         mean(&bare),
         size.unwrap_or_default().1,
     );
     println!("  {:.0} records for a second of the agent's processor time", sent / processor.as_secs_f64());
     println!("  the agent's memory: {:.0} MiB at most", hosts.agent_costs(A).memory);
-    promises.at_least("of the bare rate", mean(&ours) / mean(&bare), 0.5);
-    promises.at_most("MiB of the sending agent", hosts.agent_costs(A).memory, 150.0);
+    targets.at_least("of the bare rate", mean(&ours) / mean(&bare), 0.5);
+    targets.at_most("MiB of the sending agent", hosts.agent_costs(A).memory, 150.0);
 }
 
 /// Restarts B's agent, and measures how fast it reads the records that it missed.
-pub fn catch_up(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
+pub fn measure_catch_up(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nB was away, and catches up {count} records:");
     let begun = Instant::now();
     hosts.start_agent(B);
     let (time, costs) = (begun.elapsed(), hosts.agent_costs(B));
-    said(count, time, &costs);
-    hosts.are_the_same(B);
-    promises.at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP);
-    promises.at_most("MiB of the agent", costs.memory, 150.0);
+    print_throughput(count, time, &costs);
+    hosts.wait_until_in_sync(B);
+    targets.at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
+    targets.at_most("MiB of the agent", costs.memory, 150.0);
 }
 
 /// Measures how fast C reads all records when it joins.
-pub fn join(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
+pub fn measure_join(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nC joins, and reads {count} records from nothing:");
     let (time, costs) = hosts.join(C);
-    said(count, time, &costs);
+    print_throughput(count, time, &costs);
     hosts.start_agent(C);
-    hosts.are_the_same(C);
-    promises.at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP);
-    promises.at_most("MiB of the command that joins", costs.memory, 150.0);
+    hosts.wait_until_in_sync(C);
+    targets.at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
+    targets.at_most("MiB of the command that joins", costs.memory, 150.0);
     hosts.stop_agent(C);
 }
 
-fn said(count: usize, time: Duration, costs: &Costs) {
-    let (wall, processor) = (time.as_secs_f64(), costs.processor.as_secs_f64());
+fn print_throughput(count: usize, time: Duration, costs: &ResourceUsage) {
+    let (wall, processor) = (time.as_secs_f64(), costs.cpu_time.as_secs_f64());
     println!(
         "  in {wall:.1} s and {processor:.1} s of its processor time: {:.0} and {:.0} a second; {:.0} MiB at most",
         count as f64 / wall,
@@ -140,7 +140,7 @@ fn said(count: usize, time: Duration, costs: &Costs) {
 }
 
 /// Compares B's signing rate while its agent applies A's new records with its rate when idle.
-pub fn signing(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
+pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nP-256 signatures on B, at rest and while {count} records come in:");
     let here = hosts.user(A);
     let pair = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"signer")];
@@ -151,23 +151,23 @@ pub fn signing(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     }
     let there = hosts.user(B);
     let wanted = [bytes(CKA_LABEL, b"signer"), number(CKA_CLASS, CKO_PRIVATE_KEY)];
-    let key = soon("the key is on B", Duration::from_millis(5), || {
+    let key = wait_for("the key is on B", Duration::from_millis(5), || {
         hosts.module.find(there, &wanted).expect("find").first().copied()
     });
     let (mut rest, mut busy) = (Vec::new(), Vec::new());
     for round in 0..4 {
         hosts.stop_agent(B);
         let records = hosts.records();
-        let before = hosts.bare.count(&records);
-        hosts.make_records(count, &format!("incoming-{round}"));
-        soon("A has sent them", Duration::from_millis(50), || {
-            (hosts.bare.count(&records) == before + count).then_some(())
+        let before = hosts.baseline.count(&records);
+        hosts.create_records(count, &format!("incoming-{round}"));
+        wait_for("A has sent them", Duration::from_millis(50), || {
+            (hosts.baseline.count(&records) == before + count).then_some(())
         });
         // Lets recent writes reach the disk.
         std::thread::sleep(Duration::from_secs(1));
         let since = Instant::now();
         rest.push(sign(hosts, there, key, &mut || since.elapsed() < Duration::from_secs(1)));
-        hosts.begin_agent(B);
+        hosts.spawn_agent(B);
         let hosts = &*hosts;
         let begun = Instant::now();
         busy.push(sign(hosts, there, key, &mut || !hosts.is_connected(B)));
@@ -183,11 +183,11 @@ pub fn signing(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
         ratios[ratios.len() / 2]
     };
     println!("  of the rate at rest, by processor time: {:.2} (median)", ratio(|rates| rates.1));
-    promises.at_least("of the rate at rest, by the clock (median)", ratio(|rates| rates.0), 0.9);
+    targets.at_least("of the rate at rest, by the clock (median)", ratio(|rates| rates.0), 0.9);
 }
 
 /// Returns this thread's CPU time.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
@@ -199,7 +199,7 @@ fn sign(
     key: CK_OBJECT_HANDLE,
     more: &mut dyn FnMut() -> bool,
 ) -> (f64, f64) {
-    let (begun, spent, mut count) = (Instant::now(), processor_time(), 0u64);
+    let (begun, spent, mut count) = (Instant::now(), thread_cpu_time(), 0u64);
     while more() {
         for _ in 0..100 {
             let (mut hash, mut signature, mut length) = ([1; 32], [0; 64], 64);
@@ -210,5 +210,5 @@ fn sign(
         count += 100;
     }
     let rate = |time: Duration| count as f64 / time.as_secs_f64();
-    (rate(begun.elapsed()), rate(processor_time() - spent))
+    (rate(begun.elapsed()), rate(thread_cpu_time() - spent))
 }

@@ -5,43 +5,43 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 /// A watchdog alarm kills each process after this time.
-const LIFE_SECONDS: u32 = 120;
+const MAX_LIFETIME_SECONDS: u32 = 120;
 /// Reported instead of a duration if the work panicked.
 const FAILED: u64 = u64::MAX;
 
 /// A group of worker processes, which are killed on drop.
-pub struct Crowd {
+pub struct WorkerGroup {
     processes: Vec<libc::pid_t>,
     start: PipeWriter,
     reports: PipeReader,
 }
 
-impl Crowd {
+impl WorkerGroup {
     /// Forks `count` processes, and waits until each has run `prepare`, which returns its work. The caller must be
     /// single-threaded.
-    pub fn gather<Work: FnOnce()>(count: usize, prepare: impl Fn() -> Work) -> Crowd {
+    pub fn spawn<Work: FnOnce()>(count: usize, prepare: impl Fn() -> Work) -> WorkerGroup {
         let ((started, start), (reports, report)) = (pipe().expect("a pipe"), pipe().expect("a pipe"));
-        let mut crowd = Crowd { processes: Vec::new(), start, reports };
+        let mut crowd = WorkerGroup { processes: Vec::new(), start, reports };
         for _ in 0..count {
             // SAFETY: there is no other thread, and the child never returns.
             match unsafe { libc::fork() } {
-                0 => live(&prepare, &started, &report),
+                0 => run_worker(&prepare, &started, &report),
                 process @ 1.. => crowd.processes.push(process),
                 _ => panic!("no process: {}", std::io::Error::last_os_error()),
             }
         }
         drop(report);
-        assert_eq!(crowd.times().len(), count, "not all got ready");
+        assert_eq!(crowd.wait_for_durations().len(), count, "not all got ready");
         crowd
     }
 
     /// Signals all processes to start their work.
-    pub fn go(&mut self) {
+    pub fn release(&mut self) {
         self.start.write_all(&vec![0; self.processes.len()]).expect("the start");
     }
 
     /// Waits for all processes. Returns the duration of the work for each one that succeeded.
-    pub fn times(&mut self) -> Vec<Duration> {
+    pub fn wait_for_durations(&mut self) -> Vec<Duration> {
         let report = |_| {
             let mut bytes = [0; 8];
             self.reports.read_exact(&mut bytes).ok().map(|()| u64::from_ne_bytes(bytes))
@@ -51,11 +51,15 @@ impl Crowd {
     }
 }
 
-fn live<Work: FnOnce()>(prepare: impl Fn() -> Work, mut started: &PipeReader, mut report: &PipeWriter) -> ! {
+fn run_worker<Work: FnOnce()>(
+    prepare: impl Fn() -> Work,
+    mut started: &PipeReader,
+    mut report: &PipeWriter,
+) -> ! {
     // SAFETY: both only end this process: with its parent, or when it hangs.
     unsafe {
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-        libc::alarm(LIFE_SECONDS);
+        libc::alarm(MAX_LIFETIME_SECONDS);
     }
     let micros = catch_unwind(AssertUnwindSafe(|| {
         let work = prepare();
@@ -70,7 +74,7 @@ fn live<Work: FnOnce()>(prepare: impl Fn() -> Work, mut started: &PipeReader, mu
     }
 }
 
-impl Drop for Crowd {
+impl Drop for WorkerGroup {
     fn drop(&mut self) {
         for process in &self.processes {
             // SAFETY: a child of ours that was not waited for.

@@ -2,9 +2,9 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number};
-use pkcs11_tests::network::{Host, answer, enroll};
+use pkcs11_tests::network::{Host, enroll, run_for_json};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, call, cheap_config, make_user};
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config, create_crypto_user};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -12,36 +12,36 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// A key type, which is also the key's label, and its signing mechanism.
-pub type Kind = (&'static str, CK_MECHANISM_TYPE);
-pub const RSA: Kind = ("RSA-4096", CKM_RSA_PKCS);
-pub const EC: Kind = ("P-256", CKM_ECDSA);
+pub type SigningKeyType = (&'static str, CK_MECHANISM_TYPE);
+pub const RSA: SigningKeyType = ("RSA-4096", CKM_RSA_PKCS);
+pub const EC: SigningKeyType = ("P-256", CKM_ECDSA);
 
-pub struct Site {
+pub struct Deployment {
     pub config: PathBuf,
     clients: Cell<usize>,
     _folder: tempfile::TempDir,
 }
 
-impl Site {
-    pub fn new() -> Site {
+impl Deployment {
+    pub fn new() -> Deployment {
         // The hosts inherit this limit. Their systemd unit raises it, too.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more open files");
         let (_folder, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
         std::fs::write(&config, text + "[service]\nconnections = 2000\n").expect("configuration");
-        answer(&config, &["cluster", "activate"]);
-        make_user(&config, "user", PIN);
+        run_for_json(&config, &["cluster", "activate"]);
+        create_crypto_user(&config, "user", PIN);
         for (name, _) in [RSA, EC] {
-            answer(&config, &["key", "create", name, "--type", name]);
+            run_for_json(&config, &["key", "create", name, "--type", name]);
         }
-        Site { config, clients: Cell::new(0), _folder }
+        Deployment { config, clients: Cell::new(0), _folder }
     }
 
     /// Starts a host that is pinned to this CPU.
-    pub fn host_on(&self, processor: usize) -> Host {
+    pub fn start_pinned_host(&self, processor: usize) -> Host {
         let host = Host::start(&self.config);
-        let numbers = [processor.to_string(), host.service().process().to_string()];
+        let numbers = [processor.to_string(), host.service().pid().to_string()];
         let pin = || Command::new("taskset").args(["-a", "-c", "-p"]).args(&numbers).output();
         // taskset fails if one of the threads that it has listed exits.
         let is_pinned = (0..10).any(|_| pin().expect("taskset").status.success());
@@ -56,7 +56,7 @@ impl Site {
 }
 
 /// Returns the CPUs that this process may use.
-pub fn processors() -> Vec<usize> {
+pub fn allowed_cpus() -> Vec<usize> {
     // SAFETY: the set is plain data, and the call is given its true size. Only indices within it are read.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
@@ -74,7 +74,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    pub fn new(module: Module, (label, mechanism): Kind) -> Signer {
+    pub fn new(module: Module, (label, mechanism): SigningKeyType) -> Signer {
         let session = module.user();
         let found =
             module.find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)]);

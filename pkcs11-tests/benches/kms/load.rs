@@ -16,7 +16,7 @@ pub struct Load<'a> {
 }
 
 /// The latency of each response.
-pub struct Answers {
+pub struct Latencies {
     pub service: Vec<Duration>,
     /// The latencies of a plain TCP echo thread, as a baseline for this machine.
     pub echo: Vec<Duration>,
@@ -24,54 +24,58 @@ pub struct Answers {
 
 /// The request schedule of one connection.
 #[derive(Clone, Copy)]
-struct Pace {
+struct Schedule {
     begin: Instant,
     end: Instant,
-    pause: Duration,
+    interval: Duration,
 }
 
-impl Pace {
+impl Schedule {
     /// Sends a request at each scheduled time, and returns the latencies. A request that became due during the previous
     /// one is timed from when it was due.
-    fn keep(self, mut ask: impl FnMut()) -> Vec<Duration> {
-        let mut answers = Vec::new();
+    fn run(self, mut send_request: impl FnMut()) -> Vec<Duration> {
+        let mut latencies = Vec::new();
         let mut due = self.begin;
         while due < self.end {
             let early = due.saturating_duration_since(Instant::now());
             std::thread::sleep(early);
             // Oversleeping in this thread does not count as the service's latency.
             let from = if early.is_zero() { due } else { Instant::now() };
-            ask();
-            answers.push(from.elapsed());
-            due += self.pause;
+            send_request();
+            latencies.push(from.elapsed());
+            due += self.interval;
         }
-        answers
+        latencies
     }
 }
 
 impl Load<'_> {
-    pub fn run(&self, time: Duration) -> Answers {
-        let (begin, pause) =
+    pub fn run(&self, time: Duration) -> Latencies {
+        let (begin, interval) =
             (Instant::now() + Duration::from_millis(100), Duration::from_secs(1) / self.rate);
-        let pace = |at| Pace { begin: begin + pause * at, end: begin + time, pause: pause * CONNECTIONS };
+        let pace = |at| Schedule {
+            begin: begin + interval * at,
+            end: begin + time,
+            interval: interval * CONNECTIONS,
+        };
         std::thread::scope(|scope| {
             let echo = scope.spawn(move || echo(pace(0)));
             let threads: Vec<_> =
-                (0..CONNECTIONS).map(|at| scope.spawn(move || self.one(pace(at)))).collect();
+                (0..CONNECTIONS).map(|at| scope.spawn(move || self.run_connection(pace(at)))).collect();
             let service =
                 threads.into_iter().flat_map(|thread| thread.join().expect("a connection")).collect();
-            Answers { service, echo: echo.join().expect("an echo") }
+            Latencies { service, echo: echo.join().expect("an echo") }
         })
     }
 
-    fn one(&self, pace: Pace) -> Vec<Duration> {
+    fn run_connection(&self, pace: Schedule) -> Vec<Duration> {
         let mut kms = self.proxy.connect();
         let mut next = self.requests.iter().cycle();
-        pace.keep(|| assert_eq!(kms.ask(next.next().expect("a request")).status, 200))
+        pace.run(|| assert_eq!(kms.request(next.next().expect("a request")).status, 200))
     }
 }
 
-fn echo(pace: Pace) -> Vec<Duration> {
+fn echo(pace: Schedule) -> Vec<Duration> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut near = TcpStream::connect(listener.local_addr().expect("its number")).expect("a connection");
     let (mut far, _) = listener.accept().expect("a connection");
@@ -80,5 +84,5 @@ fn echo(pace: Pace) -> Vec<Duration> {
         while far.read_exact(&mut word).is_ok() && far.write_all(&word).is_ok() {}
     });
     let mut word = [7; 512];
-    pace.keep(|| near.write_all(&word).and_then(|()| near.read_exact(&mut word)).expect("an echo"))
+    pace.run(|| near.write_all(&word).and_then(|()| near.read_exact(&mut word)).expect("an echo"))
 }

@@ -1,38 +1,38 @@
 //! Background load on the token during the KMS benchmark: a program that generates keys, and an officer who creates
 //! backups.
 
-use crate::keystore::vault::Vault;
+use crate::keystore::vault::CliFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::{Module, RW};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub struct Neighbours<'a> {
-    vault: &'a Vault,
+pub struct BackgroundLoad<'a> {
+    vault: &'a CliFixture,
     module: Module,
     session: CK_SESSION_HANDLE,
 }
 
-impl Neighbours<'_> {
+impl BackgroundLoad<'_> {
     /// Logs in, and fills the token with `keys` keys.
-    pub fn new(vault: &Vault, keys: usize) -> Neighbours<'_> {
+    pub fn new(vault: &CliFixture, keys: usize) -> BackgroundLoad<'_> {
         let module = Module::load();
         module.initialize(&vault.path("strongroom.toml")).expect("C_Initialize");
         let session = module.session(RW).expect("C_OpenSession");
         module.login(session, CKU_USER, b"battery-staple").expect("C_Login");
-        let neighbours = Neighbours { vault, module, session };
-        (0..keys).for_each(|_| neighbours.make_key());
+        let neighbours = BackgroundLoad { vault, module, session };
+        (0..keys).for_each(|_| neighbours.generate_key());
         neighbours
     }
 
-    fn make_key(&self) {
+    fn generate_key(&self) {
         let template = [yes(CKA_TOKEN), yes(CKA_ENCRYPT), number(CKA_VALUE_LEN, 32)];
         self.module.generate(self.session, CKM_AES_KEY_GEN, &template).expect("a key");
     }
 
     /// Runs `f` while generating about 50 keys per second and creating one backup after another.
-    pub fn beside<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn run_during<T>(&self, f: impl FnOnce() -> T) -> T {
         let is_over = AtomicBool::new(false);
         let until_then = |step: &dyn Fn(usize), pause: u64| {
             let steps = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
@@ -47,9 +47,9 @@ impl Neighbours<'_> {
             assert!(ran.expect("strongroom").status.success(), "no backup");
         };
         std::thread::scope(|scope| {
-            scope.spawn(|| until_then(&|_| self.make_key(), 20));
+            scope.spawn(|| until_then(&|_| self.generate_key(), 20));
             scope.spawn(|| until_then(&back_up, 1000));
-            let done = work();
+            let done = f();
             is_over.store(true, Ordering::Relaxed);
             done
         })

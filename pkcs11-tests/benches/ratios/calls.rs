@@ -2,7 +2,7 @@
 //! secret key or with none. Only our module is measured, in a separate process whose token allows triple DES.
 
 use crate::raw::{self, aead, cipher, digest, hmac, seal};
-use crate::{MORE, Operation, race, rustcrypto};
+use crate::{MAX_OVERHEAD_MICROS, Operation, median_rates, rustcrypto};
 use aws_lc_sys as aws;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{
@@ -10,11 +10,11 @@ use pkcs11_tests::cloudhsm::{
 };
 use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::params::{ccm, mechanism};
-use pkcs11_tests::{Fixture, call, loosened};
+use pkcs11_tests::{Fixture, call, relaxed_fixture};
 use std::process::Command;
 use std::ptr::null_mut;
 
-const SIZE: usize = 64;
+const DATA_LENGTH: usize = 64;
 
 type Hash = unsafe extern "C" fn() -> *const aws::EVP_MD;
 
@@ -46,15 +46,16 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         let blake2 = (CKM_BLAKE2B_160..=CKM_BLAKE2B_512_KEY_GEN).contains(&kind);
         return Some(match (digests, blake2) {
             // One extra block accounts for computing the initial value of SHA-512/t.
-            (true, _) if kind == CKM_SHA512_T => digest(hash, SIZE + 128),
-            (true, _) => digest(hash, SIZE),
-            (false, false) => hmac(hash, SIZE),
+            (true, _) if kind == CKM_SHA512_T => digest(hash, DATA_LENGTH + 128),
+            (true, _) => digest(hash, DATA_LENGTH),
+            (false, false) => hmac(hash, DATA_LENGTH),
             // AWS-LC has no HMAC with BLAKE2b, so hash the same number of blocks.
-            (false, true) => digest(hash, 4 * SIZE),
+            (false, true) => digest(hash, 4 * DATA_LENGTH),
         });
     }
     // SAFETY: constant tables.
-    let cipher = |kind: unsafe extern "C" fn() -> *const aws::EVP_CIPHER| cipher(unsafe { kind() }, SIZE);
+    let cipher =
+        |kind: unsafe extern "C" fn() -> *const aws::EVP_CIPHER| cipher(unsafe { kind() }, DATA_LENGTH);
     Some(match kind {
         CKM_AES_ECB => cipher(aws::EVP_aes_256_ecb),
         CKM_AES_CBC | CKM_AES_CBC_PAD | CKM_AES_CTS => cipher(aws::EVP_aes_256_cbc),
@@ -64,27 +65,29 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         CKM_AES_CFB8 => cipher(aws::EVP_aes_256_cfb8),
         CKM_AES_CFB1 => cipher(aws::EVP_aes_256_cfb1),
         CKM_AES_XTS => cipher(aws::EVP_aes_256_xts),
-        CKM_DES3_ECB | CKM_DES3_CBC => rustcrypto::triple_des(SIZE),
+        CKM_DES3_ECB | CKM_DES3_CBC => rustcrypto::triple_des(DATA_LENGTH),
         // Padding adds a block, and so does the subkey that CMAC mixes into the last one.
-        CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => rustcrypto::triple_des(SIZE + 8),
-        CKM_AES_GCM | CKM_AES_GMAC => seal(SIZE, aead(true)),
+        CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => rustcrypto::triple_des(DATA_LENGTH + 8),
+        CKM_AES_GCM | CKM_AES_GMAC => seal(DATA_LENGTH, aead(true)),
         // This mechanism also generates its IV.
         CLOUDHSM_AES_GCM => {
-            let (mut seal, mut iv) = (seal(SIZE, aead(true)), [0; 12]);
+            let (mut seal, mut iv) = (seal(DATA_LENGTH, aead(true)), [0; 12]);
             // SAFETY: the length is the array's own.
             Box::new(move || seal() && unsafe { aws::RAND_bytes(iv.as_mut_ptr(), iv.len()) } == 1)
         }
-        CKM_AES_CCM => raw::ccm(SIZE),
-        CKM_CHACHA20_POLY1305 => seal(SIZE, aead(false)),
-        CKM_CHACHA20 => raw::chacha20(SIZE),
-        CKM_AES_CMAC | CKM_AES_CMAC_GENERAL | CKM_AES_XCBC_MAC | CKM_AES_XCBC_MAC_96 => raw::cmac(SIZE),
+        CKM_AES_CCM => raw::ccm(DATA_LENGTH),
+        CKM_CHACHA20_POLY1305 => seal(DATA_LENGTH, aead(false)),
+        CKM_CHACHA20 => raw::chacha20(DATA_LENGTH),
+        CKM_AES_CMAC | CKM_AES_CMAC_GENERAL | CKM_AES_XCBC_MAC | CKM_AES_XCBC_MAC_96 => {
+            raw::cmac(DATA_LENGTH)
+        }
         CKM_AES_KEY_WRAP
         | CKM_AES_KEY_WRAP_PAD
         | CKM_AES_KEY_WRAP_KWP
         | CKM_AES_KEY_WRAP_PKCS7
         | CLOUDHSM_WRAP_NO_PAD
         | CLOUDHSM_WRAP_PKCS5_PAD
-        | CLOUDHSM_WRAP_ZERO_PAD => raw::wrap_key(SIZE),
+        | CLOUDHSM_WRAP_ZERO_PAD => raw::wrap_key(DATA_LENGTH),
         _ => return None,
     })
 }
@@ -109,8 +112,8 @@ fn key(at: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
 /// Returns the operation through our module: the Init call and the single-part call.
 fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Operation<'static> {
     let (module, session) = (&at.module, at.session);
-    let mut with = if kind == CKM_AES_CCM { ccm(SIZE) } else { mechanism(kind) };
-    let (mut data, mut out, size) = ([5u8; SIZE], [0u8; 2 * SIZE], SIZE as CK_ULONG);
+    let mut with = if kind == CKM_AES_CCM { ccm(DATA_LENGTH) } else { mechanism(kind) };
+    let (mut data, mut out, size) = ([5u8; DATA_LENGTH], [0u8; 2 * DATA_LENGTH], DATA_LENGTH as CK_ULONG);
     let key = if flags & CKF_DIGEST == 0 { key(at, kind) } else { 0 };
     Box::new(move || {
         let (data, mut room, out) = (data.as_mut_ptr(), out.len() as CK_ULONG, out.as_mut_ptr());
@@ -129,49 +132,50 @@ fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Opera
 }
 
 /// Returns the mechanism's name in the C headers.
-fn name(kind: CK_MECHANISM_TYPE) -> String {
+fn candidate(kind: CK_MECHANISM_TYPE) -> String {
     let headers =
         [include_str!("../../../include/pkcs11.h"), include_str!("../../../include/strongroom.h")].concat();
     let numbers = [format!(" {kind:#x}UL"), format!(" (CKM_VENDOR_DEFINED | {:#x}UL)", kind & 0xffff)];
     let of = |line: &str| numbers.iter().find_map(|number| line.strip_suffix(&number[..]).map(str::to_owned));
     let mut names = headers.lines().filter_map(|line| of(line.strip_prefix("#define ")?));
-    names.find(|name| name.starts_with("CKM_")).unwrap_or_else(|| format!("{kind:#x}"))
+    names.find(|mechanism_name| mechanism_name.starts_with("CKM_")).unwrap_or_else(|| format!("{kind:#x}"))
 }
 
 /// Measures the microseconds per operation of the raw primitive and of our module.
-fn times(at: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
+fn micros_per_call(at: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
     let mut info = CK_MECHANISM_INFO::default();
     assert_eq!(call!(at.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
-    let rates = race(&mut [Some(primitive(kind)?), Some(ours(at, kind, info.flags))], quick);
+    let rates = median_rates(&mut [Some(primitive(kind)?), Some(ours(at, kind, info.flags))], quick);
     Some([rates[0], rates[1]].map(|rate| 1e6 / rate.expect("a rate")))
 }
 
 /// The child process: prints a line for each mechanism. Returns false if any exceeds the overhead target.
 pub fn measure() -> bool {
-    let (at, mut count, mut kept) = (loosened(), 0, true);
+    let (at, mut count, mut kept) = (relaxed_fixture(), 0, true);
     assert_eq!(call!(at.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
     assert_eq!(call!(at.module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
     println!("\nMicroseconds for 64 bytes:             raw    ours    more");
     for kind in kinds {
-        let Some(mut found) = times(at, kind, true) else { continue };
+        let Some(mut found) = micros_per_call(at, kind, true) else { continue };
         // A mechanism that looks slow in the quick measurement is measured again at full length.
-        if found[1] - found[0] > MORE {
-            found = times(at, kind, false).expect("the same again");
+        if found[1] - found[0] > MAX_OVERHEAD_MICROS {
+            found = micros_per_call(at, kind, false).expect("the same again");
         }
         let [raw, ours] = found;
-        let broken = if ours - raw > MORE { "  BROKEN PROMISE" } else { "" };
-        println!("  {:<34}{raw:>6.2}{ours:>8.2}{:>8.2}{broken}", name(kind), ours - raw);
+        let broken = if ours - raw > MAX_OVERHEAD_MICROS { "  BROKEN PROMISE" } else { "" };
+        println!("  {:<34}{raw:>6.2}{ours:>8.2}{:>8.2}{broken}", candidate(kind), ours - raw);
         kept &= broken.is_empty();
     }
     kept
 }
 
 /// Runs the overhead measurement in a child process, for the module at `path`.
-pub fn calls(path: &str, broken: &mut Vec<String>) {
+pub fn calls(path: &str, missed_targets: &mut Vec<String>) {
     let this = std::env::current_exe().expect("this program");
     let kept = Command::new(this).arg("--calls").env("STRONGROOM_MODULE", path).status().expect("a process");
     if !kept.success() {
-        broken.push(format!("calls: more than {MORE:.2} µs over the raw primitive (above)"));
+        missed_targets
+            .push(format!("calls: more than {MAX_OVERHEAD_MICROS:.2} µs over the raw primitive (above)"));
     }
 }

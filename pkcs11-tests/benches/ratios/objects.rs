@@ -5,22 +5,22 @@ use crate::subject::{PIN, Subject};
 use crate::task::Task;
 use cryptoki_sys::*;
 use pkcs11_tests::call;
-use pkcs11_tests::keys::Pair as Keys;
+use pkcs11_tests::keys::KeyPairHandles as Keys;
 use std::fs::File;
 use std::io::Write;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-const FEW: usize = 100;
+const SMALL_KEY_COUNT: usize = 100;
 /// The large key count for other modules. Ours uses the count from `--objects`.
-const SOME: usize = 10_000;
-const WRITERS: usize = 8;
+const PEER_KEY_COUNT: usize = 10_000;
+const WRITER_THREADS: usize = 8;
 
 /// Runs `f`, and returns its duration in microseconds.
-fn timed(work: impl FnOnce()) -> f64 {
+fn timed(f: impl FnOnce()) -> f64 {
     let start = Instant::now();
-    work();
+    f();
     start.elapsed().as_secs_f64() * 1e6
 }
 
@@ -30,28 +30,28 @@ fn median(mut times: Vec<f64>) -> f64 {
 }
 
 /// Medians in microseconds.
-struct Times {
+struct ObjectTimings {
     /// A search by label for an object that this process has not accessed yet.
-    first: f64,
+    first_find: f64,
     /// A repeated search by label.
-    again: f64,
+    repeated_find: f64,
     attributes: f64,
     /// The first encryption with a key after C_Initialize.
-    used: f64,
+    first_use: f64,
     /// C_Initialize and C_OpenSession.
     start: f64,
     /// Listing all handles.
     list: f64,
 }
 
-impl Times {
+impl ObjectTimings {
     /// Returns each measurement's name and time, and the target for its maximum ratio between many and few objects.
     fn rows(&self) -> [(&'static str, f64, f64); 5] {
         [
-            ("find", self.again, 1.5),
-            ("first find", self.first, f64::INFINITY),
+            ("find", self.repeated_find, 1.5),
+            ("first find", self.first_find, f64::INFINITY),
             ("4 attributes", self.attributes, 1.5),
-            ("first use", self.used, 1.5),
+            ("first use", self.first_use, 1.5),
             ("start", self.start, 1.5),
         ]
     }
@@ -61,7 +61,7 @@ fn label(number: usize) -> String {
     format!("key {number}")
 }
 
-fn four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
+fn read_four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
     let mut room = [[0u8; 64]; 4];
     let kinds = [CKA_CLASS, CKA_KEY_TYPE, CKA_LABEL, CKA_ID];
     let mut list: Vec<_> = kinds
@@ -76,18 +76,18 @@ fn four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
 
 /// Reinitialises the module and flushes recent writes to disk, because a million new keys keep the machine busy for a
 /// while.
-fn rest(subject: &mut Subject) {
+fn settle(subject: &mut Subject) {
     subject.restart(true);
     // SAFETY: `sync` has no preconditions.
     unsafe { libc::sync() };
 }
 
 /// Measures all times on a token that holds `objects` keys.
-fn look(subject: &mut Subject, objects: usize) -> Times {
-    let rounds = if objects > FEW && subject.name != "strongroom" { 15 } else { 101 };
+fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
+    let rounds = if objects > SMALL_KEY_COUNT && subject.name != "strongroom" { 15 } else { 101 };
     let numbers: Vec<usize> = (0..rounds).map(|round| (round * 7919 + 13) % objects).collect();
     let found = |subject: &Subject, number: usize| {
-        let found = subject.labelled(&label(number), CKO_SECRET_KEY);
+        let found = subject.find_by_label(&label(number), CKO_SECRET_KEY);
         assert_eq!(found.len(), 1, "{}: {}", subject.name, label(number));
         found[0]
     };
@@ -99,7 +99,7 @@ fn look(subject: &mut Subject, objects: usize) -> Times {
         let keys = Keys { public: key, private: key };
         times[3].push(timed(|| drop(subject.operation(subject.session, gcm, keys).expect("a use"))));
         times[1].push(timed(|| assert_eq!(found(subject, *number), key)));
-        times[2].push(timed(|| four_attributes(subject, key)));
+        times[2].push(timed(|| read_four_attributes(subject, key)));
     }
     let list = timed(|| {
         assert_eq!(call!(subject.module, C_FindObjectsInit, subject.session, null_mut(), 0), CKR_OK);
@@ -117,15 +117,15 @@ fn look(subject: &mut Subject, objects: usize) -> Times {
         times[4].push(timed(|| subject.initialize_and_open()));
     }
     subject.log_in(PIN);
-    let [first, again, attributes, used, start] = times.map(median);
-    Times { first, again, attributes, used, start, list }
+    let [first_find, repeated_find, attributes, first_use, start] = times.map(median);
+    ObjectTimings { first_find, repeated_find, attributes, first_use, start, list }
 }
 
 /// Generates the keys numbered from `have` to `wanted`, with several threads for our module.
 fn fill(subject: &Subject, have: usize, wanted: usize) {
     let next = AtomicUsize::new(have);
     std::thread::scope(|scope| {
-        for _ in 0..if subject.name == "strongroom" { WRITERS } else { 1 } {
+        for _ in 0..if subject.name == "strongroom" { WRITER_THREADS } else { 1 } {
             scope.spawn(|| {
                 let session = subject.new_session();
                 loop {
@@ -133,7 +133,7 @@ fn fill(subject: &Subject, have: usize, wanted: usize) {
                     if number >= wanted {
                         break;
                     }
-                    subject.token_key(session, &label(number));
+                    subject.generate_token_key(session, &label(number));
                 }
                 assert_eq!(call!(subject.module, C_CloseSession, session), CKR_OK);
             });
@@ -143,16 +143,16 @@ fn fill(subject: &Subject, have: usize, wanted: usize) {
 
 /// Compares the times for few objects with those for many: `max_objects` for our module, and `PEER_KEY_COUNT` for the
 /// others.
-pub fn objects(subjects: &mut [Subject], most: usize, broken: &mut Vec<String>) {
+pub fn objects(subjects: &mut [Subject], max_objects: usize, missed_targets: &mut Vec<String>) {
     println!("\nAES keys on the token, median microseconds:");
     for (number, subject) in subjects.iter_mut().enumerate() {
-        let many = if number == 0 { most } else { SOME };
+        let many = if number == 0 { max_objects } else { PEER_KEY_COUNT };
         let mut have = 0;
-        let both = [FEW, many].map(|wanted| {
+        let both = [SMALL_KEY_COUNT, many].map(|wanted| {
             let filled = timed(|| fill(subject, have, wanted)) / 1e6;
             have = wanted;
-            rest(subject);
-            let times = look(subject, wanted);
+            settle(subject);
+            let times = measure_timings(subject, wanted);
             print!("  {:<14}{wanted:>8} keys", subject.name);
             times.rows().iter().for_each(|(what, time, _)| print!("  {what} {time:.1}"));
             println!("  all handles {:.1} ms  (filled in {filled:.1} s)", times.list / 1e3);
@@ -162,21 +162,25 @@ pub fn objects(subjects: &mut [Subject], most: usize, broken: &mut Vec<String>) 
         for ((what, few, promise), (_, many, _)) in both[0].rows().into_iter().zip(both[1].rows()) {
             print!("  {what} x{:.2}", many / few);
             if number == 0 && many / few > promise {
-                broken.push(format!("{what} among many keys: x{:.2}, promised x{promise}", many / few));
+                missed_targets
+                    .push(format!("{what} among many keys: x{:.2}, promised x{promise}", many / few));
             }
         }
         println!();
-        if number == 0 && both[1].again > 60.0 {
-            broken.push(format!("find among many keys: {:.0} microseconds, promised 60", both[1].again));
+        if number == 0 && both[1].repeated_find > 60.0 {
+            missed_targets.push(format!(
+                "find among many keys: {:.0} microseconds, promised 60",
+                both[1].repeated_find
+            ));
         }
         if number == 0 && both[1].list / many as f64 > 1.0 {
-            broken.push(format!("all handles: {:.0} ms, promised 1 for 1,000", both[1].list / 1e3));
+            missed_targets.push(format!("all handles: {:.0} ms, promised 1 for 1,000", both[1].list / 1e3));
         }
     }
 }
 
 /// Compares the creation of a token key with one fsync on the same disk, and its rate on many threads with that on one.
-pub fn durable(subject: &Subject, broken: &mut Vec<String>) {
+pub fn measure_durable_writes(subject: &Subject, missed_targets: &mut Vec<String>) {
     let mut file =
         File::create(std::env::temp_dir().join(format!("strongroom-bench-{}", std::process::id())))
             .expect("a file");
@@ -186,7 +190,7 @@ pub fn durable(subject: &Subject, broken: &mut Vec<String>) {
             file.write_all(&[7; 4096]).expect("written");
             file.sync_data().expect("on disk");
         }));
-        keys.push(timed(|| subject.token_key(subject.session, &format!("durable {number}"))));
+        keys.push(timed(|| subject.generate_token_key(subject.session, &format!("durable {number}"))));
     }
     let (wait, key) = (median(waits), median(keys));
     let begun = Instant::now();
@@ -195,14 +199,16 @@ pub fn durable(subject: &Subject, broken: &mut Vec<String>) {
     let rate = many as f64 / begun.elapsed().as_secs_f64();
     let over = rate * key / 1e6;
     println!(
-        "\nA new AES key on the token: {key:.0} microseconds, one wait for the disk {wait:.0}; by {WRITERS} threads x{over:.2}"
+        "\nA new AES key on the token: {key:.0} microseconds, one wait for the disk {wait:.0}; by {WRITER_THREADS} threads x{over:.2}"
     );
     if key > wait + 300.0 {
-        broken.push(format!("a new key: {:.0} microseconds more than the disk, promised 300", key - wait));
+        missed_targets
+            .push(format!("a new key: {:.0} microseconds more than the disk, promised 300", key - wait));
     }
     // Concurrent threads share only the fsync, so the possible speed-up depends on its duration.
     let promised = if wait < 1000.0 { 1.8 } else { 3.0 };
     if over < promised {
-        broken.push(format!("new keys by {WRITERS} threads: x{over:.2}, promised x{promised:.2}"));
+        missed_targets
+            .push(format!("new keys by {WRITER_THREADS} threads: x{over:.2}, promised x{promised:.2}"));
     }
 }

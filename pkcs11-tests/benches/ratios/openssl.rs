@@ -2,15 +2,15 @@
 //! symbols do not clash with AWS-LC's.
 
 use crate::Operation;
-use crate::operation::count_up;
-use crate::task::{Pair, Task};
+use crate::operation::increment_nonce;
+use crate::task::{KeyPairType, Task};
 use libloading::Library;
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::ptr::{null, null_mut};
 
-type Any = *mut c_void;
+type OpaquePtr = *mut c_void;
 
-const GET_TAG: c_int = 0x10;
+const EVP_CTRL_AEAD_GET_TAG: c_int = 0x10;
 
 macro_rules! functions {
     ($($name:ident: fn($($argument:ty),*) -> $answer:ty;)*) => {
@@ -41,30 +41,30 @@ macro_rules! functions {
 }
 
 functions! {
-    EVP_PKEY_CTX_new_from_name: fn(Any, *const c_char, *const c_char) -> Any;
-    EVP_PKEY_CTX_new: fn(Any, Any) -> Any;
-    EVP_PKEY_keygen_init: fn(Any) -> c_int;
-    EVP_PKEY_CTX_set_rsa_keygen_bits: fn(Any, c_int) -> c_int;
-    EVP_PKEY_CTX_set_group_name: fn(Any, *const c_char) -> c_int;
-    EVP_PKEY_generate: fn(Any, *mut Any) -> c_int;
-    EVP_PKEY_sign_init: fn(Any) -> c_int;
-    EVP_PKEY_sign: fn(Any, *mut u8, *mut usize, *const u8, usize) -> c_int;
-    EVP_PKEY_verify_init: fn(Any) -> c_int;
-    EVP_PKEY_verify: fn(Any, *const u8, usize, *const u8, usize) -> c_int;
-    EVP_MD_CTX_new: fn() -> Any;
-    EVP_MD_CTX_free: fn(Any) -> ();
-    EVP_DigestSignInit: fn(Any, *mut Any, *const c_void, Any, Any) -> c_int;
-    EVP_DigestSign: fn(Any, *mut u8, *mut usize, *const u8, usize) -> c_int;
-    EVP_DigestVerifyInit: fn(Any, *mut Any, *const c_void, Any, Any) -> c_int;
-    EVP_DigestVerify: fn(Any, *const u8, usize, *const u8, usize) -> c_int;
-    EVP_CIPHER_CTX_new: fn() -> Any;
-    EVP_CIPHER_CTX_ctrl: fn(Any, c_int, c_int, *mut u8) -> c_int;
-    EVP_EncryptInit_ex: fn(Any, *const c_void, Any, *const u8, *const u8) -> c_int;
-    EVP_EncryptUpdate: fn(Any, *mut u8, *mut c_int, *const u8, c_int) -> c_int;
-    EVP_EncryptFinal_ex: fn(Any, *mut u8, *mut c_int) -> c_int;
+    EVP_PKEY_CTX_new_from_name: fn(OpaquePtr, *const c_char, *const c_char) -> OpaquePtr;
+    EVP_PKEY_CTX_new: fn(OpaquePtr, OpaquePtr) -> OpaquePtr;
+    EVP_PKEY_keygen_init: fn(OpaquePtr) -> c_int;
+    EVP_PKEY_CTX_set_rsa_keygen_bits: fn(OpaquePtr, c_int) -> c_int;
+    EVP_PKEY_CTX_set_group_name: fn(OpaquePtr, *const c_char) -> c_int;
+    EVP_PKEY_generate: fn(OpaquePtr, *mut OpaquePtr) -> c_int;
+    EVP_PKEY_sign_init: fn(OpaquePtr) -> c_int;
+    EVP_PKEY_sign: fn(OpaquePtr, *mut u8, *mut usize, *const u8, usize) -> c_int;
+    EVP_PKEY_verify_init: fn(OpaquePtr) -> c_int;
+    EVP_PKEY_verify: fn(OpaquePtr, *const u8, usize, *const u8, usize) -> c_int;
+    EVP_MD_CTX_new: fn() -> OpaquePtr;
+    EVP_MD_CTX_free: fn(OpaquePtr) -> ();
+    EVP_DigestSignInit: fn(OpaquePtr, *mut OpaquePtr, *const c_void, OpaquePtr, OpaquePtr) -> c_int;
+    EVP_DigestSign: fn(OpaquePtr, *mut u8, *mut usize, *const u8, usize) -> c_int;
+    EVP_DigestVerifyInit: fn(OpaquePtr, *mut OpaquePtr, *const c_void, OpaquePtr, OpaquePtr) -> c_int;
+    EVP_DigestVerify: fn(OpaquePtr, *const u8, usize, *const u8, usize) -> c_int;
+    EVP_CIPHER_CTX_new: fn() -> OpaquePtr;
+    EVP_CIPHER_CTX_ctrl: fn(OpaquePtr, c_int, c_int, *mut u8) -> c_int;
+    EVP_EncryptInit_ex: fn(OpaquePtr, *const c_void, OpaquePtr, *const u8, *const u8) -> c_int;
+    EVP_EncryptUpdate: fn(OpaquePtr, *mut u8, *mut c_int, *const u8, c_int) -> c_int;
+    EVP_EncryptFinal_ex: fn(OpaquePtr, *mut u8, *mut c_int) -> c_int;
     EVP_aes_256_gcm: fn() -> *const c_void;
     EVP_sha256: fn() -> *const c_void;
-    EVP_Digest: fn(*const u8, usize, *mut u8, *mut c_uint, *const c_void, Any) -> c_int;
+    EVP_Digest: fn(*const u8, usize, *mut u8, *mut c_uint, *const c_void, OpaquePtr) -> c_int;
     HMAC: fn(*const c_void, *const u8, c_int, *const u8, usize, *mut u8, *mut c_uint) -> *mut u8;
     RAND_bytes: fn(*mut u8, c_int) -> c_int;
 }
@@ -73,9 +73,9 @@ impl Openssl {
     /// Returns the OpenSSL operation for a task, or `None` if the task is not compared.
     pub fn operation(&'static self, task: Task) -> Option<Operation<'static>> {
         Some(match task {
-            Task::Sign(Pair::Ed25519) => self.ed25519(false),
-            Task::Verify(Pair::Ed25519) => self.ed25519(true),
-            Task::Sign(Pair::MlDsa65) | Task::Verify(Pair::MlDsa65) => return None,
+            Task::Sign(KeyPairType::Ed25519) => self.ed25519(false),
+            Task::Verify(KeyPairType::Ed25519) => self.ed25519(true),
+            Task::Sign(KeyPairType::MlDsa65) | Task::Verify(KeyPairType::MlDsa65) => return None,
             Task::Sign(pair) => self.signature(pair, false),
             Task::Verify(pair) => self.signature(pair, true),
             Task::Encrypt(size) => self.gcm(size),
@@ -86,7 +86,7 @@ impl Openssl {
         })
     }
 
-    fn key(&self, kind: &CStr, bits: Option<u64>, curve: Option<&CStr>) -> Any {
+    fn key(&self, kind: &CStr, bits: Option<u64>, curve: Option<&CStr>) -> OpaquePtr {
         let mut key = null_mut();
         // SAFETY: fresh handles, kept for the life of the process.
         unsafe {
@@ -103,10 +103,10 @@ impl Openssl {
         key
     }
 
-    fn signature(&'static self, pair: Pair, verify: bool) -> Operation<'static> {
+    fn signature(&'static self, pair: KeyPairType, verify: bool) -> Operation<'static> {
         let key = match pair {
-            Pair::Rsa(bits) => self.key(c"RSA", Some(bits), None),
-            Pair::P384 => self.key(c"EC", None, Some(c"P-384")),
+            KeyPairType::Rsa(bits) => self.key(c"RSA", Some(bits), None),
+            KeyPairType::P384 => self.key(c"EC", None, Some(c"P-384")),
             _ => self.key(c"EC", None, Some(c"P-256")),
         };
         let (message, mut signature) = (pair.message(), vec![0u8; 1024]);
@@ -162,12 +162,12 @@ impl Openssl {
             let (call, kind) = ((self.EVP_CIPHER_CTX_new)(), (self.EVP_aes_256_gcm)());
             assert_eq!((self.EVP_EncryptInit_ex)(call, kind, null_mut(), key.as_ptr(), null()), 1);
             Box::new(move || {
-                count_up(&mut iv);
+                increment_nonce(&mut iv);
                 let (mut length, out) = (0, sealed.as_mut_ptr());
                 (self.EVP_EncryptInit_ex)(call, null(), null_mut(), null(), iv.as_ptr()) == 1
                     && (self.EVP_EncryptUpdate)(call, out, &mut length, plain.as_ptr(), size as c_int) == 1
                     && (self.EVP_EncryptFinal_ex)(call, out.add(size), &mut length) == 1
-                    && (self.EVP_CIPHER_CTX_ctrl)(call, GET_TAG, 16, out.add(size)) == 1
+                    && (self.EVP_CIPHER_CTX_ctrl)(call, EVP_CTRL_AEAD_GET_TAG, 16, out.add(size)) == 1
             })
         }
     }

@@ -3,21 +3,21 @@
 
 use crate::Operation;
 use crate::subject::Subject;
-use crate::task::{Pair, Task};
+use crate::task::{KeyPairType, Task};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::ecdh;
-use pkcs11_tests::keys::{Pair as Keys, X25519, bytes, number, template, yes};
+use pkcs11_tests::keys::{KeyPairHandles as Keys, X25519, bytes, number, template, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{RW, call};
 use std::ptr::{addr_of_mut, null_mut};
 
 /// Increments a 12-byte counter nonce.
-pub fn count_up(iv: &mut [u8; 12]) {
+pub fn increment_nonce(iv: &mut [u8; 12]) {
     let low = u64::from_le_bytes([iv[0], iv[1], iv[2], iv[3], iv[4], iv[5], iv[6], iv[7]]).wrapping_add(1);
     iv[..8].copy_from_slice(&low.to_le_bytes());
 }
 
-fn plain(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
@@ -46,13 +46,13 @@ impl Subject {
                 let (makes, _) = kind.mechanisms();
                 let pair = |of| pair(makes, &[of], CKA_VERIFY, CKA_SIGN);
                 match kind {
-                    Pair::Rsa(bits) => pair(number(CKA_MODULUS_BITS, bits)),
-                    Pair::MlDsa65 => pair(number(CKA_PARAMETER_SET, CKP_ML_DSA_65)),
+                    KeyPairType::Rsa(bits) => pair(number(CKA_MODULUS_BITS, bits)),
+                    KeyPairType::MlDsa65 => pair(number(CKA_PARAMETER_SET, CKP_ML_DSA_65)),
                     _ => kind.curves().iter().find_map(|curve| pair(bytes(CKA_EC_PARAMS, curve))),
                 }
             }
             Task::Agree => {
-                let public = [&token[..], &[bytes(CKA_EC_PARAMS, Pair::P256.curves()[0])]].concat();
+                let public = [&token[..], &[bytes(CKA_EC_PARAMS, KeyPairType::P256.curves()[0])]].concat();
                 let private = [&token[..], &[yes(CKA_DERIVE)]].concat();
                 self.module.generate_pair(self.session, CKM_EC_KEY_PAIR_GEN, &public, &private).ok()
             }
@@ -122,24 +122,24 @@ impl Subject {
         key: Keys,
         mut data: Vec<u8>,
     ) -> Operation<'_> {
-        let (mut mechanism, mut signature) = (plain(kind), [0u8; 4096]);
+        let (mut mechanism, mut signature) = (parameterless_mechanism(kind), [0u8; 4096]);
         Box::new(move || {
             // For Ed25519, NSS accepts only a buffer of the exact length; others accept any that is large enough.
-            let mut room = if kind == CKM_EDDSA { 64 } else { length(&signature) };
+            let mut capacity = if kind == CKM_EDDSA { 64 } else { length(&signature) };
             let (input, size) = (data.as_mut_ptr(), length(&data));
             call!(self.module, C_SignInit, session, &mut mechanism, key.private) == CKR_OK
-                && call!(self.module, C_Sign, session, input, size, signature.as_mut_ptr(), &mut room)
+                && call!(self.module, C_Sign, session, input, size, signature.as_mut_ptr(), &mut capacity)
                     == CKR_OK
         })
     }
 
-    fn verify(&self, session: CK_SESSION_HANDLE, pair: Pair, key: Keys) -> Option<Operation<'_>> {
-        let (mut mechanism, mut data) = (plain(pair.mechanisms().1), pair.message());
+    fn verify(&self, session: CK_SESSION_HANDLE, pair: KeyPairType, key: Keys) -> Option<Operation<'_>> {
+        let (mut mechanism, mut data) = (parameterless_mechanism(pair.mechanisms().1), pair.message());
         let (mut signature, input, size) = (vec![0u8; 4096], data.as_mut_ptr(), length(&data));
-        let mut room = if pair == Pair::Ed25519 { 64 } else { length(&signature) };
+        let mut capacity = if pair == KeyPairType::Ed25519 { 64 } else { length(&signature) };
         let begun = call!(self.module, C_SignInit, session, &mut mechanism, key.private);
-        let signed = call!(self.module, C_Sign, session, input, size, signature.as_mut_ptr(), &mut room);
-        signature.truncate(room as usize);
+        let signed = call!(self.module, C_Sign, session, input, size, signature.as_mut_ptr(), &mut capacity);
+        signature.truncate(capacity as usize);
         (begun == CKR_OK && signed == CKR_OK).then_some(Box::new(move || {
             let (input, signed) = (data.as_mut_ptr(), signature.as_mut_ptr());
             call!(self.module, C_VerifyInit, session, &mut mechanism, key.public) == CKR_OK
@@ -176,15 +176,15 @@ impl Subject {
                 ulSourceDataLen: 0,
             },
         );
-        let (mut secret, mut sealed, mut room) = ([5u8; 32], [0u8; 256], 256);
+        let (mut secret, mut sealed, mut capacity) = ([5u8; 32], [0u8; 256], 256);
         let begun = call!(self.module, C_EncryptInit, session, &mut mechanism, key.public);
         let (input, out) = (secret.as_mut_ptr(), sealed.as_mut_ptr());
-        let done = call!(self.module, C_Encrypt, session, input, 32, out, &mut room);
+        let done = call!(self.module, C_Encrypt, session, input, 32, out, &mut capacity);
         (begun == CKR_OK && done == CKR_OK).then_some(Box::new(move || {
-            let (mut opened, mut room) = ([0u8; 256], 256);
+            let (mut opened, mut capacity) = ([0u8; 256], 256);
             let (input, out) = (sealed.as_mut_ptr(), opened.as_mut_ptr());
             call!(self.module, C_DecryptInit, session, &mut mechanism, key.private) == CKR_OK
-                && call!(self.module, C_Decrypt, session, input, 256, out, &mut room) == CKR_OK
+                && call!(self.module, C_Decrypt, session, input, 256, out, &mut capacity) == CKR_OK
         }))
     }
 
@@ -219,10 +219,16 @@ impl Subject {
     ) -> Option<Operation<'_>> {
         let inner = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
         let inner = self.module.generate(session, CKM_AES_KEY_GEN, &inner).ok()?;
-        let wrapped = self.module.wrap(session, plain(kind), key.private, inner).ok()?;
+        let wrapped = self.module.wrap(session, parameterless_mechanism(kind), key.private, inner).ok()?;
         let attributes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
         Some(Box::new(move || {
-            let made = self.module.unwrap(session, plain(kind), key.private, &wrapped, &attributes);
+            let made = self.module.unwrap(
+                session,
+                parameterless_mechanism(kind),
+                key.private,
+                &wrapped,
+                &attributes,
+            );
             made.and_then(|made| self.module.destroy(session, made)).is_ok()
         }))
     }
@@ -230,18 +236,19 @@ impl Subject {
     fn wrap(&self, session: CK_SESSION_HANDLE, key: Keys, kind: CK_MECHANISM_TYPE) -> Option<Operation<'_>> {
         let wrapped = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
         let inner = self.module.generate(session, CKM_AES_KEY_GEN, &wrapped).ok()?;
-        let mut mechanism = plain(kind);
+        let mut mechanism = parameterless_mechanism(kind);
         Some(Box::new(move || {
-            let (mut out, mut room) = ([0u8; 64], 64);
+            let (mut out, mut capacity) = ([0u8; 64], 64);
             let (outer, start) = (key.private, out.as_mut_ptr());
-            call!(self.module, C_WrapKey, session, &mut mechanism, outer, inner, start, &mut room) == CKR_OK
+            call!(self.module, C_WrapKey, session, &mut mechanism, outer, inner, start, &mut capacity)
+                == CKR_OK
         }))
     }
 
     fn encrypt(&self, session: CK_SESSION_HANDLE, key: Keys, size: usize) -> Operation<'_> {
         let (mut iv, mut data, mut sealed) = ([0u8; 12], vec![5u8; size], vec![0u8; size + 16]);
         Box::new(move || {
-            count_up(&mut iv);
+            increment_nonce(&mut iv);
             let mut gcm = CK_GCM_PARAMS {
                 pIv: iv.as_mut_ptr(),
                 ulIvLen: 12,
@@ -255,19 +262,20 @@ impl Subject {
                 pParameter: addr_of_mut!(gcm).cast(),
                 ulParameterLen: size_of_val(&gcm) as CK_ULONG,
             };
-            let (mut room, input, size) = (length(&sealed), data.as_mut_ptr(), length(&data));
+            let (mut capacity, input, size) = (length(&sealed), data.as_mut_ptr(), length(&data));
             call!(self.module, C_EncryptInit, session, &mut mechanism, key.private) == CKR_OK
-                && call!(self.module, C_Encrypt, session, input, size, sealed.as_mut_ptr(), &mut room)
+                && call!(self.module, C_Encrypt, session, input, size, sealed.as_mut_ptr(), &mut capacity)
                     == CKR_OK
         })
     }
 
     fn digest(&self, session: CK_SESSION_HANDLE, size: usize) -> Operation<'_> {
-        let (mut mechanism, mut data, mut digest) = (plain(CKM_SHA256), vec![5u8; size], [0u8; 32]);
+        let (mut mechanism, mut data, mut digest) =
+            (parameterless_mechanism(CKM_SHA256), vec![5u8; size], [0u8; 32]);
         Box::new(move || {
-            let (mut room, input, size) = (32, data.as_mut_ptr(), length(&data));
+            let (mut capacity, input, size) = (32, data.as_mut_ptr(), length(&data));
             call!(self.module, C_DigestInit, session, &mut mechanism) == CKR_OK
-                && call!(self.module, C_Digest, session, input, size, digest.as_mut_ptr(), &mut room)
+                && call!(self.module, C_Digest, session, input, size, digest.as_mut_ptr(), &mut capacity)
                     == CKR_OK
         })
     }

@@ -1,25 +1,25 @@
 //! Account benchmarks: login latency, listing many users, and signing with a key that another user shares.
 
-use crate::subject::{OTHER, PIN, SO_PIN, Subject};
-use crate::task::{Pair, Task};
-use crate::{processor_time, race};
+use crate::subject::{OTHER_USER, PIN, SO_PIN, Subject};
+use crate::task::{KeyPairType, Task};
+use crate::{median_rates, thread_cpu_time};
 use cryptoki_sys::CKO_PRIVATE_KEY;
-use pkcs11_tests::keys::Pair as Keys;
+use pkcs11_tests::keys::KeyPairHandles as Keys;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-const USERS: usize = 2_000;
+const USER_COUNT: usize = 2_000;
 
 /// Measures a process's first `C_Login` and its later ones, in milliseconds of thread CPU time.
-pub fn logins(modules: &mut [Subject], broken: &mut Vec<String>) {
+pub fn measure_logins(modules: &mut [Subject], missed_targets: &mut Vec<String>) {
     println!("\nC_Login, milliseconds: the first of a process (best of 5), again (median)");
     for (number, module) in modules.iter_mut().enumerate() {
         let timed = |module: &Subject| {
-            let begun = processor_time();
+            let begun = thread_cpu_time();
             module.log_in(PIN);
-            (processor_time() - begun).as_secs_f64() * 1e3
+            (thread_cpu_time() - begun).as_secs_f64() * 1e3
         };
         let first = (0..5).map(|_| {
             module.restart(false);
@@ -35,9 +35,9 @@ pub fn logins(modules: &mut [Subject], broken: &mut Vec<String>) {
         again.sort_by(f64::total_cmp);
         let again = again[again.len() / 2];
         println!("  {:<12}first {first:>8.1}  again {again:>8.3}", module.name);
-        for (what, is, most) in [("first login", first, 150.0), ("login again", again, 0.1)] {
-            if number == 0 && is > most {
-                broken.push(format!("{what}: {is:.3} ms, promised {most} ms"));
+        for (what, is, limit) in [("first login", first, 150.0), ("login again", again, 0.1)] {
+            if number == 0 && is > limit {
+                missed_targets.push(format!("{what}: {is:.3} ms, promised {limit} ms"));
             }
         }
     }
@@ -54,7 +54,7 @@ fn strongroom(tool: &Path, arguments: &[&str]) -> Command {
 
 /// Measures a whole `strongroom user list` process with many users. Listing is linear (a unit test checks that), and
 /// the target is one second for ten thousand users.
-pub fn listing(tool: &Path, broken: &mut Vec<String>) {
+pub fn measure_user_listing(tool: &Path, missed_targets: &mut Vec<String>) {
     let folder = tempfile::tempdir().expect("temporary folder");
     let config = folder.path().join("config.toml");
     // The cheapest allowed KDF parameters, because there are many users to create.
@@ -71,40 +71,40 @@ pub fn listing(tool: &Path, broken: &mut Vec<String>) {
         output.stdout
     };
     run(&["cluster", "activate"], "");
-    let made: String = (0..USERS).map(|number| format!("user create user-{number}\n")).collect();
+    let made: String = (0..USER_COUNT).map(|number| format!("user create user-{number}\n")).collect();
     run(&["interactive"], &("login so\n".to_owned() + &made));
     let once = |_| {
         let begun = Instant::now();
         let lines = run(&["user", "list"], "").iter().filter(|byte| **byte == b'\n').count();
-        assert!(lines > USERS, "{lines} lines");
+        assert!(lines > USER_COUNT, "{lines} lines");
         begun.elapsed().as_secs_f64() * 1e3
     };
     let best = (0..5).map(once).fold(f64::INFINITY, f64::min);
-    println!("\nstrongroom user list of {USERS} users: {best:.0} ms");
-    let most = 1000.0 * USERS as f64 / 10_000.0;
-    if best > most {
-        broken.push(format!("list of {USERS} users: {best:.0} ms, promised {most:.0} ms"));
+    println!("\nstrongroom user list of {USER_COUNT} users: {best:.0} ms");
+    let limit = 1000.0 * USER_COUNT as f64 / 10_000.0;
+    if best > limit {
+        missed_targets.push(format!("list of {USER_COUNT} users: {best:.0} ms, promised {limit:.0} ms"));
     }
 }
 
 /// Compares one user's P-256 signing rate with their own key and with a key that another user shares with them.
-pub fn sharing(module: &mut Subject, tool: &Path, broken: &mut Vec<String>) {
-    let made = strongroom(tool, &["user", "create", OTHER]).output().expect("strongroom");
+pub fn measure_shared_key_signing(module: &mut Subject, tool: &Path, missed_targets: &mut Vec<String>) {
+    let made = strongroom(tool, &["user", "create", OTHER_USER]).output().expect("strongroom");
     assert!(made.status.success(), "{made:?}");
     module.restart(true);
-    module.shared_key(Some(OTHER), "shared");
+    module.generate_signing_key(Some(OTHER_USER), "shared");
     module.restart(false);
-    module.log_in(&[OTHER.as_bytes(), b":", PIN].concat());
-    module.shared_key(None, "own");
+    module.log_in(&[OTHER_USER.as_bytes(), b":", PIN].concat());
+    module.generate_signing_key(None, "own");
     let mut subjects = ["own", "shared"].map(|label| {
-        let private = module.labelled(label, CKO_PRIVATE_KEY)[0];
-        module.operation(module.session, Task::Sign(Pair::P256), Keys { public: 0, private })
+        let private = module.find_by_label(label, CKO_PRIVATE_KEY)[0];
+        module.operation(module.session, Task::Sign(KeyPairType::P256), Keys { public: 0, private })
     });
-    let rates = race(&mut subjects, false);
+    let rates = median_rates(&mut subjects, false);
     drop(subjects);
     let (own, shared) = (rates[0].expect("rate"), rates[1].expect("rate"));
     println!("\nECDSA P-256 sign: own key {own:.0}, shared key {shared:.0}, ratio {:.3}", shared / own);
     if shared / own < 0.98 {
-        broken.push(format!("a shared key: {:.3} of an own one, promised 0.98", shared / own));
+        missed_targets.push(format!("a shared key: {:.3} of an own one, promised 0.98", shared / own));
     }
 }

@@ -1,8 +1,8 @@
 //! The upper bound for throughput: AWS-LC called directly in a loop, without PKCS#11, with keys prepared in advance.
 
 use crate::Operation;
-use crate::operation::count_up;
-use crate::task::{Pair, Task};
+use crate::operation::increment_nonce;
+use crate::task::{KeyPairType, Task};
 use aws_lc_sys as aws;
 use cryptoki_sys::{CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP, CKM_HKDF_DERIVE};
 use std::ptr::{null, null_mut};
@@ -28,13 +28,13 @@ pub fn operation(task: Task) -> Option<Operation<'static>> {
     })
 }
 
-fn signature(pair: Pair, verify: bool) -> Operation<'static> {
+fn signature(pair: KeyPairType, verify: bool) -> Operation<'static> {
     match pair {
-        Pair::Rsa(bits) => rsa(bits, verify),
-        Pair::P256 => ecdsa(aws::NID_X9_62_prime256v1, 32, verify),
-        Pair::P384 => ecdsa(aws::NID_secp384r1, 48, verify),
-        Pair::Ed25519 => ed25519(verify),
-        Pair::MlDsa65 => ml_dsa(verify),
+        KeyPairType::Rsa(bits) => rsa(bits, verify),
+        KeyPairType::P256 => ecdsa(aws::NID_X9_62_prime256v1, 32, verify),
+        KeyPairType::P384 => ecdsa(aws::NID_secp384r1, 48, verify),
+        KeyPairType::Ed25519 => ed25519(verify),
+        KeyPairType::MlDsa65 => ml_dsa(verify),
     }
 }
 
@@ -265,7 +265,7 @@ pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
         let context = aws::EVP_AEAD_CTX_new(kind, key.as_ptr(), 32, 16);
         assert!(!context.is_null());
         Box::new(move || {
-            count_up(&mut iv);
+            increment_nonce(&mut iv);
             let (mut length, room, out) = (0, sealed.len(), sealed.as_mut_ptr());
             let (nonce, data) = (iv.as_ptr(), plain.as_ptr());
             aws::EVP_AEAD_CTX_seal(context, out, &mut length, room, nonce, 12, data, size, null(), 0) == 1

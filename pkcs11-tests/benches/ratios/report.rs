@@ -4,25 +4,25 @@ use serde_json::{Map, Value, json};
 use std::fmt::Write;
 
 /// One benchmark's operations per second for each subject; `None` where it is unsupported.
-pub struct Line {
+pub struct ResultRow {
     pub name: &'static str,
     /// The target for our rate, as a fraction of the raw rate; 0 for no target.
-    pub promise: f64,
+    pub target_ratio: f64,
     /// Our rate with a token key. `rates` are measured with session keys.
-    pub stored: Option<f64>,
+    pub token_key_rate: Option<f64>,
     pub rates: Vec<Option<f64>>,
 }
 
 /// The number of leading subjects that are crypto libraries, not PKCS#11 modules.
-pub const RAW: usize = 3;
+pub const LIBRARY_COUNT: usize = 3;
 
 /// All results of one run.
 pub struct Report {
     pub subjects: Vec<String>,
-    pub lines: Vec<Line>,
+    pub lines: Vec<ResultRow>,
 }
 
-fn human(rate: Option<f64>) -> String {
+fn format_rate(rate: Option<f64>) -> String {
     match rate {
         None => "-".into(),
         Some(r) if r >= 1e6 => format!("{:.2}M", r / 1e6),
@@ -31,52 +31,54 @@ fn human(rate: Option<f64>) -> String {
     }
 }
 
-impl Line {
+impl ResultRow {
     pub fn ours(&self) -> Option<f64> {
-        self.rates[RAW]
+        self.rates[LIBRARY_COUNT]
     }
 
     /// Returns our rate divided by that of another subject.
-    pub fn over(&self, other: usize) -> Option<f64> {
+    pub fn ratio_to(&self, other: usize) -> Option<f64> {
         Some(self.ours()? / self.rates[other]?)
     }
 
     /// Returns our overhead per operation over the raw primitive, in microseconds.
-    pub fn more(&self) -> Option<f64> {
+    pub fn overhead_micros(&self) -> Option<f64> {
         Some(1e6 / self.ours()? - 1e6 / self.rates[0]?)
     }
 
     /// Returns the rate of the fastest other module.
     pub fn best_peer(&self) -> Option<f64> {
-        self.rates[RAW + 1..].iter().flatten().copied().reduce(f64::max)
+        self.rates[LIBRARY_COUNT + 1..].iter().flatten().copied().reduce(f64::max)
     }
 }
 
 impl Report {
-    pub fn head(&self) {
+    pub fn print_header(&self) {
         println!("Operations per second, then ours divided by each, and what ours costs more than raw.\n");
         print!("{:<24}", "");
         self.subjects.iter().for_each(|name| print!("{name:>11}"));
         print!("  |{:>6}", "/raw");
-        self.subjects[RAW + 1..].iter().for_each(|name| print!("{:>11}", format!("/{name}")));
+        self.subjects[LIBRARY_COUNT + 1..].iter().for_each(|name| print!("{:>11}", format!("/{name}")));
         println!("{:>10}{:>11}", "µs more", "token key");
     }
 
-    pub fn add(&mut self, line: Line) {
+    pub fn add(&mut self, line: ResultRow) {
         let ratio = |ratio: Option<f64>| ratio.map_or("-".into(), |ratio| format!("{ratio:.2}"));
         print!("{:<24}", line.name);
-        line.rates.iter().for_each(|rate| print!("{:>11}", human(*rate)));
-        print!("  |{:>6}", ratio(line.over(0)));
-        (RAW + 1..line.rates.len()).for_each(|other| print!("{:>11}", ratio(line.over(other))));
-        println!("{:>10}{:>11}", ratio(line.more()), human(line.stored));
+        line.rates.iter().for_each(|rate| print!("{:>11}", format_rate(*rate)));
+        print!("  |{:>6}", ratio(line.ratio_to(0)));
+        (LIBRARY_COUNT + 1..line.rates.len()).for_each(|other| print!("{:>11}", ratio(line.ratio_to(other))));
+        println!("{:>10}{:>11}", ratio(line.overhead_micros()), format_rate(line.token_key_rate));
         self.lines.push(line);
     }
 
     pub fn json(&self) -> String {
-        let rates = |line: &Line| -> Map<String, Value> {
+        let rates = |line: &ResultRow| -> Map<String, Value> {
             let known = self.subjects.iter().zip(&line.rates);
             let rates = known.filter_map(|(name, rate)| Some((name.clone(), json!(rate.as_ref()?.round()))));
-            rates.chain(line.stored.map(|rate| ("token key".to_owned(), json!(rate.round())))).collect()
+            rates
+                .chain(line.token_key_rate.map(|rate| ("token key".to_owned(), json!(rate.round()))))
+                .collect()
         };
         let lines: Map<String, Value> =
             self.lines.iter().map(|line| (line.name.to_owned(), rates(line).into())).collect();
@@ -86,14 +88,14 @@ impl Report {
 
     /// Draws an SVG bar chart. For each benchmark with a target, it shows each module's rate as a fraction of raw
     /// AWS-LC's, which is the right edge.
-    pub fn picture(&self) -> String {
+    pub fn svg_chart(&self) -> String {
         const LEFT: usize = 190;
         const WIDTH: f64 = 480.0;
         const BAR: usize = 7;
         const GAP: usize = 10;
         const COLOURS: [&str; 5] = ["#0b6e4f", "#d1495b", "#edae49", "#5b7fa6", "#8d6a9f"];
-        let modules = &self.subjects[RAW..];
-        let lines: Vec<_> = self.lines.iter().filter(|line| line.promise > 0.0).collect();
+        let modules = &self.subjects[LIBRARY_COUNT..];
+        let lines: Vec<_> = self.lines.iter().filter(|line| line.target_ratio > 0.0).collect();
         let step = modules.len() * BAR + GAP;
         let height = 40 + lines.len() * step;
         let mut out = format!(
@@ -110,7 +112,9 @@ impl Report {
             let top = 34 + row * step;
             put(format!("<text x=\"8\" y=\"{}\">{}</text>", top + modules.len() * BAR / 2 + 4, line.name));
             for number in 0..modules.len() {
-                let share = line.rates[RAW + number].zip(line.rates[0]).map_or(0.0, |(rate, raw)| rate / raw);
+                let share = line.rates[LIBRARY_COUNT + number]
+                    .zip(line.rates[0])
+                    .map_or(0.0, |(rate, raw)| rate / raw);
                 let (y, width) = (top + number * BAR, WIDTH * share.min(1.08));
                 let colour = COLOURS[number % COLOURS.len()];
                 put(format!(

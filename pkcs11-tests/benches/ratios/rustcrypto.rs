@@ -1,7 +1,7 @@
 //! The RustCrypto baseline: its crates, called directly in a loop.
 
 use crate::Operation;
-use crate::task::{Pair, Task};
+use crate::task::{KeyPairType, Task};
 use des::cipher::BlockCipherEncrypt;
 use ecdsa::signature::hazmat::PrehashSigner;
 use ed25519_dalek::Signer;
@@ -12,21 +12,21 @@ use sha2::Digest;
 pub fn operation(task: Task) -> Option<Operation<'static>> {
     let scalar = [7u8; 48];
     Some(match task {
-        Task::Sign(Pair::P256) => {
+        Task::Sign(KeyPairType::P256) => {
             let key = p256::ecdsa::SigningKey::from_slice(&scalar[..32]).expect("a scalar");
             Box::new(move || {
                 let made: Result<p256::ecdsa::Signature, _> = key.sign_prehash(&[7; 32]);
                 std::hint::black_box(made).is_ok()
             })
         }
-        Task::Sign(Pair::P384) => {
+        Task::Sign(KeyPairType::P384) => {
             let key = p384::ecdsa::SigningKey::from_slice(&scalar).expect("a scalar");
             Box::new(move || {
                 let made: Result<p384::ecdsa::Signature, _> = key.sign_prehash(&[7; 48]);
                 std::hint::black_box(made).is_ok()
             })
         }
-        Task::Sign(Pair::Ed25519) => {
+        Task::Sign(KeyPairType::Ed25519) => {
             let key = ed25519_dalek::SigningKey::from_bytes(&[7; 32]);
             Box::new(move || std::hint::black_box(key.try_sign(&[7; 32])).is_ok())
         }

@@ -1,18 +1,18 @@
 //! Measures how signing throughput scales with threads and with processes.
 
 use crate::subject::Subject;
-use crate::task::{Pair, Task};
+use crate::task::{KeyPairType, Task};
 use cryptoki_sys::CKO_PRIVATE_KEY;
-use pkcs11_tests::keys::Pair as Keys;
+use pkcs11_tests::keys::KeyPairHandles as Keys;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-const WORK: Task = Task::Sign(Pair::P256);
-const LENGTH: Duration = Duration::from_millis(700);
+const SIGN_TASK: Task = Task::Sign(KeyPairType::P256);
+const MEASURE_DURATION: Duration = Duration::from_millis(700);
 const ROUNDS: usize = 5;
 /// Label of the key that all processes use.
-pub const KEY: &str = "for all processes";
+pub const SHARED_KEY_LABEL: &str = "for all processes";
 
 /// Measures P-256 signatures per second on `threads` threads, which share one key and have a session each.
 fn signing_rate(subject: &Subject, key: Keys, threads: usize) -> f64 {
@@ -21,7 +21,7 @@ fn signing_rate(subject: &Subject, key: Keys, threads: usize) -> f64 {
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                let mut sign = subject.operation(subject.new_session(), WORK, key).expect("signing");
+                let mut sign = subject.operation(subject.new_session(), SIGN_TASK, key).expect("signing");
                 let mut count = 0;
                 while !stop.load(Ordering::Relaxed) {
                     assert!(sign());
@@ -30,17 +30,17 @@ fn signing_rate(subject: &Subject, key: Keys, threads: usize) -> f64 {
                 total.fetch_add(count, Ordering::Relaxed);
             });
         }
-        std::thread::sleep(LENGTH);
+        std::thread::sleep(MEASURE_DURATION);
         stop.store(true, Ordering::Relaxed);
     });
     total.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64()
 }
 
-pub fn threads(subjects: &[Subject], broken: &mut Vec<String>) {
+pub fn threads(subjects: &[Subject], missed_targets: &mut Vec<String>) {
     let processors = std::thread::available_parallelism().map_or(0, |n| n.get());
     println!("\nP-256 sign a second by 1, 2 and 8 threads on {processors} processors:");
     for (number, subject) in subjects.iter().enumerate() {
-        let Some(key) = subject.key(WORK, false) else { continue };
+        let Some(key) = subject.key(SIGN_TASK, false) else { continue };
         let mut best = [0f64; 3];
         for _ in 0..ROUNDS {
             for (best, threads) in best.iter_mut().zip([1, 2, 8]) {
@@ -55,10 +55,10 @@ pub fn threads(subjects: &[Subject], broken: &mut Vec<String>) {
             eight / one
         );
         if number == 0 && two / one < 1.9 {
-            broken.push(format!("2 threads: x{:.2}, promised x1.90", two / one));
+            missed_targets.push(format!("2 threads: x{:.2}, promised x1.90", two / one));
         }
         if number == 0 && eight / two < 0.97 {
-            broken.push(format!("8 threads: {:.2} of 2, promised not below", eight / two));
+            missed_targets.push(format!("8 threads: {:.2} of 2, promised not below", eight / two));
         }
     }
 }
@@ -68,13 +68,13 @@ pub fn threads(subjects: &[Subject], broken: &mut Vec<String>) {
 pub fn worker(path: &str) {
     let threads = std::env::var("THREADS").map_or(1, |threads| threads.parse().expect("a number"));
     let subject = Subject::join("strongroom", path);
-    let private = subject.labelled(KEY, CKO_PRIVATE_KEY)[0];
+    let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
     println!("{:.0}", signing_rate(&subject, Keys { public: 0, private }, threads));
 }
 
 /// Measures our module in 1, 2 and 4 processes on one token.
-pub fn processes(ours: &Subject, path: &str, broken: &mut Vec<String>) {
-    let key = ours.shared_key(None, KEY);
+pub fn measure_process_scaling(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
+    let key = ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let rate = |count: usize| -> f64 {
         let start = |_| {
             let this = std::env::current_exe().expect("this program");
@@ -94,6 +94,6 @@ pub fn processes(ours: &Subject, path: &str, broken: &mut Vec<String>) {
         "\nP-256 sign a second by 1, 2 and 4 processes on one store: {one:.0} {two:.0} {four:.0}; 2 threads {threads:.0}"
     );
     if two / threads < 0.95 {
-        broken.push(format!("2 processes: {:.2} of 2 threads", two / threads));
+        missed_targets.push(format!("2 processes: {:.2} of 2 threads", two / threads));
     }
 }

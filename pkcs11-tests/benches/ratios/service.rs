@@ -1,7 +1,7 @@
 //! Measures signing through a service: `strongroom serve` with our own client library and with p11-kit's, compared with
 //! p11-kit's server.
 
-use crate::scale::KEY;
+use crate::scale::SHARED_KEY_LABEL;
 use crate::subject::Subject;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 const ROUNDS: usize = 5;
 /// The number of idle connections for the memory measurement.
-const IDLE: usize = 1000;
+const IDLE_CONNECTIONS: usize = 1000;
 
 /// A server process, which is killed on drop.
 pub struct Server(Child);
@@ -58,7 +58,7 @@ fn rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 
 }
 
 /// Returns a process's anonymous resident memory, in KiB.
-fn memory(process: u32) -> u64 {
+fn anonymous_rss_kib(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("status");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("RssAnon");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
@@ -66,8 +66,8 @@ fn memory(process: u32) -> u64 {
 
 /// Measures how much the service's memory grows, in KiB, with many connections that have only sent their greeting.
 fn idle(socket: &Path, process: u32) -> u64 {
-    let before = memory(process);
-    let connections: Vec<UnixStream> = (0..IDLE)
+    let before = anonymous_rss_kib(process);
+    let connections: Vec<UnixStream> = (0..IDLE_CONNECTIONS)
         .map(|_| {
             let mut stream = UnixStream::connect(socket).expect("a connection");
             stream.write_all(&[&[0x81][..], &[0; 24]].concat()).expect("greeting");
@@ -75,7 +75,7 @@ fn idle(socket: &Path, process: u32) -> u64 {
             stream
         })
         .collect();
-    let more = memory(process) - before;
+    let more = anonymous_rss_kib(process) - before;
     drop(connections);
     more
 }
@@ -97,8 +97,8 @@ fn echo() -> f64 {
     f64::from(trips) / start.elapsed().as_secs_f64()
 }
 
-pub fn service(ours: &Subject, path: &str, broken: &mut Vec<String>) {
-    ours.shared_key(None, KEY);
+pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
+    ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let module = Path::new(path);
     let folder = tempfile::tempdir().expect("folder");
     let (server, config) = serve(module, folder.path());
@@ -123,7 +123,7 @@ pub fn service(ours: &Subject, path: &str, broken: &mut Vec<String>) {
         rates
     });
     let idle = idle(&socket, server.id()) / 1024;
-    println!("  {IDLE} connections without a call take {idle} MiB");
+    println!("  {IDLE_CONNECTIONS} connections without a call take {idle} MiB");
     let [here, there, _, kit] = rates;
     let echo = (0..ROUNDS).map(|_| echo()).fold(0.0, f64::max);
     let most = 1.0 / (1.0 / here[0] + 1.0 / echo);
@@ -137,10 +137,10 @@ pub fn service(ours: &Subject, path: &str, broken: &mut Vec<String>) {
     for (what, ratio, promised) in promises {
         println!("  {ratio:.2} {what}");
         if ratio < promised {
-            broken.push(format!("service: {ratio:.2} {what}, promised {promised:.2}"));
+            missed_targets.push(format!("service: {ratio:.2} {what}, promised {promised:.2}"));
         }
     }
     if idle > 50 {
-        broken.push(format!("service: {idle} MiB for {IDLE} connections, promised 50"));
+        missed_targets.push(format!("service: {idle} MiB for {IDLE_CONNECTIONS} connections, promised 50"));
     }
 }

@@ -1,7 +1,7 @@
 //! A PKCS#11 module under benchmark, with helpers to set up its token, log in, and reinitialise it.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, Pair as Keys, SHARED_WITH, bytes, number, yes};
+use pkcs11_tests::keys::{Attribute, KeyPairHandles as Keys, SHARED_WITH, bytes, number, yes};
 use pkcs11_tests::{Module, RW, call};
 use std::path::Path;
 use std::ptr::{addr_of_mut, null_mut};
@@ -9,7 +9,7 @@ use std::ptr::{addr_of_mut, null_mut};
 pub const SO_PIN: &[u8] = b"12345678";
 pub const PIN: &[u8] = b"87654321";
 /// The name of a second user.
-pub const OTHER: &str = "other";
+pub const OTHER_USER: &str = "other";
 
 pub struct Subject {
     pub name: String,
@@ -21,7 +21,7 @@ pub struct Subject {
 /// `CK_C_INITIALIZE_ARGS` as NSS defines it: its parameters are where the standard has `pReserved`, and one more field
 /// follows.
 #[repr(C)]
-struct Arguments {
+struct NssInitializeArgs {
     standard: CK_C_INITIALIZE_ARGS,
     more: *mut std::ffi::c_void,
 }
@@ -100,7 +100,7 @@ impl Subject {
     /// Initialises with OS locking, because SoftHSM2 takes no locks at all if it is given no arguments.
     fn initialize(&self) {
         let standard = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
-        let mut arguments = Arguments { standard, more: null_mut() };
+        let mut arguments = NssInitializeArgs { standard, more: null_mut() };
         let folder = std::env::var("BENCH_NSS").unwrap_or_default();
         let text = format!("configdir='sql:{folder}' certPrefix='' keyPrefix='' secmod='secmod.db' flags=\0");
         if self.name == "nss" {
@@ -156,7 +156,7 @@ impl Subject {
     }
 
     /// Generates an AES token key.
-    pub fn token_key(&self, session: CK_SESSION_HANDLE, label: &str) {
+    pub fn generate_token_key(&self, session: CK_SESSION_HANDLE, label: &str) {
         let attributes =
             [number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT), yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         let made = self.module.generate(session, CKM_AES_KEY_GEN, &attributes);
@@ -165,7 +165,7 @@ impl Subject {
 
     /// Generates a P-256 signing pair. The private key is a token object, optionally shared with another user (our
     /// module only).
-    pub fn shared_key(&self, with: Option<&str>, label: &str) -> Keys {
+    pub fn generate_signing_key(&self, with: Option<&str>, label: &str) -> Keys {
         let mut private = vec![yes(CKA_TOKEN), yes(CKA_SIGN), bytes(CKA_LABEL, label.as_bytes())];
         private.extend(with.map(|name| bytes(SHARED_WITH, name.as_bytes())));
         let public: [Attribute; 1] = [bytes(CKA_EC_PARAMS, pkcs11_tests::keys::P256)];
@@ -173,7 +173,7 @@ impl Subject {
     }
 
     /// Finds the objects with this label and class.
-    pub fn labelled(&self, label: &str, class: CK_OBJECT_CLASS) -> Vec<CK_OBJECT_HANDLE> {
+    pub fn find_by_label(&self, label: &str, class: CK_OBJECT_CLASS) -> Vec<CK_OBJECT_HANDLE> {
         let template = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, class)];
         self.module.find(self.session, &template).expect("a search")
     }

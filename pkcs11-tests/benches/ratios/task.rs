@@ -4,7 +4,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::keys::P256;
 
 #[derive(Clone, Copy, PartialEq)]
-pub enum Pair {
+pub enum KeyPairType {
     Rsa(u64),
     P256,
     P384,
@@ -15,8 +15,8 @@ pub enum Pair {
 /// An operation to measure. A `usize` is the length of its data in bytes.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Task {
-    Sign(Pair),
-    Verify(Pair),
+    Sign(KeyPairType),
+    Verify(KeyPairType),
     /// ECDH with P-256.
     Agree,
     X25519,
@@ -44,24 +44,24 @@ pub enum Task {
 
 pub const P384: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x22";
 
-impl Pair {
+impl KeyPairType {
     /// Returns the key generation mechanism and the signing mechanism.
     pub fn mechanisms(self) -> (CK_MECHANISM_TYPE, CK_MECHANISM_TYPE) {
         match self {
-            Pair::Rsa(_) => (CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_RSA_PKCS),
-            Pair::P256 | Pair::P384 => (CKM_EC_KEY_PAIR_GEN, CKM_ECDSA),
-            Pair::Ed25519 => (CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EDDSA),
-            Pair::MlDsa65 => (CKM_ML_DSA_KEY_PAIR_GEN, CKM_ML_DSA),
+            KeyPairType::Rsa(_) => (CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_RSA_PKCS),
+            KeyPairType::P256 | KeyPairType::P384 => (CKM_EC_KEY_PAIR_GEN, CKM_ECDSA),
+            KeyPairType::Ed25519 => (CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EDDSA),
+            KeyPairType::MlDsa65 => (CKM_ML_DSA_KEY_PAIR_GEN, CKM_ML_DSA),
         }
     }
 
     /// Returns the `CKA_EC_PARAMS` encodings to try for the curve. SoftHSM2 and Kryoptic need Ed25519 by name.
     pub fn curves(self) -> &'static [&'static [u8]] {
         match self {
-            Pair::P256 => &[P256],
-            Pair::P384 => &[P384],
-            Pair::Ed25519 => &[pkcs11_tests::keys::ED25519, b"\x13\x0cedwards25519"],
-            Pair::Rsa(_) | Pair::MlDsa65 => &[],
+            KeyPairType::P256 => &[P256],
+            KeyPairType::P384 => &[P384],
+            KeyPairType::Ed25519 => &[pkcs11_tests::keys::ED25519, b"\x13\x0cedwards25519"],
+            KeyPairType::Rsa(_) | KeyPairType::MlDsa65 => &[],
         }
     }
 
@@ -69,8 +69,8 @@ impl Pair {
     pub fn message(self) -> Vec<u8> {
         let sha256 = b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
         match self {
-            Pair::Rsa(_) => [&sha256[..], &[7; 32]].concat(),
-            Pair::P384 => vec![7; 48],
+            KeyPairType::Rsa(_) => [&sha256[..], &[7; 32]].concat(),
+            KeyPairType::P384 => vec![7; 48],
             _ => vec![7; 32],
         }
     }

@@ -1,12 +1,12 @@
 //! Measures the CPU time of a round trip to a service, in both processes together, and compares it with a plain socket
 //! echo.
 
-use crate::scale::KEY;
+use crate::scale::SHARED_KEY_LABEL;
 use crate::service::serve;
 use crate::subject::Subject;
-use crate::task::{Pair, Task};
+use crate::task::{KeyPairType, Task};
 use cryptoki_sys::CKO_PRIVATE_KEY;
-use pkcs11_tests::keys::Pair as Keys;
+use pkcs11_tests::keys::KeyPairHandles as Keys;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -15,34 +15,34 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 const ROUNDS: usize = 15;
-const CALLS: usize = 4000;
+const CALLS_PER_PASS: usize = 4000;
 /// The calls to measure: name, task, request and response sizes in bytes, and the target for the overhead as a multiple
 /// of an echo (infinity for no target). A signature also takes longer in the service because the CPU does other work
 /// between calls.
-const WORK: [(&str, Task, [usize; 2], f64); 2] = [
+const MEASURED_CALLS: [(&str, Task, [usize; 2], f64); 2] = [
     ("C_GenerateRandom", Task::Random(32), [82, 60], 1.4),
-    ("P-256 sign", Task::Sign(Pair::P256), [280, 128], f64::INFINITY),
+    ("P-256 sign", Task::Sign(KeyPairType::P256), [280, 128], f64::INFINITY),
 ];
 
 /// A child process that runs a batch of calls on request, and reports when it is done.
 struct Worker {
     child: Child,
-    words: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    commands: ChildStdin,
+    replies: BufReader<ChildStdout>,
 }
 
 /// The main loop of a [`Worker`]: reads the index of a task, and calls it `CALLS_PER_PASS` times.
 pub fn worker(path: &str) {
     let subject = Subject::join("strongroom", path);
-    let private = subject.labelled(KEY, CKO_PRIVATE_KEY)[0];
+    let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
     let operation = |(_, task, ..): &(_, Task, _, _)| {
         subject.operation(subject.new_session(), *task, Keys { public: 0, private }).expect("an operation")
     };
-    let mut work: Vec<_> = WORK.iter().map(operation).collect();
+    let mut work: Vec<_> = MEASURED_CALLS.iter().map(operation).collect();
     println!("ready");
     for line in std::io::stdin().lines() {
         let number: usize = line.expect("a line").parse().expect("a number");
-        assert!((0..CALLS).all(|_| work[number]()));
+        assert!((0..CALLS_PER_PASS).all(|_| work[number]()));
         println!("done");
     }
 }
@@ -58,7 +58,7 @@ pub fn echo(lengths: &str) {
 }
 
 /// Returns the CPU time that a process has used so far.
-fn used(process: u32) -> Duration {
+fn process_cpu_time(process: u32) -> Duration {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both calls write only to the variables that they are given.
     let failed = unsafe {
@@ -74,24 +74,24 @@ impl Worker {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.arg("--trips").arg(module).envs(config.map(|config| ("STRONGROOM_CONFIG", config)));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a worker");
-        let (words, answers) = (child.stdin.take().expect("stdin"), child.stdout.take().expect("stdout"));
-        let mut worker = Worker { child, words, answers: BufReader::new(answers) };
+        let (commands, replies) = (child.stdin.take().expect("stdin"), child.stdout.take().expect("stdout"));
+        let mut worker = Worker { child, commands, replies: BufReader::new(replies) };
         worker.answer();
         worker
     }
 
     fn answer(&mut self) {
-        assert_ne!(self.answers.read_line(&mut String::new()).expect("an answer"), 0, "the worker ended");
+        assert_ne!(self.replies.read_line(&mut String::new()).expect("an answer"), 0, "the worker ended");
     }
 
     /// Runs one batch, and returns the CPU seconds per call, including the service's.
     fn pass(&mut self, work: usize, service: Option<u32>) -> f64 {
         let all = [Some(self.child.id()), service];
-        let now = || all.iter().flatten().map(|process| used(*process)).sum::<Duration>();
+        let now = || all.iter().flatten().map(|process| process_cpu_time(*process)).sum::<Duration>();
         let before = now();
-        writeln!(self.words, "{work}").expect("a word");
+        writeln!(self.commands, "{work}").expect("a word");
         self.answer();
-        (now() - before).as_secs_f64() / CALLS as f64
+        (now() - before).as_secs_f64() / CALLS_PER_PASS as f64
     }
 }
 
@@ -114,22 +114,22 @@ fn bare([ask, answer]: [usize; 2]) -> f64 {
         near.read_exact(&mut answer).expect("back");
     };
     trip();
-    let now = || used(std::process::id()) + used(other.id());
+    let now = || process_cpu_time(std::process::id()) + process_cpu_time(other.id());
     let before = now();
-    (0..CALLS).for_each(|_| trip());
+    (0..CALLS_PER_PASS).for_each(|_| trip());
     let spent = now() - before;
     drop(near);
     other.wait().expect("its end");
-    spent.as_secs_f64() / CALLS as f64
+    spent.as_secs_f64() / CALLS_PER_PASS as f64
 }
 
-pub fn trips(ours: &Subject, path: &str, broken: &mut Vec<String>) {
-    ours.shared_key(None, KEY);
+pub fn measure_round_trips(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
+    ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let (module, folder) = (Path::new(path), tempfile::tempdir().expect("a folder"));
     let (server, config) = serve(module, folder.path());
     let (mut here, mut there) = (Worker::start(module, None), Worker::start(module, Some(&config)));
     println!("\nMicroseconds of processor time for a call there, here, and for a bare echo:");
-    for (number, (name, _, lengths, promised)) in WORK.into_iter().enumerate() {
+    for (number, (name, _, lengths, promised)) in MEASURED_CALLS.into_iter().enumerate() {
         let mut rounds: Vec<[f64; 4]> = (0..ROUNDS)
             .map(|_| {
                 let all = [there.pass(number, Some(server.id())), here.pass(number, None), bare(lengths)];
@@ -141,7 +141,7 @@ pub fn trips(ours: &Subject, path: &str, broken: &mut Vec<String>) {
         let [ratio, there, here, bare] = rounds[ROUNDS / 2];
         println!("  {name:<18}{there:>7.1}{here:>7.1}{bare:>7.1}   the way there costs {ratio:.2} echoes");
         if ratio > promised {
-            broken.push(format!(
+            missed_targets.push(format!(
                 "service: {name} costs {ratio:.2} echoes more than here, promised {promised:.2}"
             ));
         }

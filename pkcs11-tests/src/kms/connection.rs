@@ -13,19 +13,19 @@ use std::time::Duration;
 
 /// KMS's TLS client configuration. It trusts only the test's CA.
 #[derive(Clone)]
-pub struct Caller {
+pub struct KmsConnector {
     config: Arc<ClientConfig>,
     address: SocketAddr,
 }
 
-impl Caller {
+impl KmsConnector {
     /// `client` names the client certificate, if any. `versions` lists the allowed TLS versions.
     pub fn new(
         address: SocketAddr,
         certificates: &Certificates,
         client: Option<&str>,
         versions: &[&'static SupportedProtocolVersion],
-    ) -> Caller {
+    ) -> KmsConnector {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_file(certificates.path("ca.pem")).expect("the CA");
         roots.add(root).expect("a root");
@@ -42,7 +42,7 @@ impl Caller {
                 config.with_client_auth_cert(chain, key).expect("a pair")
             }
         };
-        Caller { config: Arc::new(config), address }
+        KmsConnector { config: Arc::new(config), address }
     }
 
     /// Connects and completes the TLS handshake.
@@ -70,7 +70,7 @@ pub struct Connection {
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     /// The status line and the headers, in lower case.
     pub head: String,
@@ -79,13 +79,14 @@ pub struct Answer {
 
 impl Connection {
     /// Sends a request and waits for its response. The connection stays open.
-    pub fn ask(&mut self, request: &Request) -> Answer {
-        self.try_ask(request).unwrap_or_else(|error| panic!("{} {}: {error}", request.method, request.path))
+    pub fn request(&mut self, request: &Request) -> HttpResponse {
+        self.try_request(request)
+            .unwrap_or_else(|error| panic!("{} {}: {error}", request.method, request.path))
     }
 
-    pub fn try_ask(&mut self, request: &Request) -> Result<Answer> {
+    pub fn try_request(&mut self, request: &Request) -> Result<HttpResponse> {
         self.send(&request.bytes(&self.host))?;
-        self.answer()
+        self.read_response()
     }
 
     pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
@@ -93,7 +94,7 @@ impl Connection {
         self.stream.flush()
     }
 
-    pub fn answer(&mut self) -> Result<Answer> {
+    pub fn read_response(&mut self) -> Result<HttpResponse> {
         let end = loop {
             match self.received.windows(4).position(|window| window == b"\r\n\r\n") {
                 Some(end) => break end + 4,
@@ -109,7 +110,7 @@ impl Connection {
         }
         let rest = self.received.split_off(end + length);
         let body = std::mem::replace(&mut self.received, rest).split_off(end);
-        Ok(Answer { status, head, body })
+        Ok(HttpResponse { status, head, body })
     }
 
     fn receive(&mut self) -> Result<()> {
@@ -124,10 +125,10 @@ impl Connection {
     }
 }
 
-impl Answer {
+impl HttpResponse {
     /// Asserts status 200 and returns the JSON body.
-    pub fn fine(&self) -> Value {
-        assert_eq!(self.status, 200, "{}", self.beginning());
+    pub fn expect_ok(&self) -> Value {
+        assert_eq!(self.status, 200, "{}", self.body_preview());
         self.json()
     }
 
@@ -139,18 +140,18 @@ impl Answer {
             message.len() < 512 && message.bytes().all(|byte| (b' '..=b'~').contains(&byte)),
             "{message:?}"
         );
-        let name = json["errorName"].as_str().unwrap_or_else(|| panic!("no error: {}", self.beginning()));
+        let name = json["errorName"].as_str().unwrap_or_else(|| panic!("no error: {}", self.body_preview()));
         (self.status, name.to_owned())
     }
 
     pub fn json(&self) -> Value {
-        let text = || self.beginning();
+        let text = || self.body_preview();
         assert!(self.head.contains("content-type: application/json"), "{}{}", self.head, text());
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}{}", self.head, text()))
     }
 
     /// Returns the start of the body, for assertion messages.
-    fn beginning(&self) -> Cow<'_, str> {
+    fn body_preview(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.body[..self.body.len().min(300)])
     }
 }

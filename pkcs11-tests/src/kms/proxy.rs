@@ -1,6 +1,6 @@
 //! Runs `strongroom kms serve` as a child process of a test.
 
-use super::{Caller, Certificates, Connection};
+use super::{Certificates, Connection, KmsConnector};
 use rustls::ALL_VERSIONS;
 use serde_json::Value;
 use std::fs::File;
@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Polls until `poll` returns a value. Panics after 30 seconds.
-pub fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn poll_until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
         assert!(since.elapsed() < Duration::from_secs(30), "not in 30 seconds: {what}");
@@ -34,7 +34,7 @@ pub struct Proxy {
 impl Proxy {
     /// Runs `command` and waits until the proxy is ready. The address and certificate arguments are added here.
     pub fn start(command: Command, certificates: &Certificates) -> Proxy {
-        Proxy::try_start(command, certificates).unwrap_or_else(|said| panic!("it does not start: {said}"))
+        Proxy::try_start(command, certificates).unwrap_or_else(|output| panic!("it does not start: {output}"))
     }
 
     /// Like `start`, but returns the proxy's output as the error if it fails to start.
@@ -62,22 +62,22 @@ impl Proxy {
         Ok(Proxy { child, address, certificates: certificates.clone(), lines })
     }
 
-    pub fn process(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns a connector without a client certificate.
-    pub fn caller(&self) -> Caller {
-        Caller::new(self.address, &self.certificates, None, ALL_VERSIONS)
+    pub fn connector(&self) -> KmsConnector {
+        KmsConnector::new(self.address, &self.certificates, None, ALL_VERSIONS)
     }
 
     /// Returns a connector that presents the named client certificate.
-    pub fn caller_as(&self, client: &str) -> Caller {
-        Caller::new(self.address, &self.certificates, Some(client), ALL_VERSIONS)
+    pub fn connector_as(&self, client: &str) -> KmsConnector {
+        KmsConnector::new(self.address, &self.certificates, Some(client), ALL_VERSIONS)
     }
 
     pub fn connect(&self) -> Connection {
-        self.caller().connect().expect("a connection")
+        self.connector().connect().expect("a connection")
     }
 
     /// Returns all request log lines so far.
@@ -87,14 +87,14 @@ impl Proxy {
     }
 
     /// Waits for the log line of the request with this id, and returns it.
-    pub fn line_of(&self, request: &str) -> Value {
-        soon("a line about the request", || {
+    pub fn log_line_for(&self, request: &str) -> Value {
+        poll_until_some("a line about the request", || {
             self.lines().into_iter().find(|line| line["kms_request_id"] == request)
         })
     }
 
     /// Sends SIGTERM and waits for the proxy to exit. It must exit before any of its connection timeouts expires.
-    pub fn end(mut self) -> ExitStatus {
+    pub fn terminate(mut self) -> ExitStatus {
         // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(self.child.id() as i32, libc::SIGTERM) }, 0);
         let since = Instant::now();

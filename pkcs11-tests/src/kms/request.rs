@@ -1,6 +1,6 @@
 //! An HTTP request signed with AWS Signature Version 4. Tests can make any part of it invalid.
 
-use super::Store;
+use super::ExternalKeyStore;
 use hmac::{Hmac, KeyInit, Mac};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -26,7 +26,7 @@ pub struct Request {
 }
 
 impl Request {
-    pub fn new(store: &Store, path: &str, body: &Value) -> Request {
+    pub fn new(store: &ExternalKeyStore, path: &str, body: &Value) -> Request {
         Request {
             method: "POST".into(),
             path: path.into(),
@@ -107,8 +107,8 @@ mod tests {
 
     /// `post-vanilla` and `get-vanilla` of AWS's test suite for signatures.
     #[test]
-    fn signatures_are_those_of_the_published_suite() {
-        let store = Store {
+    fn signatures_match_aws_test_suite() {
+        let store = ExternalKeyStore {
             path: String::new(),
             region: "us-east-1".into(),
             access_key_id: "AKIDEXAMPLE".into(),

@@ -15,12 +15,12 @@ impl Test {
         self.0[name].as_str().map(hex).unwrap_or_default()
     }
 
-    pub fn holds(&self, name: &str) -> bool {
+    pub fn is_true(&self, name: &str) -> bool {
         self.0[name] == true
     }
 
     /// A description of the test, for messages.
-    pub fn what(&self) -> String {
+    pub fn description(&self) -> String {
         ["parameterSet", "hashAlg", "reason"].map(|name| self.0[name].to_string()).join(" ")
     }
 }

@@ -4,9 +4,9 @@
 use super::file::{Test, read};
 use crate::published::calls::{digest, sign, verify};
 use crate::published::hashes::NONE;
-use crate::wycheproof::sample::Count;
+use crate::wycheproof::sample::VectorCounts;
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::kept;
+use pkcs11_tests::derivation::leak_copy;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::{ML_DSA_MU, with};
 use wycheproof::TestResult;
@@ -59,12 +59,15 @@ fn family(test: &Test) -> Family {
 }
 
 /// Every mechanism that can do this test, with the data that it signs.
-fn ways(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
+fn applicable_mechanisms(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
     let (family, message, context) = (family(test), test.bytes("message"), test.bytes("context"));
     let (hedge, length) = (CKH_DETERMINISTIC_REQUIRED, context.len() as CK_ULONG);
-    let given =
-        CK_SIGN_ADDITIONAL_CONTEXT { hedgeVariant: hedge, pContext: kept(&context), ulContextLen: length };
-    if test.holds("externalMu") {
+    let given = CK_SIGN_ADDITIONAL_CONTEXT {
+        hedgeVariant: hedge,
+        pContext: leak_copy(&context),
+        ulContextLen: length,
+    };
+    if test.is_true("externalMu") {
         return vec![(with(ML_DSA_MU, given), test.bytes("mu"))];
     }
     if test.text("preHash") == "pure" {
@@ -72,7 +75,7 @@ fn ways(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
     }
     let name = test.text("hashAlg");
     let (_, hash, hashed) = HASHES.iter().find(|hash| hash.0 == name).unwrap_or_else(|| panic!("{name}"));
-    let mut ways = Vec::new();
+    let mut applicable_mechanisms = Vec::new();
     if *hash != NONE {
         let given = CK_HASH_SIGN_ADDITIONAL_CONTEXT {
             hedgeVariant: hedge,
@@ -80,12 +83,12 @@ fn ways(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
             ulContextLen: length,
             hash: *hash,
         };
-        ways.push((with(family.of_digest, given), digest(*hash, &message)));
+        applicable_mechanisms.push((with(family.of_digest, given), digest(*hash, &message)));
     }
     if hashed[family.column] != NONE {
-        ways.push((with(hashed[family.column], given), message));
+        applicable_mechanisms.push((with(hashed[family.column], given), message));
     }
-    ways
+    applicable_mechanisms
 }
 
 fn key(test: &Test, class: CK_OBJECT_CLASS, value: &[u8], usage: CK_ATTRIBUTE_TYPE) -> [Attribute; 5] {
@@ -99,46 +102,50 @@ fn key(test: &Test, class: CK_OBJECT_CLASS, value: &[u8], usage: CK_ATTRIBUTE_TY
     ]
 }
 
-pub fn ml_dsa(count: &mut Count) {
+pub fn ml_dsa(count: &mut VectorCounts) {
     for test in &read("ml-dsa.json", "sigGen") {
-        makes(test);
-        judges(count, test, &test.bytes("pk"), TestResult::Valid);
+        check_signing(test);
+        check_verification(count, test, &test.bytes("pk"), TestResult::Valid);
     }
     for test in &read("ml-dsa.json", "sigVer") {
-        judges(count, test, &test.bytes("pk"), result(test));
+        check_verification(count, test, &test.bytes("pk"), result(test));
     }
 }
 
-pub fn slh_dsa(count: &mut Count) {
+pub fn slh_dsa(count: &mut VectorCounts) {
     for test in &read("slh-dsa.json", "sigGen") {
         // The other parameter sets take a minute to sign in an unoptimised build.
-        if test.holds("deterministic") && test.text("parameterSet").ends_with('f') {
-            makes(test);
+        if test.is_true("deterministic") && test.text("parameterSet").ends_with('f') {
+            check_signing(test);
         }
         let private = test.bytes("sk");
-        judges(count, test, &private[private.len() / 2..], TestResult::Valid);
+        check_verification(count, test, &private[private.len() / 2..], TestResult::Valid);
     }
     for test in &read("slh-dsa.json", "sigVer") {
-        judges(count, test, &test.bytes("pk"), result(test));
+        check_verification(count, test, &test.bytes("pk"), result(test));
     }
 }
 
 fn result(test: &Test) -> TestResult {
-    if test.holds("testPassed") { TestResult::Valid } else { TestResult::Invalid }
+    if test.is_true("testPassed") { TestResult::Valid } else { TestResult::Invalid }
 }
 
-fn makes(test: &Test) {
+fn check_signing(test: &Test) {
     let private = key(test, CKO_PRIVATE_KEY, &test.bytes("sk"), CKA_SIGN);
-    for (mechanism, data) in ways(test) {
-        assert_eq!(sign(&private, mechanism, &data), Ok(test.bytes("signature")), "{}", test.what());
+    for (mechanism, data) in applicable_mechanisms(test) {
+        assert_eq!(sign(&private, mechanism, &data), Ok(test.bytes("signature")), "{}", test.description());
     }
 }
 
-fn judges(count: &mut Count, test: &Test, public: &[u8], result: TestResult) {
+fn check_verification(count: &mut VectorCounts, test: &Test, public: &[u8], result: TestResult) {
     let public = key(test, CKO_PUBLIC_KEY, public, CKA_VERIFY);
-    for (mechanism, data) in ways(test) {
+    for (mechanism, data) in applicable_mechanisms(test) {
         let outcome = verify(&public, mechanism, &data, &test.bytes("signature"));
-        assert!(matches!(outcome, Ok(()) | Err(CKR_SIGNATURE_INVALID)), "{}: {outcome:x?}", test.what());
-        count.judge(result, &outcome, &test.what());
+        assert!(
+            matches!(outcome, Ok(()) | Err(CKR_SIGNATURE_INVALID)),
+            "{}: {outcome:x?}",
+            test.description()
+        );
+        count.check_outcome(result, &outcome, &test.description());
     }
 }

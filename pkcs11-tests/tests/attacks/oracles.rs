@@ -1,10 +1,10 @@
 //! Padding oracle attacks: Vaudenay 2002, Bleichenbacher 1998, Manger 2001, and Bardou et al. 2012, who used
 //! C_UnwrapKey as the oracle. (`ci/timing` measures timing, for Marvin.)
 
-use crate::{At, fails_unless};
+use crate::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::call;
-use pkcs11_tests::keys::{Pair, bytes, number, yes};
+use pkcs11_tests::keys::{KeyPairHandles, bytes, number, yes};
 use pkcs11_tests::params::{mechanism, with};
 use std::ptr::null_mut;
 
@@ -13,7 +13,7 @@ const SECRET: [u8; 20] = *b"\x8ea secret of twenty.";
 /// C_UnwrapKey reveals whether CBC padding is right. With IVs that the attacker chooses, this reveals the key byte by
 /// byte.
 #[test]
-fn padding_of_cbc() {
+fn cbc_padding_oracle_is_blocked() {
     let pad = |iv: [u8; 16]| with(CKM_AES_CBC_PAD, iv);
     fails_unless("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
         let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
@@ -36,28 +36,28 @@ fn padding_of_cbc() {
 
 /// An RSA key pair, with helpers that encrypt chosen blocks under its public key.
 struct Rsa<'a> {
-    at: &'a At,
-    pair: Pair,
+    at: &'a AttackSession,
+    pair: KeyPairHandles,
 }
 
 impl Rsa<'_> {
-    fn new<'a>(at: &'a At, private: &[CK_ATTRIBUTE_TYPE]) -> Rsa<'a> {
+    fn new<'a>(at: &'a AttackSession, private: &[CK_ATTRIBUTE_TYPE]) -> Rsa<'a> {
         let private: Vec<_> = private.iter().copied().map(yes).collect();
         Rsa { at, pair: at.rsa(2048, &[], &private).expect("a pair") }
     }
 
-    fn sent(&self, block: &[u8]) -> Vec<u8> {
+    fn encrypt_raw(&self, block: &[u8]) -> Vec<u8> {
         self.at.encrypt(mechanism(CKM_RSA_X_509), self.pair.public, block).expect("raw encryption")
     }
 
     fn decrypt(&self, kind: CK_MECHANISM_TYPE, block: &[u8]) -> Result<Vec<u8>, CK_RV> {
-        self.at.decrypt(mechanism(kind), self.pair.private, &self.sent(block))
+        self.at.decrypt(mechanism(kind), self.pair.private, &self.encrypt_raw(block))
     }
 
     /// Returns the result of a CKM_RSA_PKCS decryption into a buffer of `capacity` bytes.
-    fn decrypt_into(&self, room: usize, block: &[u8]) -> CK_RV {
-        let (module, session, mut sealed) = (&self.at.module, self.at.session, self.sent(block));
-        let (data, mut out, mut length) = (sealed.as_mut_ptr(), [0; 256], room as CK_ULONG);
+    fn decrypt_into(&self, capacity: usize, block: &[u8]) -> CK_RV {
+        let (module, session, mut sealed) = (&self.at.module, self.at.session, self.encrypt_raw(block));
+        let (data, mut out, mut length) = (sealed.as_mut_ptr(), [0; 256], capacity as CK_ULONG);
         let mut kind = mechanism(CKM_RSA_PKCS);
         assert_eq!(call!(module, C_DecryptInit, session, &mut kind, self.pair.private), CKR_OK);
         let code = call!(module, C_Decrypt, session, data, 256, out.as_mut_ptr(), &mut length);
@@ -80,8 +80,8 @@ fn blocks(data: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
 
 /// Implicit rejection: invalid padding causes no error, and decrypts or unwraps to a deterministic pseudorandom result.
 #[test]
-fn padding_of_pkcs1() {
-    let at = At::strict();
+fn pkcs1_has_no_padding_oracle() {
+    let at = AttackSession::strict();
     let rsa = Rsa::new(&at, &[CKA_DECRYPT]);
     let (good, bad) = blocks(&[7; 16]);
     assert_eq!(rsa.decrypt(CKM_RSA_PKCS, &good), Ok(vec![7; 16]));
@@ -98,14 +98,14 @@ fn padding_of_pkcs1() {
         assert!(length == 0 || rsa.decrypt_into(length - 1, block) == CKR_BUFFER_TOO_SMALL);
     }
     let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
-    let unwrap = |at: &At, rsa: &Rsa<'_>, block: &[u8]| {
-        let key = at.unwrap_aes(mechanism(CKM_RSA_PKCS), rsa.pair.private, &rsa.sent(block), &[])?;
+    let unwrap = |at: &AttackSession, rsa: &Rsa<'_>, block: &[u8]| {
+        let key = at.unwrap_aes(mechanism(CKM_RSA_PKCS), rsa.pair.private, &rsa.encrypt_raw(block), &[])?;
         Ok((at.attribute(key, CKA_VALUE_LEN)?, at.attribute(key, CKA_CHECK_VALUE)?))
     };
     assert_eq!(unwrap(&at, &rsa, &good), Err(CKR_MECHANISM_INVALID));
     // With the switch it unwraps, and still there is no oracle: neither a wrong padding nor a wrong length is an
     // error.
-    let at = At::with("unauthenticated_wrap");
+    let at = AttackSession::with("unauthenticated_wrap");
     let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
     let sixteen = 16 as CK_ULONG;
     let taken = unwrap(&at, &rsa, &good).expect("a right one");
@@ -121,8 +121,8 @@ fn padding_of_pkcs1() {
 /// OAEP returns the same error whether the first byte (Manger), the label hash or the end of the padding is wrong. The
 /// same holds for mechanisms in which RSA only encrypts an intermediate key.
 #[test]
-fn padding_of_oaep() {
-    let at = At::strict();
+fn oaep_has_no_padding_oracle() {
+    let at = AttackSession::strict();
     let rsa = Rsa::new(&at, &[CKA_DECRYPT]);
     let mut blocks: Vec<Vec<u8>> = (0..8).map(|n| vec![n; 256]).collect();
     blocks.push([&[0][..], &[0xff; 255]].concat());
@@ -132,9 +132,9 @@ fn padding_of_oaep() {
     }
     let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
     for block in &blocks {
-        let sent = rsa.sent(block);
-        let whole = [&sent[..], &[1; 40]].concat();
-        for (kind, wrapped) in [(CKM_RSA_PKCS_OAEP, &sent), (CKM_RSA_AES_KEY_WRAP, &whole)] {
+        let encrypt_raw = rsa.encrypt_raw(block);
+        let whole = [&encrypt_raw[..], &[1; 40]].concat();
+        for (kind, wrapped) in [(CKM_RSA_PKCS_OAEP, &encrypt_raw), (CKM_RSA_AES_KEY_WRAP, &whole)] {
             let refused = at.unwrap_aes(mechanism(kind), rsa.pair.private, wrapped, &[]);
             assert_eq!(refused, Err(CKR_WRAPPED_KEY_INVALID), "{kind:#x} {:#x}", block[0]);
         }

@@ -1,6 +1,6 @@
 //! Attacks with invalid keys: points off the curve, mismatched key pairs, and deliberately weak RSA keys.
 
-use crate::{At, fails_unless};
+use crate::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::ecdh;
 use pkcs11_tests::keys::{Attribute, ED448, ED25519, P256, RSA_PARTS, X448, X25519, bytes, no, number, yes};
@@ -16,8 +16,8 @@ fn public(key_type: CK_KEY_TYPE, params: &[u8], point: &[u8]) -> Vec<Attribute> 
 /// Biehl, Meyer, Müller 2000; Jager, Schwenk, Somorovsky 2015: agreements with invalid points reveal the private key
 /// piece by piece.
 #[test]
-fn points_off_the_curve() {
-    let at = At::strict();
+fn points_off_the_curve_are_rejected() {
+    let at = AttackSession::strict();
     let pair = at.module.ec(at.session, P256);
     let good = at.attribute(pair.public, CKA_EC_POINT).expect("point")[2..].to_vec();
     let mut off = good.clone();
@@ -38,8 +38,8 @@ fn points_off_the_curve() {
 
 /// RFC 7748 §6.1, Chalkias and others 2020: with points of small order, agreements and signatures prove nothing.
 #[test]
-fn points_of_small_order() {
-    let at = At::strict();
+fn small_order_points_are_rejected() {
+    let at = AttackSession::strict();
     let one = |length| (0..length).map(|place| u8::from(place == 0)).collect::<Vec<u8>>();
     for (key_type, params, small) in [
         (CKK_EC_MONTGOMERY, X25519, vec![0; 32]),
@@ -59,8 +59,8 @@ fn points_of_small_order() {
 
 /// Lim and Lee 1997, van Oorschot and Wiener 1996: a public value of a small subgroup, or a group that has many of them.
 #[test]
-fn values_of_small_subgroups() {
-    let (at, prime) = (At::strict(), vectors::ffdhe2048());
+fn dh_small_subgroup_values_are_rejected() {
+    let (at, prime) = (AttackSession::strict(), vectors::ffdhe2048());
     let create = |prime: &[u8], base: &[u8], value: &[u8]| {
         let class = [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, CKK_DH)];
         let group = [bytes(CKA_PRIME, prime), bytes(CKA_BASE, base), bytes(CKA_VALUE, value)];
@@ -86,7 +86,7 @@ fn values_of_small_subgroups() {
 }
 
 /// Generates a non-sensitive RSA key pair and returns all its components.
-fn parts(at: &At) -> Vec<Attribute> {
+fn parts(at: &AttackSession) -> Vec<Attribute> {
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     let pair = at.rsa(2048, &[], &open).expect("a pair");
     RSA_PARTS.iter().map(|kind| bytes(*kind, &at.attribute(pair.private, *kind).expect("a part"))).collect()
@@ -95,8 +95,8 @@ fn parts(at: &At) -> Vec<Attribute> {
 /// Clulow 2003, and Boneh, DeMillo, Lipton 1997: if one part of a private key is wrong, a signature reveals the
 /// primes.
 #[test]
-fn private_keys_whose_parts_do_not_match() {
-    let at = At::strict();
+fn inconsistent_private_keys_are_rejected() {
+    let at = AttackSession::strict();
     let (own, other) = (parts(&at), parts(&at));
     let class = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
     let create = |parts: &[Attribute]| at.module.create(at.session, &[&class[..], parts].concat());
@@ -132,12 +132,12 @@ fn rsa_public(modulus: &[u8], exponent: &[u8], wraps: bool) -> Vec<Attribute> {
 /// Clulow 2003, small exponents; ROCA (Nemec et al. 2017). Values that are not a valid RSA key are rejected regardless
 /// of switches.
 #[test]
-fn rsa_keys_made_to_be_broken() {
+fn weak_rsa_keys_are_rejected() {
     fails_unless("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
         at.rsa(2048, &[bytes(CKA_PUBLIC_EXPONENT, &[3])], &[]).map(drop)
     });
     let modulus = {
-        let at = At::strict();
+        let at = AttackSession::strict();
         let pair = at.rsa(2048, &[], &[]).expect("a pair");
         at.attribute(pair.public, CKA_MODULUS).expect("modulus")
     };
@@ -153,7 +153,7 @@ fn rsa_keys_made_to_be_broken() {
     });
     let mut even = modulus.clone();
     even[255] &= 0xfe;
-    for at in [At::strict(), At::with("weak_rsa_keys")] {
+    for at in [AttackSession::strict(), AttackSession::with("weak_rsa_keys")] {
         for (modulus, exponent) in
             [(&even, &[1, 0, 1][..]), (&modulus, &[1]), (&modulus, &[4]), (&modulus, &[0])]
         {

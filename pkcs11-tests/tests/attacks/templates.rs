@@ -1,37 +1,37 @@
 //! Attacks that create a less protected copy of a key, or extract a key piece by piece.
 
-use crate::{At, fails_unless};
+use crate::{AttackSession, fails_unless};
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::{joined, kdf};
+use pkcs11_tests::derivation::{kdf, with_string_data};
 use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
 use pkcs11_tests::params::{mechanism, with};
-use pkcs11_tests::tls::{key_block, places};
+use pkcs11_tests::tls::{key_block, key_block_output};
 use pkcs11_tests::{Result, call, check};
 use std::ptr::{null_mut, read};
 
-fn base(at: &At, length: CK_ULONG, more: &[Attribute]) -> CK_OBJECT_HANDLE {
+fn base(at: &AttackSession, length: CK_ULONG, more: &[Attribute]) -> CK_OBJECT_HANDLE {
     let attributes = [&[number(CKA_VALUE_LEN, length), yes(CKA_DERIVE)], more].concat();
     at.module.generate(at.session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a base key")
 }
 
 /// Bortolozzo and others 2010: a sensitive key is wrapped, and unwrapped as one that can be read.
 #[test]
-fn unwrapped_as_one_that_can_be_read() {
+fn unwrapping_as_non_sensitive_is_blocked() {
     fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
         let (key, target) = (at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?, at.target(32));
         let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
         let wrapped = at.wrap(kwp(), key, target)?;
         let open = at.unwrap_aes(kwp(), key, &wrapped, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])?;
-        at.won(target, &at.attribute(open, CKA_VALUE)?);
+        at.assert_key_recovered(target, &at.attribute(open, CKA_VALUE)?);
         Ok(())
     });
 }
 
 /// Protective attributes cannot be relaxed by C_SetAttributeValue or C_CopyObject, for any user and with any switch.
 #[test]
-fn no_change_and_no_copy_is_less_protected() {
+fn set_and_copy_cannot_weaken_protection() {
     let kept = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)];
-    for at in [At::strict(), At::with("loosening")] {
+    for at in [AttackSession::strict(), AttackSession::with("loosening")] {
         let key = at.aes(32, &kept).expect("a key");
         for (kind, value) in [(CKA_SENSITIVE, false), (CKA_EXTRACTABLE, true), (CKA_WRAP_WITH_TRUSTED, false)]
         {
@@ -47,10 +47,10 @@ fn no_change_and_no_copy_is_less_protected() {
 
 /// CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE are never true for a key that somebody had outside the token.
 #[test]
-fn nothing_from_outside_was_always_sensitive() {
-    let at = At::strict();
+fn imported_keys_are_never_always_sensitive() {
+    let at = AttackSession::strict();
     let kept = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE)];
-    let imported = at.known(&[7; 32], &kept).expect("imported");
+    let imported = at.import_aes(&[7; 32], &kept).expect("imported");
     let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
     let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
     let wrapped = at.wrap(kwp(), key, at.target(32)).expect("wrapped");
@@ -68,7 +68,7 @@ fn nothing_from_outside_was_always_sensitive() {
         for key in [imported, unwrapped, derive(brought)] {
             assert_eq!(at.attribute(key, kind), Ok(vec![CK_FALSE]), "{kind:#x}");
         }
-        let again = at.known(&[7; 32], &[yes(kind)]);
+        let again = at.import_aes(&[7; 32], &[yes(kind)]);
         assert_eq!(again, Err(CKR_ATTRIBUTE_READ_ONLY), "{kind:#x}");
     }
     let own = derive(base(&at, 32, &[]));
@@ -78,13 +78,13 @@ fn nothing_from_outside_was_always_sensitive() {
 /// Three ways to recover a derived key: derive a readable duplicate; derive short keys and search their check values
 /// byte by byte; or derive the same bytes as a data object.
 #[test]
-fn derived_as_one_that_can_be_read() {
+fn deriving_a_readable_duplicate_is_blocked() {
     let derive = || kdf(CKM_HKDF_DERIVE, b"text");
     fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
         let base = base(at, 32, &[]);
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
         let target = at.module.derive(at.session, derive(), base, &aes)?;
-        at.won(target, &at.module.derived_value(at.session, derive(), base, 32)?);
+        at.assert_key_recovered(target, &at.module.derived_value(at.session, derive(), base, 32)?);
         Ok(())
     });
     fails_unless("loosening", CKR_KEY_SIZE_RANGE, |at| {
@@ -101,11 +101,11 @@ fn derived_as_one_that_can_be_read() {
         let target = at.module.derive(at.session, derive(), base, &aes)?;
         let data = kdf(CKM_HKDF_DATA, b"text");
         let data = at.module.derive(at.session, data, base, &[number(CKA_VALUE_LEN, 32)])?;
-        at.won(target, &at.attribute(data, CKA_VALUE)?);
+        at.assert_key_recovered(target, &at.attribute(data, CKA_VALUE)?);
         Ok(())
     });
     // A derived key may be extractable even if its base key is not, but then only a trusted key can wrap it.
-    let at = At::strict();
+    let at = AttackSession::strict();
     let leaves = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let made = at.module.derive(at.session, derive(), base(&at, 32, &[]), &leaves).expect("a key");
     assert_eq!(at.attribute(made, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_TRUE]));
@@ -114,7 +114,7 @@ fn derived_as_one_that_can_be_read() {
     assert_eq!(at.attribute(made, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_FALSE]));
 }
 
-fn sha1(at: &At, data: &[u8]) -> Vec<u8> {
+fn sha1(at: &AttackSession, data: &[u8]) -> Vec<u8> {
     let (module, session, mut out, mut length) = (at.module, at.session, vec![0; 20], 20);
     assert_eq!(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA_1)), CKR_OK);
     let (data, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
@@ -124,7 +124,7 @@ fn sha1(at: &At, data: &[u8]) -> Vec<u8> {
 
 /// Clulow 2003: a key is read in pieces so short that each one's check value reveals it.
 #[test]
-fn a_key_read_piece_by_piece() {
+fn bytewise_key_extraction_is_blocked() {
     fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
         let target = base(at, 16, &[]);
         let table: Vec<Vec<u8>> = (0..=255u8).map(|byte| sha1(at, &[byte])[..3].to_vec()).collect();
@@ -143,12 +143,12 @@ fn a_key_read_piece_by_piece() {
 /// Related keys (Clulow 2003; Biham 1994): from one key come many whose differences are known. A key that is joined to
 /// known bytes has only a short unknown part.
 #[test]
-fn keys_that_differ_as_the_attacker_likes() {
+fn related_key_derivation_is_blocked() {
     fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
         let target = base(at, 32, &[]);
         let xor = |from, data: &[u8]| {
             let aes = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), yes(CKA_DERIVE)];
-            at.module.derive(at.session, joined(CKM_XOR_BASE_AND_DATA, data), from, &aes)
+            at.module.derive(at.session, with_string_data(CKM_XOR_BASE_AND_DATA, data), from, &aes)
         };
         let related = xor(target, &[1; 32])?;
         let check_value = |key| at.attribute(key, CKA_CHECK_VALUE);
@@ -159,7 +159,7 @@ fn keys_that_differ_as_the_attacker_likes() {
     for kind in [CKM_CONCATENATE_BASE_AND_DATA, CKM_CONCATENATE_DATA_AND_BASE] {
         fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
             let target = base(at, 32, &[]);
-            at.module.derive(at.session, joined(kind, &[0; 32]), target, &[]).map(drop)
+            at.module.derive(at.session, with_string_data(kind, &[0; 32]), target, &[]).map(drop)
         });
     }
     fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
@@ -170,28 +170,28 @@ fn keys_that_differ_as_the_attacker_likes() {
 
 /// If a derived key is encrypted data, everybody who may encrypt with its base knows it.
 #[test]
-fn a_derived_key_encrypted_outside() {
+fn recomputing_derived_key_by_encryption_is_blocked() {
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
         let uses = [number(CKA_VALUE_LEN, 32), yes(CKA_DERIVE), yes(CKA_ENCRYPT)];
         let base = at.module.generate(at.session, CKM_AES_KEY_GEN, &uses)?;
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
-        let derive = joined(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]);
+        let derive = with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]);
         let target = at.module.derive(at.session, derive, base, &aes)?;
-        at.won(target, &at.encrypt(mechanism(CKM_AES_ECB), base, &[5; 32])?);
+        at.assert_key_recovered(target, &at.encrypt(mechanism(CKM_AES_ECB), base, &[5; 32])?);
         Ok(())
     });
-    let at = At::strict();
+    let at = AttackSession::strict();
     let only = [number(CKA_VALUE_LEN, 32), yes(CKA_DERIVE), no(CKA_ENCRYPT), no(CKA_DECRYPT)];
     let base = at.module.generate(at.session, CKM_AES_KEY_GEN, &only).expect("a key that only derives");
-    let derive = joined(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]);
+    let derive = with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]);
     at.module.derive(at.session, derive, base, &[number(CKA_VALUE_LEN, 32)]).expect("a key");
 }
 
 /// The standard's own warning (§6.40.6): a TLS key block with shorter keys returns bytes of earlier keys as IVs.
 #[test]
-fn tls_keys_told_as_vectors() {
+fn leaking_tls_keys_as_ivs_is_blocked() {
     fails_unless("tls_vectors", CKR_MECHANISM_INVALID, |at| {
-        let (randoms, master, out) = ((&[1; 32], &[2; 32]), base(at, 48, &[]), places());
+        let (randoms, master, out) = ((&[1; 32], &[2; 32]), base(at, 48, &[]), key_block_output());
         let derive = |kind, sizes, attributes: &[Attribute]| -> Result<CK_SSL3_KEY_MAT_OUT> {
             let (mut with, mut list) = (key_block(kind, randoms, sizes, out), template(attributes));
             let (list, count) = (list.as_mut_ptr(), list.len() as CK_ULONG);
@@ -206,14 +206,14 @@ fn tls_keys_told_as_vectors() {
         let told = derive(CKM_TLS12_KEY_AND_MAC_DERIVE, [0, 128, 512], &[])?.pIVClient;
         // SAFETY: the IV buffers are 64 bytes long.
         let vector = unsafe { read(told.cast::<[u8; 64]>()) };
-        at.won(target, &vector[64 - 32..80 - 32]);
+        at.assert_key_recovered(target, &vector[64 - 32..80 - 32]);
         Ok(())
     });
 }
 
 /// Blocks of 64 bits (Sweet32, Bhargavan and Leurent 2016).
 #[test]
-fn triple_des() {
+fn triple_des_is_disabled_by_default() {
     fails_unless("triple_des", CKR_MECHANISM_INVALID, |at| {
         let key = at.module.generate(at.session, CKM_DES3_KEY_GEN, &[])?;
         let sealed = at.encrypt(mechanism(CKM_DES3_CBC_PAD), key, b"text")?;
@@ -226,7 +226,7 @@ fn triple_des() {
             [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_DES3), bytes(CKA_VALUE, &value)];
         at.module.create(at.session, &key).map(drop)
     });
-    let at = At::with("triple_des");
+    let at = AttackSession::with("triple_des");
     let single =
         [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_DES3), bytes(CKA_VALUE, &[1; 24])];
     assert_eq!(at.module.create(at.session, &single), Err(CKR_ATTRIBUTE_VALUE_INVALID), "single DES");
@@ -235,8 +235,8 @@ fn triple_des() {
 /// The owner's templates restrict a wrapping key. It wraps only keys that match CKA_WRAP_TEMPLATE, and unwrapped keys
 /// get CKA_UNWRAP_TEMPLATE. A contradicting template is rejected.
 #[test]
-fn a_wrapping_key_wraps_what_its_templates_say() {
-    let at = At::strict();
+fn wrap_and_unwrap_templates_are_enforced() {
+    let at = AttackSession::strict();
     let (fits, gets) =
         ([bytes(CKA_LABEL, b"moves"), yes(CKA_ENCRYPT)], [bytes(CKA_ID, b"came"), no(CKA_SIGN)]);
     let (fits, gets) = (template(&fits), template(&gets));

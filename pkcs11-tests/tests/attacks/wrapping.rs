@@ -1,9 +1,9 @@
 //! Attacks that extract a key by wrapping it.
 
-use crate::{At, fails_unless};
+use crate::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::Result;
-use pkcs11_tests::derivation::{ecdh, kept};
+use pkcs11_tests::derivation::{ecdh, leak_copy};
 use pkcs11_tests::keys::{Attribute, P521, bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
 
@@ -18,27 +18,27 @@ fn wrap_and_decrypt() {
         let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_DECRYPT)])?;
         let target = at.target(32);
         let wrapped = at.wrap(kwp(), key, target)?;
-        at.won(target, &at.decrypt(kwp(), key, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp(), key, &wrapped)?);
         Ok(())
     });
 }
 
 /// Bortolozzo, Centenaro, Focardi, Steel 2010: the key's usage is switched from wrap to decrypt.
 #[test]
-fn first_wrap_then_decrypt() {
+fn switching_from_wrap_to_decrypt_is_blocked() {
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let (key, target) = (at.aes(32, &[yes(CKA_WRAP)])?, at.target(32));
         let wrapped = at.wrap(kwp(), key, target)?;
         at.set(key, CKA_WRAP, false)?;
         at.set(key, CKA_DECRYPT, true)?;
-        at.won(target, &at.decrypt(kwp(), key, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp(), key, &wrapped)?);
         Ok(())
     });
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let (key, target) = (at.aes(32, &[yes(CKA_WRAP)])?, at.target(32));
         let wrapped = at.wrap(kwp(), key, target)?;
         let copy = at.copy(key, &[no(CKA_WRAP), yes(CKA_DECRYPT)])?;
-        at.won(target, &at.decrypt(kwp(), copy, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp(), copy, &wrapped)?);
         Ok(())
     });
 }
@@ -46,7 +46,7 @@ fn first_wrap_then_decrypt() {
 /// A key whose template names no usages does not get both wrapping and data usages by default.
 #[test]
 fn defaults_do_not_mix_uses() {
-    let at = At::strict();
+    let at = AttackSession::strict();
     let flag = |key, kind| at.attribute(key, kind).expect("flag") == [CK_TRUE];
     for usage in [CKA_WRAP, CKA_UNWRAP] {
         let key = at.aes(32, &[yes(usage)]).expect("a key");
@@ -58,15 +58,15 @@ fn defaults_do_not_mix_uses() {
 
 /// The attacker encrypts a chosen value and unwraps it as a key: at once, or after the key has lost CKA_ENCRYPT.
 #[test]
-fn encrypt_and_unwrap() {
-    let attack = |at: &At, later: bool| {
+fn encrypt_and_unwrap_is_blocked() {
+    let attack = |at: &AttackSession, later: bool| {
         let key = at.aes(32, &[yes(CKA_ENCRYPT), yes(CKA_UNWRAP)])?;
         let chosen = at.encrypt(kwp(), key, &[7; 32])?;
         if later {
             at.set(key, CKA_ENCRYPT, false)?;
         }
         let known = at.unwrap_aes(kwp(), key, &chosen, &[yes(CKA_ENCRYPT)])?;
-        at.won(known, &[7; 32]);
+        at.assert_key_recovered(known, &[7; 32]);
         Ok(())
     };
     fails_unless("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| attack(at, false));
@@ -76,25 +76,25 @@ fn encrypt_and_unwrap() {
 /// Java and Vault request all usages at once. Such a key can process data, but wraps only keys that are readable
 /// anyway.
 #[test]
-fn a_key_of_all_uses_works_on_data() {
-    let at = At::strict();
+fn key_with_all_usages_can_process_data() {
+    let at = AttackSession::strict();
     let all = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP].map(yes);
     let key = at.aes(32, &all).expect("a key of all uses");
     let sealed = at.encrypt(kwp(), key, &[7; 32]).expect("it encrypts");
     assert_eq!(at.decrypt(kwp(), key, &sealed), Ok(vec![7; 32]));
-    let open = at.known(&[7; 32], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]).expect("an open key");
+    let open = at.import_aes(&[7; 32], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]).expect("an open key");
     assert_eq!(at.wrap(kwp(), key, open), Ok(sealed));
 }
 
 /// The public key wraps and the private key decrypts, whether the public key was generated or imported.
 #[test]
-fn a_pair_that_wraps_and_decrypts() {
+fn key_pair_wrap_and_decrypt_is_blocked() {
     let oaep = || mechanism(CKM_RSA_PKCS_OAEP);
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let pair = at.rsa(3072, &[yes(CKA_WRAP)], &[yes(CKA_DECRYPT)])?;
         let target = at.target(16);
         let wrapped = at.wrap(oaep(), pair.public, target)?;
-        at.won(target, &at.decrypt(oaep(), pair.private, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(oaep(), pair.private, &wrapped)?);
         Ok(())
     });
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
@@ -105,7 +105,7 @@ fn a_pair_that_wraps_and_decrypts() {
         let public = at.module.create(at.session, &[&public[..], &numbers].concat())?;
         let target = at.target(16);
         let wrapped = at.wrap(oaep(), public, target)?;
-        at.won(target, &at.decrypt(oaep(), pair.private, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(oaep(), pair.private, &wrapped)?);
         Ok(())
     });
 }
@@ -113,9 +113,9 @@ fn a_pair_that_wraps_and_decrypts() {
 /// The private key recovers what the public key wrapped, by ECDH with the ephemeral point at the start of the wrapped
 /// key.
 #[test]
-fn a_pair_that_wraps_and_agrees() {
+fn key_pair_wrap_and_ecdh_is_blocked() {
     let by = || mechanism(CKM_ECDH_AES_KEY_WRAP);
-    let pair = |at: &At, private: &[Attribute]| {
+    let pair = |at: &AttackSession, private: &[Attribute]| {
         let public = [bytes(CKA_EC_PARAMS, P521), yes(CKA_WRAP)];
         at.module.generate_pair(at.session, CKM_EC_KEY_PAIR_GEN, &public, private)
     };
@@ -124,8 +124,8 @@ fn a_pair_that_wraps_and_agrees() {
         let wrapped = at.wrap(by(), pair.public, target)?;
         let agreement = ecdh(CKM_ECDH1_DERIVE, CKD_SHA256_KDF, b"info", &wrapped[..133]);
         let between = at.module.derived_value(at.session, agreement, pair.private, 32)?;
-        let opener = at.known(&between, &[yes(CKA_DECRYPT)])?;
-        at.won(target, &at.decrypt(kwp(), opener, &wrapped[133..])?);
+        let opener = at.import_aes(&between, &[yes(CKA_DECRYPT)])?;
+        at.assert_key_recovered(target, &at.decrypt(kwp(), opener, &wrapped[133..])?);
         Ok(())
     });
     // An officer who trusts the public key relies on the private key never being used for key agreement, now or later.
@@ -138,12 +138,12 @@ fn a_pair_that_wraps_and_agrees() {
 
 /// Clulow 2003: the attacker imports a wrapping key. CKA_WRAP_WITH_TRUSTED holds even with the switch.
 #[test]
-fn a_wrapping_key_of_the_attackers_own() {
+fn wrapping_under_known_key_is_blocked() {
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let (own, target) = (at.known(&[9; 32], &[yes(CKA_WRAP)])?, at.target(32));
+        let (own, target) = (at.import_aes(&[9; 32], &[yes(CKA_WRAP)])?, at.target(32));
         let wrapped = at.wrap(kwp(), own, target)?;
-        let opener = at.known(&[9; 32], &[yes(CKA_DECRYPT)])?;
-        at.won(target, &at.decrypt(kwp(), opener, &wrapped)?);
+        let opener = at.import_aes(&[9; 32], &[yes(CKA_DECRYPT)])?;
+        at.assert_key_recovered(target, &at.decrypt(kwp(), opener, &wrapped)?);
         let kept = [yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)];
         assert_eq!(at.wrap(kwp(), own, at.aes(32, &kept)?), Err(CKR_KEY_NOT_WRAPPABLE));
         Ok(())
@@ -154,22 +154,22 @@ fn a_wrapping_key_of_the_attackers_own() {
         let (value, target) = (at.attribute(own, CKA_VALUE)?, at.target(32));
         at.set(own, CKA_SENSITIVE, true)?;
         let wrapped = at.wrap(kwp(), own, target)?;
-        let opener = at.known(&value, &[yes(CKA_DECRYPT)])?;
-        at.won(target, &at.decrypt(kwp(), opener, &wrapped)?);
+        let opener = at.import_aes(&value, &[yes(CKA_DECRYPT)])?;
+        at.assert_key_recovered(target, &at.decrypt(kwp(), opener, &wrapped)?);
         Ok(())
     });
 }
 
 /// Delaune, Kremer, Steel 2008: a wrapping key is wrapped under another, and unwrapped with a data usage.
 #[test]
-fn a_wrapping_key_that_comes_back_with_another_use() {
+fn reimporting_wrapping_key_with_other_usage_is_blocked() {
     // An extractable key wraps nothing sensitive anyway, so here it unwraps.
     fails_unless("wrap_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let inner = at.aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
         let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let again = at.unwrap_aes(kwp(), outer, &at.wrap(kwp(), outer, inner)?, &[yes(CKA_ENCRYPT)])?;
         let known = at.unwrap_aes(kwp(), inner, &at.encrypt(kwp(), again, &[7; 32])?, &[yes(CKA_ENCRYPT)])?;
-        at.won(known, &[7; 32]);
+        at.assert_key_recovered(known, &[7; 32]);
         Ok(())
     });
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
@@ -182,15 +182,15 @@ fn a_wrapping_key_that_comes_back_with_another_use() {
         let inner = at.aes(32, &[yes(CKA_DECRYPT), yes(CKA_EXTRACTABLE)])?;
         let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let again = at.unwrap_aes(kwp(), outer, &at.wrap(kwp(), outer, inner)?, &[yes(CKA_WRAP)])?;
-        at.won(target, &at.decrypt(kwp(), inner, &at.wrap(kwp(), again, target)?)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp(), inner, &at.wrap(kwp(), again, target)?)?);
         Ok(())
     });
 }
 
 /// CKA_UNWRAP is cleared, on the key or on a copy, so that the key can be wrapped like an ordinary one.
 #[test]
-fn a_wrapping_key_that_leaves_when_it_is_none() {
-    let attack = |at: &At, by_copy: bool, kept: &[Attribute]| {
+fn clearing_unwrap_before_export_is_blocked() {
+    let attack = |at: &AttackSession, by_copy: bool, kept: &[Attribute]| {
         let inner = at.aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
         let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let left = if by_copy {
@@ -204,26 +204,26 @@ fn a_wrapping_key_that_leaves_when_it_is_none() {
     for by_copy in [false, true] {
         fails_unless("wrap_wrapping_keys", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, by_copy, &[]));
     }
-    let kept = attack(&At::strict(), true, &[yes(CKA_WRAP_WITH_TRUSTED)]);
+    let kept = attack(&AttackSession::strict(), true, &[yes(CKA_WRAP_WITH_TRUSTED)]);
     assert_eq!(kept, Err(CKR_KEY_NOT_WRAPPABLE), "it leaves under a trusted key");
 }
 
 /// Clulow 2003, reduced length: a strong key under a weak one.
 #[test]
-fn a_stronger_key_under_a_weaker_one() {
+fn wrapping_under_weaker_key_is_blocked() {
     fails_unless("wrap_stronger", CKR_WRAPPING_KEY_SIZE_RANGE, |at| {
         let weak = at.aes(16, &[yes(CKA_WRAP)])?;
         at.wrap(kwp(), weak, at.target(32)).map(drop)
     });
-    let under_rsa = |at: &At| {
+    let under_rsa = |at: &AttackSession| {
         let pair = at.rsa(2048, &[yes(CKA_WRAP)], &[]).expect("a pair");
         at.wrap(mechanism(CKM_RSA_PKCS_OAEP), pair.public, at.target(16))
     };
-    assert_eq!(under_rsa(&At::strict()), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    assert_eq!(under_rsa(&At::with("wrap_stronger")), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
+    assert_eq!(under_rsa(&AttackSession::strict()), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
+    assert_eq!(under_rsa(&AttackSession::with("wrap_stronger")), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
     // P-521 is as strong as AES-256, but the intermediate AES key may be weaker, because the attacker chooses its
     // length.
-    let through = |at: &At, bits| {
+    let through = |at: &AttackSession, bits| {
         let pair = at.module.wrapping_pair(at.session, CKM_EC_KEY_PAIR_GEN, P521);
         let parameter = CK_ECDH_AES_KEY_WRAP_PARAMS {
             ulAESKeyBits: bits,
@@ -233,24 +233,28 @@ fn a_stronger_key_under_a_weaker_one() {
         };
         at.wrap(with(CKM_ECDH_AES_KEY_WRAP, parameter), pair.public, at.target(32))
     };
-    assert_eq!(through(&At::strict(), 128), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    assert_eq!(through(&At::strict(), 256), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
-    assert_eq!(through(&At::with("wrap_stronger"), 128), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
-    let at = At::strict();
+    assert_eq!(through(&AttackSession::strict(), 128), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
+    assert_eq!(through(&AttackSession::strict(), 256), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
+    assert_eq!(
+        through(&AttackSession::with("wrap_stronger"), 128),
+        Err(CKR_KEY_NOT_WRAPPABLE),
+        "the next rule"
+    );
+    let at = AttackSession::strict();
     let equal = at.aes(32, &[yes(CKA_WRAP)]).expect("a key");
     at.wrap(kwp(), equal, at.target(32)).expect("one of the same strength wraps");
 }
 
 /// Two keys are wrapped with the same key and nonce: the XOR of the ciphertexts is that of the keys.
 #[test]
-fn a_nonce_that_comes_twice() {
+fn nonce_reuse_in_wrapping_is_blocked() {
     for kind in [CKM_AES_GCM, CKM_AES_CCM] {
         fails_unless("caller_nonce_wrap", CKR_MECHANISM_INVALID, |at| {
             let (key, target) = (at.aes(32, &[yes(CKA_WRAP)])?, at.target(32));
-            let known = at.known(&[5; 32], &[yes(CKA_EXTRACTABLE)])?;
+            let known = at.import_aes(&[5; 32], &[yes(CKA_EXTRACTABLE)])?;
             let (one, two) = (at.wrap(mechanism(kind), key, target)?, at.wrap(mechanism(kind), key, known)?);
             let value: Vec<u8> = one.iter().zip(&two).take(32).map(|(one, two)| one ^ two ^ 5).collect();
-            at.won(target, &value);
+            at.assert_key_recovered(target, &value);
             Ok(())
         });
     }
@@ -258,13 +262,18 @@ fn a_nonce_that_comes_twice() {
 
 /// A tag of 32 bits can be guessed, and a right guess turns chosen bytes into a key.
 #[test]
-fn a_tag_that_is_guessed() {
-    let gcm =
-        CK_GCM_PARAMS { pIv: kept(&[1; 12]), ulIvLen: 12, ulIvBits: 96, ulTagBits: 32, ..Default::default() };
+fn unwrapping_with_short_tag_is_blocked() {
+    let gcm = CK_GCM_PARAMS {
+        pIv: leak_copy(&[1; 12]),
+        ulIvLen: 12,
+        ulIvBits: 96,
+        ulTagBits: 32,
+        ..Default::default()
+    };
     fails_unless("unauthenticated_wrap", CKR_MECHANISM_PARAM_INVALID, |at| {
-        let outside = at.known(&[9; 32], &[yes(CKA_ENCRYPT)])?;
+        let outside = at.import_aes(&[9; 32], &[yes(CKA_ENCRYPT)])?;
         let wrapped = at.encrypt(with(CKM_AES_GCM, gcm), outside, &[7; 32])?;
-        let inside = at.known(&[9; 32], &[yes(CKA_UNWRAP)])?;
+        let inside = at.import_aes(&[9; 32], &[yes(CKA_UNWRAP)])?;
         at.unwrap_aes(with(CKM_AES_GCM, gcm), inside, &wrapped, &[yes(CKA_ENCRYPT)]).map(drop)
     });
 }
@@ -272,7 +281,7 @@ fn a_tag_that_is_guessed() {
 /// Key conjuring (Bond and Anderson 2001; Clulow 2003): any bytes unwrap as a key, and so does a piece of a wrapped key.
 /// Authenticated mechanisms accept neither.
 #[test]
-fn keys_out_of_nothing_and_out_of_pieces() {
+fn key_conjuring_is_blocked() {
     let cbc = || mechanism(CKM_AES_CBC);
     fails_unless("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
         let key = at.aes(32, &[yes(CKA_UNWRAP)])?;
@@ -286,7 +295,7 @@ fn keys_out_of_nothing_and_out_of_pieces() {
         let wrapped = at.wrap(cbc(), key, at.target(32))?;
         at.unwrap_aes(cbc(), key, &wrapped[..16], &[yes(CKA_ENCRYPT)]).map(drop)
     });
-    let at = At::strict();
+    let at = AttackSession::strict();
     let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
     let wrapped = at.wrap(mechanism(CKM_AES_KEY_WRAP), key, at.target(32)).expect("wrapped");
     for piece in [&wrapped[..24], &wrapped[16..], &[3; 24]] {
@@ -298,8 +307,8 @@ fn keys_out_of_nothing_and_out_of_pieces() {
 /// pkcs11-tool sets CKA_SENSITIVE to false on all keys that it generates or unwraps. A non-extractable key is still
 /// unreadable, so such keys wrap and unwrap like sensitive ones.
 #[test]
-fn what_cannot_leave_cannot_be_read() {
-    let at = At::strict();
+fn non_extractable_key_is_unreadable_even_if_not_sensitive() {
+    let at = AttackSession::strict();
     let wrapping = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP), no(CKA_SENSITIVE)]).expect("a key");
     let wrapped = at.wrap(kwp(), wrapping, at.target(32)).expect("wrapped");
     let anybodys = at.aes(32, &[yes(CKA_WRAP), no(CKA_PRIVATE)]).expect("a key");
@@ -317,8 +326,8 @@ fn what_cannot_leave_cannot_be_read() {
 /// Only an officer can set CKA_TRUSTED. Keys with CKA_WRAP_WITH_TRUSTED can be wrapped only by trusted keys, and keep
 /// the attribute when unwrapped.
 #[test]
-fn trust_is_the_officers() {
-    let at = At::slot(crate::OFFICERS);
+fn only_officer_can_mark_key_trusted() {
+    let at = AttackSession::slot(crate::FIRST_OFFICER_SLOT);
     let own = [yes(CKA_WRAP), yes(CKA_UNWRAP), yes(CKA_TOKEN), no(CKA_PRIVATE)];
     let trusted = at.aes(32, &own).expect("a key");
     assert_eq!(at.set(trusted, CKA_TRUSTED, true), Err(CKR_ATTRIBUTE_READ_ONLY));
@@ -331,7 +340,7 @@ fn trust_is_the_officers() {
     for wrapping in [trusted, other] {
         assert_eq!(at.wrap(kwp(), wrapping, target), Err(CKR_KEY_NOT_WRAPPABLE));
     }
-    at.trusted_by_the_officer(trusted);
+    at.mark_trusted_as_officer(trusted);
     let wrapped = at.wrap(kwp(), trusted, target).expect("under a trusted key");
     let back = |more: &[_]| -> Result<_> { at.unwrap_aes(kwp(), trusted, &wrapped, more) };
     assert_eq!(back(&[no(CKA_WRAP_WITH_TRUSTED)]), Err(CKR_TEMPLATE_INCONSISTENT));

@@ -1,7 +1,7 @@
 //! The hashes by which an auditor matches entries with public keys and certificates.
 
-use crate::vault::Vault;
-use crate::{AUDIT_USE, aes, alone, cmac, events, recorded};
+use crate::vault::CliFixture;
+use crate::{AUDIT_USE, aes, cmac, entries_during, events, serial_guard};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::params::mechanism;
@@ -25,13 +25,13 @@ fn audited_key(fixture: &Fixture) -> CK_OBJECT_HANDLE {
 
 #[test]
 fn each_signature_has_one_entry_with_the_hash_of_its_data() {
-    let (_alone, fixture) = (alone(), fixture());
+    let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session, key) = (&fixture.module, fixture.open(), audited_key(fixture));
     let ok = |code| check(code).expect("a call");
     let data = |text: &'static str| text.as_ptr().cast_mut();
     let (mut signature, mut length) = ([0; 64], 0);
     let (out, ecdsa) = (signature.as_mut_ptr(), &mut mechanism(CKM_ECDSA_SHA256));
-    let entries = recorded(fixture, || {
+    let entries = entries_during(fixture, || {
         ok(call!(module, C_SignInit, session, ecdsa, key));
         ok(call!(module, C_Sign, session, data("query"), 5, null_mut(), &mut length));
         assert_eq!(call!(module, C_Sign, session, data("short"), 5, out, &mut 1), CKR_BUFFER_TOO_SMALL);
@@ -89,9 +89,9 @@ fn each_signature_has_one_entry_with_the_hash_of_its_data() {
 
 #[test]
 fn the_input_of_a_mac_is_not_hashed_into_the_log() {
-    let (_alone, fixture) = (alone(), fixture());
+    let (_alone, fixture) = (serial_guard(), fixture());
     let key = aes(fixture, &[yes(AUDIT_USE)]);
-    let entries = recorded(fixture, || assert_eq!(cmac(fixture, key), CKR_OK));
+    let entries = entries_during(fixture, || assert_eq!(cmac(fixture, key), CKR_OK));
     assert_eq!((events(&entries), &entries[0]["details"]["data_sha256"]), (vec!["use"], &Value::Null));
 }
 
@@ -113,20 +113,20 @@ assert signature.raw == bytes(64)
 "#;
 
 #[test]
-fn no_signature_leaves_without_its_entry() {
-    let (_alone, vault) = (alone(), Vault::new());
-    vault.plays(
+fn signature_is_withheld_if_audit_entry_cannot_be_written() {
+    let (_alone, vault) = (serial_guard(), CliFixture::new());
+    vault.run_shell(
         "strongroom key create ca; strongroom key set-attribute ca --name strongroom-audit-use --value true",
     );
     let module = pkcs11_tests::module_path().canonicalize().expect("the module");
     vault.ran("python3", &["-c", SIGN_ON_A_FULL_DISK, module.to_str().expect("text")]);
-    assert_eq!(vault.events("use"), Vec::<Value>::new());
+    assert_eq!(vault.audit_events("use"), Vec::<Value>::new());
 }
 
 #[test]
 fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
-    let (_alone, vault) = (alone(), Vault::new());
-    vault.plays(
+    let (_alone, vault) = (serial_guard(), CliFixture::new());
+    vault.run_shell(
         "strongroom key create ec
         openssl genpkey -algorithm RSA -out rsa.key; strongroom key import rsa.key
         openssl genpkey -algorithm ed25519 | openssl pkey -pubout -out ed.pem; strongroom key import ed.pem
@@ -141,7 +141,7 @@ fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
     let public =
         |name: &str| Value::from(sha256(&vault.openssl(&format!("pkey -pubin -in {name}.pem -outform DER"))));
     let hashes = |event: &str| -> Vec<Value> {
-        vault.events(event).iter().map(|entry| entry["details"]["public_key_sha256"].clone()).collect()
+        vault.audit_events(event).iter().map(|entry| entry["details"]["public_key_sha256"].clone()).collect()
     };
     assert_eq!(
         (hashes("generate-pair"), hashes("create")),
@@ -161,7 +161,7 @@ fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
         let id = of_key.lines().find_map(|line| line.trim().strip_prefix("ID:")).expect("its id").trim();
         vault.pkcs11_tool(&["--sign", "--id", id, "-m", mechanism, "-i", input, "-o", "signature"]);
     }
-    let (tbs, uses) = (Value::from(sha256(&vault.read("tbs.der"))), vault.events("use"));
+    let (tbs, uses) = (Value::from(sha256(&vault.read("tbs.der"))), vault.audit_events("use"));
     let detail = |entry: usize, name: &str| &uses[entry]["details"][name];
     assert_eq!((uses.len(), detail(0, "data_sha256")), (4, &tbs), "{uses:?}");
     assert_eq!([1, 2, 3].map(|entry| detail(entry, "digest")), [&tbs, &tbs, &Value::Null]);

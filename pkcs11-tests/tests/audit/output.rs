@@ -1,8 +1,8 @@
 //! Checks that untrusted text is escaped in every output, and that failed writes are reported as errors.
 
 use crate::text;
-use crate::vault::Vault;
-use pkcs11_tests::kms::soon;
+use crate::vault::CliFixture;
+use pkcs11_tests::kms::poll_until_some;
 use pkcs11_tests::module_path;
 use serde_json::Value;
 use std::fs::File;
@@ -42,7 +42,7 @@ impl Drop for Running {
 
 #[test]
 fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     let client = format!(
         "[[service.client]]\naccount = \"{}\"\nusers = [\"user\"]\n",
         text(&vault.ran("id", &["-u"])).trim()
@@ -53,7 +53,9 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
     let log = File::create(vault.path("log")).expect("a file");
     let mut serve = vault.command(&["serve", "--socket", "socket", "--metrics", &metrics]);
     let mut service = Running(serve.stderr(log).spawn().expect("a service"));
-    soon("the service is ready", || text(&vault.read("log")).contains("programs connect").then_some(()));
+    poll_until_some("the service is ready", || {
+        text(&vault.read("log")).contains("programs connect").then_some(())
+    });
     vault.write("client.toml", format!("[[slot]]\nservice = \"unix:{}\"\n", vault.path("socket").display()));
     let module = module_path().canonicalize().expect("the module");
     vault.ran("python3", &["-c", HOSTILE_CLIENT, module.to_str().expect("text")]);
@@ -62,7 +64,7 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: here\r\n\r\n").expect("a request");
     stream.read_to_string(&mut response).expect("a response");
     assert!(response.contains(r#"program="bad\\u{1b}[2J""#), "{response:?}");
-    assert_escaped(&vault.said(&["serve", "logout", HOSTILE, "--socket", "socket"]));
+    assert_escaped(&vault.checked_output(&["serve", "logout", HOSTILE, "--socket", "socket"]));
 
     vault.ran("kill", &[&service.0.id().to_string()]);
     assert!(service.0.wait().expect("its end").success());
@@ -78,20 +80,20 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
 
 #[test]
 fn labels_are_escaped_and_keep_their_value_in_json() {
-    let vault = Vault::new();
-    assert_escaped(&vault.said(&["key", "create", HOSTILE, "--type", "AES-256"]));
-    assert_escaped(&vault.said(&["key", "suspend", HOSTILE]));
-    assert_escaped(&vault.said(&["key", "list", "--json"]));
+    let vault = CliFixture::new();
+    assert_escaped(&vault.checked_output(&["key", "create", HOSTILE, "--type", "AES-256"]));
+    assert_escaped(&vault.checked_output(&["key", "suspend", HOSTILE]));
+    assert_escaped(&vault.checked_output(&["key", "list", "--json"]));
     assert_eq!(vault.keys()[0]["label"], HOSTILE);
-    assert_escaped(&vault.refused(1, &["key", "info", &HOSTILE.repeat(2), "--json"]));
-    assert_escaped(&vault.refused(2, &["key", HOSTILE]));
+    assert_escaped(&vault.expect_failure(1, &["key", "info", &HOSTILE.repeat(2), "--json"]));
+    assert_escaped(&vault.expect_failure(2, &["key", HOSTILE]));
 
-    vault.said(&["slot", "rename", HOSTILE]);
-    assert_escaped(&vault.said(&["audit", "list", "--json"]));
-    vault.said(&["audit", "export", "--out", "export"]);
+    vault.checked_output(&["slot", "rename", HOSTILE]);
+    assert_escaped(&vault.checked_output(&["audit", "list", "--json"]));
+    vault.checked_output(&["audit", "export", "--out", "export"]);
     assert_escaped(&text(&vault.read("export")));
-    vault.said(&["audit", "verify", "export"]);
-    let renamed = &vault.events("token-renamed")[0]["details"];
+    vault.checked_output(&["audit", "verify", "export"]);
+    let renamed = &vault.audit_events("token-renamed")[0]["details"];
     assert!(
         renamed.as_object().expect("details").values().any(|value: &Value| value == HOSTILE),
         "{renamed}"
@@ -99,8 +101,8 @@ fn labels_are_escaped_and_keep_their_value_in_json() {
 }
 
 #[test]
-fn a_unit_refuses_a_line_break_and_warns_of_root() {
-    let vault = Vault::new();
+fn systemd_unit_rejects_line_breaks_and_warns_about_root() {
+    let vault = CliFixture::new();
     vault.write("a\nb.toml", vault.read("strongroom.toml"));
     vault.write("folder.toml", "[[slot]]\npath = \"a\\nb/token.db\"\n");
     vault.write("socket.toml", "[[slot]]\npath = \"absent.db\"\n[service]\nsocket = \"a\\nb\"\n");
@@ -110,7 +112,7 @@ fn a_unit_refuses_a_line_break_and_warns_of_root() {
         ("folder.toml", &["serve", "--print-unit", "service"]),
         ("socket.toml", &["serve", "--print-unit", "socket"]),
     ] {
-        let said = vault.refused(1, &[&["--config", config], words].concat());
+        let said = vault.expect_failure(1, &[&["--config", config], words].concat());
         assert!(said.contains("line break") && !said.contains("[Unit]"), "{said}");
     }
     for config in ["strongroom.toml", "socket.toml"] {
@@ -121,8 +123,8 @@ fn a_unit_refuses_a_line_break_and_warns_of_root() {
 }
 
 #[test]
-fn a_full_disk_fails_every_command_and_a_closed_pipe_none() {
-    let vault = Vault::new();
+fn full_disk_on_stdout_is_an_error_but_closed_pipe_is_not() {
+    let vault = CliFixture::new();
     vault.write("lines", "status\n");
     let commands = [
         "audit list",

@@ -1,11 +1,11 @@
 //! Tests of the reset policy: how `init` prompts for it, and how `doctor` reports it.
 
-use crate::vault::Vault;
-use crate::{alone, text};
+use crate::vault::CliFixture;
+use crate::{serial_guard, text};
 
 /// A Python script that runs a command in a pseudo-terminal. It types a password at each password prompt, and its next
 /// argument at each other prompt.
-const AT_A_TERMINAL: &str = r#"
+const TERMINAL_SCRIPT: &str = r#"
 import os, pty, signal, sys, termios, time
 signal.alarm(60)
 answers = sys.argv[2:]
@@ -30,16 +30,16 @@ assert os.waitpid(pid, 0)[1] == 0 and not answers, (seen, answers)
 "#;
 
 /// Returns a fixture whose configuration names a token that does not exist yet.
-fn without_token() -> Vault {
-    let vault = Vault::new();
+fn without_token() -> CliFixture {
+    let vault = CliFixture::new();
     vault.write("strongroom.toml", text(&vault.read("strongroom.toml")).replace("token.db", "new/token.db"));
     vault
 }
 
 #[test]
-fn init_asks_a_person_for_the_reset_policy_and_no_script() {
-    let (_alone, vault) = (alone(), without_token());
-    vault.write("terminal.py", AT_A_TERMINAL);
+fn init_prompts_for_reset_policy_only_when_interactive() {
+    let (_alone, vault) = (serial_guard(), without_token());
+    vault.write("terminal.py", TERMINAL_SCRIPT);
     let typing = "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom init";
     for (command, answers, policy, has_user) in [
         (typing.to_owned(), "unknown destroys", "destroys", true),
@@ -49,19 +49,19 @@ fn init_asks_a_person_for_the_reset_policy_and_no_script() {
         (format!("{typing} </dev/null"), "", "keeps", true),
         ("strongroom init".to_owned(), "", "keeps", true),
     ] {
-        vault.plays(&format!("rm -rf new; python3 terminal.py '{command}' {answers}"));
+        vault.run_shell(&format!("rm -rf new; python3 terminal.py '{command}' {answers}"));
         assert_eq!(vault.json(&["cluster", "info"])["reset_policy"], policy, "{command}");
-        assert_eq!(vault.said(&["user", "list"]).contains(" CU "), has_user, "{command}");
+        assert_eq!(vault.checked_output(&["user", "list"]).contains(" CU "), has_user, "{command}");
     }
 }
 
 #[test]
-fn doctor_says_what_the_reset_policy_allows() {
-    let (_alone, vault) = (alone(), without_token());
+fn doctor_explains_reset_policy() {
+    let (_alone, vault) = (serial_guard(), without_token());
     for (policy, allows) in
         [("keeps", "any one officer"), ("quorum", "officers together"), ("destroys", "destroys that")]
     {
-        vault.plays(&format!("rm -rf new; strongroom init --reset-policy {policy}"));
+        vault.run_shell(&format!("rm -rf new; strongroom init --reset-policy {policy}"));
         let said = text(&vault.run(&["doctor", "--quick"]).stdout);
         let line =
             said.lines().find(|line| line.contains("reset policy")).unwrap_or_else(|| panic!("{said}"));

@@ -1,8 +1,8 @@
 //! Tests that restore a backup taken before or after a key rotation, an account lock, or an officer's change of
 //! CKA_TRUSTED.
 
-use super::{said, strongroom, text};
-use pkcs11_tests::{PIN, cheap_config, make_user};
+use super::{run_ok, strongroom, text};
+use pkcs11_tests::{PIN, cheap_config, create_crypto_user};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
@@ -32,31 +32,31 @@ impl Host {
         let (folder, config) = cheap_config();
         let mut host = Host { folder, config, recipient: String::new() };
         host.run("cluster activate");
-        make_user(&host.config, "user", PIN);
+        create_crypto_user(&host.config, "user", PIN);
         let generated = host.run("backup recovery-key generate --out @recovery");
         host.recipient = generated.lines().next().expect("a line").to_owned();
         host
     }
 
-    fn with_words<T>(&self, line: &str, run: impl FnOnce(&[&str]) -> T) -> T {
+    fn with_args<T>(&self, line: &str, run: impl FnOnce(&[&str]) -> T) -> T {
         let folder = format!("{}/", self.folder.path().display());
         let words: Vec<_> = line.split(' ').map(|word| word.replace('@', &folder)).collect();
         run(&words.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     fn run(&self, line: &str) -> String {
-        self.with_words(line, |words| said(&self.config, words))
+        self.with_args(line, |words| run_ok(&self.config, words))
     }
 
     /// Runs a command that must fail, and returns its output.
     fn fails(&self, line: &str) -> String {
-        let output = self.with_words(line, |words| strongroom(&self.config, words));
+        let output = self.with_args(line, |words| strongroom(&self.config, words));
         assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
         text(&output)
     }
 
     fn json(&self, line: &str) -> Value {
-        let output = self.with_words(&format!("{line} --json"), |words| strongroom(&self.config, words));
+        let output = self.with_args(&format!("{line} --json"), |words| strongroom(&self.config, words));
         assert!(output.status.success(), "{line}: {}", text(&output));
         serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
     }
@@ -141,7 +141,7 @@ fn a_key_pair_returns_to_its_state_in_the_backup() {
 }
 
 #[test]
-fn a_secret_key_returns_to_its_state_in_the_backup_and_dropped_versions_are_named() {
+fn restore_reverts_secret_key_and_lists_dropped_versions() {
     let host = Host::new();
     host.run("key create k --type AES-256");
     host.run("crypto encrypt k --data first --out @first");
@@ -200,7 +200,7 @@ fn a_pending_version_that_is_restored_alone_stays_pending() {
 }
 
 #[test]
-fn deleting_the_active_version_alone_says_what_becomes_of_the_pending_one() {
+fn deleting_only_active_version_reports_promotion_of_pending_one() {
     for (kind, operation) in [("P-256", "sign"), ("AES-256", "encrypt")] {
         let host = Host::new();
         host.run(&format!("key create k --type {kind} --id 0102"));
@@ -212,7 +212,7 @@ fn deleting_the_active_version_alone_says_what_becomes_of_the_pending_one() {
 }
 
 #[test]
-fn rotating_a_retired_secret_key_says_that_its_id_is_new() {
+fn rotating_retired_secret_key_reports_new_id() {
     let host = Host::new();
     host.run("key create k --type AES-256 --id 01");
     host.run("key rotate k");
@@ -223,7 +223,7 @@ fn rotating_a_retired_secret_key_says_that_its_id_is_new() {
 }
 
 #[test]
-fn a_key_that_was_retired_as_stolen_comes_back_suspended() {
+fn compromised_key_is_restored_as_suspended() {
     let host = Host::new();
     host.run("key create k");
     host.run("key rotate k");
@@ -249,7 +249,7 @@ fn a_key_that_was_retired_as_stolen_comes_back_suspended() {
 }
 
 #[test]
-fn a_stolen_version_is_remembered_across_restores() {
+fn compromised_version_is_remembered_across_restores() {
     let host = Host::new();
     host.run("key create k --type AES-256");
     let first = host.id("k");
@@ -336,7 +336,7 @@ fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
 }
 
 #[test]
-fn a_version_that_was_retired_while_pending_passes_on_the_names_of_the_key() {
+fn rotating_version_retired_while_pending_keeps_key_label_and_id() {
     let host = Host::new();
     host.run("key create k --id 0102");
     host.run("key rotate k");
@@ -348,7 +348,7 @@ fn a_version_that_was_retired_while_pending_passes_on_the_names_of_the_key() {
 }
 
 #[test]
-fn the_certificate_of_a_version_that_is_pending_again_gives_up_the_names_of_the_key() {
+fn certificate_loses_key_label_when_its_version_is_pending_again() {
     let host = Host::new();
     host.run("key create k");
     host.certify("k");
@@ -363,7 +363,7 @@ fn the_certificate_of_a_version_that_is_pending_again_gives_up_the_names_of_the_
 }
 
 #[test]
-fn locks_and_withdrawn_trust_outlive_a_restore() {
+fn locks_and_revoked_trust_survive_restore() {
     let host = Host::new();
     host.run("key create k --type RSA-2048");
     let keys = host.json("key list");

@@ -1,12 +1,12 @@
 //! Warnings before something expires: `expiring`, `certificate list` and `doctor`.
 
-use super::Vault;
+use super::CliFixture;
 use pkcs11_tests::service::Service;
 use serde_json::Value as Json;
 
 /// The exit code of `expiring`, and its rows as `kind name state`.
-fn expiring(vault: &Vault, command: &str) -> (i32, Vec<String>) {
-    let said = vault.plays(&format!("{command} --json && echo 0 || echo $?"));
+fn expiring(vault: &CliFixture, command: &str) -> (i32, Vec<String>) {
+    let said = vault.run_shell(&format!("{command} --json && echo 0 || echo $?"));
     let (answer, code) = said.trim_end().rsplit_once('\n').expect("two lines");
     let answer: Json = serde_json::from_str(answer).expect("JSON");
     let items = answer.get("shown").unwrap_or(&answer["data"])["items"].as_array().expect(&said);
@@ -20,8 +20,8 @@ fn rows(code: i32, rows: &[&str]) -> (i32, Vec<String>) {
 }
 
 /// Returns the `doctor` line for a check, and asserts that it is a warning.
-fn warning(vault: &Vault, options: &str, check: &str) -> String {
-    let said = vault.plays(&format!("strongroom {options} doctor || true"));
+fn warning(vault: &CliFixture, options: &str, check: &str) -> String {
+    let said = vault.run_shell(&format!("strongroom {options} doctor || true"));
     let line = said.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&said);
     assert!(line.contains(" look "), "{line}");
     line.to_owned()
@@ -29,15 +29,15 @@ fn warning(vault: &Vault, options: &str, check: &str) -> String {
 
 #[test]
 fn certificates_and_keys_are_listed_before_they_expire() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     assert_eq!(expiring(&vault, "strongroom expiring"), rows(0, &[]));
-    vault.plays(
+    vault.run_shell(
         "strongroom key create web; strongroom certificate self-sign web --days 3 --out soon.pem
          strongroom certificate import soon.pem
          strongroom key create pair; strongroom key set-validity pair --until $(date -ud +10days +%F)
          strongroom key create data --type aes; strongroom key set-validity data --until $(date -ud +50days +%F)",
     );
-    assert!(vault.said(&["certificate", "list"]).contains("valid, expires in 3 days"));
+    assert!(vault.checked_output(&["certificate", "list"]).contains("valid, expires in 3 days"));
     assert_eq!(vault.json(&["certificate", "list"])["certificates"][0]["state"], "valid");
     assert!(warning(&vault, "", "certificates").contains("in 3 days"));
 
@@ -51,26 +51,26 @@ fn certificates_and_keys_are_listed_before_they_expire() {
     let anonymous =
         "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom expiring --within 5d";
     assert_eq!(expiring(&vault, anonymous), rows(3, &["certificate web expiring"]));
-    vault.refused(2, &["expiring", "--within", "soon"]);
+    vault.expect_failure(2, &["expiring", "--within", "soon"]);
 
     // A certificate that has a replacement does not cause a failing exit code, so a scheduled check still passes.
-    vault.plays(
+    vault.run_shell(
         "strongroom certificate self-sign web --out new.pem; strongroom certificate import new.pem --beside",
     );
     assert_eq!(expiring(&vault, "strongroom expiring --within 5d"), rows(0, &["certificate web replaced"]));
-    vault.said(&["key", "rotate", "web", "--retire-now"]);
+    vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
     let (_, listed) = expiring(&vault, "strongroom expiring --within 400d");
     assert_eq!(listed.iter().filter(|row| *row == "certificate web.v1 replaced").count(), 2, "{listed:?}");
 }
 
 #[test]
 fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
-    let vault = Vault::new();
+    let vault = CliFixture::new();
     let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
     let address = free.expect("a free port").to_string();
     let service = Service::listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &[]);
     let invite = format!("strongroom serve enroll --users user --hosts {address}");
-    vault.plays(&format!(
+    vault.run_shell(&format!(
         "{invite} short --for 2d | strongroom --config short/short.toml enroll -
          {invite} lasting | strongroom --config lasting/lasting.toml enroll -
          {invite} invited
@@ -94,7 +94,7 @@ fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
     assert_eq!(expiring(&vault, lasting), rows(3, &[certificate]));
 
     // Every slot is checked, and one that cannot be checked is an error.
-    vault.plays(&format!("{invite} second --for 1d | strongroom {short} --slot 5 enroll -"));
+    vault.run_shell(&format!("{invite} second --for 1d | strongroom {short} --slot 5 enroll -"));
     let both = format!("strongroom {short} expiring --within 50h");
     let enrolments = ["enrolment second expiring", "enrolment short expiring"];
     assert_eq!(expiring(&vault, &both), rows(3, &enrolments));

@@ -1,13 +1,13 @@
 //! Distinguished names as output and input, and the names that a new request or certificate gets by default.
 
-use super::{Vault, text};
+use super::{CliFixture, text};
 
 /// The subject of a certificate as OpenSSL reads it, with each value as its DER.
-fn exact_subject(vault: &Vault, kind: &str, file: &str) -> String {
+fn exact_subject(vault: &CliFixture, kind: &str, file: &str) -> String {
     text(vault.openssl(&format!("{kind} -in {file} -noout -subject -nameopt RFC2253,dump_all,dump_der,oid")))
 }
 
-fn shown(vault: &Vault, file: &str) -> (String, Vec<String>) {
+fn shown(vault: &CliFixture, file: &str) -> (String, Vec<String>) {
     let shown = vault.json(&["certificate", "show", file]);
     let names = serde_json::from_value(shown["names"].clone()).expect("names");
     (shown["subject"].as_str().expect("a subject").to_owned(), names)
@@ -15,8 +15,8 @@ fn shown(vault: &Vault, file: &str) -> (String, Vec<String>) {
 
 #[test]
 fn a_printed_subject_reads_back_as_the_same_name() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "key"]);
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "key"]);
     let long = format!("2.5.4.3={}", "n".repeat(65));
     for subject in [
         "CN=Root,O=Example",
@@ -30,10 +30,19 @@ fn a_printed_subject_reads_back_as_the_same_name() {
         &long,
     ] {
         let sign = |subject: &str, file: &str| {
-            vault.said(&["certificate", "self-sign", "key", "--subject", subject, "--out", file, "--force"])
+            vault.checked_output(&[
+                "certificate",
+                "self-sign",
+                "key",
+                "--subject",
+                subject,
+                "--out",
+                file,
+                "--force",
+            ])
         };
         sign(subject, "first.pem");
-        let record = vault.said(&["certificate", "show", "first.pem"]);
+        let record = vault.checked_output(&["certificate", "show", "first.pem"]);
         let printed = record.lines().find_map(|line| line.strip_prefix("subject")).expect("a subject").trim();
         assert_eq!(printed, subject);
         assert_eq!(vault.json(&["certificate", "show", "first.pem"])["issuer"], subject);
@@ -41,11 +50,11 @@ fn a_printed_subject_reads_back_as_the_same_name() {
 }
 
 #[test]
-fn a_renewed_ca_is_the_same_ca() {
-    let vault = Vault::new();
+fn renewed_ca_keeps_subject_encoding_and_key_identifier() {
+    let vault = CliFixture::new();
     // PrintableString and BMPString where the command would write UTF8String, and an unusual key identifier.
     vault.write("old.cnf", "[req]\ndistinguished_name = dn\nstring_mask = pkix\n[dn]\n");
-    vault.plays(
+    vault.run_shell(
         "openssl req -x509 -config old.cnf -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -utf8 \
              -subj '/C=CH/O=Zürich, Inc./CN=Root' -addext basicConstraints=critical,CA:TRUE \
              -addext subjectKeyIdentifier=0102030405 -out ca.pem
@@ -58,7 +67,7 @@ fn a_renewed_ca_is_the_same_ca() {
     assert_eq!((&listed["subject"], &listed["issuer"]), (&subject.into(), &subject.into()));
     for options in [&[][..], &["--subject", subject]] {
         let renew = ["certificate", "self-sign", "ca", "--ca", "--out", "renewed.pem", "--force"];
-        vault.said(&[&renew[..], options].concat());
+        vault.checked_output(&[&renew[..], options].concat());
         assert_eq!(exact_subject(&vault, "x509", "renewed.pem"), exact_subject(&vault, "x509", "ca.pem"));
         vault.openssl("verify -CAfile renewed.pem web.pem");
     }
@@ -66,11 +75,11 @@ fn a_renewed_ca_is_the_same_ca() {
 }
 
 #[test]
-fn a_request_names_its_first_host_or_what_the_current_certificate_names() {
-    let vault = Vault::new();
-    vault.said(&["key", "create", "web"]);
+fn request_subject_defaults_to_first_host_or_current_certificate() {
+    let vault = CliFixture::new();
+    vault.checked_output(&["key", "create", "web"]);
     let request = |words: &str| {
-        vault.plays(&format!("strongroom certificate request --out r.csr --force {words}"));
+        vault.run_shell(&format!("strongroom certificate request --out r.csr --force {words}"));
         let (subject, names) = shown(&vault, "r.csr");
         format!("{subject} | {}", names.join(" "))
     };
@@ -79,7 +88,7 @@ fn a_request_names_its_first_host_or_what_the_current_certificate_names() {
     let long = format!("{0}.{0}.example", "n".repeat(40));
     assert_eq!(request(&format!("web --host {long}")), format!("OU=web | {long}"));
 
-    vault.plays(
+    vault.run_shell(
         "strongroom certificate self-sign web --subject CN=a.example,O=Example --host a.example 192.0.2.1 --out web.pem
          strongroom certificate import web.pem",
     );
@@ -89,9 +98,9 @@ fn a_request_names_its_first_host_or_what_the_current_certificate_names() {
     assert_eq!(request("web --subject CN=other"), "CN=other | ");
     assert_eq!(request("web --host b.example a.example"), "CN=a.example,O=Example | b.example a.example");
     assert_eq!(request("web --host b.example"), "CN=b.example,OU=web | b.example");
-    vault.said(&["key", "rotate", "web"]);
+    vault.checked_output(&["key", "rotate", "web"]);
     assert_eq!(request("web.next"), current);
     assert_eq!(exact_subject(&vault, "req", "r.csr"), exact_subject(&vault, "x509", "web.pem"));
-    vault.said(&["key", "rotate", "web", "--retire-now"]);
+    vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
     assert_eq!(request("web"), current);
 }

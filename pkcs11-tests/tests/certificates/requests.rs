@@ -1,12 +1,12 @@
 //! The requests that `certificate sign` accepts and refuses, and the files that the certificate commands read and write.
 
-use super::{Vault, text};
+use super::{CliFixture, text};
 use std::os::unix::fs::PermissionsExt;
 
 /// A vault with the CA `ca`, whose certificate is labelled `Root`.
-fn with_ca() -> Vault {
-    let vault = Vault::new();
-    vault.plays(
+fn with_ca() -> CliFixture {
+    let vault = CliFixture::new();
+    vault.run_shell(
         "strongroom key create ca; strongroom certificate self-sign ca --ca --subject CN=Root --out ca.pem
          strongroom certificate import ca.pem",
     );
@@ -27,7 +27,7 @@ fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn every_sound_signature_algorithm_is_accepted() {
+fn every_secure_signature_algorithm_is_accepted() {
     let vault = with_ca();
     vault.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out rsa");
     vault.openssl("genpkey -algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048 -out pss");
@@ -49,15 +49,15 @@ fn every_sound_signature_algorithm_is_accepted() {
         "brainpoolP256r1",
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        vault.write("leaf.pem", vault.said(&SIGN));
+        vault.write("leaf.pem", vault.checked_output(&SIGN));
         vault.openssl("verify -CAfile ca.pem leaf.pem");
         let der = vault.openssl("req -in request -outform der");
         let name = der.windows(4).position(|part| part == b"leaf").expect("its name");
         vault.write("request", [&der[..name], b"LEAF", &der[name + 4..]].concat());
-        assert!(vault.refused(1, &SIGN).contains("signature is invalid"), "{options}");
+        assert!(vault.expect_failure(1, &SIGN).contains("signature is invalid"), "{options}");
     }
-    vault.plays("strongroom key create pq --type ML-DSA-44; strongroom certificate request pq >request");
-    vault.said(&SIGN);
+    vault.run_shell("strongroom key create pq --type ML-DSA-44; strongroom certificate request pq >request");
+    vault.checked_output(&SIGN);
 
     // Old certbot's version number, no attributes, and sha256WithRSAEncryption without its NULL.
     let key = vault.openssl("pkey -in rsa -pubout -outform der");
@@ -71,9 +71,9 @@ fn every_sound_signature_algorithm_is_accepted() {
 }
 
 #[test]
-fn a_refused_algorithm_is_named() {
+fn error_names_the_rejected_algorithm() {
     let vault = with_ca();
-    vault.plays(
+    vault.run_shell(
         "openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out rsa
          openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:512 -out short
          openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ec
@@ -90,16 +90,16 @@ fn a_refused_algorithm_is_named() {
         ("binary", "curve"),
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        let said = vault.refused(1, &SIGN);
+        let said = vault.expect_failure(1, &SIGN);
         assert!(said.contains(reason), "{options}: {said}");
         assert_eq!(vault.json(&["certificate", "show", "request"])["subject"], "CN=leaf");
     }
 }
 
 #[test]
-fn a_file_is_read_or_its_defect_is_named() {
+fn valid_encodings_are_read_and_defects_are_reported() {
     let vault = with_ca();
-    vault.plays(
+    vault.run_shell(
         "strongroom key create web; strongroom certificate request web --host a.example --out web.csr",
     );
     let show = ["certificate", "show", "request"];
@@ -110,29 +110,29 @@ fn a_file_is_read_or_its_defect_is_named() {
         let bare = lines[1..lines.len() - 1].join("\r\n");
         for whole in [pem.replace('\n', "\r\n").as_bytes(), bare.as_bytes(), &der] {
             vault.write("request", whole);
-            vault.said(sign);
-            vault.said(&show);
+            vault.checked_output(sign);
+            vault.checked_output(&show);
         }
         let gap = [&lines[..2], &lines[3..]].concat().join("\n");
         let (pem, bare) = (pem.as_bytes(), bare.as_bytes());
         for cut in [&pem[..5], &pem[..200], &bare[..101], gap.as_bytes(), &der[..2], &der[..der.len() - 1]] {
             vault.write("request", cut);
             for words in [sign, &show] {
-                let said = vault.refused(1, words);
+                let said = vault.expect_failure(1, words);
                 assert!(said.contains("request is cut short"), "{words:?}, {} bytes: {said}", cut.len());
             }
         }
     }
     vault.write("request", "");
-    assert!(vault.refused(1, &SIGN).contains("is empty"));
+    assert!(vault.expect_failure(1, &SIGN).contains("is empty"));
     vault.write("request", vault.read("ca.pem"));
-    assert!(vault.refused(1, &SIGN).contains("holds a certificate, not a certificate request"));
+    assert!(vault.expect_failure(1, &SIGN).contains("holds a certificate, not a certificate request"));
 }
 
 #[test]
-fn sign_reports_what_it_issued_and_replaces_a_file_only_when_told() {
+fn sign_prints_summary_and_overwrites_only_with_force() {
     let vault = with_ca();
-    vault.plays(
+    vault.run_shell(
         "strongroom key create web; strongroom certificate request web --host a.example ::1 --out request",
     );
     let piped = vault.run(&SIGN);
@@ -141,14 +141,14 @@ fn sign_reports_what_it_issued_and_replaces_a_file_only_when_told() {
     assert!(summary.contains("a.example, ::1"), "{summary}");
 
     let to_file = [&SIGN[..], &["--out", "web.pem"]].concat();
-    let said = vault.plays(&format!("umask 027; strongroom {}", to_file.join(" ")));
+    let said = vault.run_shell(&format!("umask 027; strongroom {}", to_file.join(" ")));
     let mode = || std::fs::metadata(vault.path("web.pem")).expect("the file").permissions().mode() & 0o777;
     assert_eq!(mode(), 0o640);
     let first = vault.json(&["certificate", "show", "web.pem"]);
     for field in ["subject", "serial", "valid_until"] {
         assert!(said.contains(first[field].as_str().expect("text")), "{field}: {said}");
     }
-    assert!(vault.refused(1, &to_file).contains("--force"));
+    assert!(vault.expect_failure(1, &to_file).contains("--force"));
     assert_eq!(vault.json(&["certificate", "show", "web.pem"]), first);
     let issued = vault.json(&[&to_file[..], &["--force"]].concat());
     let second = vault.json(&["certificate", "show", "web.pem"]);
@@ -163,7 +163,7 @@ fn sign_reports_what_it_issued_and_replaces_a_file_only_when_told() {
 fn a_chain_is_exported_by_the_label_of_its_key() {
     let vault = with_ca();
     // The decoy has the issuing CA's name and lasts longer, but did not sign.
-    vault.plays(
+    vault.run_shell(
         "for key in issuing decoy web; do strongroom key create $key; done
          for key in issuing decoy; do strongroom certificate request $key --subject CN=Issuing --out $key.csr; done
          strongroom certificate sign ca issuing.csr --ca --days 100 --out issuing.pem
@@ -177,9 +177,11 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
     let partial = vault.run(&export);
     assert_eq!(partial.stdout, files(&["web.pem"]));
     assert!(text(partial.stderr).contains("no certificate of the issuer CN=Issuing"));
-    assert!(vault.refused(1, &["certificate", "export", "issuing"]).contains("the key issuing has none"));
+    assert!(
+        vault.expect_failure(1, &["certificate", "export", "issuing"]).contains("the key issuing has none")
+    );
 
-    vault.said(&["certificate", "import", "issuing.pem"]);
+    vault.checked_output(&["certificate", "import", "issuing.pem"]);
     assert_eq!(vault.run(&["certificate", "export", "issuing"]).stdout, files(&["issuing.pem"]));
     let whole = vault
         .command(&export)
@@ -194,9 +196,9 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
 }
 
 #[test]
-fn an_import_tells_new_certificates_from_known_ones() {
+fn import_distinguishes_new_certificates_from_existing_ones() {
     let vault = with_ca();
-    vault.plays("strongroom key create b; strongroom certificate self-sign b --days 9 --out b.pem; cat ca.pem b.pem >both.pem");
+    vault.run_shell("strongroom key create b; strongroom certificate self-sign b --days 9 --out b.pem; cat ca.pem b.pem >both.pem");
     let ran = vault.run(&["certificate", "import", "both.pem", "--json"]);
     let answer: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
     let (row, new) = (&answer["data"]["files"][0], vault.json(&["certificate", "show", "b.pem"]));

@@ -1,7 +1,7 @@
 //! Dumps the replicated contents of a host's token file, for byte-for-byte comparison between hosts. A subprocess reads
 //! the file, because opening and closing it in this process would release the module's POSIX locks.
 
-use super::{Hosts, LIMIT, each};
+use super::{TestCluster, WAIT_TIMEOUT, in_parallel};
 use rusqlite::Connection;
 use std::process::Command;
 use std::time::Instant;
@@ -29,7 +29,7 @@ fn role_contents() {
     }
 }
 
-impl Hosts {
+impl TestCluster {
     /// A line for each record, wrapped key and index entry of a host.
     pub fn contents(&self, host: usize) -> Vec<String> {
         let said = Command::new(std::env::current_exe().expect("this program"))
@@ -50,8 +50,8 @@ impl Hosts {
     }
 
     /// Asserts that these hosts hold identical records, and that etcd has each of them.
-    pub fn the_same_bytes(&self, members: &[usize]) {
-        let mine = self.same_files(members);
+    pub fn assert_identical_records(&self, members: &[usize]) {
+        let mine = self.wait_for_identical_files(members);
         // Query etcd only once: each query starts a process and checks a password, and a stress test leaves thousands
         // of records.
         let prefix = self.prefix();
@@ -67,14 +67,14 @@ impl Hosts {
 
     /// Waits until the files of these hosts have identical contents, and returns them. The wait is needed because a
     /// host's reported status can lag behind its last change.
-    fn same_files(&self, members: &[usize]) -> Vec<String> {
+    fn wait_for_identical_files(&self, members: &[usize]) -> Vec<String> {
         let since = Instant::now();
         loop {
-            let mut all = each(members, |host| self.contents(host));
+            let mut all = in_parallel(members, |host| self.contents(host));
             assert!(all[0].len() > 5, "{:?}", all[0]);
             let apart = all.iter().position(|other| *other != all[0]);
             let Some(host) = apart else { return all.swap_remove(0) };
-            if since.elapsed() > LIMIT {
+            if since.elapsed() > WAIT_TIMEOUT {
                 let differs = all[0].iter().zip(&all[host]).find(|(one, two)| one != two);
                 panic!("{} lines, {} of host {}: {differs:?}", all[0].len(), all[host].len(), members[host]);
             }

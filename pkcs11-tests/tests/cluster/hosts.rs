@@ -5,9 +5,9 @@ mod programs;
 
 use cryptoki_sys::*;
 use pkcs11_tests::etcd::{Etcd, USER};
-use pkcs11_tests::wires::Wires;
+use pkcs11_tests::fault_proxy::FaultProxies;
 use pkcs11_tests::{PIN, RW, Result, SO_PIN, call, check, tool_path};
-pub use programs::Programs;
+pub use programs::Pkcs11Client;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -22,35 +22,35 @@ pub const B: usize = 1;
 pub const C: usize = 2;
 
 /// The timeout for every wait, long enough for a heavily loaded machine.
-pub const LIMIT: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polls until `poll` returns a value. Panics after `WAIT_TIMEOUT`.
-pub fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn poll_until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(since.elapsed() < LIMIT, "not in {LIMIT:?}: {what}");
+        assert!(since.elapsed() < WAIT_TIMEOUT, "not in {WAIT_TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 /// Calls `f` for each of these hosts in parallel.
-pub fn each<T: Send>(hosts: &[usize], ask: impl Fn(usize) -> T + Sync) -> Vec<T> {
-    let ask = &ask;
+pub fn in_parallel<T: Send>(hosts: &[usize], f: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    let f = &f;
     std::thread::scope(|scope| {
-        let asked: Vec<_> = hosts.iter().map(|host| scope.spawn(move || ask(*host))).collect();
+        let asked: Vec<_> = hosts.iter().map(|host| scope.spawn(move || f(*host))).collect();
         asked.into_iter().map(|one| one.join().expect("an answer")).collect()
     })
 }
 
-pub struct Hosts {
+pub struct TestCluster {
     pub etcd: Etcd,
-    pub programs: Programs,
-    folder: tempfile::TempDir,
+    pub programs: Pkcs11Client,
+    directory: tempfile::TempDir,
     pub config: PathBuf,
-    pub wires: Vec<Wires>,
+    pub proxies: Vec<FaultProxies>,
     /// Environment variables for the agent and the commands of each host.
     pub environments: [Vec<(String, String)>; 3],
     /// The join requests of B and C as stored in etcd: fingerprint and bytes.
@@ -61,9 +61,9 @@ pub struct Hosts {
 }
 
 /// Returns the `[[slot]]` configuration of a host. `more` holds extra lines for `[slot.cluster]`.
-fn slot(host: usize, id: usize, wires: &Wires, more: &str) -> String {
+fn slot(host: usize, id: usize, proxies: &FaultProxies, more: &str) -> String {
     let endpoints: Vec<String> =
-        wires.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
+        proxies.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
     let durability = if host == C { "local" } else { "quorum" };
     format!(
         "[[slot]]\nid = {id}\npath = \"host-{host}/token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n\
@@ -74,19 +74,23 @@ fn slot(host: usize, id: usize, wires: &Wires, more: &str) -> String {
 }
 
 /// Returns a configuration with all hosts, with background replication disabled.
-fn configuration(wires: &[Wires]) -> String {
-    wires.iter().enumerate().map(|(host, wires)| slot(host, host, wires, "background = false")).collect()
+fn configuration(proxies: &[FaultProxies]) -> String {
+    proxies
+        .iter()
+        .enumerate()
+        .map(|(host, proxies)| slot(host, host, proxies, "background = false"))
+        .collect()
 }
 
-impl Hosts {
+impl TestCluster {
     /// Creates a cluster on A, which B and C then join. The default user exists, and every host runs an agent.
-    pub fn new() -> Hosts {
-        Hosts::with(&[])
+    pub fn new() -> TestCluster {
+        TestCluster::with_etcd_options(&[])
     }
 
-    /// Like [`Hosts::new`], with extra options for the etcd members.
-    pub fn with(options: &[&str]) -> Hosts {
-        let mut hosts = Hosts::founded(options);
+    /// Like [`TestCluster::new`], with extra options for the etcd members.
+    pub fn with_etcd_options(options: &[&str]) -> TestCluster {
+        let mut hosts = TestCluster::with_first_host(options);
         for (host, name) in [(B, "b"), (C, "c")] {
             hosts.join(host, name);
             hosts.start_agent(host);
@@ -97,17 +101,26 @@ impl Hosts {
 
     /// Creates a cluster of only A, with the default user and an agent. The caller joins the other hosts, and then
     /// initialises the module.
-    pub fn founded(options: &[&str]) -> Hosts {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let etcd = Etcd::start_with(folder.path(), options);
-        let wires: Vec<Wires> = (0..3).map(|_| etcd.wires()).collect();
-        let config = folder.path().join("config.toml");
-        std::fs::write(&config, configuration(&wires)).expect("configuration");
-        let programs = Programs::load();
+    pub fn with_first_host(options: &[&str]) -> TestCluster {
+        let directory = tempfile::tempdir().expect("temporary folder");
+        let etcd = Etcd::start_with(directory.path(), options);
+        let proxies: Vec<FaultProxies> = (0..3).map(|_| etcd.wires()).collect();
+        let config = directory.path().join("config.toml");
+        std::fs::write(&config, configuration(&proxies)).expect("configuration");
+        let programs = Pkcs11Client::load();
         let (agents, sessions) = (vec![None, None, None], Mutex::new([0; 3]));
         let (environments, requests) = Default::default();
-        let mut hosts =
-            Hosts { etcd, programs, folder, config, wires, environments, requests, agents, sessions };
+        let mut hosts = TestCluster {
+            etcd,
+            programs,
+            directory,
+            config,
+            proxies,
+            environments,
+            requests,
+            agents,
+            sessions,
+        };
         hosts.strongroom(A, &["cluster", "activate"], "");
         hosts.strongroom(
             A,
@@ -119,26 +132,26 @@ impl Hosts {
         hosts
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Returns the path of a host's token file.
     pub fn file(&self, host: usize) -> PathBuf {
-        self.folder().join(format!("host-{host}/token.db"))
+        self.directory().join(format!("host-{host}/token.db"))
     }
 
     /// Calls C_Finalize, runs `f` while the token files are closed, and calls C_Initialize again.
-    pub fn without_module(&self, work: impl FnOnce()) {
+    pub fn without_module(&self, f: impl FnOnce()) {
         assert_eq!(call!(self.module, C_Finalize, null_mut()), CKR_OK);
         *self.sessions.lock().expect("sessions") = [0; 3];
-        work();
+        f();
         self.module.initialize(&self.config).expect("C_Initialize");
     }
 
-    pub fn command(&self, host: usize, words: &[&str]) -> Command {
+    pub fn command(&self, host: usize, args: &[&str]) -> Command {
         let mut command = Command::new(tool_path());
-        command.args(words).arg("--config").arg(&self.config).args(["--slot", &host.to_string()]);
+        command.args(args).arg("--config").arg(&self.config).args(["--slot", &host.to_string()]);
         command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
         command.envs(self.environments[host].iter().cloned());
         command
@@ -146,46 +159,46 @@ impl Hosts {
 
     /// Runs a command that must succeed on a host. `password` sets `STRONGROOM_PASSWORD`; if empty, the default user's
     /// password is used.
-    pub fn strongroom(&self, host: usize, words: &[&str], password: &str) -> String {
-        let output = self.try_strongroom(host, words, password);
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    pub fn strongroom(&self, host: usize, args: &[&str], password: &str) -> String {
+        let output = self.try_strongroom(host, args, password);
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }
 
     /// Runs a command that may fail on a host.
-    pub fn try_strongroom(&self, host: usize, words: &[&str], password: &str) -> Output {
+    pub fn try_strongroom(&self, host: usize, args: &[&str], password: &str) -> Output {
         let password = if password.is_empty() { std::str::from_utf8(PIN).expect("text") } else { password };
-        self.command(host, words).env("STRONGROOM_PASSWORD", password).output().expect("strongroom")
+        self.command(host, args).env("STRONGROOM_PASSWORD", password).output().expect("strongroom")
     }
 
     /// Runs a command that must fail on a host. Returns its error text.
-    pub fn failing(&self, host: usize, words: &[&str]) -> String {
-        let output = self.try_strongroom(host, words, "");
-        assert!(!output.status.success(), "{words:?}");
+    pub fn run_expecting_failure(&self, host: usize, args: &[&str]) -> String {
+        let output = self.try_strongroom(host, args, "");
+        assert!(!output.status.success(), "{args:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
     pub fn join(&mut self, host: usize, name: &str) {
-        let asking = Asking::new(self, self.command(host, &["cluster", "join", "--name", name]));
+        let asking = PendingJoin::new(self, self.command(host, &["cluster", "join", "--name", name]));
         let request = self.etcd.get(&format!("strongroom/join/{}", asking.fingerprint));
         self.requests.push((asking.fingerprint.clone(), request));
-        let code = soon("it is approved", || self.approve(&asking.fingerprint));
-        let (joined, said) = asking.answer(&code);
+        let code = poll_until_some("it is approved", || self.approve(&asking.fingerprint));
+        let (joined, said) = asking.enter_code(&code);
         assert!(joined, "{said}");
     }
 
     /// Approves a join request as an officer on A. Returns the approval code.
     pub fn approve(&self, fingerprint: &str) -> Option<String> {
-        code_in(&self.try_strongroom(A, &["cluster", "approve", fingerprint, "--json"], ""))
+        approval_code(&self.try_strongroom(A, &["cluster", "approve", fingerprint, "--json"], ""))
     }
 
     pub fn start_agent(&mut self, host: usize) {
-        self.begin_agent(host);
-        self.connected(host);
+        self.spawn_agent(host);
+        self.wait_until_connected(host);
     }
 
     /// Starts the agent, without waiting until it is connected.
-    pub fn begin_agent(&mut self, host: usize) {
+    pub fn spawn_agent(&mut self, host: usize) {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_of(host)).expect("log");
         // Remove the status file that a killed agent left behind.
         let _ = std::fs::remove_file(self.file(host).with_extension("sync"));
@@ -194,7 +207,7 @@ impl Hosts {
     }
 
     fn log_of(&self, host: usize) -> PathBuf {
-        self.folder().join(format!("agent-{host}.log"))
+        self.directory().join(format!("agent-{host}.log"))
     }
 
     /// What a host's agent wrote to its standard error.
@@ -211,37 +224,39 @@ impl Hosts {
         dead
     }
 
-    pub fn connected(&self, host: usize) {
-        soon("the agent is connected", || (self.keeper(host)?["connected"] == true).then_some(()));
+    pub fn wait_until_connected(&self, host: usize) {
+        poll_until_some("the agent is connected", || {
+            (self.replicator_status(host)?["connected"] == true).then_some(())
+        });
     }
 
     /// Waits until the agent reports that it is disconnected, and returns the reason.
-    pub fn cut_off(&self, host: usize) -> String {
-        soon("the agent knows", || {
-            let said = self.keeper(host)?;
+    pub fn wait_until_disconnected(&self, host: usize) -> String {
+        poll_until_some("the agent knows", || {
+            let said = self.replicator_status(host)?;
             let why = said["last_error"].as_str().filter(|why| !why.is_empty())?.to_owned();
             (said["connected"] == false).then_some(why)
         })
     }
 
     /// Writes a configuration with only this host, as slot 0, for other processes on the host. Returns its path.
-    pub fn alone(&self, host: usize, more: &str) -> PathBuf {
+    pub fn single_host_config(&self, host: usize, more: &str) -> PathBuf {
         let name: String = more.chars().filter(char::is_ascii_alphanumeric).collect();
-        let path = self.folder.path().join(format!("host-{host}-{name}.toml"));
-        std::fs::write(&path, slot(host, 0, &self.wires[host], more)).expect("configuration");
+        let path = self.directory.path().join(format!("host-{host}-{name}.toml"));
+        std::fs::write(&path, slot(host, 0, &self.proxies[host], more)).expect("configuration");
         path
     }
 
     /// Returns the status reported by the process that replicates for a host. `None` if there was no such process, or
     /// it was killed.
-    pub fn keeper(&self, host: usize) -> Option<Value> {
+    pub fn replicator_status(&self, host: usize) -> Option<Value> {
         serde_json::from_slice(&std::fs::read(self.file(host).with_extension("sync")).ok()?).ok()
     }
 
     /// Starts another agent, which the caller has to stop.
-    pub fn other_agent(&self, host: usize, words: &[&str]) -> Child {
-        let words = [&["agent"], words].concat();
-        self.command(host, &words).stderr(Stdio::piped()).spawn().expect("agent")
+    pub fn spawn_extra_agent(&self, host: usize, args: &[&str]) -> Child {
+        let args = [&["agent"], args].concat();
+        self.command(host, &args).stderr(Stdio::piped()).spawn().expect("agent")
     }
 
     /// Sends SIGSTOP or SIGCONT to a host's agent.
@@ -259,11 +274,11 @@ impl Hosts {
     }
 
     /// Waits for an agent to exit with an error, and returns its log.
-    pub fn ended(&mut self, host: usize) -> String {
+    pub fn wait_for_agent_failure(&mut self, host: usize) -> String {
         let mut agent = self.agents[host].take().expect("an agent");
-        let status = soon("the agent ends", || agent.try_wait().expect("agent"));
+        let status = poll_until_some("the agent ends", || agent.try_wait().expect("agent"));
         assert!(!status.success());
-        let log = self.folder.path().join(format!("agent-{host}.log"));
+        let log = self.directory.path().join(format!("agent-{host}.log"));
         std::fs::read_to_string(log).expect("log")
     }
 
@@ -278,14 +293,16 @@ impl Hosts {
     }
 
     /// Partitions a host from etcd, and waits until its agent notices.
-    pub fn cut(&self, host: usize) {
-        self.wires[host].cut();
-        soon("the agent knows", || self.status(host)["last_error"].as_str()?.contains("etcd").then_some(()));
+    pub fn partition(&self, host: usize) {
+        self.proxies[host].cut();
+        poll_until_some("the agent knows", || {
+            self.status(host)["last_error"].as_str()?.contains("etcd").then_some(())
+        });
     }
 
-    pub fn mend(&self, host: usize) {
-        self.wires[host].mend();
-        self.connected(host);
+    pub fn heal(&self, host: usize) {
+        self.proxies[host].heal();
+        self.wait_until_connected(host);
     }
 
     /// The host's own row of `cluster status`.
@@ -297,22 +314,22 @@ impl Hosts {
     }
 
     /// Waits until all hosts have the same digest, and verifies every token file.
-    pub fn all_the_same(&self) {
-        self.same(&[A, B, C]);
+    pub fn assert_all_converged(&self) {
+        self.assert_converged(&[A, B, C]);
     }
 
     /// Waits until these members have the same digest, and verifies their token files.
-    pub fn same(&self, members: &[usize]) {
-        soon("all hold the same", || {
+    pub fn assert_converged(&self, members: &[usize]) {
+        poll_until_some("all hold the same", || {
             let said = self.strongroom(members[0], &["cluster", "status", "--json"], "");
             let said: Value = serde_json::from_str(&said).expect("JSON");
             let rows = said["data"]["members"].as_array().expect("rows").clone();
-            let same = |row: &Value| row["same_digest"] == true && row["pending"] == 0;
-            (rows.len() == members.len() && rows.iter().all(same)).then_some(())
+            let assert_converged = |row: &Value| row["same_digest"] == true && row["pending"] == 0;
+            (rows.len() == members.len() && rows.iter().all(assert_converged)).then_some(())
         });
-        self.the_same_bytes(members);
+        self.assert_identical_records(members);
         let sound = |host: usize| self.strongroom(host, &["verify"], "").contains(" 0 faults");
-        assert!(each(members, sound).iter().all(|sound| *sound));
+        assert!(in_parallel(members, sound).iter().all(|sound| *sound));
     }
 
     /// The prefix of this token's keys in etcd.
@@ -359,32 +376,34 @@ impl Hosts {
 }
 
 /// The code in the output of `cluster approve --json`, if the command succeeded.
-pub fn code_in(approved: &Output) -> Option<String> {
+pub fn approval_code(approved: &Output) -> Option<String> {
     let said: Value = serde_json::from_slice(&approved.stdout).ok()?;
     approved.status.success().then(|| said["data"]["code"].as_str().expect("a code").to_owned())
 }
 
 /// A running `cluster join` command that is waiting for approval.
-pub struct Asking {
+pub struct PendingJoin {
     child: Child,
     lines: std::io::Lines<BufReader<ChildStderr>>,
     pub fingerprint: String,
 }
 
-impl Asking {
+impl PendingJoin {
     /// Spawns `join`, the command for a host without a token, and waits until its request is in etcd.
-    pub fn new(hosts: &Hosts, mut join: Command) -> Asking {
+    pub fn new(hosts: &TestCluster, mut join: Command) -> PendingJoin {
         join.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = join.spawn().expect("strongroom");
         let mut lines = BufReader::new(child.stderr.take().expect("stderr")).lines();
         let said = lines.by_ref().map(|line| line.expect("line").trim().to_owned());
         let fingerprint = said.skip_while(|line| !line.is_empty()).nth(1).expect("a fingerprint");
-        soon("the request is there", || hosts.etcd.keys(&format!("strongroom/join/{fingerprint}")).pop());
-        Asking { child, lines, fingerprint }
+        poll_until_some("the request is there", || {
+            hosts.etcd.keys(&format!("strongroom/join/{fingerprint}")).pop()
+        });
+        PendingJoin { child, lines, fingerprint }
     }
 
     /// Enters the approval code. Returns whether the host joined, and the command's output.
-    pub fn answer(mut self, code: &str) -> (bool, String) {
+    pub fn enter_code(mut self, code: &str) -> (bool, String) {
         // Ignore the error: the process may have been killed already.
         let _ = writeln!(self.child.stdin.take().expect("stdin"), "{code}");
         let said: Vec<String> = self.lines.by_ref().map(|line| line.expect("line")).collect();
@@ -392,15 +411,15 @@ impl Asking {
     }
 }
 
-/// Makes the methods of `Programs` available, since they work on any host's slot.
-impl std::ops::Deref for Hosts {
-    type Target = Programs;
-    fn deref(&self) -> &Programs {
+/// Makes the methods of `Pkcs11Client` available, since they work on any host's slot.
+impl std::ops::Deref for TestCluster {
+    type Target = Pkcs11Client;
+    fn deref(&self) -> &Pkcs11Client {
         &self.programs
     }
 }
 
-impl Drop for Hosts {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         (0..3).for_each(|host| self.kill_agent(host));
         if std::thread::panicking() {

@@ -5,23 +5,23 @@ use pkcs11_tests::keys::{Attribute, P256, bytes, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, Result, call};
 
-pub struct Programs {
+pub struct Pkcs11Client {
     pub module: Module,
 }
 
-impl Programs {
-    pub fn load() -> Programs {
-        Programs { module: Module::load() }
+impl Pkcs11Client {
+    pub fn load() -> Pkcs11Client {
+        Pkcs11Client { module: Module::load() }
     }
 
-    pub fn try_pair(&self, session: CK_SESSION_HANDLE, label: &str) -> Result<()> {
+    pub fn try_generate_pair(&self, session: CK_SESSION_HANDLE, label: &str) -> Result<()> {
         let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
         self.module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own).map(drop)
     }
 
-    pub fn pair(&self, session: CK_SESSION_HANDLE, label: &str) {
-        self.try_pair(session, label).expect("a pair");
+    pub fn generate_pair(&self, session: CK_SESSION_HANDLE, label: &str) {
+        self.try_generate_pair(session, label).expect("a pair");
     }
 
     pub fn create(&self, session: CK_SESSION_HANDLE, object: &[Attribute]) -> CK_OBJECT_HANDLE {

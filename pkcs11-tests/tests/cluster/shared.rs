@@ -1,47 +1,47 @@
 //! A cluster that the tests of one binary share, one at a time, because creating a cluster takes longer than most
 //! tests.
 
-use super::hosts::Hosts;
+use super::hosts::TestCluster;
 use pkcs11_tests::call;
 use std::ops::{Deref, DerefMut};
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-static SHARED: Mutex<Option<Hosts>> = Mutex::new(None);
+static SHARED: Mutex<Option<TestCluster>> = Mutex::new(None);
 
 /// Exclusive access to the cluster for one test. If the test fails, the cluster is shut down and the next test gets a
 /// new one.
-pub struct Shared(MutexGuard<'static, Option<Hosts>>);
+pub struct ClusterGuard(MutexGuard<'static, Option<TestCluster>>);
 
-pub fn hosts() -> Shared {
+pub fn hosts() -> ClusterGuard {
     let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     shared.get_or_insert_with(|| {
         // SAFETY: the handler is safe to run during process exit.
-        unsafe { libc::atexit(end) };
-        Hosts::new()
+        unsafe { libc::atexit(shut_down) };
+        TestCluster::new()
     });
-    Shared(shared)
+    ClusterGuard(shared)
 }
 
 /// Stops etcd and the agents, which would otherwise outlive the tests.
-extern "C" fn end() {
+extern "C" fn shut_down() {
     *SHARED.lock().unwrap_or_else(PoisonError::into_inner) = None;
 }
 
-impl Deref for Shared {
-    type Target = Hosts;
-    fn deref(&self) -> &Hosts {
+impl Deref for ClusterGuard {
+    type Target = TestCluster;
+    fn deref(&self) -> &TestCluster {
         self.0.as_ref().expect("a cluster")
     }
 }
 
-impl DerefMut for Shared {
-    fn deref_mut(&mut self) -> &mut Hosts {
+impl DerefMut for ClusterGuard {
+    fn deref_mut(&mut self) -> &mut TestCluster {
         self.0.as_mut().expect("a cluster")
     }
 }
 
-impl Drop for Shared {
+impl Drop for ClusterGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             // So that the module can be initialised for the next cluster.

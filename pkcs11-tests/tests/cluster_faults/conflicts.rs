@@ -1,24 +1,24 @@
 //! Conflicting changes on hosts that are partitioned or have skewed clocks.
 
-use crate::hosts::{A, B, C, Hosts, soon};
-use crate::partitions::everywhere;
+use crate::hosts::{A, B, C, TestCluster, poll_until_some};
+use crate::partitions::assert_keys_on_all_hosts;
 use cryptoki_sys::*;
-use pkcs11_tests::clock::under_clock;
+use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::keys::{bytes, no, yes};
 
 const BOB: &[u8] = b"bob:bob-9876";
 
 /// While C is partitioned: both sides change the same attribute; a key is destroyed on one side and used on the other;
 /// a key is restricted on one side and modified on the other; a user is locked on one side and reset on the other.
-pub fn made_apart(hosts: &mut Hosts) {
+pub fn conflicts_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     for label in ["both", "used", "strict"] {
-        hosts.pair(user, label);
+        hosts.generate_pair(user, label);
     }
     hosts.strongroom(A, &["user", "create", "bob", "--role", "CU"], "bob-9876");
-    everywhere(hosts, &["both", "used", "strict"]);
-    soon("bob is on C", || hosts.log_in(C, BOB).ok());
-    hosts.cut(C);
+    assert_keys_on_all_hosts(hosts, &["both", "used", "strict"]);
+    poll_until_some("bob is on C", || hosts.log_in(C, BOB).ok());
+    hosts.partition(C);
     let (here, there) = (hosts.user(A), hosts.user(C));
     let of = |session, label: &str| hosts.find(session, label)[0];
     assert_eq!(hosts.set(here, of(here, "both"), &[bytes(CKA_ID, b"by A")]), CKR_OK);
@@ -35,8 +35,8 @@ pub fn made_apart(hosts: &mut Hosts) {
     }
     assert_eq!(hosts.log_in(C, BOB).err(), Some(CKR_PIN_LOCKED));
     hosts.strongroom(A, &["user", "set-password", "bob"], "bob-reset-1");
-    hosts.mend(C);
-    hosts.all_the_same();
+    hosts.heal(C);
+    hosts.assert_all_converged();
     for host in [A, B, C] {
         hosts.log_in(host, b"bob:bob-reset-1").expect("the reset counts, not the lock");
         assert_eq!(hosts.log_in(host, BOB).err(), Some(CKR_PIN_INCORRECT));
@@ -54,14 +54,14 @@ pub fn made_apart(hosts: &mut Hosts) {
 
 /// B's clock is an hour ahead, which is harmless because version numbers order changes. C's clock is an hour behind,
 /// before etcd's certificate became valid: C reports that, and keeps working locally.
-pub fn a_wrong_clock(hosts: &mut Hosts) {
+pub fn clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
-    hosts.environments[B] = under_clock("+1h");
+    hosts.environments[B] = shifted_clock_env("+1h");
     hosts.start_agent(B);
     hosts.strongroom(B, &["user", "create", "ahead", "--role", "CU"], "ahead-9876");
     // The later password wins, regardless of the clocks.
     for (host, password) in [(B, "ahead-on-b"), (A, "ahead-on-a"), (B, "again-on-b")] {
-        soon("the user is there", || {
+        poll_until_some("the user is there", || {
             hosts
                 .try_strongroom(host, &["user", "set-password", "ahead"], password)
                 .status
@@ -70,21 +70,21 @@ pub fn a_wrong_clock(hosts: &mut Hosts) {
         });
         let pin = format!("ahead:{password}");
         for host in [A, B, C] {
-            soon("the later password", || hosts.log_in(host, pin.as_bytes()).ok());
+            poll_until_some("the later password", || hosts.log_in(host, pin.as_bytes()).ok());
         }
     }
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     hosts.stop_agent(C);
-    hosts.environments[C] = under_clock("-1h");
-    hosts.begin_agent(C);
-    let why = hosts.cut_off(C);
+    hosts.environments[C] = shifted_clock_env("-1h");
+    hosts.spawn_agent(C);
+    let why = hosts.wait_until_disconnected(C);
     assert!(why.contains("certificate") && why.contains("valid"), "{why}");
     let user = hosts.user(C);
-    hosts.pair(user, "made-an-hour-ago");
+    hosts.generate_pair(user, "made-an-hour-ago");
     for host in [B, C] {
         hosts.stop_agent(host);
         hosts.environments[host].clear();
         hosts.start_agent(host);
     }
-    everywhere(hosts, &["made-an-hour-ago"]);
+    assert_keys_on_all_hosts(hosts, &["made-an-hour-ago"]);
 }

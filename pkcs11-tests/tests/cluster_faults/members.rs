@@ -1,45 +1,45 @@
 //! Faults among the etcd members: links are cut, one-way or flapping; members are killed at each message of a write, or
 //! run out of disk space.
 
-use crate::among_writers::among_writers;
-use crate::hosts::{A, B, C, Hosts, soon};
-use crate::partitions::everywhere;
+use crate::concurrent_writers::with_concurrent_writers;
+use crate::hosts::{A, B, C, TestCluster, poll_until_some};
+use crate::partitions::assert_keys_on_all_hosts;
 use cryptoki_sys::*;
 use pkcs11_tests::links::MEMBERS;
 use std::time::Duration;
 
-fn leader(hosts: &Hosts) -> usize {
-    soon("etcd has a leader", || hosts.etcd.leader())
+fn leader(hosts: &TestCluster) -> usize {
+    poll_until_some("etcd has a leader", || hosts.etcd.leader())
 }
 
 /// Isolates the leader, and then every member, so that etcd loses its quorum.
-pub fn cut_off(hosts: &mut Hosts) {
+pub fn quorum_loss(hosts: &mut TestCluster) {
     hosts.etcd.links.isolate(leader(hosts));
     let user = hosts.user(A);
     // A pending write has been applied locally, and must not be repeated.
-    soon("a majority is left", || match hosts.try_pair(user, "minority") {
+    poll_until_some("a majority is left", || match hosts.try_generate_pair(user, "minority") {
         Ok(()) | Err(CKR_PENDING) => Some(()),
         Err(_) => None,
     });
-    everywhere(hosts, &["minority"]);
+    assert_keys_on_all_hosts(hosts, &["minority"]);
     (0..MEMBERS).for_each(|member| hosts.etcd.links.isolate(member));
     for host in [A, B, C] {
-        hosts.cut_off(host);
+        hosts.wait_until_disconnected(host);
     }
     let user = hosts.user(A);
-    assert_eq!(hosts.try_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
+    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     assert_eq!(hosts.sign(user, hosts.find(user, "minority")[0]), CKR_OK);
     let alone = hosts.user(C);
-    hosts.pair(alone, "no-majority");
-    hosts.etcd.links.mend();
-    [A, B, C].iter().for_each(|host| hosts.connected(*host));
-    everywhere(hosts, &["no-majority"]);
+    hosts.generate_pair(alone, "no-majority");
+    hosts.etcd.links.heal();
+    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+    assert_keys_on_all_hosts(hosts, &["no-majority"]);
     assert!(hosts.find(hosts.user(A), "refused").is_empty());
 }
 
 /// Flapping links: between two members, around one member, and in one direction only.
-pub fn flapping(hosts: &mut Hosts) {
-    among_writers(hosts, "flapping-members", &[A, B], |hosts, confirmed| {
+pub fn flapping(hosts: &mut TestCluster) {
+    with_concurrent_writers(hosts, "flapping-members", &[A, B], |hosts, confirmed| {
         for round in 0..4 {
             let links = &hosts.etcd.links;
             let (one, next, last) = (round % MEMBERS, (round + 1) % MEMBERS, (round + 2) % MEMBERS);
@@ -53,30 +53,30 @@ pub fn flapping(hosts: &mut Hosts) {
             }
             // Longer than an election takes.
             std::thread::sleep(Duration::from_millis(700));
-            links.mend();
-            confirmed.one_more(&[A, B]);
+            links.heal();
+            confirmed.wait_for_new_write(&[A, B]);
         }
     });
 }
 
 /// Kills each etcd member in turn just before each message of a write, including the messages among the members.
-pub fn die_at_each_word(hosts: &mut Hosts) {
+pub fn kill_at_each_message(hosts: &mut TestCluster) {
     let user = hosts.user(A);
-    hosts.all_the_same();
-    hosts.etcd.mine.lay(0, 0);
-    hosts.pair(user, "struck-by-nobody");
-    let words = hosts.etcd.mine.clear() as usize;
-    assert!(words > 5, "{words}");
-    let strikes: Vec<(usize, usize)> =
-        (0..MEMBERS).flat_map(|member| (1..=words).map(move |word| (member, word))).collect();
+    hosts.assert_all_converged();
+    hosts.etcd.traffic.arm(0, 0);
+    hosts.generate_pair(user, "struck-by-nobody");
+    let messages = hosts.etcd.traffic.disarm() as usize;
+    assert!(messages > 5, "{messages}");
+    let faults: Vec<(usize, usize)> =
+        (0..MEMBERS).flat_map(|member| (1..=messages).map(move |message| (member, message))).collect();
     let mut confirmed = Vec::new();
-    for (member, word) in strikes {
-        let label = format!("struck-{member}-{word}");
+    for (member, message) in faults {
+        let label = format!("struck-{member}-{message}");
         let user = hosts.user(A);
-        hosts.etcd.mine.lay(hosts.etcd.process(member), word as i64);
-        let made = hosts.try_pair(user, &label);
-        soon("it dies", || hosts.etcd.is_dead(member).then_some(()));
-        hosts.etcd.mine.clear();
+        hosts.etcd.traffic.arm(hosts.etcd.pid(member), message as i64);
+        let made = hosts.try_generate_pair(user, &label);
+        poll_until_some("it dies", || hosts.etcd.is_dead(member).then_some(()));
+        hosts.etcd.traffic.disarm();
         match made {
             Ok(()) => confirmed.push(label),
             Err(code) => {
@@ -86,9 +86,9 @@ pub fn die_at_each_word(hosts: &mut Hosts) {
         hosts.etcd.start_member(member);
         hosts.etcd.wait_for(member);
     }
-    println!("  {words} words of a write");
-    [A, B, C].iter().for_each(|host| hosts.connected(*host));
-    hosts.all_the_same();
+    println!("  {messages} words of a write");
+    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+    hosts.assert_all_converged();
     let there = hosts.user(B);
     for label in &confirmed {
         assert_eq!(hosts.find(there, label).len(), 1, "{label} was confirmed, and is lost");
@@ -96,23 +96,23 @@ pub fn die_at_each_word(hosts: &mut Hosts) {
 }
 
 /// One member's disk is full, so that member exits and the others continue. Then all disks are full.
-pub fn full_disks(hosts: &mut Hosts) {
-    among_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
+pub fn full_disks(hosts: &mut TestCluster) {
+    with_concurrent_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
         for members in [&[0][..], &[0, 1, 2]] {
-            members.iter().for_each(|member| hosts.etcd.leave_no_room(*member));
+            members.iter().for_each(|member| hosts.etcd.simulate_full_disk(*member));
             for member in members {
-                soon("it ends", || hosts.etcd.is_dead(*member).then_some(()));
+                poll_until_some("it ends", || hosts.etcd.is_dead(*member).then_some(()));
             }
             if members.len() < MEMBERS {
-                confirmed.one_more(&[A, B]);
+                confirmed.wait_for_new_write(&[A, B]);
             } else {
-                hosts.cut_off(A);
+                hosts.wait_until_disconnected(A);
                 let user = hosts.user(C);
                 assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK);
             }
             members.iter().for_each(|member| hosts.etcd.start_member(*member));
             members.iter().for_each(|member| hosts.etcd.wait_for(*member));
-            confirmed.one_more(&[A, B]);
+            confirmed.wait_for_new_write(&[A, B]);
         }
     });
 }

@@ -3,38 +3,38 @@
 //! SQLite's WAL holds the pages of each commit in order, and every durable commit syncs it. After a power failure it
 //! may end anywhere after the last sync: between two commits, or in the middle of a page.
 
-use crate::hosts::{A, B, C, Hosts, soon};
-use crate::partitions::everywhere;
-use crate::strikes::struck;
+use crate::crashes::fault_injection_env;
+use crate::hosts::{A, B, C, TestCluster, poll_until_some};
+use crate::partitions::assert_keys_on_all_hosts;
 use cryptoki_sys::*;
-use pkcs11_tests::steps::first_and_pace;
-use pkcs11_tests::wires::Way;
+use pkcs11_tests::fault_proxy::Direction;
+use pkcs11_tests::steps::first_step_and_stride;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Only every n-th possible truncation point of the WAL is tested.
-const EVERY_END: usize = 9;
+const TRUNCATION_STRIDE: usize = 9;
 
 /// Copies a file in a subprocess, because closing it in this process would release the module's locks.
 fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg(from).arg(to).status().expect("cp").success());
 }
 
-fn log_of(token: &Path) -> PathBuf {
+fn wal_path(token: &Path) -> PathBuf {
     token.with_extension("db-wal")
 }
 
 /// SQLite's WAL: a 32-byte header, then frames of a 24-byte header and one page each.
-struct Log {
+struct Wal {
     bytes: Vec<u8>,
     frame: usize,
 }
 
-impl Log {
-    fn read(token: &Path) -> Log {
-        let bytes = std::fs::read(log_of(token)).expect("a log");
+impl Wal {
+    fn read(token: &Path) -> Wal {
+        let bytes = std::fs::read(wal_path(token)).expect("a log");
         let page = u32::from_be_bytes(bytes[8..12].try_into().expect("four bytes"));
-        Log { bytes, frame: 24 + page as usize }
+        Wal { bytes, frame: 24 + page as usize }
     }
 
     /// Returns the end offsets of the commits. A commit frame has a non-zero database size. Frames from before the last
@@ -49,77 +49,77 @@ impl Log {
 
 /// C receives keys from other hosts, and marks its own as sent. Then the power fails, and C restarts from the possible
 /// states of its disk.
-pub fn lost(hosts: &mut Hosts) {
-    hosts.all_the_same();
+pub fn power_failure(hosts: &mut TestCluster) {
+    hosts.assert_all_converged();
     hosts.stop_agent(C);
     // Closing the token resets the WAL.
     hosts.without_module(|| ());
-    let steps = hosts.folder().join("power.steps");
-    hosts.environments[C] = struck(hosts, C, "count", 0);
+    let steps = hosts.directory().join("power.steps");
+    hosts.environments[C] = fault_injection_env(hosts, C, "count", 0);
     hosts.environments[C].push(("STEPS_LOG".into(), steps.to_str().expect("path").to_owned()));
     hosts.start_agent(C);
     let (token, users) = (hosts.file(C), [A, B, C].map(|host| hosts.user(host)));
     // Logins update the users' records, and replacing a record is a durable commit. So wait until these have
     // replicated.
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     // C's own commit is durable, and syncs all earlier ones with it. The record is marked as sent in a later commit.
-    hosts.wires[C].hold(Way::There);
-    hosts.pair(users[C], "power-own");
-    let durable = *Log::read(&token).commits().last().expect("a commit");
+    hosts.proxies[C].hold(Direction::Request);
+    hosts.generate_pair(users[C], "power-own");
+    let durable = *Wal::read(&token).commits().last().expect("a commit");
     let steps_before = std::fs::read_to_string(&steps).expect("steps").lines().count();
-    hosts.wires[C].mend();
-    new_keys_come(hosts, users);
+    hosts.proxies[C].heal();
+    replicate_new_keys(hosts, users);
     hosts.kill_agent(C);
     hosts.environments[C].clear();
     let steps = std::fs::read_to_string(&steps).expect("steps");
     let since: Vec<&str> = steps.lines().skip(steps_before).collect();
     let waited = since.iter().any(|step| step.starts_with("sync token.db"));
     assert!(!waited, "what the agent did since does not wait for the disk: {since:?}");
-    let (saved, log) = (hosts.folder().join("power.db"), Log::read(&token));
+    let (saved, log) = (hosts.directory().join("power.db"), Wal::read(&token));
     copy(&token, &saved);
     let mut ends: Vec<usize> = log.commits().into_iter().filter(|end| *end >= durable).collect();
     assert!(ends.len() > 3 && ends[0] == durable, "{durable}: {ends:?}");
     ends = ends.iter().flat_map(|end| [*end, (end + log.frame / 2).min(log.bytes.len())]).collect();
-    let comes_back = |hosts: &mut Hosts, end: usize| {
+    let restart_and_catch_up = |hosts: &mut TestCluster, end: usize| {
         hosts.without_module(|| {
             let _ = std::fs::remove_file(token.with_extension("db-shm"));
             copy(&saved, &token);
-            std::fs::write(log_of(&token), &log.bytes[..end]).expect("the log");
+            std::fs::write(wal_path(&token), &log.bytes[..end]).expect("the log");
         });
-        comes_back(hosts)
+        restart_and_catch_up(hosts)
     };
-    let (first, pace) = first_and_pace(EVERY_END);
+    let (first, pace) = first_step_and_stride(TRUNCATION_STRIDE);
     let struck: Vec<usize> = std::iter::once(0).chain((first..ends.len()).step_by(pace)).collect();
     for at in &struck {
-        let said = comes_back(hosts, ends[*at]);
+        let said = restart_and_catch_up(hosts, ends[*at]);
         assert!(said.contains("caught up") && !said.contains("everything is read again"), "{said}");
-        everywhere(hosts, &["power-0"]);
+        assert_keys_on_all_hosts(hosts, &["power-0"]);
         hosts.kill_agent(C);
     }
     println!("  the log ended at {struck:?} of {} places behind the last sync", ends.len());
     // A key that is destroyed meanwhile stays destroyed, even if C's file does not have it yet.
     let user = hosts.user(A);
     assert_eq!(hosts.destroy(user, hosts.find(user, "power-0")[0]), CKR_OK);
-    comes_back(hosts, ends[ends.len() - 2]);
+    restart_and_catch_up(hosts, ends[ends.len() - 2]);
     for host in [A, B, C] {
         assert!(hosts.find(hosts.user(host), "power-0").is_empty(), "{host}: it was destroyed");
     }
 }
 
 /// Generates keys on A, and waits until C's agent has stored them and marked its own key as sent.
-fn new_keys_come(hosts: &Hosts, [by_a, by_b, by_c]: [CK_SESSION_HANDLE; 3]) {
-    (0..3).for_each(|n| hosts.pair(by_a, &format!("power-{n}")));
-    soon("B has C's", || hosts.find(by_b, "power-own").first().copied());
-    soon("C has A's", || hosts.find(by_c, "power-2").first().copied());
-    soon("C notes that it was sent", || (hosts.status(C)["pending"] == 0).then_some(()));
+fn replicate_new_keys(hosts: &TestCluster, [by_a, by_b, by_c]: [CK_SESSION_HANDLE; 3]) {
+    (0..3).for_each(|n| hosts.generate_pair(by_a, &format!("power-{n}")));
+    poll_until_some("B has C's", || hosts.find(by_b, "power-own").first().copied());
+    poll_until_some("C has A's", || hosts.find(by_c, "power-2").first().copied());
+    poll_until_some("C notes that it was sent", || (hosts.status(C)["pending"] == 0).then_some(()));
 }
 
 /// Starts C's agent, and waits until it has all acknowledged keys. Returns what it logged.
-fn comes_back(hosts: &mut Hosts) -> String {
+fn restart_and_catch_up(hosts: &mut TestCluster) -> String {
     let before = hosts.log(C).len();
     hosts.start_agent(C);
-    hosts.all_the_same();
+    hosts.assert_all_converged();
     let said = hosts.log(C)[before..].to_owned();
-    everywhere(hosts, &["power-own", "power-1", "power-2"]);
+    assert_keys_on_all_hosts(hosts, &["power-own", "power-1", "power-2"]);
     said
 }

@@ -1,18 +1,18 @@
 //! Writing applications on host A: twenty in parallel, one that forks, and one that is killed or finds the disk full at
 //! a chosen step.
 
-use crate::hosts::{A, C, Hosts, Programs, soon};
+use crate::hosts::{A, C, Pkcs11Client, TestCluster, poll_until_some};
 use cryptoki_sys::*;
-use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::{PIN, RW, Result, call, check, steps};
 use std::ptr::null_mut;
 
-const PROCESSES: usize = 20;
-const EACH: usize = 2;
+const PROCESS_COUNT: usize = 20;
+const PAIRS_PER_PROCESS: usize = 2;
 
 /// Initialises the module in this process, and logs the default user in on host A.
-fn program() -> (Programs, CK_SESSION_HANDLE) {
-    let programs = Programs::load();
+fn program() -> (Pkcs11Client, CK_SESSION_HANDLE) {
+    let programs = Pkcs11Client::load();
     assert_eq!(call!(programs.module, C_Initialize, null_mut()), CKR_OK);
     let session = programs.module.session(RW).expect("session");
     programs.module.login(session, CKU_USER, PIN).expect("login");
@@ -26,11 +26,12 @@ fn program() -> (Programs, CK_SESSION_HANDLE) {
 fn role_writer() {
     let (programs, session) = program();
     let several = |label: &str| {
-        let made: Result<Vec<()>> =
-            (0..EACH).map(|n| programs.try_pair(session, &format!("{label}-{n}"))).collect();
+        let made: Result<Vec<()>> = (0..PAIRS_PER_PROCESS)
+            .map(|n| programs.try_generate_pair(session, &format!("{label}-{n}")))
+            .collect();
         made.err().unwrap_or(CKR_OK)
     };
-    play(|word, label| {
+    serve_requests(|word, label| {
         if word == "make" {
             return several(label).to_string();
         }
@@ -60,30 +61,30 @@ fn role_struck() {
     let said = |name: &str| std::env::var(name).expect("the environment");
     let (programs, session) = program();
     steps::arm(&said("MODE"), said("STEP").parse().expect("a number"));
-    let made = programs.try_pair(session, &said("LABEL"));
+    let made = programs.try_generate_pair(session, &said("LABEL"));
     let steps = steps::disarm();
     println!("result {} {steps}", made.err().unwrap_or(CKR_OK));
     check(call!(programs.module, C_Finalize, null_mut())).expect("C_Finalize");
 }
 
-pub fn many_and_forking(hosts: &mut Hosts) {
+pub fn parallel_and_forking_writers(hosts: &mut TestCluster) {
     let mut roles: Vec<Role> =
-        (0..PROCESSES).map(|_| Role::start(&hosts.config, "writers::role_writer")).collect();
+        (0..PROCESS_COUNT).map(|_| Role::start(&hosts.config, "writers::role_writer")).collect();
     for (number, role) in roles.iter_mut().enumerate() {
-        role.begin(&format!("make process-{number}"));
+        role.send(&format!("make process-{number}"));
     }
     for role in &mut roles {
-        assert_eq!(role.answer(), "0");
+        assert_eq!(role.read_response(), "0");
     }
-    assert_eq!(roles[0].ask("fork forked"), "0");
-    roles.into_iter().for_each(Role::end);
+    assert_eq!(roles[0].request("fork forked"), "0");
+    roles.into_iter().for_each(Role::finish);
     let there = hosts.user(C);
-    let labels = (0..PROCESSES).map(|number| format!("process-{number}"));
+    let labels = (0..PROCESS_COUNT).map(|number| format!("process-{number}"));
     for label in labels.chain(["forked-child".into(), "forked-parent".into()]) {
-        for n in 0..EACH {
+        for n in 0..PAIRS_PER_PROCESS {
             let label = format!("{label}-{n}");
-            soon(&label, || hosts.find(there, &label).first().copied());
+            poll_until_some(&label, || hosts.find(there, &label).first().copied());
         }
     }
-    assert_eq!(hosts.keeper(A).expect("a keeper")["connected"], true);
+    assert_eq!(hosts.replicator_status(A).expect("a keeper")["connected"], true);
 }

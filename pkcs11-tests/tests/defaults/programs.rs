@@ -1,19 +1,23 @@
 //! Tests that applications with minimal key templates work under each `defaults` setting.
 
-use crate::{At, of, place};
+use crate::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::{HKDF, joined};
+use pkcs11_tests::derivation::{HKDF, with_string_data};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::with;
 use pkcs11_tests::tool_path;
 use std::process::Command;
 
-fn slots() -> [(&'static str, At); 3] {
-    [("none", place().own), ("softhsm2", place().softhsm2), ("cloudhsm", place().cloudhsm)]
+fn slots() -> [(&'static str, UserSession); 3] {
+    [
+        ("none", shared_fixture().native),
+        ("softhsm2", shared_fixture().softhsm2),
+        ("cloudhsm", shared_fixture().cloudhsm),
+    ]
 }
 
 #[test]
-fn what_a_template_says_wins() {
+fn template_values_override_defaults() {
     let flags = [
         CKA_SENSITIVE,
         CKA_EXTRACTABLE,
@@ -30,7 +34,7 @@ fn what_a_template_says_wins() {
     for (defaults, at) in slots() {
         for kind in flags {
             for value in [true, false] {
-                let key = at.aes(&[bytes(kind, &[u8::from(value)])]).expect("a key");
+                let key = at.generate_aes(&[bytes(kind, &[u8::from(value)])]).expect("a key");
                 assert_eq!(at.flag(key, kind), Some(value), "{defaults}: {kind:#x}");
             }
         }
@@ -39,15 +43,15 @@ fn what_a_template_says_wins() {
 
 /// A key whose template requests wrapping and unwrapping, or derivation, can be used for it.
 #[test]
-fn keys_do_what_they_are_asked_for() {
+fn keys_allow_the_requested_usage() {
     for (defaults, at) in slots() {
-        let wrapping = at.aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
+        let wrapping = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
         let leaving = [yes(CKA_EXTRACTABLE), yes(CKA_SENSITIVE)];
         let private = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, &[1, 0, 1])];
         let pair = at.module.generate_pair(at.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &private, &leaving);
         let keys = [
-            (at.aes(&leaving).expect("a key"), of(CKO_SECRET_KEY, CKK_AES)),
-            (pair.expect("a pair").private, of(CKO_PRIVATE_KEY, CKK_RSA)),
+            (at.generate_aes(&leaving).expect("a key"), key_template(CKO_SECRET_KEY, CKK_AES)),
+            (pair.expect("a pair").private, key_template(CKO_PRIVATE_KEY, CKK_RSA)),
         ];
         for (key, kind) in keys {
             let wrapped = at.wrap(wrapping, key).unwrap_or_else(|code| panic!("{defaults}: {code:#x}"));
@@ -59,24 +63,25 @@ fn keys_do_what_they_are_asked_for() {
         }
         let length = [number(CKA_VALUE_LEN, 32)];
         let derive = |by, base, more: &[Attribute]| {
-            let template = [&of(CKO_SECRET_KEY, CKK_AES)[..], &length, more].concat();
+            let template = [&key_template(CKO_SECRET_KEY, CKK_AES)[..], &length, more].concat();
             at.module.derive(at.session, by, base, &template).unwrap_or_else(|c| panic!("{defaults}: {c:#x}"))
         };
-        let root = at.aes(&[yes(CKA_DERIVE)]).expect("a root key");
-        derive(joined(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]), root, &[]);
+        let root = at.generate_aes(&[yes(CKA_DERIVE)]).expect("a root key");
+        derive(with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]), root, &[]);
         // OpenSSL's provider derives in this way.
-        let secret = [&of(CKO_SECRET_KEY, CKK_GENERIC_SECRET)[..], &[bytes(CKA_VALUE, &[7; 32])]].concat();
+        let secret =
+            [&key_template(CKO_SECRET_KEY, CKK_GENERIC_SECRET)[..], &[bytes(CKA_VALUE, &[7; 32])]].concat();
         let brought = at.create(&[&secret, &[yes(CKA_DERIVE)]]).expect("a secret");
         let open = derive(with(CKM_HKDF_DERIVE, HKDF), brought, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
-        at.read(open, &[CKA_VALUE]);
+        at.read_attributes(open, &[CKA_VALUE]);
     }
 }
 
 /// A template that is inconsistent or breaks a key rule gets the same error code under every `defaults` setting.
 #[test]
-fn what_is_refused_is_refused_under_each() {
+fn invalid_templates_are_rejected_under_all_defaults() {
     for (defaults, at) in slots() {
-        let aes = of(CKO_SECRET_KEY, CKK_AES);
+        let aes = key_template(CKO_SECRET_KEY, CKK_AES);
         let value = [bytes(CKA_VALUE, &[7; 32])];
         let refused = |what, made: pkcs11_tests::Result<CK_OBJECT_HANDLE>, code| {
             assert_eq!(made, Err(code), "{defaults}: {what}");
@@ -84,11 +89,12 @@ fn what_is_refused_is_refused_under_each() {
         refused("no length", at.module.generate(at.session, CKM_AES_KEY_GEN, &[]), CKR_TEMPLATE_INCOMPLETE);
         refused("no value", at.create(&[&aes]), CKR_TEMPLATE_INCOMPLETE);
         refused("no class", at.create(&[&value]), CKR_TEMPLATE_INCOMPLETE);
-        refused("trust", at.aes(&[yes(CKA_WRAP), yes(CKA_TRUSTED)]), CKR_ATTRIBUTE_READ_ONLY);
-        refused("another class", at.aes(&[number(CKA_CLASS, CKO_DATA)]), CKR_TEMPLATE_INCONSISTENT);
-        refused("twice", at.aes(&[yes(CKA_SIGN), no(CKA_SIGN)]), CKR_TEMPLATE_INCONSISTENT);
-        let wrapping = at.aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
-        let key = at.aes(&[yes(CKA_EXTRACTABLE), yes(CKA_SENSITIVE), yes(CKA_ENCRYPT)]).expect("a key");
+        refused("trust", at.generate_aes(&[yes(CKA_WRAP), yes(CKA_TRUSTED)]), CKR_ATTRIBUTE_READ_ONLY);
+        refused("another class", at.generate_aes(&[number(CKA_CLASS, CKO_DATA)]), CKR_TEMPLATE_INCONSISTENT);
+        refused("twice", at.generate_aes(&[yes(CKA_SIGN), no(CKA_SIGN)]), CKR_TEMPLATE_INCONSISTENT);
+        let wrapping = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
+        let key =
+            at.generate_aes(&[yes(CKA_EXTRACTABLE), yes(CKA_SENSITIVE), yes(CKA_ENCRYPT)]).expect("a key");
         let wrapped = at.wrap(wrapping, key).expect("wrapped");
         let open = [&aes[..], &[yes(CKA_EXTRACTABLE), no(CKA_SENSITIVE)]].concat();
         refused("an open key", at.unwrap(wrapping, &wrapped, &open), CKR_TEMPLATE_INCONSISTENT);
@@ -99,27 +105,27 @@ fn what_is_refused_is_refused_under_each() {
             at.unwrap(wrapping, &wrapped, &unwrapping),
             CKR_TEMPLATE_INCONSISTENT,
         );
-        let both = at.aes(&[yes(CKA_WRAP), yes(CKA_DECRYPT)]).expect("a key of both uses");
+        let both = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_DECRYPT)]).expect("a key of both uses");
         assert_eq!(at.wrap(both, key), Err(CKR_KEY_FUNCTION_NOT_PERMITTED), "{defaults}");
     }
 }
 
-fn said(words: &[&str]) -> String {
-    let ran = Command::new(tool_path()).args(words).arg("--config").arg(&place().config).output();
+fn command_output(words: &[&str]) -> String {
+    let ran = Command::new(tool_path()).args(words).arg("--config").arg(&shared_fixture().config).output();
     let ran = ran.expect("strongroom");
     String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned()
 }
 
 #[test]
-fn the_command_says_which() {
-    let doctor = said(&["doctor", "--quick"]);
+fn doctor_and_status_report_the_defaults_setting() {
+    let doctor = command_output(&["doctor", "--quick"]);
     let says =
         |start: &str, words: &str| doctor.lines().any(|line| line.starts_with(start) && line.contains(words));
     assert!(!says("slot 0: defaults", "") && !says("slot 0: left out", ""), "{doctor}");
     assert!(says("slot 1: defaults", "softhsm2"), "{doctor}");
     assert!(says("slot 1: left out", "CKA_UNWRAP of an AES key that works on data"), "{doctor}");
     assert!(says("slot 2: left out", "CKA_EXTRACTABLE of an AES key that is asked to wrap"), "{doctor}");
-    let status = |slot| said(&["status", "--json", "--slot", slot]);
+    let status = |slot| command_output(&["status", "--json", "--slot", slot]);
     assert!(status("1").contains("\"defaults\":\"softhsm2\""), "{}", status("1"));
     assert!(!status("0").contains("defaults"), "{}", status("0"));
 }

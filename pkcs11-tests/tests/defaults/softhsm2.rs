@@ -1,8 +1,8 @@
 //! Differential test: passes the same minimal templates to SoftHSM2 and to a slot with SoftHSM2's defaults.
 
-use crate::{At, of, place};
+use crate::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::{ecdh, joined};
+use pkcs11_tests::derivation::{ecdh, with_string_data};
 use pkcs11_tests::keys::{Attribute, P256, RSA_PARTS, bytes, no, number, yes};
 use pkcs11_tests::vectors::ffdhe2048;
 
@@ -29,7 +29,7 @@ const FLAGS: &[(&str, CK_ATTRIBUTE_TYPE)] = &[
 ];
 
 /// Creates an object of each kind by each method, from minimal templates.
-fn objects(at: At) -> Vec<(&'static str, CK_OBJECT_HANDLE)> {
+fn create_sample_objects(at: UserSession) -> Vec<(&'static str, CK_OBJECT_HANDLE)> {
     let mut made = Vec::new();
     let open = [yes(CKA_EXTRACTABLE), no(CKA_SENSITIVE)];
     let pair = |kind, public: &[Attribute], private: &[Attribute]| {
@@ -46,31 +46,36 @@ fn objects(at: At) -> Vec<(&'static str, CK_OBJECT_HANDLE)> {
         let pair = pair(kind, template, &[]);
         made.extend([(public, pair.public), (private, pair.private)]);
     }
-    made.push(("AES key", at.aes(&[]).expect("AES")));
+    made.push(("AES key", at.generate_aes(&[]).expect("AES")));
     made.push(("generic secret", at.generate(CKM_GENERIC_SECRET_KEY_GEN, &[]).expect("a secret")));
 
-    let (aes, secret) = (of(CKO_SECRET_KEY, CKK_AES), of(CKO_SECRET_KEY, CKK_GENERIC_SECRET));
+    let (aes, secret) =
+        (key_template(CKO_SECRET_KEY, CKK_AES), key_template(CKO_SECRET_KEY, CKK_GENERIC_SECRET));
     let (value, length) = ([bytes(CKA_VALUE, &[7; 32])], [number(CKA_VALUE_LEN, 32)]);
     made.push(("created AES key", at.create(&[&aes, &value]).expect("AES")));
     made.push(("created generic secret", at.create(&[&secret, &value]).expect("a secret")));
-    let hmac = of(CKO_SECRET_KEY, CKK_SHA256_HMAC);
+    let hmac = key_template(CKO_SECRET_KEY, CKK_SHA256_HMAC);
     made.push(("created HMAC key", at.create(&[&hmac, &value]).expect("an HMAC key")));
     let rsa = pair(CKM_RSA_PKCS_KEY_PAIR_GEN, &rsa, &open);
-    let public = [of(CKO_PUBLIC_KEY, CKK_RSA), at.read(rsa.public, &RSA_PARTS[..2])].concat();
+    let public =
+        [key_template(CKO_PUBLIC_KEY, CKK_RSA), at.read_attributes(rsa.public, &RSA_PARTS[..2])].concat();
     made.push(("created RSA public key", at.create(&[&public]).expect("RSA")));
-    let private = [of(CKO_PRIVATE_KEY, CKK_RSA), at.read(rsa.private, &RSA_PARTS)].concat();
+    let private =
+        [key_template(CKO_PRIVATE_KEY, CKK_RSA), at.read_attributes(rsa.private, &RSA_PARTS)].concat();
     made.push(("created RSA private key", at.create(&[&private]).expect("RSA")));
     let ec = pair(CKM_EC_KEY_PAIR_GEN, &curve, &open);
-    let private = [of(CKO_PRIVATE_KEY, CKK_EC), at.read(ec.private, &[CKA_EC_PARAMS, CKA_VALUE])].concat();
+    let private =
+        [key_template(CKO_PRIVATE_KEY, CKK_EC), at.read_attributes(ec.private, &[CKA_EC_PARAMS, CKA_VALUE])]
+            .concat();
     made.push(("created EC private key", at.create(&[&private]).expect("EC")));
     let data = [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"data")];
     made.push(("data object", at.create(&[&data]).expect("data")));
 
-    let wrapping = at.aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
-    let wrapped = at.wrap(wrapping, at.aes(&open).expect("AES")).expect("wrapped");
+    let wrapping = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
+    let wrapped = at.wrap(wrapping, at.generate_aes(&open).expect("AES")).expect("wrapped");
     made.push(("unwrapped AES key", at.unwrap(wrapping, &wrapped, &aes).expect("AES")));
     let wrapped = at.wrap(wrapping, rsa.private).expect("wrapped");
-    let private = of(CKO_PRIVATE_KEY, CKK_RSA);
+    let private = key_template(CKO_PRIVATE_KEY, CKK_RSA);
     made.push(("unwrapped RSA private key", at.unwrap(wrapping, &wrapped, &private).expect("RSA")));
 
     let agreeing = pair(CKM_EC_KEY_PAIR_GEN, &curve, &[yes(CKA_DERIVE)]).private;
@@ -82,17 +87,19 @@ fn objects(at: At) -> Vec<(&'static str, CK_OBJECT_HANDLE)> {
         "agreed secret",
         derive(ecdh(CKM_ECDH1_DERIVE, CKD_NULL, b"", &point[2..]), agreeing, &secret),
     ));
-    let root = at.aes(&[yes(CKA_DERIVE)]).expect("a root key");
-    let by = joined(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]);
+    let root = at.generate_aes(&[yes(CKA_DERIVE)]).expect("a root key");
+    let by = with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]);
     made.push(("AES key derived from a hidden one", derive(by, root, &aes)));
     made
 }
 
 #[test]
-fn a_bare_template_gives_what_softhsm2_gives() {
-    let (ours, theirs) = (place().softhsm2, place().real_softhsm2);
+fn minimal_templates_get_the_same_attributes_as_in_softhsm2() {
+    let (ours, theirs) = (shared_fixture().softhsm2, shared_fixture().real_softhsm2);
     let mut others = Vec::new();
-    for ((what, our_key), (_, their_key)) in objects(ours).into_iter().zip(objects(theirs)) {
+    for ((what, our_key), (_, their_key)) in
+        create_sample_objects(ours).into_iter().zip(create_sample_objects(theirs))
+    {
         for (name, kind) in FLAGS {
             let (here, there) = (ours.flag(our_key, *kind), theirs.flag(their_key, *kind));
             if there.is_some() && here != there {

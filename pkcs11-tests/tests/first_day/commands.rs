@@ -1,21 +1,21 @@
 //! Output files, prompts, lists and password files of the everyday commands.
 
-use super::{fresh, words};
+use super::{output_text, run_shell};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Runs a line that must succeed, and returns what it printed.
-fn succeeds(home: &Path, line: &str) -> String {
-    let ran = fresh(home, line);
-    assert!(ran.status.success(), "{line}: {}", words(&ran));
-    words(&ran)
+fn expect_success(home: &Path, line: &str) -> String {
+    let ran = run_shell(home, line);
+    assert!(ran.status.success(), "{line}: {}", output_text(&ran));
+    output_text(&ran)
 }
 
 /// Runs a line that must fail with this exit code, and returns what it printed.
-fn fails(home: &Path, code: i32, line: &str) -> String {
-    let ran = fresh(home, line);
-    assert_eq!(ran.status.code(), Some(code), "{line}: {}", words(&ran));
-    words(&ran)
+fn expect_failure(home: &Path, code: i32, line: &str) -> String {
+    let ran = run_shell(home, line);
+    assert_eq!(ran.status.code(), Some(code), "{line}: {}", output_text(&ran));
+    output_text(&ran)
 }
 
 /// Creates a home directory with no token, configured with a cheap KDF.
@@ -31,7 +31,7 @@ fn empty_home() -> tempfile::TempDir {
 /// A home with a token, and the keys `signing` and `data`.
 fn home_with_keys() -> tempfile::TempDir {
     let home = empty_home();
-    succeeds(
+    expect_success(
         home.path(),
         "strongroom init && strongroom key create signing && strongroom key create data --type AES-256",
     );
@@ -54,7 +54,10 @@ fn public_files_follow_the_umask_and_secret_files_do_not() {
     ];
     for (umask, public_mode) in [("022", 0o644), ("007", 0o660)] {
         for (name, (command, is_public)) in outputs.iter().enumerate() {
-            succeeds(home.path(), &format!("umask {umask}; rm -f {name}; strongroom {command} --out {name}"));
+            expect_success(
+                home.path(),
+                &format!("umask {umask}; rm -f {name}; strongroom {command} --out {name}"),
+            );
             let mode = home.path().join(name.to_string()).metadata().expect("the file").mode() & 0o777;
             assert_eq!(mode, if *is_public { public_mode } else { 0o600 }, "{command}, umask {umask}");
         }
@@ -65,26 +68,33 @@ fn public_files_follow_the_umask_and_secret_files_do_not() {
 fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
     let home = home_with_keys();
     let (home, file) = (home.path(), home.path().join("file"));
-    succeeds(home, "echo old >file; chmod 640 file");
+    expect_success(home, "echo old >file; chmod 640 file");
     for command in ["key export signing", "audit export", "backup recovery-key generate"] {
-        let said = fails(home, 1, &format!("strongroom {command} --out file"));
+        let said = expect_failure(home, 1, &format!("strongroom {command} --out file"));
         assert!(said.contains("file exists already") && !said.contains("os error"), "{said}");
     }
     assert_eq!(std::fs::read(&file).expect("the file"), b"old\n");
-    assert!(fails(home, 1, "strongroom key export signing --out no/file").contains("directory does not exist"));
-    assert!(succeeds(home, "strongroom crypto sign signing --data x --out file").contains("overwritten"));
+    assert!(
+        expect_failure(home, 1, "strongroom key export signing --out no/file")
+            .contains("directory does not exist")
+    );
+    assert!(
+        expect_success(home, "strongroom crypto sign signing --data x --out file").contains("overwritten")
+    );
     assert_eq!(file.metadata().expect("the file").mode() & 0o777, 0o640);
-    assert!(!succeeds(home, "strongroom crypto sign signing --data x --out new").contains("overwritten"));
+    assert!(
+        !expect_success(home, "strongroom crypto sign signing --data x --out new").contains("overwritten")
+    );
 }
 
 /// Runs a line at a terminal, which `script` provides, with these lines typed ahead. Returns what the terminal shows.
-fn at_a_terminal(home: &Path, typed: &str, line: &str) -> String {
-    let ran = fresh(home, &format!("printf '{typed}' | TERM=xterm script -qec '{line}' /dev/null"));
-    words(&ran)
+fn run_in_terminal(home: &Path, typed: &str, line: &str) -> String {
+    let ran = run_shell(home, &format!("printf '{typed}' | TERM=xterm script -qec '{line}' /dev/null"));
+    output_text(&ran)
 }
 
-fn json(home: &Path, line: &str) -> serde_json::Value {
-    let answer: serde_json::Value = serde_json::from_slice(&fresh(home, line).stdout).expect("JSON");
+fn json_output(home: &Path, line: &str) -> serde_json::Value {
+    let answer: serde_json::Value = serde_json::from_slice(&run_shell(home, line).stdout).expect("JSON");
     answer["data"].clone()
 }
 
@@ -93,7 +103,7 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
     let home = empty_home();
     let home = home.path();
     let typed = r"x\nofficer1\nofficer2\nofficer1\nofficer1\ny\nuser1234\nuser1234\n\n";
-    let shown = at_a_terminal(
+    let shown = run_in_terminal(
         home,
         typed,
         "env -u STRONGROOM_OFFICER_PASSWORD -u STRONGROOM_PASSWORD strongroom init",
@@ -113,12 +123,14 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
     expected
         .iter()
         .fold(&*shown, |rest, part| rest.split_once(part).unwrap_or_else(|| panic!("{part}: {shown}")).1);
-    succeeds(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
-    assert!(at_a_terminal(home, "", "strongroom user list").contains("an officer or `strongroom init` set"));
-    let again = fails(home, 1, "strongroom init");
+    expect_success(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
+    assert!(
+        run_in_terminal(home, "", "strongroom user list").contains("an officer or `strongroom init` set")
+    );
+    let again = expect_failure(home, 1, "strongroom init");
     assert!(again.contains("--skip-existing") && !again.contains("C_InitToken"), "{again}");
-    assert_eq!(json(home, "strongroom init --skip-existing --json")["skipped"], true);
-    succeeds(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
+    assert_eq!(json_output(home, "strongroom init --skip-existing --json")["skipped"], true);
+    expect_success(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
 }
 
 #[test]
@@ -128,64 +140,70 @@ fn verify_recognises_der_and_needs_no_password() {
     // The officer's password stays in the environment; that must not trigger a prompt for the user's.
     let verify = "env -u STRONGROOM_PASSWORD strongroom crypto verify signing --signature-path";
     for (format, other) in [("der", "raw"), ("raw", "der")] {
-        succeeds(
+        expect_success(
             home,
             &format!("strongroom crypto sign signing --data x --signature-format {format} --out s"),
         );
-        succeeds(home, &format!("{verify} s --data x"));
-        assert!(fails(home, 1, &format!("{verify} s --data y")).contains("CKR_SIGNATURE_INVALID"));
-        assert!(fails(home, 1, &format!("{verify} s --data x --signature-format {other}")).contains("DER"));
+        expect_success(home, &format!("{verify} s --data x"));
+        assert!(expect_failure(home, 1, &format!("{verify} s --data y")).contains("CKR_SIGNATURE_INVALID"));
+        assert!(
+            expect_failure(home, 1, &format!("{verify} s --data x --signature-format {other}"))
+                .contains("DER")
+        );
     }
 }
 
 #[test]
-fn a_restore_after_init_names_a_step_that_works_and_tries_no_password() {
+fn restore_over_new_token_suggests_a_fix_without_a_failed_login() {
     let (old, new) = (home_with_keys(), empty_home());
     let backup = format!("{0}/backup --passphrase-file {0}/words", old.path().display());
-    let created = succeeds(
+    let created = expect_success(
         old.path(),
         &format!("echo 'a long passphrase ' >words; strongroom backup create --out {backup}"),
     );
     assert!(created.contains("white space"), "{created}");
-    succeeds(new.path(), "STRONGROOM_OFFICER_PASSWORD=another1 strongroom init");
+    expect_success(new.path(), "STRONGROOM_OFFICER_PASSWORD=another1 strongroom init");
     let restore = format!("strongroom backup restore {backup}");
-    let said = fails(new.path(), 1, &restore);
+    let said = expect_failure(new.path(), 1, &restore);
     assert!(said.contains("strongroom/token-0.db") && !said.contains("backup list"), "{said}");
-    let users = json(new.path(), "strongroom user list --json");
+    let users = json_output(new.path(), "strongroom user list --json");
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
     let step = said.split('`').find(|part| part.starts_with("mkdir")).expect("a command");
-    succeeds(new.path(), &format!("{step} && {restore} && strongroom key info signing"));
+    expect_success(new.path(), &format!("{step} && {restore} && strongroom key info signing"));
 }
 
 #[test]
-fn what_key_list_prints_is_valid_input() {
+fn key_list_output_is_valid_input() {
     let home = home_with_keys();
     let home = home.path();
     let algorithms =
         "P-384 brainpoolP256r1 RSA-2048 Ed448 X448 ML-DSA-44 ML-KEM-512 SLH-DSA-SHA2-128f AES-128 HMAC";
     let lines = format!("for type in {algorithms}; do echo key create Some-$type --type $type; done");
-    succeeds(
+    expect_success(
         home,
         &format!("(echo login user; {lines}; echo key create short --id 01) | strongroom interactive"),
     );
-    let found = json(home, "strongroom key list some --json");
+    let found = json_output(home, "strongroom key list some --json");
     let found = found["keys"].as_array().expect("keys");
     assert_eq!(found.len(), 18, "two halves of eight pairs, and two secret keys");
     for key in found {
         assert_eq!(key["label"], format!("Some-{}", key["algorithm"].as_str().expect("algorithm")));
     }
-    let signing = &json(home, "strongroom key list sign --json")["keys"][0];
+    let signing = &json_output(home, "strongroom key list sign --json")["keys"][0];
     assert_eq!((&signing["type"], &signing["algorithm"]), (&"ec".into(), &"P-256".into()));
-    let ids = succeeds(home, "strongroom key list sign --json | grep -oE '[0-9a-f-]{36}'");
+    let ids = expect_success(home, "strongroom key list sign --json | grep -oE '[0-9a-f-]{36}'");
     assert_eq!(ids.lines().count(), 2, "released scripts find one id for each key");
-    let info = json(home, "strongroom key info signing --json");
+    let info = json_output(home, "strongroom key info signing --json");
     let key_id = info["key_id"].as_str().expect("CKA_ID");
-    assert_eq!(json(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
-    let short = at_a_terminal(home, "", "strongroom key list short");
+    assert_eq!(json_output(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
+    let short = run_in_terminal(home, "", "strongroom key list short");
     assert_eq!(short.matches(" 0x01").count(), 1, "{short}");
-    succeeds(home, "strongroom crypto sign 0x01 --data x && strongroom crypto sign --key-id 0x01 --data x");
-    fails(home, 1, "strongroom key delete 01 --yes");
-    let shown = at_a_terminal(home, "", "strongroom key list sign");
+    expect_success(
+        home,
+        "strongroom crypto sign 0x01 --data x && strongroom crypto sign --key-id 0x01 --data x",
+    );
+    expect_failure(home, 1, "strongroom key delete 01 --yes");
+    let shown = run_in_terminal(home, "", "strongroom key list sign");
     let rows: Vec<_> = shown.lines().skip(1).collect();
     assert!(
         matches!(rows[..], [row] if ["pair", "P-256", key_id].iter().all(|cell| row.contains(cell))),
@@ -194,22 +212,26 @@ fn what_key_list_prints_is_valid_input() {
 }
 
 #[test]
-fn a_label_that_is_taken_has_a_way_out() {
+fn duplicate_label_can_be_skipped_or_resolved() {
     let home = home_with_keys();
     let home = home.path();
     let id =
-        json(home, "strongroom key create signing --type prime256v1 --skip-existing --json")["id"].clone();
-    assert_eq!(json(home, "strongroom key info signing --json")["id"], id);
-    assert!(fails(home, 1, "strongroom key create signing --type P-384 --skip-existing").contains("P-256"));
-    assert!(at_a_terminal(home, r"no\n", "strongroom key create signing").contains("No key was created"));
+        json_output(home, "strongroom key create signing --type prime256v1 --skip-existing --json")["id"]
+            .clone();
+    assert_eq!(json_output(home, "strongroom key info signing --json")["id"], id);
+    assert!(
+        expect_failure(home, 1, "strongroom key create signing --type P-384 --skip-existing")
+            .contains("P-256")
+    );
+    assert!(run_in_terminal(home, r"no\n", "strongroom key create signing").contains("No key was created"));
     // For compatibility, a script without `--skip-existing` gets a second key.
-    succeeds(home, "strongroom key create signing");
+    expect_success(home, "strongroom key create signing");
     let id = id.as_str().expect("id");
     for command in ["key info signing", "key export signing", "crypto sign signing --data x"] {
-        let said = fails(home, 1, &format!("strongroom {command}"));
+        let said = expect_failure(home, 1, &format!("strongroom {command}"));
         assert!(said.contains(id) && said.contains("key delete ID --with-public"), "{said}");
     }
-    succeeds(
+    expect_success(
         home,
         &format!("strongroom key delete {id} --with-public --yes && strongroom key export signing"),
     );
@@ -219,22 +241,22 @@ fn a_label_that_is_taken_has_a_way_out() {
 fn piped_lines_that_fail_make_the_interactive_mode_fail() {
     let home = empty_home();
     for line in ["key info nosuch", "nosuch", "explain \"open"] {
-        let ran = fresh(
+        let ran = run_shell(
             home.path(),
             &format!("printf '{line}\\nexplain 160\\nquit\\n' | strongroom interactive --json"),
         );
         assert_eq!(ran.status.code(), Some(1), "{line}");
-        assert_eq!(words(&ran).lines().count(), 2, "one answer for each line: {}", words(&ran));
+        assert_eq!(output_text(&ran).lines().count(), 2, "one answer for each line: {}", output_text(&ran));
     }
-    succeeds(home.path(), r"printf 'explain 160\n\nhelp\n' | strongroom interactive");
+    expect_success(home.path(), r"printf 'explain 160\n\nhelp\n' | strongroom interactive");
 }
 
 #[test]
-fn since_takes_days_by_name_and_the_times_of_the_log() {
+fn audit_since_accepts_day_names_and_log_timestamps() {
     let home = empty_home();
     let home = home.path();
-    succeeds(home, "strongroom init");
-    let since = |time: &str| succeeds(home, &format!("strongroom audit list --since '{time}'"));
+    expect_success(home, "strongroom init");
+    let since = |time: &str| expect_success(home, &format!("strongroom audit list --since '{time}'"));
     let all = since("yesterday");
     let time = |line: &str| line.split_whitespace().nth(1).expect("a time").to_owned();
     let (first, second) = (all.lines().next().expect("an entry"), all.lines().nth(1).expect("an entry"));
@@ -243,7 +265,7 @@ fn since_takes_days_by_name_and_the_times_of_the_log() {
     assert!(since(&time(first)[..16].replace('T', " ")).starts_with(first));
     // This command's own login is logged today, even just after midnight.
     assert!(!since("today").is_empty());
-    fails(home, 2, "strongroom audit list --since someday");
+    expect_failure(home, 2, "strongroom audit list --since someday");
 }
 
 #[test]
@@ -251,18 +273,18 @@ fn doctor_has_colours_only_at_a_terminal() {
     let home = empty_home();
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
     let doctor = "strongroom --config c.toml doctor --quick";
-    let coloured = at_a_terminal(home.path(), "", doctor);
+    let coloured = run_in_terminal(home.path(), "", doctor);
     assert!(coloured.contains("\x1b[1;31mwrong\x1b[0m"), "{coloured}");
-    assert!(!at_a_terminal(home.path(), "", &format!("NO_COLOR=1 {doctor}")).contains('\x1b'));
-    assert!(!fails(home.path(), 1, &format!("TERM=xterm {doctor}")).contains('\x1b'));
+    assert!(!run_in_terminal(home.path(), "", &format!("NO_COLOR=1 {doctor}")).contains('\x1b'));
+    assert!(!expect_failure(home.path(), 1, &format!("TERM=xterm {doctor}")).contains('\x1b'));
 }
 
 #[test]
-fn a_client_is_told_where_passwords_are_changed() {
+fn change_password_on_a_client_refers_to_the_host() {
     let home = empty_home();
     std::fs::write(home.path().join("c.toml"), "[[slot]]\nservice = \"unix:/nosuch/socket\"\n")
         .expect("file");
-    let said = fails(home.path(), 1, "strongroom --config c.toml user change-password");
+    let said = expect_failure(home.path(), 1, "strongroom --config c.toml user change-password");
     assert!(said.contains("on a host that has the token"), "{said}");
 }
 
@@ -271,7 +293,7 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn every_password_file_is_read_in_one_way() {
+fn all_password_files_are_decoded_alike() {
     let home = empty_home();
     let home = home.path();
     let files: [(&str, &[u8]); 5] = [
@@ -292,7 +314,7 @@ fn every_password_file_is_read_in_one_way() {
         &format!("backup create --out backup --passphrase-file bom {officer}"),
         "backup verify backup --passphrase-file wide",
     ] {
-        succeeds(home, &line(command));
+        expect_success(home, &line(command));
     }
     for command in [
         "key list --password-file empty",
@@ -302,11 +324,11 @@ fn every_password_file_is_read_in_one_way() {
         &format!("seal add --passphrase-file empty {officer}"),
         &format!("seal rotate --new-passphrase-file empty {officer}"),
     ] {
-        assert!(fails(home, 1, &line(command)).contains("empty is empty"), "{command}");
+        assert!(expect_failure(home, 1, &line(command)).contains("empty is empty"), "{command}");
     }
     let rotate = line(&format!("seal rotate --new-passphrase-file blank {officer}"));
-    assert!(succeeds(home, &format!("echo 'a passphrase ' >blank; {rotate}")).contains("white space"));
-    let users = json(home, &line("user list --json"));
+    assert!(expect_success(home, &format!("echo 'a passphrase ' >blank; {rotate}")).contains("white space"));
+    let users = json_output(home, &line("user list --json"));
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
 }
 
@@ -320,10 +342,10 @@ fn a_token_sealed_with_an_undecoded_passphrase_file_opens() {
         let write = |name: &str, bytes: &[u8]| std::fs::write(home.path().join(name), bytes).expect("file");
         write("c.toml", b"[[slot]]\npath = \"token.db\"\nseal.passphrase_file = \"seal\"\nkdf = { memory_kib = 8192, passes = 1 }\n");
         write("seal", &["\u{feff}".as_bytes(), &undecoded].concat());
-        succeeds(home.path(), "strongroom --config c.toml cluster activate");
+        expect_success(home.path(), "strongroom --config c.toml cluster activate");
         write("seal", b"a passphrase");
-        fails(home.path(), 1, "strongroom --config c.toml user list");
+        expect_failure(home.path(), 1, "strongroom --config c.toml user list");
         write("seal", &undecoded);
-        succeeds(home.path(), "strongroom --config c.toml user list");
+        expect_success(home.path(), "strongroom --config c.toml user list");
     }
 }

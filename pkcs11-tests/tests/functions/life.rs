@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::ptr::{addr_of_mut, null_mut};
 
-pub struct Life {
+pub struct CallRecorder {
     pub module: Module,
     pub session: Cell<CK_SESSION_HANDLE>,
-    answers: RefCell<BTreeMap<&'static str, CK_RV>>,
+    return_codes: RefCell<BTreeMap<&'static str, CK_RV>>,
     config: PathBuf,
     _folder: tempfile::TempDir,
 }
@@ -20,29 +20,29 @@ pub struct Life {
 macro_rules! shown {
     ($life:expr, $name:ident $(, $argument:expr)* $(,)?) => {{
         let code = pkcs11_tests::call!($life.module, $name $(, $argument)*);
-        $life.note(stringify!($name), code);
+        $life.record(stringify!($name), code);
     }};
 }
 
 /// Bytes as C functions take them: pointer and length.
-pub fn given(data: &[u8]) -> (*mut u8, CK_ULONG) {
+pub fn pointer_and_length(data: &[u8]) -> (*mut u8, CK_ULONG) {
     (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
 
-impl Life {
+impl CallRecorder {
     /// Takes a configuration, and its temporary directory, which is removed on drop.
-    pub fn new((folder, config): (tempfile::TempDir, PathBuf)) -> Life {
-        let (session, answers) = (Cell::new(0), RefCell::default());
-        Life { module: Module::load(), session, answers, config, _folder: folder }
+    pub fn new((folder, config): (tempfile::TempDir, PathBuf)) -> CallRecorder {
+        let (session, return_codes) = (Cell::new(0), RefCell::default());
+        CallRecorder { module: Module::load(), session, return_codes, config, _folder: folder }
     }
 
-    pub fn note(&self, function: &'static str, code: CK_RV) {
-        assert_eq!(self.answers.borrow_mut().insert(function, code), None, "{function} is shown twice");
+    pub fn record(&self, function: &'static str, code: CK_RV) {
+        assert_eq!(self.return_codes.borrow_mut().insert(function, code), None, "{function} is shown twice");
     }
 
     /// The recorded return code of each function.
-    pub fn answers(&self) -> BTreeMap<&'static str, CK_RV> {
-        self.answers.borrow().clone()
+    pub fn return_codes(&self) -> BTreeMap<&'static str, CK_RV> {
+        self.return_codes.borrow().clone()
     }
 
     /// Calls the functions from C_Initialize up to the user's login, and stores the session in
@@ -53,27 +53,27 @@ impl Life {
         let mut arguments = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
         arguments.pReserved = text.as_mut_ptr().cast();
         shown!(self, C_Initialize, addr_of_mut!(arguments).cast());
-        self.library();
-        let (mut label, (pin, length)) = ([b' '; 32], given(SO_PIN));
+        self.call_library_functions();
+        let (mut label, (pin, length)) = ([b' '; 32], pointer_and_length(SO_PIN));
         shown!(self, C_InitToken, 0, pin, length, label.as_mut_ptr());
         shown!(self, C_GetTokenInfo, 0, &mut CK_TOKEN_INFO::default());
         let mut session = 0;
         shown!(self, C_OpenSession, 0, RW, null_mut(), None, &mut session);
         self.session.set(session);
         shown!(self, C_Login, session, CKU_SO, pin, length);
-        let (pin, length) = given(b"first-pin");
+        let (pin, length) = pointer_and_length(b"first-pin");
         shown!(self, C_InitPIN, session, pin, length);
         shown!(self, C_Logout, session);
         self.module.login(session, CKU_USER, b"first-pin").expect("user");
-        let (new, new_length) = given(PIN);
+        let (new, new_length) = pointer_and_length(PIN);
         shown!(self, C_SetPIN, session, pin, length, new, new_length);
         assert_eq!(call!(self.module, C_Logout, session), CKR_OK);
-        let (name, name_length) = given(b"user");
+        let (name, name_length) = pointer_and_length(b"user");
         shown!(self, C_LoginUser, session, CKU_USER, new, new_length, name, name_length);
-        self.session_only(session);
+        self.call_session_functions(session);
     }
 
-    fn library(&self) {
+    fn call_library_functions(&self) {
         shown!(self, C_GetInfo, &mut CK_INFO::default());
         shown!(self, C_GetFunctionList, &mut null_mut());
         let (mut interfaces, mut count) = ([CK_INTERFACE::default(); 3], 3);
@@ -89,7 +89,7 @@ impl Life {
         shown!(self, C_GetMechanismInfo, 0, kinds[0], &mut CK_MECHANISM_INFO::default());
     }
 
-    fn session_only(&self, session: CK_SESSION_HANDLE) {
+    fn call_session_functions(&self, session: CK_SESSION_HANDLE) {
         shown!(self, C_GetSessionInfo, session, &mut CK_SESSION_INFO::default());
         let mut flags = 7;
         shown!(self, C_GetSessionValidationFlags, session, CKS_LAST_VALIDATION_OK, &mut flags);

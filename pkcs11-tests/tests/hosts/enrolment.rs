@@ -1,16 +1,18 @@
 //! Tests enrolment with real-world input: pasted invitation lines, corrupted lines, and several clients on one machine.
 
-use super::{Site, has, identity};
+use super::{Deployment, assert_contains, identity_path};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use pkcs11_tests::network::{Tap, address, answer, invite, refusal, strongroom};
+use pkcs11_tests::network::{
+    RecordingProxy, address, invite, run_expecting_failure, run_for_json, strongroom,
+};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
-fn with_input(config: &Path, words: &[&str], input: &[u8]) -> Output {
+fn run_with_stdin(config: &Path, words: &[&str], input: &[u8]) -> Output {
     let mut command = strongroom(config, words);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.expect("strongroom");
@@ -18,15 +20,15 @@ fn with_input(config: &Path, words: &[&str], input: &[u8]) -> Output {
     child.wait_with_output().expect("strongroom")
 }
 
-fn errors(output: &Output) -> String {
+fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn data(output: &Output) -> Value {
+fn json_data(output: &Output) -> Value {
     serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
 }
 
-fn wrapped(text: &str, width: usize, separator: &str) -> String {
+fn wrap_lines(text: &str, width: usize, separator: &str) -> String {
     text.as_bytes().chunks(width).map(String::from_utf8_lossy).collect::<Vec<_>>().join(separator)
 }
 
@@ -38,11 +40,11 @@ fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
         line.replace(',', ", "),
         line.replace(',', " "),
         line.replace(',', ",\r\n"),
-        wrapped(line, 7, "\n"),
-        wrapped(&whole, 1, "\n"),
-        format!("Hi,\n\n> > {}\n\nRegards\nAlice", wrapped(&whole, 30, "\n> > ")),
-        wrapped(&whole, 25, " \\\n    "),
-        format!("PS C:\\Users\\web> {}\r\n", wrapped(&whole, 40, " `\r\n>> ")),
+        wrap_lines(line, 7, "\n"),
+        wrap_lines(&whole, 1, "\n"),
+        format!("Hi,\n\n> > {}\n\nRegards\nAlice", wrap_lines(&whole, 30, "\n> > ")),
+        wrap_lines(&whole, 25, " \\\n    "),
+        format!("PS C:\\Users\\web> {}\r\n", wrap_lines(&whole, 40, " `\r\n>> ")),
         format!("root@web1:/srv/1/app# sudo {command} '{line}' --slot 1"),
         format!("10:30 Please run `{whole}`. Thanks, Alice"),
         format!("\u{201c}{line}\u{201d}"),
@@ -60,31 +62,31 @@ fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
 }
 
 /// Returns an unwritable configuration path. A line that parses then fails on that path, before any connection is made.
-fn unwritable(site: &Site) -> PathBuf {
+fn unwritable_config(site: &Deployment) -> PathBuf {
     site.config.join("config.toml")
 }
 
 #[test]
 fn pasted_lines_keep_all_their_hosts() {
-    let site = Site::new(1);
+    let site = Deployment::new(1);
     // The second host is down.
     let hosts = [&*site.hosts[0].address, &address()];
     for form in 0..pasted_forms("", "").len() {
         let name = format!("web{form}");
         let text =
             pasted_forms("strongroom enroll", &invite(&site.config, &name, &hosts, &[])).swap_remove(form);
-        let output = with_input(&site.machine(&name), &["enroll", "-", "--json"], &text);
-        assert_eq!(data(&output)["hosts"], json!(hosts), "form {form}: {output:?}");
-        assert_eq!(errors(&output), "", "form {form}");
+        let output = run_with_stdin(&site.machine_config(&name), &["enroll", "-", "--json"], &text);
+        assert_eq!(json_data(&output)["hosts"], json!(hosts), "form {form}: {output:?}");
+        assert_eq!(stderr_text(&output), "", "form {form}");
     }
     let line = invite(&site.config, "words", &hosts, &[]).replace(',', ", ").replace("/0/", " /0/");
     let words: Vec<&str> = ["enroll", "strongroom", "enroll"].into_iter().chain(line.split(' ')).collect();
-    assert_eq!(answer(&site.machine("words"), &words)["hosts"], json!(hosts));
+    assert_eq!(run_for_json(&site.machine_config("words"), &words)["hosts"], json!(hosts));
 }
 
 #[test]
 fn lines_without_a_checksum_are_read_in_all_forms() {
-    let site = Site::new(1);
+    let site = Deployment::new(1);
     let line = site.invite("web1");
     let mut secret = BASE64_URL_SAFE_NO_PAD.decode(&line[line.len() - 64..]).expect("base64");
     secret[..16].fill(7);
@@ -92,21 +94,29 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
     let old =
         |first: &str, second: &str| format!("{first},{second}/0/{}", BASE64_URL_SAFE_NO_PAD.encode(&secret));
     // An invitation code without a checksum is still sent. This host does not know the code.
-    has(&refusal(&site.machine("web1"), &["enroll", &old(live, &down[0])]), "used already");
+    assert_contains(
+        &run_expecting_failure(&site.machine_config("web1"), &["enroll", &old(live, &down[0])]),
+        "used already",
+    );
     for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
-        let said = errors(&with_input(&site.machine("web1"), &["enroll", "-"], text));
+        let said = stderr_text(&run_with_stdin(&site.machine_config("web1"), &["enroll", "-"], text));
         let is_uncertain = said.contains(&format!("No host responds at {},", down[0]));
         assert!(is_uncertain || said.contains(&format!("at {}:", down.join(", "))), "form {form}: {said}");
     }
     let unreadable_host = old(&format!("{live}x"), &format!(" {live}"));
-    has(&refusal(&unwritable(&site), &["enroll", &unreadable_host]), "it was truncated");
+    assert_contains(
+        &run_expecting_failure(&unwritable_config(&site), &["enroll", &unreadable_host]),
+        "it was truncated",
+    );
 }
 
 #[test]
-fn every_truncation_and_typo_is_named_before_any_connection() {
-    let site = Site::new(0);
+fn truncations_and_typos_are_detected_before_connecting() {
+    let site = Deployment::new(0);
     let line = invite(&site.config, "web1", &[&address(), &address()], &[]);
-    let said = |text: &str| errors(&with_input(&unwritable(&site), &["enroll", "-"], text.as_bytes()));
+    let said = |text: &str| {
+        stderr_text(&run_with_stdin(&unwritable_config(&site), &["enroll", "-"], text.as_bytes()))
+    };
     // Released clients accept exactly this form.
     assert_eq!(line.split('/').skip(1).map(str::len).collect::<Vec<_>>(), [1, 64]);
     assert!(said(&line).contains("cannot be written") && !said(&line).contains("typo"));
@@ -127,42 +137,54 @@ fn every_truncation_and_typo_is_named_before_any_connection() {
             );
         }
     }
-    has(&said(line.split_once(',').expect("two hosts").1), "only 1 of the 2 hosts");
-    has(&said(&format!("{line}\n{}\nRegards", invite(&site.config, "web2", &[&address()], &[]))), "several");
-    has(&said(""), "is empty");
+    assert_contains(&said(line.split_once(',').expect("two hosts").1), "only 1 of the 2 hosts");
+    assert_contains(
+        &said(&format!("{line}\n{}\nRegards", invite(&site.config, "web2", &[&address()], &[]))),
+        "several",
+    );
+    assert_contains(&said(""), "is empty");
 }
 
 #[test]
-fn replaced_addresses_must_answer_or_be_named() {
-    let site = Site::new(1);
-    let (real, nat, down) = (&*site.hosts[0].address, Tap::before(&site.hosts[0]), address());
+fn edited_addresses_must_be_reachable_or_given_with_hosts_option() {
+    let site = Deployment::new(1);
+    let (real, nat, down) = (&*site.hosts[0].address, RecordingProxy::in_front_of(&site.hosts[0]), address());
     let printed = [address(), address()];
     let line = |name| invite(&site.config, name, &[&printed[0], &printed[1]], &[]);
     let edited = line("web1").replace(&printed[0], &nat.address);
-    has(&refusal(&site.machine("web1"), &["enroll", &edited]), &format!("No host responds at {}", printed[1]));
-    let output =
-        with_input(&site.machine("web1"), &["enroll", "--json", &edited.replace(&printed[1], real)], b"");
-    assert_eq!(data(&output)["hosts"], json!([nat.address, real]));
-    has(&errors(&output), "checksum");
-    let named =
-        answer(&site.machine("web2"), &["enroll", &line("web2"), "--hosts", &format!("{real},{down}")]);
+    assert_contains(
+        &run_expecting_failure(&site.machine_config("web1"), &["enroll", &edited]),
+        &format!("No host responds at {}", printed[1]),
+    );
+    let output = run_with_stdin(
+        &site.machine_config("web1"),
+        &["enroll", "--json", &edited.replace(&printed[1], real)],
+        b"",
+    );
+    assert_eq!(json_data(&output)["hosts"], json!([nat.address, real]));
+    assert_contains(&stderr_text(&output), "checksum");
+    let named = run_for_json(
+        &site.machine_config("web2"),
+        &["enroll", &line("web2"), "--hosts", &format!("{real},{down}")],
+    );
     assert_eq!(named["hosts"], json!([real, down]));
 }
 
 #[test]
-fn trust_lines_are_read_whole_or_not_at_all() {
-    let site = Site::new(1);
+fn trust_line_is_accepted_only_if_intact() {
+    let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let line = answer(&site.config, &["serve", "host-key"])["line"].as_str().expect("a line").to_owned();
+    let line =
+        run_for_json(&site.config, &["serve", "host-key"])["line"].as_str().expect("a line").to_owned();
     let key = line.rsplit(':').next().expect("a key");
     let without_checksum = format!("keys:{key},{}", BASE64_URL_SAFE_NO_PAD.encode([7; 32]));
-    let trust = |text: &[u8]| with_input(&client, &["enroll", "--force", "--json", "--trust", "-"], text);
+    let trust = |text: &[u8]| run_with_stdin(&client, &["enroll", "--force", "--json", "--trust", "-"], text);
     for (line, count) in [(&without_checksum, 2), (&line, 1)] {
         for (form, text) in pasted_forms("strongroom enroll --trust", line).iter().enumerate() {
-            assert_eq!(data(&trust(text))["hosts"], count, "form {form} of {line}");
+            assert_eq!(json_data(&trust(text))["hosts"], count, "form {form} of {line}");
         }
     }
-    let before = fs::read(identity(&client)).expect("its key");
+    let before = fs::read(identity_path(&client)).expect("its key");
     for at in 0..line.len() {
         let mut typo = line.clone().into_bytes();
         typo[at] = if typo[at] == b'A' { b'E' } else { b'A' };
@@ -170,17 +192,17 @@ fn trust_lines_are_read_whole_or_not_at_all() {
             assert_eq!(trust(text).status.code(), Some(2), "{}", String::from_utf8_lossy(text));
         }
     }
-    assert_eq!(fs::read(identity(&client)).expect("its key"), before);
-    has(&refusal(&client, &["enroll", &line]), "--trust");
+    assert_eq!(fs::read(identity_path(&client)).expect("its key"), before);
+    assert_contains(&run_expecting_failure(&client, &["enroll", &line]), "--trust");
 }
 
 #[test]
 fn no_enrolment_overwrites_a_key() {
-    let site = Site::new(1);
-    let shared = site.machine("machine");
+    let site = Deployment::new(1);
+    let shared = site.machine_config("machine");
     let own = |name: &str| shared.with_file_name(format!("{name}.toml"));
     // Enrol concurrently: three configurations in one directory, and three slots in one configuration.
-    let taps = [(); 3].map(|()| Tap::before(&site.hosts[0]));
+    let taps = [(); 3].map(|()| RecordingProxy::in_front_of(&site.hosts[0]));
     let apart = ["a", "b", "c"].map(|name| (own(name), site.invite(name)));
     let together =
         [0, 1, 2].map(|n| (shared.clone(), invite(&site.config, &format!("s{n}"), &[&taps[n].address], &[])));
@@ -188,26 +210,26 @@ fn no_enrolment_overwrites_a_key() {
         let threads = apart
             .iter()
             .chain(&together)
-            .map(|(config, line)| scope.spawn(move || answer(config, &["enroll", line])));
+            .map(|(config, line)| scope.spawn(move || run_for_json(config, &["enroll", line])));
         threads.collect::<Vec<_>>().into_iter().map(|thread| thread.join().expect("an enrolment")).collect()
     });
     let key = |path: &Value| fs::read(path.as_str().expect("a path")).expect("a key");
     let keys: std::collections::BTreeSet<_> = answers.iter().map(|answer| key(&answer["identity"])).collect();
     assert_eq!(keys.len(), 6);
     for slot in ["0", "1", "2"] {
-        answer(&shared, &["serve", "status", "--slot", slot]);
+        run_for_json(&shared, &["serve", "status", "--slot", slot]);
     }
 
     let first = key(&answers[0]["identity"]);
-    let again = answer(&own("a"), &["enroll", &site.invite("again")]);
+    let again = run_for_json(&own("a"), &["enroll", &site.invite("again")]);
     assert_eq!(again["identity"], answers[0]["identity"]);
     assert!(key(&again["previous_identity"]) == first && key(&again["identity"]) != first);
 }
 
 #[test]
 fn a_local_failure_leaves_the_invitation_valid() {
-    let site = Site::new(1);
-    let (line, config) = (site.invite("web1"), site.machine("web1"));
+    let site = Deployment::new(1);
+    let (line, config) = (site.invite("web1"), site.machine_config("web1"));
     let folder = config.parent().expect("a folder");
     fs::create_dir(folder).expect("a folder");
     for (content, cause) in [
@@ -216,19 +238,22 @@ fn a_local_failure_leaves_the_invitation_valid() {
         ("slot = [{ id = 0 }]\n", "would be invalid"),
     ] {
         fs::write(&config, content).expect("a configuration");
-        has(&refusal(&config, &["enroll", &line, "--slot", "1"]), cause);
+        assert_contains(&run_expecting_failure(&config, &["enroll", &line, "--slot", "1"]), cause);
         assert_eq!(fs::read_to_string(&config).expect("it is there"), content);
         assert_eq!(fs::read_dir(folder).expect("a folder").count(), 1);
     }
     let link = folder.join("link.toml");
     std::os::unix::fs::symlink("missing/config.toml", &link).expect("a link");
-    has(&refusal(&link, &["enroll", &line]), "cannot be written");
-    has(&refusal(&config, &["enroll", &line, "--machine"]), "--machine and --config");
+    assert_contains(&run_expecting_failure(&link, &["enroll", &line]), "cannot be written");
+    assert_contains(
+        &run_expecting_failure(&config, &["enroll", &line, "--machine"]),
+        "--machine and --config",
+    );
 
     // PowerShell writes UTF-16.
     let utf16: Vec<u8> = "\u{feff}# Empty\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(&config, utf16).expect("a configuration");
-    let output = with_input(&config, &["enroll", &line, "--slot", "1"], b"");
+    let output = run_with_stdin(&config, &["enroll", &line, "--slot", "1"], b"");
     assert_eq!(String::from_utf8_lossy(&output.stdout).matches("--slot 1").count(), 1, "{output:?}");
-    answer(&config, &["serve", "status", "--slot", "1"]);
+    run_for_json(&config, &["serve", "status", "--slot", "1"]);
 }

@@ -7,30 +7,30 @@
 #[path = "../vault/mod.rs"]
 pub mod vault;
 
-use pkcs11_tests::kms::{Certificates, Proxy, Request, Store};
+use pkcs11_tests::kms::{Certificates, ExternalKeyStore, Proxy, Request};
 use std::process::Command;
-use vault::Vault;
+use vault::CliFixture;
 
 pub const REGION: &str = "eu-central-1";
 
 /// The key store `pay` of the user `user`, with the key `orders`.
 pub struct KeyStore {
-    pub vault: Vault,
+    pub vault: CliFixture,
     pub certificates: Certificates,
-    pub pay: Store,
+    pub pay: ExternalKeyStore,
 }
 
 impl KeyStore {
     pub fn new() -> KeyStore {
-        KeyStore::with(&[])
+        KeyStore::with_options(&[])
     }
 
     /// `options` are extra arguments for `kms create-store`.
-    pub fn with(options: &[&str]) -> KeyStore {
-        let vault = Vault::new();
+    pub fn with_options(options: &[&str]) -> KeyStore {
+        let vault = CliFixture::new();
         let certificates = Certificates::new(vault.folder());
-        let pay = make_store(&vault, "pay", options);
-        vault.said(&["kms", "add-key", "pay", "orders"]);
+        let pay = create_store(&vault, "pay", options);
+        vault.checked_output(&["kms", "add-key", "pay", "orders"]);
         KeyStore { vault, certificates, pay }
     }
 
@@ -51,12 +51,12 @@ impl KeyStore {
 }
 
 /// Creates a key store owned by the current user.
-pub fn make_store(vault: &Vault, name: &str, options: &[&str]) -> Store {
-    vault.said(&[&["kms", "create-store", name, "--region", REGION], options].concat());
-    Store::read(&vault.path(&format!("{name}.json")), REGION)
+pub fn create_store(vault: &CliFixture, name: &str, options: &[&str]) -> ExternalKeyStore {
+    vault.checked_output(&[&["kms", "create-store", name, "--region", REGION], options].concat());
+    ExternalKeyStore::read(&vault.path(&format!("{name}.json")), REGION)
 }
 
 /// Sets a request's ID, so that its line can be found in the log.
-pub fn called(request: Request, id: &str) -> Request {
+pub fn with_request_id(request: Request, id: &str) -> Request {
     request.with(|body| body["requestMetadata"]["kmsRequestId"] = id.into())
 }

@@ -1,12 +1,12 @@
 //! Key derivation checks of the mechanism matrix: the same input gives the same key, a different input gives a
 //! different key, and invalid inputs are rejected.
 
-use crate::Bench;
+use crate::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_KDF;
-use pkcs11_tests::derivation::{ecdh, joined, kdf};
-use pkcs11_tests::keys::{Attribute, BP384, P256, Pair, X448, bytes, no, number, yes};
-use pkcs11_tests::params::{self, has_none, mechanism, with, wrong};
+use pkcs11_tests::derivation::{ecdh, kdf, with_string_data};
+use pkcs11_tests::keys::{Attribute, BP384, KeyPairHandles, P256, X448, bytes, no, number, yes};
+use pkcs11_tests::params::{self, ignores_parameter, mechanism, with, with_invalid_parameter};
 use pkcs11_tests::vectors;
 
 /// The KDFs that CKM_ECDH1_DERIVE accepts.
@@ -36,47 +36,47 @@ const KDFS: [CK_EC_KDF_TYPE; 23] = [
     CKD_BLAKE2B_512_KDF,
 ];
 
-impl Bench {
-    pub fn derives(&self, kind: CK_MECHANISM_TYPE) {
+impl MatrixFixture {
+    pub fn check_derivation(&self, kind: CK_MECHANISM_TYPE) {
         match kind {
-            CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => self.agrees(kind),
-            CKM_DH_PKCS_DERIVE => self.agrees_in_a_group(kind),
-            CKM_PUB_KEY_FROM_PRIV_KEY => self.makes_public_keys(kind),
-            CKM_HKDF_DERIVE | CLOUDHSM_KDF => self.derives_keys(kind),
-            CKM_HKDF_DATA => self.derives_data(kind),
+            CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => self.check_ecdh(kind),
+            CKM_DH_PKCS_DERIVE => self.check_dh(kind),
+            CKM_PUB_KEY_FROM_PRIV_KEY => self.check_public_key_derivation(kind),
+            CKM_HKDF_DERIVE | CLOUDHSM_KDF => self.check_kdf(kind),
+            CKM_HKDF_DATA => self.check_hkdf_data(kind),
             CKM_SP800_108_COUNTER_KDF | CKM_SP800_108_FEEDBACK_KDF | CKM_SP800_108_DOUBLE_PIPELINE_KDF => {
-                self.derives_keys(kind)
+                self.check_kdf(kind)
             }
             CKM_CONCATENATE_BASE_AND_DATA | CKM_CONCATENATE_DATA_AND_BASE | CKM_XOR_BASE_AND_DATA => {
-                self.joins(kind, joined(kind, b"some data"));
+                self.check_key_combination(kind, with_string_data(kind, b"some data"));
             }
-            CKM_CONCATENATE_BASE_AND_KEY => self.joins(kind, with(kind, self.secret)),
-            CKM_EXTRACT_KEY_FROM_KEY => self.joins(kind, with(kind, 9 as CK_ULONG)),
-            kind if params::hashes_keys(kind) || kind == CKM_SHA512_T_KEY_DERIVATION => {
-                self.digests_keys(kind)
+            CKM_CONCATENATE_BASE_AND_KEY => self.check_key_combination(kind, with(kind, self.secret)),
+            CKM_EXTRACT_KEY_FROM_KEY => self.check_key_combination(kind, with(kind, 9 as CK_ULONG)),
+            kind if params::is_hash_key_derivation(kind) || kind == CKM_SHA512_T_KEY_DERIVATION => {
+                self.check_hash_derivation(kind)
             }
-            CKM_AES_ECB_ENCRYPT_DATA | CKM_AES_CBC_ENCRYPT_DATA => self.encrypts_data(kind),
-            CKM_TLS12_KEY_AND_MAC_DERIVE | CKM_TLS12_KEY_SAFE_DERIVE => self.derives_key_block(kind),
-            CKM_TLS_KDF | CKM_TLS12_KDF => self.exports(kind),
+            CKM_AES_ECB_ENCRYPT_DATA | CKM_AES_CBC_ENCRYPT_DATA => self.check_encrypt_data_derivation(kind),
+            CKM_TLS12_KEY_AND_MAC_DERIVE | CKM_TLS12_KEY_SAFE_DERIVE => self.check_key_block(kind),
+            CKM_TLS_KDF | CKM_TLS12_KDF => self.check_exporter(kind),
             CKM_TLS12_MASTER_KEY_DERIVE
             | CKM_TLS12_MASTER_KEY_DERIVE_DH
             | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE
-            | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH => self.derives_masters(kind),
-            CKM_IKE2_PRF_PLUS_DERIVE..=CKM_IKE1_EXTENDED_DERIVE => self.derives_for_ike(kind),
+            | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH => self.check_master_secret_derivation(kind),
+            CKM_IKE2_PRF_PLUS_DERIVE..=CKM_IKE1_EXTENDED_DERIVE => self.check_ike_derivation(kind),
             other => panic!("the matrix knows no derivation for mechanism {other:#x}"),
         }
     }
 
-    fn agrees(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_ecdh(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
-        self.agrees_with(kind, self.ec, module.ec(session, P256));
-        self.agrees_with(kind, module.x25519(session), module.x25519(session));
-        self.agrees_with(kind, module.ec(session, BP384), module.ec(session, BP384));
+        self.check_ecdh_with_pairs(kind, self.ec, module.ec(session, P256));
+        self.check_ecdh_with_pairs(kind, module.x25519(session), module.x25519(session));
+        self.check_ecdh_with_pairs(kind, module.ec(session, BP384), module.ec(session, BP384));
         let x448 = || {
             let public = [bytes(CKA_EC_PARAMS, X448)];
             module.generate_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, &public, &[]).expect("X448 pair")
         };
-        self.agrees_with(kind, x448(), x448());
+        self.check_ecdh_with_pairs(kind, x448(), x448());
         // RFC 7748 §6.1: with a point of small order, the shared secret is always zero.
         for small in [[0; 32], std::array::from_fn(|place| u8::from(place == 0))] {
             let with = ecdh(kind, CKD_NULL, b"", &small);
@@ -85,7 +85,7 @@ impl Bench {
         }
     }
 
-    fn agrees_with(&self, kind: CK_MECHANISM_TYPE, own: Pair, peer: Pair) {
+    fn check_ecdh_with_pairs(&self, kind: CK_MECHANISM_TYPE, own: KeyPairHandles, peer: KeyPairHandles) {
         let (module, session) = (&self.at.module, self.session);
         for kdf in KDFS {
             let derive = |private, public, length| {
@@ -101,7 +101,7 @@ impl Bench {
         }
     }
 
-    fn agrees_in_a_group(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_dh(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let (own, peer) = (module.dh(session), module.dh(session));
         let with = |value: &[u8]| CK_MECHANISM {
@@ -109,7 +109,8 @@ impl Bench {
             pParameter: value.to_vec().leak().as_mut_ptr().cast(),
             ulParameterLen: value.len() as CK_ULONG,
         };
-        let value = |pair: Pair| module.attribute(session, pair.public, CKA_VALUE).expect("a public value");
+        let value =
+            |pair: KeyPairHandles| module.attribute(session, pair.public, CKA_VALUE).expect("a public value");
         let derive = |with, key, length| module.derived_value(session, with, key, length);
         let one = derive(with(&value(peer)), own.private, 256).expect("derive");
         assert_eq!(derive(with(&value(own)), peer.private, 256), Ok(one.clone()));
@@ -132,9 +133,9 @@ impl Bench {
     }
 
     /// Checks that the public key derived from a private key equals the pair's public key.
-    fn makes_public_keys(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_public_key_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
-        let ml_kem = module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
+        let ml_kem = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
         let x25519 = module.x25519(session);
         let pairs =
             [self.rsa, self.ec, self.ed, x25519, module.dh(session), self.ml_dsa, self.slh_dsa, ml_kem];
@@ -159,11 +160,11 @@ impl Bench {
         assert_eq!(made(&[number(CKA_CLASS, CKO_SECRET_KEY)]), Err(CKR_TEMPLATE_INCONSISTENT));
         let secret = module.derive(session, mechanism(kind), self.aes, &[]);
         assert_eq!(secret, Err(CKR_KEY_TYPE_INCONSISTENT));
-        let ignored = module.derive(session, wrong(kind), self.ec.private, &[]);
+        let ignored = module.derive(session, with_invalid_parameter(kind), self.ec.private, &[]);
         assert!(ignored.is_ok(), "it has no parameter");
     }
 
-    fn derives_keys(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_kdf(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
         let derive = |with, base, length| module.derived_value(session, with, base, length);
         let one = derive(mechanism(kind), base, 40).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
@@ -180,12 +181,12 @@ impl Bench {
         let sixteen = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 17)];
         let odd = module.derive(session, mechanism(kind), base, &sixteen);
         assert_eq!(odd, Err(CKR_ATTRIBUTE_VALUE_INVALID), "{kind:#x}");
-        self.refuses_to_derive(kind);
+        self.check_derivation_rejections(kind);
     }
 
     /// Checks concatenation, XOR and extraction: the derived key has the value that the standard specifies, and is no
     /// less protected than its inputs.
-    fn joins(&self, kind: CK_MECHANISM_TYPE, with: CK_MECHANISM) {
+    fn check_key_combination(&self, kind: CK_MECHANISM_TYPE, with: CK_MECHANISM) {
         let (module, session) = (&self.at.module, self.session);
         let value: Vec<u8> = (0..32u8).map(|n| n.wrapping_mul(37) + 1).collect();
         let base = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
@@ -212,13 +213,14 @@ impl Bench {
         assert_eq!(hidden, Err(CKR_TEMPLATE_INCONSISTENT), "{kind:#x}");
         let made = module.derive(session, with, self.secret, &[number(CKA_VALUE_LEN, 7)]).expect("a key");
         assert_eq!(module.attribute(session, made, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE), "{kind:#x}");
-        let with_wrong = module.derive(session, wrong(kind), base, &[number(CKA_VALUE_LEN, 7)]).err();
-        let refused = (!has_none(kind)).then_some(CKR_MECHANISM_PARAM_INVALID);
+        let with_wrong =
+            module.derive(session, with_invalid_parameter(kind), base, &[number(CKA_VALUE_LEN, 7)]).err();
+        let refused = (!ignores_parameter(kind)).then_some(CKR_MECHANISM_PARAM_INVALID);
         assert_eq!(with_wrong, refused, "{kind:#x}");
     }
 
     /// Checks derivation by hashing the base key, with the full digest and a truncated one.
-    fn digests_keys(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_hash_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
         let derive = |base, length| module.derived_value(session, mechanism(kind), base, length);
         let one = derive(base, 20).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
@@ -230,14 +232,14 @@ impl Bench {
         assert!(if endless { long.is_ok() } else { long == Err(CKR_KEY_SIZE_RANGE) }, "{kind:#x}");
         let whole = module.derive(session, mechanism(kind), base, &[]).expect("a key as long as the digest");
         assert_eq!(module.attribute(session, whole, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE), "{kind:#x}");
-        self.refuses_to_derive(kind);
+        self.check_derivation_rejections(kind);
     }
 
-    fn encrypts_data(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_encrypt_data_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let cipher = if kind == CKM_AES_ECB_ENCRYPT_DATA { CKM_AES_ECB } else { CKM_AES_CBC };
-        let base = module.aes_for(session, &[CKA_ENCRYPT, CKA_DERIVE]);
-        let sealed = self.whole("encrypt", mechanism(cipher), base, &[5; 64]);
+        let base = module.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DERIVE]);
+        let sealed = self.run_single_part("encrypt", mechanism(cipher), base, &[5; 64]);
         for length in [14, 32, 64] {
             let made = module.derived_value(session, mechanism(kind), base, length);
             assert_eq!(made, Ok(sealed[..length as usize].to_vec()), "{kind:#x}");
@@ -245,28 +247,28 @@ impl Bench {
         let made = module.derived_value(session, mechanism(kind), base, 65);
         assert_eq!(made, Err(CKR_DATA_LEN_RANGE), "{kind:#x}");
         let length = [number(CKA_VALUE_LEN, 16)];
-        let refused = module.derive(session, wrong(kind), base, &length);
+        let refused = module.derive(session, with_invalid_parameter(kind), base, &length);
         assert_eq!(refused, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");
         let refused = module.derive(session, mechanism(kind), self.secret, &length);
         assert_eq!(refused, Err(CKR_KEY_TYPE_INCONSISTENT), "{kind:#x}");
     }
 
-    fn derives_data(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_hkdf_data(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
         let length = [number(CKA_VALUE_LEN, 40)];
         let data = module.derive(session, mechanism(kind), base, &length).expect("data");
         let key = module.derived_value(session, mechanism(CKM_HKDF_DERIVE), base, 40);
         assert_eq!(module.attribute(session, data, CKA_VALUE), key);
         assert_eq!(module.attribute(session, data, CKA_CLASS), Ok(CKO_DATA.to_ne_bytes().to_vec()));
-        self.refuses_to_derive(kind);
+        self.check_derivation_rejections(kind);
     }
 
-    pub fn refuses_to_derive(&self, kind: CK_MECHANISM_TYPE) {
+    pub fn check_derivation_rejections(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let length = [number(CKA_VALUE_LEN, 16)];
         let derive = |with, base| module.derive(session, with, base, &length);
-        let refused = (!has_none(kind)).then_some(CKR_MECHANISM_PARAM_INVALID);
-        assert_eq!(derive(wrong(kind), self.secret).err(), refused, "{kind:#x}");
+        let refused = (!ignores_parameter(kind)).then_some(CKR_MECHANISM_PARAM_INVALID);
+        assert_eq!(derive(with_invalid_parameter(kind), self.secret).err(), refused, "{kind:#x}");
         assert_eq!(derive(mechanism(kind), 0xffff), Err(CKR_KEY_HANDLE_INVALID), "{kind:#x}");
         assert_eq!(derive(mechanism(kind), self.ec.private), Err(CKR_KEY_TYPE_INCONSISTENT), "{kind:#x}");
         let idle = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &length).expect("a key");
@@ -275,7 +277,7 @@ impl Bench {
 
     /// Checks CKM_PKCS5_PBKD2: the same password gives the same key, which is never marked local, always sensitive or
     /// never extractable.
-    pub fn makes_of_passwords(&self) {
+    pub fn check_pbkdf2(&self) {
         let (module, session, kind) = (&self.at.module, self.session, CKM_PKCS5_PBKD2);
         let make = |with, key_type, length| {
             let attributes = [number(CKA_KEY_TYPE, key_type), number(CKA_VALUE_LEN, length)];
@@ -293,7 +295,7 @@ impl Bench {
         assert_eq!(make(mechanism(kind), CKK_AES, 17), Err(CKR_KEY_SIZE_RANGE));
         assert_eq!(make(mechanism(kind), CKK_GENERIC_SECRET, 0), Err(CKR_KEY_SIZE_RANGE));
         assert_eq!(make(mechanism(kind), CKK_RSA, 32), Err(CKR_ATTRIBUTE_VALUE_INVALID));
-        assert_eq!(make(wrong(kind), CKK_AES, 32), Err(CKR_MECHANISM_PARAM_INVALID));
+        assert_eq!(make(with_invalid_parameter(kind), CKK_AES, 32), Err(CKR_MECHANISM_PARAM_INVALID));
         let bare = [number(CKA_VALUE_LEN, 32)];
         assert_eq!(module.generate_with(session, mechanism(kind), &bare), Err(CKR_TEMPLATE_INCOMPLETE));
     }

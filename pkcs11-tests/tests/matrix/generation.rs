@@ -1,17 +1,17 @@
 //! Key generation checks of the mechanism matrix: secret keys, key pairs and encapsulation.
 
-use crate::Bench;
+use crate::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_ML_DSA_PAIR;
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::params::mechanism;
 
-impl Bench {
-    pub fn encapsulates(&self, kind: CK_MECHANISM_TYPE) {
+impl MatrixFixture {
+    pub fn check_encapsulation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
         for set in [CKP_ML_KEM_512, CKP_ML_KEM_768, CKP_ML_KEM_1024] {
-            let pair = module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, set);
+            let pair = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, set);
             let (ciphertext, key) = module.encapsulate(session, pair.public, &open).expect("encapsulate");
             let back = module.decapsulate(session, pair.private, &open, &ciphertext).expect("decapsulate");
             let value = |key| module.attribute(session, key, CKA_VALUE).expect("value");
@@ -23,10 +23,10 @@ impl Bench {
         }
     }
 
-    pub fn generates(&self, kind: CK_MECHANISM_TYPE) {
+    pub fn check_key_generation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         if kind == CKM_PKCS5_PBKD2 {
-            return self.makes_of_passwords();
+            return self.check_pbkdf2();
         }
         // The template may leave out the length of a triple DES key.
         let template = if kind == CKM_DES3_KEY_GEN { vec![] } else { vec![number(CKA_VALUE_LEN, 32)] };
@@ -43,7 +43,7 @@ impl Bench {
         assert_eq!(module.generate(session, kind, &[number(CKA_VALUE_LEN, 0)]), Err(CKR_KEY_SIZE_RANGE));
     }
 
-    pub fn generates_pairs(&self, kind: CK_MECHANISM_TYPE) {
+    pub fn check_pair_generation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let refused = module.generate_pair(session, kind, &[], &[]).expect_err("an empty template");
         assert_eq!(refused, CKR_TEMPLATE_INCOMPLETE, "{kind:#x}");
@@ -57,7 +57,7 @@ impl Bench {
             }
             CKM_RSA_PKCS_KEY_PAIR_GEN => (number(CKA_MODULUS_BITS, 512), CKR_KEY_SIZE_RANGE),
             CKM_RSA_X9_31_KEY_PAIR_GEN => {
-                self.generates_by_x931(kind);
+                self.check_x931_generation(kind);
                 (number(CKA_MODULUS_BITS, 2176), CKR_KEY_SIZE_RANGE)
             }
             CKM_ML_DSA_KEY_PAIR_GEN | CKM_ML_KEM_KEY_PAIR_GEN | CLOUDHSM_ML_DSA_PAIR => {
@@ -69,14 +69,14 @@ impl Bench {
         assert_eq!(module.generate_pair(session, kind, &[bad], &[]).err(), Some(code), "{kind:#x}");
     }
 
-    fn generates_by_x931(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_x931_generation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let public =
             [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, &[1, 0, 3]), yes(CKA_VERIFY)];
         let pair = module.generate_pair(session, kind, &public, &[yes(CKA_SIGN)]).expect("an RSA pair");
         let made_by = module.attribute(session, pair.private, CKA_KEY_GEN_MECHANISM);
         assert_eq!(made_by, Ok(kind.to_ne_bytes().to_vec()));
-        let signature = self.whole("sign", mechanism(CKM_SHA256_RSA_PKCS), pair.private, b"data");
+        let signature = self.run_single_part("sign", mechanism(CKM_SHA256_RSA_PKCS), pair.private, b"data");
         assert_eq!(self.verify(CKM_SHA256_RSA_PKCS, pair.public, b"data", &signature, false), Ok(()));
         let small = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, &[0xff, 0xff])];
         let refused = module.generate_pair(session, kind, &small, &[]).err();

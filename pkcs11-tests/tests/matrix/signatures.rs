@@ -1,18 +1,18 @@
 //! Signature checks of the mechanism matrix: single-part and multi-part signing and verification, and verify-only
 //! mechanisms.
 
-use crate::Bench;
+use crate::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number};
 use pkcs11_tests::params::{ML_DSA_MU, mechanism};
 use pkcs11_tests::{call, vectors};
 
-impl Bench {
-    pub fn signs(&self, kind: CK_MECHANISM_TYPE) {
+impl MatrixFixture {
+    pub fn check_signing(&self, kind: CK_MECHANISM_TYPE) {
         let (pair, other) = self.keys(kind);
-        let data = signable(kind);
-        let signature = self.whole("sign", mechanism(kind), pair.private, &data);
-        let second = self.parts("sign", mechanism(kind), pair.private, &data);
+        let data = sample_data_to_sign(kind);
+        let signature = self.run_single_part("sign", mechanism(kind), pair.private, &data);
+        let second = self.run_multi_part("sign", mechanism(kind), pair.private, &data);
         for signature in [&signature, &second] {
             for parts in [false, true] {
                 assert_eq!(self.verify(kind, pair.public, &data, signature, parts), Ok(()), "{kind:#x}");
@@ -44,12 +44,12 @@ impl Bench {
             Err(CKR_KEY_TYPE_INCONSISTENT),
             "{kind:#x}"
         );
-        self.refusals("sign", kind, pair.private, other);
-        self.refusals("verify", kind, pair.public, other);
+        self.check_rejections("sign", kind, pair.private, other);
+        self.check_rejections("verify", kind, pair.public, other);
     }
 
     /// Mechanisms that only verify are tested with published signatures.
-    pub fn only_verifies(&self, kind: CK_MECHANISM_TYPE) {
+    pub fn check_verify_only(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         assert_eq!(kind, CKM_HSS, "the matrix knows no signatures for mechanism {kind:#x}");
         for [public, message, mut signature] in vectors::hss() {
@@ -64,13 +64,13 @@ impl Bench {
             assert_eq!(cut, Err(CKR_SIGNATURE_LEN_RANGE));
             signature[1000] ^= 1;
             assert_eq!(self.verify(kind, key, &message, &signature, true), Err(CKR_SIGNATURE_INVALID));
-            self.refusals("verify", kind, key, self.aes);
+            self.check_rejections("verify", kind, key, self.aes);
         }
     }
 }
 
 /// Data that the mechanism can sign: a digest, or a text.
-fn signable(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
+fn sample_data_to_sign(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
     match kind {
         CKM_RSA_PKCS_PSS | CKM_ECDSA | CKM_HASH_ML_DSA | CKM_HASH_SLH_DSA => vec![3; 32],
         ML_DSA_MU => vec![3; 64],

@@ -1,27 +1,27 @@
 //! TLS 1.2 key derivation checks of the mechanism matrix.
 
-use crate::Bench;
+use crate::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
-use pkcs11_tests::params::{mechanism, wrong};
-use pkcs11_tests::tls::{export, key_block, master, places};
+use pkcs11_tests::params::{mechanism, with_invalid_parameter};
+use pkcs11_tests::tls::{export, key_block, key_block_output, master};
 use pkcs11_tests::{Result, call, check};
 use std::ptr::{null_mut, read};
 
 const RANDOMS: (&[u8; 32], &[u8; 32]) = (&[1; 32], &[2; 32]);
 
-impl Bench {
+impl MatrixFixture {
     /// Creates a readable generic secret, like those of a TLS handshake.
-    fn readable(&self, value: &[u8]) -> CK_OBJECT_HANDLE {
+    fn create_readable_secret(&self, value: &[u8]) -> CK_OBJECT_HANDLE {
         let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), yes(CKA_DERIVE), bytes(CKA_VALUE, value)];
         self.at.module.create(self.session, &[&kind[..], &open].concat()).expect("a secret")
     }
 
-    pub fn derives_masters(&self, kind: CK_MECHANISM_TYPE) {
+    pub fn check_master_secret_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let of_rsa = matches!(kind, CKM_TLS12_MASTER_KEY_DERIVE | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE);
-        let base = self.readable(&[&[3, 3], &[7; 46][..]].concat());
+        let base = self.create_readable_secret(&[&[3, 3], &[7; 46][..]].concat());
         let version: *mut CK_VERSION = Box::leak(Box::new(CK_VERSION { major: 9, minor: 9 }));
         let with =
             |client: &[u8; 32]| master(kind, client, RANDOMS.1, if of_rsa { version } else { null_mut() });
@@ -47,21 +47,25 @@ impl Bench {
             Err(CKR_MECHANISM_INVALID),
             "{kind:#x}"
         );
-        self.whole("sign", mechanism(CKM_TLS_MAC), made, b"the handshake's hash");
+        self.run_single_part("sign", mechanism(CKM_TLS_MAC), made, b"the handshake's hash");
         let short = module.derive(session, with(RANDOMS.0), base, &[number(CKA_VALUE_LEN, 32)]);
         assert_eq!(short, Err(CKR_TEMPLATE_INCONSISTENT), "{kind:#x}");
-        self.refuses_for_tls(kind);
+        self.check_tls_rejections(kind);
     }
 
-    fn refuses_for_tls(&self, kind: CK_MECHANISM_TYPE) {
+    fn check_tls_rejections(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let derive = |with, base| module.derive(session, with, base, &[]);
-        assert_eq!(derive(wrong(kind), self.secret), Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");
+        assert_eq!(
+            derive(with_invalid_parameter(kind), self.secret),
+            Err(CKR_MECHANISM_PARAM_INVALID),
+            "{kind:#x}"
+        );
         assert_eq!(derive(mechanism(kind), self.ec.private), Err(CKR_KEY_TYPE_INCONSISTENT), "{kind:#x}");
     }
 
     /// Checks the TLS exporter. An empty context gives a different result from no context.
-    pub fn exports(&self, kind: CK_MECHANISM_TYPE) {
+    pub fn check_exporter(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let derive = |label: &[u8], context| {
             module.derived_value(session, export(kind, label, context), self.secret, 40)
@@ -73,19 +77,19 @@ impl Bench {
         for shown in [b"client finished", b"server finished"] {
             assert_eq!(derive(shown, None), Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");
         }
-        self.refuses_for_tls(kind);
+        self.check_tls_rejections(kind);
     }
 
     /// Checks that the MAC keys, cipher keys and IVs are slices of the key block that CKM_TLS_KDF returns.
-    pub fn derives_key_block(&self, kind: CK_MECHANISM_TYPE) {
-        let (module, session, base) = (&self.at.module, self.session, self.readable(&[7; 48]));
+    pub fn check_key_block(&self, kind: CK_MECHANISM_TYPE) {
+        let (module, session, base) = (&self.at.module, self.session, self.create_readable_secret(&[7; 48]));
         let derive = |sizes, out, attributes: &[Attribute]| {
             let (mut list, mut with) = (template(attributes), key_block(kind, RANDOMS, sizes, out));
             let (list, count) = (list.as_mut_ptr(), list.len() as CK_ULONG);
             check(call!(module, C_DeriveKey, session, &mut with, base, list, count, null_mut()))
         };
         let aes = [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)];
-        let (out, tells) = (places(), kind == CKM_TLS12_KEY_AND_MAC_DERIVE);
+        let (out, tells) = (key_block_output(), kind == CKM_TLS12_KEY_AND_MAC_DERIVE);
         derive([160, 128, 96], out, &aes).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         // SAFETY: the module wrote the handles and IVs there.
         let (made, vectors) = unsafe {
@@ -97,7 +101,7 @@ impl Bench {
         let whole = module.derived_value(session, export(CKM_TLS_KDF, b"key expansion", None), base, 96);
         // The randoms are in the other order.
         let turned = (RANDOMS.1, RANDOMS.0);
-        let again = places();
+        let again = key_block_output();
         let mut with = key_block(kind, turned, [160, 128, 96], again);
         let (mut list, count) = (template(&aes), aes.len() as CK_ULONG);
         let code = call!(module, C_DeriveKey, session, &mut with, base, list.as_mut_ptr(), count, null_mut());
@@ -119,6 +123,6 @@ impl Bench {
         assert_eq!(derive([0, 128, 0], null_mut(), &aes), Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");
         let hidden = [&aes[..], &[yes(CKA_SENSITIVE)]].concat();
         assert_eq!(derive([0, 128, 0], out, &hidden), Err(CKR_TEMPLATE_INCONSISTENT), "{kind:#x}");
-        self.refuses_for_tls(kind);
+        self.check_tls_rejections(kind);
     }
 }

@@ -9,7 +9,7 @@ pub const AAD: &[u8] = b"seen by all";
 
 /// Per-message parameters for GCM, CCM or ChaCha20-Poly1305, with buffers for the nonce (12 bytes by default) and the
 /// 16-byte tag.
-pub struct Parts {
+pub struct MessageParams {
     pub kind: CK_MECHANISM_TYPE,
     pub nonce: Vec<u8>,
     pub tag: [u8; 16],
@@ -19,18 +19,25 @@ pub struct Parts {
     pub data: CK_ULONG,
 }
 
-impl Parts {
-    pub fn new(kind: CK_MECHANISM_TYPE, data: usize) -> Parts {
+impl MessageParams {
+    pub fn new(kind: CK_MECHANISM_TYPE, data: usize) -> MessageParams {
         let data = data as CK_ULONG;
-        Parts { kind, nonce: vec![5; 12], tag: [0; 16], fixed_bits: 0, generator: CKG_NO_GENERATE, data }
+        MessageParams {
+            kind,
+            nonce: vec![5; 12],
+            tag: [0; 16],
+            fixed_bits: 0,
+            generator: CKG_NO_GENERATE,
+            data,
+        }
     }
 
-    pub fn made(kind: CK_MECHANISM_TYPE, data: usize) -> Parts {
-        Parts { generator: CKG_GENERATE, ..Parts::new(kind, data) }
+    pub fn with_generated_nonce(kind: CK_MECHANISM_TYPE, data: usize) -> MessageParams {
+        MessageParams { generator: CKG_GENERATE, ..MessageParams::new(kind, data) }
     }
 
     /// Builds the C parameter structure on the stack, and passes its pointer and size to `call`.
-    pub fn run<T>(&mut self, call: impl FnOnce(*mut std::os::raw::c_void, CK_ULONG) -> T) -> T {
+    pub fn with_raw_params<T>(&mut self, call: impl FnOnce(*mut std::os::raw::c_void, CK_ULONG) -> T) -> T {
         let (nonce, length) = (self.nonce.as_mut_ptr(), self.nonce.len() as CK_ULONG);
         let tag = self.tag.as_mut_ptr();
         match self.kind {
@@ -66,16 +73,20 @@ impl Parts {
     }
 }
 
-pub const KINDS: [CK_MECHANISM_TYPE; 3] = [CKM_AES_GCM, CKM_AES_CCM, CKM_CHACHA20_POLY1305];
+pub const AEAD_MECHANISMS: [CK_MECHANISM_TYPE; 3] = [CKM_AES_GCM, CKM_AES_CCM, CKM_CHACHA20_POLY1305];
 
-pub fn key(module: &Module, session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
+pub fn generate_key(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    kind: CK_MECHANISM_TYPE,
+) -> CK_OBJECT_HANDLE {
     match kind {
         CKM_CHACHA20_POLY1305 => module.generate(session, CKM_CHACHA20_KEY_GEN, &[]).expect("key"),
         _ => module.aes(session),
     }
 }
 
-pub fn init(
+pub fn message_init(
     encrypt: bool,
     session: CK_SESSION_HANDLE,
     kind: CK_MECHANISM_TYPE,
@@ -90,7 +101,7 @@ pub fn init(
     })
 }
 
-pub fn end(encrypt: bool, session: CK_SESSION_HANDLE) -> Result<()> {
+pub fn message_final(encrypt: bool, session: CK_SESSION_HANDLE) -> Result<()> {
     let module = &fixture().module;
     check(if encrypt {
         call!(module, C_MessageEncryptFinal, session)
@@ -101,22 +112,22 @@ pub fn end(encrypt: bool, session: CK_SESSION_HANDLE) -> Result<()> {
 
 /// Encrypts or decrypts a message in one call, into a buffer of `capacity` bytes (`None`: a NULL buffer). Also returns
 /// the length that the call reports.
-pub fn whole(
+pub fn process_message(
     encrypt: bool,
     session: CK_SESSION_HANDLE,
-    parts: &mut Parts,
+    parts: &mut MessageParams,
     input: &[u8],
-    room: Option<usize>,
+    capacity: Option<usize>,
 ) -> (Result<Vec<u8>>, CK_ULONG) {
     let module = &fixture().module;
-    let mut out = vec![0; room.unwrap_or(0).max(1)];
-    let (target, mut length) = match room {
-        Some(room) => (out.as_mut_ptr(), room as CK_ULONG),
+    let mut out = vec![0; capacity.unwrap_or(0).max(1)];
+    let (target, mut length) = match capacity {
+        Some(capacity) => (out.as_mut_ptr(), capacity as CK_ULONG),
         None => (null_mut(), 0),
     };
     let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
     let (aad, aad_size) = (AAD.as_ptr().cast_mut(), AAD.len() as CK_ULONG);
-    let code = parts.run(|params, params_size| {
+    let code = parts.with_raw_params(|params, params_size| {
         if encrypt {
             call!(
                 module,
@@ -151,10 +162,10 @@ pub fn whole(
     (check(code).map(|()| out), length)
 }
 
-pub fn begin(encrypt: bool, session: CK_SESSION_HANDLE, parts: &mut Parts) -> Result<()> {
+pub fn message_begin(encrypt: bool, session: CK_SESSION_HANDLE, parts: &mut MessageParams) -> Result<()> {
     let module = &fixture().module;
     let (aad, size) = (AAD.as_ptr().cast_mut(), AAD.len() as CK_ULONG);
-    check(parts.run(|params, params_size| {
+    check(parts.with_raw_params(|params, params_size| {
         if encrypt {
             call!(module, C_EncryptMessageBegin, session, params, params_size, aad, size)
         } else {
@@ -163,18 +174,18 @@ pub fn begin(encrypt: bool, session: CK_SESSION_HANDLE, parts: &mut Parts) -> Re
     }))
 }
 
-pub fn next(
+pub fn message_next(
     encrypt: bool,
     session: CK_SESSION_HANDLE,
-    parts: &mut Parts,
+    parts: &mut MessageParams,
     input: &[u8],
     flags: CK_FLAGS,
-    room: usize,
+    capacity: usize,
 ) -> (Result<Vec<u8>>, CK_ULONG) {
     let module = &fixture().module;
-    let (mut out, mut length) = (vec![0; room.max(1)], room as CK_ULONG);
+    let (mut out, mut length) = (vec![0; capacity.max(1)], capacity as CK_ULONG);
     let (data, size, target) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG, out.as_mut_ptr());
-    let code = parts.run(|params, params_size| {
+    let code = parts.with_raw_params(|params, params_size| {
         if encrypt {
             call!(
                 module,
@@ -208,7 +219,12 @@ pub fn next(
 }
 
 /// Encrypts with C_Encrypt and the same nonce. Returns the ciphertext followed by the tag.
-pub fn plainly(session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, parts: &Parts, input: &[u8]) -> Vec<u8> {
+pub fn encrypt_ordinary(
+    session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+    parts: &MessageParams,
+    input: &[u8],
+) -> Vec<u8> {
     let module = &fixture().module;
     let nonce = Box::leak(parts.nonce.clone().into_boxed_slice());
     let (nonce, length) = (nonce.as_mut_ptr(), nonce.len() as CK_ULONG);

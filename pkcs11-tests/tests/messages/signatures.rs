@@ -1,12 +1,12 @@
 //! Message-based signing and verifying.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{ED25519, Pair, bytes, yes};
+use pkcs11_tests::keys::{ED25519, KeyPairHandles, bytes, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{PIN, Result, call, check, fixture};
 use std::ptr::null_mut;
 
-fn sign_init(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, pair: Pair) {
+fn sign_init(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, pair: KeyPairHandles) {
     let module = &fixture().module;
     let mut with = mechanism(kind);
     assert_eq!(call!(module, C_MessageSignInit, session, &mut with, pair.private), CKR_OK, "{kind:#x}");
@@ -36,9 +36,9 @@ fn verify(session: CK_SESSION_HANDLE, data: &[u8], signature: &[u8]) -> Result<(
 }
 
 #[test]
-fn signatures() {
+fn message_signatures_round_trip() {
     let (module, session) = (&fixture().module, fixture().open());
-    let same = |key| Pair { public: key, private: key };
+    let same = |key| KeyPairHandles { public: key, private: key };
     for (kind, pair) in [
         (CKM_SHA256_RSA_PKCS_PSS, module.rsa(session)),
         (CKM_EDDSA, module.ed(session)),
@@ -99,7 +99,7 @@ fn signatures() {
 
 /// CKA_ALWAYS_AUTHENTICATE asks for the password at each message, and not only when the operation begins.
 #[test]
-fn a_password_for_each_message() {
+fn always_authenticate_requires_a_login_per_message() {
     let (module, session) = (&fixture().module, fixture().open());
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let public = [bytes(CKA_EC_PARAMS, ED25519)];

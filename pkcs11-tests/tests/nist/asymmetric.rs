@@ -1,35 +1,35 @@
 //! Runs the test vectors for RSA signatures, ECDSA, public key validation and ECDH.
 
 use super::file::Vector;
-use crate::published::calls::{derive, digest, note, plain, verify, with_key};
+use crate::published::calls::{derive, digest, parameterless_mechanism, record_pass, verify, with_key};
 use crate::published::hashes::{self, Hash};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::ecdh as agreement;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::with;
-use pkcs11_tests::{Result, call, check, loosened as fixture};
+use pkcs11_tests::{Result, call, check, relaxed_fixture as fixture};
 
 fn hash(name: &str) -> &'static Hash {
     hashes::find(name).unwrap_or_else(|| panic!("no hash {name}"))
 }
 
 /// Checks the outcome against what the vector expects.
-fn judge(vector: &Vector, outcome: Result<()>) -> bool {
-    if vector.refused {
-        let code = outcome.expect_err(&vector.what);
+fn check_outcome(vector: &Vector, outcome: Result<()>) -> bool {
+    if vector.must_fail {
+        let code = outcome.expect_err(&vector.location);
         assert!(
             matches!(code, CKR_SIGNATURE_INVALID | CKR_ATTRIBUTE_VALUE_INVALID),
             "{}: {code:#x}",
-            vector.what
+            vector.location
         );
     } else {
-        assert_eq!(outcome, Ok(()), "{}", vector.what);
+        assert_eq!(outcome, Ok(()), "{}", vector.location);
     }
     true
 }
 
 /// The public key and the signature of a vector.
-fn signed(vector: &Vector) -> ([Attribute; 5], Vec<u8>) {
+fn rsa_key_and_signature(vector: &Vector) -> ([Attribute; 5], Vec<u8>) {
     let modulus = vector.unsigned("n");
     let public = [
         number(CKA_CLASS, CKO_PUBLIC_KEY),
@@ -38,40 +38,46 @@ fn signed(vector: &Vector) -> ([Attribute; 5], Vec<u8>) {
         bytes(CKA_PUBLIC_EXPONENT, &vector.unsigned("e")),
         yes(CKA_VERIFY),
     ];
-    (public, vector.fixed("S", modulus.len()).expect("a signature"))
+    (public, vector.padded("S", modulus.len()).expect("a signature"))
 }
 
 fn rsa(vector: &Vector, with: CK_MECHANISM) -> bool {
-    let (public, signature) = signed(vector);
-    judge(vector, verify(&public, with, &vector.bytes("Msg"), &signature))
+    let (public, signature) = rsa_key_and_signature(vector);
+    check_outcome(vector, verify(&public, with, &vector.bytes("Msg"), &signature))
 }
 
 pub fn rsa_pkcs1(vector: &Vector) -> bool {
     let hash = hash(vector.text("SHAAlg"));
-    recovers(vector, hash.digest);
-    rsa(vector, plain(hash.pkcs1))
+    check_recovery(vector, hash.digest);
+    rsa(vector, parameterless_mechanism(hash.pkcs1))
 }
 
 /// Checks C_VerifyRecover: a valid signature yields data that ends with the message's hash, and an invalid one yields
 /// other data or an error. The padded block of a valid signature must also verify with raw RSA.
-fn recovers(vector: &Vector, kind: CK_MECHANISM_TYPE) {
-    let (public, signature) = signed(vector);
+fn check_recovery(vector: &Vector, kind: CK_MECHANISM_TYPE) {
+    let (public, signature) = rsa_key_and_signature(vector);
     let hash = digest(kind, &vector.bytes("Msg"));
     let (sig, size) = (signature.as_ptr().cast_mut(), signature.len() as CK_ULONG);
     let (mut data, mut length) = (vec![0; signature.len()], size);
     let (out, room) = (data.as_mut_ptr(), &mut length);
     let recovered = with_key(&public, |module, session, key| {
-        check(call!(module, C_VerifyRecoverInit, session, &mut plain(CKM_RSA_PKCS), key)).expect("init");
+        check(call!(module, C_VerifyRecoverInit, session, &mut parameterless_mechanism(CKM_RSA_PKCS), key))
+            .expect("init");
         check(call!(module, C_VerifyRecover, session, sig, size, out, room))
     });
     data.truncate(length as usize);
     let good = recovered.is_ok() && data.ends_with(&hash);
-    assert!(matches!(recovered, Ok(()) | Err(CKR_SIGNATURE_INVALID)), "{}: {recovered:?}", vector.what);
-    assert_eq!(good, !vector.refused, "{}", vector.what);
+    assert!(matches!(recovered, Ok(()) | Err(CKR_SIGNATURE_INVALID)), "{}: {recovered:?}", vector.location);
+    assert_eq!(good, !vector.must_fail, "{}", vector.location);
     if good {
         let filling = vec![0xff; signature.len() - data.len() - 3];
         let block = [&[0, 1][..], &filling, &[0], &data].concat();
-        assert_eq!(verify(&public, plain(CKM_RSA_X_509), &block, &signature), Ok(()), "{}", vector.what);
+        assert_eq!(
+            verify(&public, parameterless_mechanism(CKM_RSA_X_509), &block, &signature),
+            Ok(()),
+            "{}",
+            vector.location
+        );
     }
 }
 
@@ -100,11 +106,11 @@ fn curve(sections: &str) -> (&'static [u8], usize) {
 
 /// An uncompressed point; `None` if a coordinate is too large.
 fn point(vector: &Vector, x: &str, y: &str, length: usize) -> Option<Vec<u8>> {
-    Some([vec![4], vector.fixed(x, length)?, vector.fixed(y, length)?].concat())
+    Some([vec![4], vector.padded(x, length)?, vector.padded(y, length)?].concat())
 }
 
 /// A DER octet string, the form of CKA_EC_POINT.
-fn octets(content: &[u8]) -> Vec<u8> {
+fn der_octet_string(content: &[u8]) -> Vec<u8> {
     let length = content.len();
     let head = if length < 128 { vec![4, length as u8] } else { vec![4, 0x81, length as u8] };
     [head, content.to_vec()].concat()
@@ -115,7 +121,7 @@ pub fn ec_public(params: &[u8], point: &[u8]) -> [Attribute; 5] {
         number(CKA_CLASS, CKO_PUBLIC_KEY),
         number(CKA_KEY_TYPE, CKK_EC),
         bytes(CKA_EC_PARAMS, params),
-        bytes(CKA_EC_POINT, &octets(point)),
+        bytes(CKA_EC_POINT, &der_octet_string(point)),
         yes(CKA_VERIFY),
     ]
 }
@@ -124,10 +130,13 @@ pub fn ecdsa(vector: &Vector) -> bool {
     let (params, length) = curve(&vector.sections);
     let hash = hash(vector.sections.trim().split(',').nth(1).expect("a hash"));
     let point = point(vector, "Qx", "Qy", length).expect("a point");
-    let (r, s) = (vector.fixed("R", length).expect("r"), vector.fixed("S", length).expect("s"));
+    let (r, s) = (vector.padded("R", length).expect("r"), vector.padded("S", length).expect("s"));
     let (key, text, signature) = (ec_public(params, &point), vector.bytes("Msg"), [r, s].concat());
-    judge(vector, verify(&key, plain(CKM_ECDSA), &digest(hash.digest, &text), &signature));
-    judge(vector, verify(&key, plain(hash.ecdsa), &text, &signature))
+    check_outcome(
+        vector,
+        verify(&key, parameterless_mechanism(CKM_ECDSA), &digest(hash.digest, &text), &signature),
+    );
+    check_outcome(vector, verify(&key, parameterless_mechanism(hash.ecdsa), &text, &signature))
 }
 
 /// A public key that is off the curve or out of range is refused.
@@ -138,8 +147,8 @@ pub fn public_key(vector: &Vector) -> bool {
     let point = point(vector, "Qx", "Qy", length)
         .unwrap_or_else(|| [vec![4], vector.unsigned("Qx"), vector.unsigned("Qy")].concat());
     let made = module.create(session, &ec_public(params, &point)).map(drop);
-    let expected = if vector.refused { Err(CKR_ATTRIBUTE_VALUE_INVALID) } else { Ok(()) };
-    assert_eq!(made, expected, "{}", vector.what);
+    let expected = if vector.must_fail { Err(CKR_ATTRIBUTE_VALUE_INVALID) } else { Ok(()) };
+    assert_eq!(made, expected, "{}", vector.location);
     check(call!(module, C_CloseSession, session)).expect("close");
     true
 }
@@ -160,23 +169,29 @@ pub fn key_pair(vector: &Vector) -> bool {
     let (params, length) = curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());
     let point = point(vector, "Qx", "Qy", length).expect("a point");
-    let d = vector.fixed("d", length).expect("d");
-    let private =
-        module.create(session, &ec_private(params, &d)).unwrap_or_else(|e| panic!("{}: {e:#x}", vector.what));
+    let d = vector.padded("d", length).expect("d");
+    let private = module
+        .create(session, &ec_private(params, &d))
+        .unwrap_or_else(|e| panic!("{}: {e:#x}", vector.location));
     let public = module
-        .derive(session, plain(CKM_PUB_KEY_FROM_PRIV_KEY), private, &[])
+        .derive(session, parameterless_mechanism(CKM_PUB_KEY_FROM_PRIV_KEY), private, &[])
         .and_then(|public| module.attribute(session, public, CKA_EC_POINT));
-    assert_eq!(note(CKM_PUB_KEY_FROM_PRIV_KEY, public), Ok(octets(&point)), "{}", vector.what);
+    assert_eq!(
+        record_pass(CKM_PUB_KEY_FROM_PRIV_KEY, public),
+        Ok(der_octet_string(&point)),
+        "{}",
+        vector.location
+    );
     let (mut digest, mut signature, mut size) = ([7; 32], [0; 132], 132);
-    assert_eq!(call!(module, C_SignInit, session, &mut plain(CKM_ECDSA), private), CKR_OK);
+    assert_eq!(call!(module, C_SignInit, session, &mut parameterless_mechanism(CKM_ECDSA), private), CKR_OK);
     let code = call!(module, C_Sign, session, digest.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut size);
-    assert_eq!(code, CKR_OK, "{}", vector.what);
+    assert_eq!(code, CKR_OK, "{}", vector.location);
     let signature = &signature[..size as usize];
     assert_eq!(
-        verify(&ec_public(params, &point), plain(CKM_ECDSA), &digest, signature),
+        verify(&ec_public(params, &point), parameterless_mechanism(CKM_ECDSA), &digest, signature),
         Ok(()),
         "{}",
-        vector.what
+        vector.location
     );
     check(call!(module, C_CloseSession, session)).expect("close");
     true
@@ -188,23 +203,23 @@ pub fn ecdh(vector: &Vector) -> bool {
     let (params, length) = curve(&vector.sections);
     let reason = vector.text("Result");
     let peer = point(vector, "QsCAVSx", "QsCAVSy", length);
-    let private = ec_private(params, &vector.fixed("dsIUT", length).expect("d"));
+    let private = ec_private(params, &vector.padded("dsIUT", length).expect("d"));
     let agree =
         |kind| derive(agreement(kind, CKD_NULL, b"", peer.as_deref().unwrap_or_default()), &private, length);
     let outcome = agree(CKM_ECDH1_DERIVE);
     // The cofactor of these curves is 1.
-    assert_eq!(agree(CKM_ECDH1_COFACTOR_DERIVE), outcome, "{}", vector.what);
-    let shared = vector.fixed("Z", length).expect("Z");
+    assert_eq!(agree(CKM_ECDH1_COFACTOR_DERIVE), outcome, "{}", vector.location);
+    let shared = vector.padded("Z", length).expect("Z");
     match reason.split(|c: char| !c.is_ascii_digit()).find(|n| !n.is_empty()).expect("a reason") {
         // 13: Z begins with a zero nibble.
-        "0" | "13" => assert_eq!(outcome, Ok(shared), "{}", vector.what),
+        "0" | "13" => assert_eq!(outcome, Ok(shared), "{}", vector.location),
         // The peer's public key is not valid.
-        "1" | "2" => assert!(outcome.is_err(), "{}: {outcome:x?}", vector.what),
+        "1" | "2" => assert!(outcome.is_err(), "{}: {outcome:x?}", vector.location),
         // The Z of the vector was changed.
-        "8" => assert!(outcome.is_ok_and(|z| z != shared), "{}", vector.what),
+        "8" => assert!(outcome.is_ok_and(|z| z != shared), "{}", vector.location),
         // The IUT's own public key is not valid, but the module never gets it.
         "5" | "6" | "7" => return false,
-        other => panic!("{}: reason {other}", vector.what),
+        other => panic!("{}: reason {other}", vector.location),
     }
     true
 }

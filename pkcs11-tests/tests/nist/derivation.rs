@@ -3,10 +3,10 @@
 //! and length.
 
 use super::file::Vector;
-use crate::published::calls::{derive, secret};
+use crate::published::calls::{derive, secret_key_template};
 use cryptoki_sys::*;
-use pkcs11_tests::cloudhsm::{self, Field};
-use pkcs11_tests::derivation::{chain, counter, data, derived_length, sp800_108};
+use pkcs11_tests::cloudhsm::{self, PrfDataField};
+use pkcs11_tests::derivation::{counter, data, derived_length, iteration_variable, sp800_108};
 use pkcs11_tests::keys::Attribute;
 
 fn prf(name: &str) -> CK_SP800_108_PRF_TYPE {
@@ -21,8 +21,8 @@ fn prf(name: &str) -> CK_SP800_108_PRF_TYPE {
     }
 }
 
-fn base(prf: CK_SP800_108_PRF_TYPE, value: &[u8]) -> Vec<Attribute> {
-    secret(if prf == CKM_AES_CMAC { CKK_AES } else { CKK_GENERIC_SECRET }, value)
+fn base_key_template(prf: CK_SP800_108_PRF_TYPE, value: &[u8]) -> Vec<Attribute> {
+    secret_key_template(if prf == CKM_AES_CMAC { CKK_AES } else { CKK_GENERIC_SECRET }, value)
 }
 
 /// Derives with the standard's mechanism and with AWS CloudHSM's.
@@ -35,14 +35,18 @@ pub fn counter_mode(vector: &Vector) -> bool {
         "BEFORE_FIXED" => (Vec::new(), bytes("FixedInputData")),
         "AFTER_FIXED" => (bytes("FixedInputData"), Vec::new()),
         "MIDDLE_FIXED" => (bytes("DataBeforeCtrData"), bytes("DataAfterCtrData")),
-        other => panic!("{}: counter {other}", vector.what),
+        other => panic!("{}: counter {other}", vector.location),
     };
     let fields = [data(&before), counter(CK_SP800_108_ITERATION_VARIABLE, bits), data(&after)];
     let standard = sp800_108(CKM_SP800_108_COUNTER_KDF, prf, &fields, b"");
-    let fields = [(3, Field::Bytes(&before)), (1, Field::Counter(bits)), (3, Field::Bytes(&after))];
+    let fields = [
+        (3, PrfDataField::Bytes(&before)),
+        (1, PrfDataField::Counter(bits)),
+        (3, PrfDataField::Bytes(&after)),
+    ];
     for with in [standard, cloudhsm::kdf(prf, &fields)] {
-        let derived = derive(with, &base(prf, &bytes("KI")), vector.number("L") / 8);
-        assert_eq!(derived, Ok(bytes("KO")), "{}", vector.what);
+        let derived = derive(with, &base_key_template(prf, &bytes("KI")), vector.number("L") / 8);
+        assert_eq!(derived, Ok(bytes("KO")), "{}", vector.location);
     }
     true
 }
@@ -53,16 +57,17 @@ pub fn chained(vector: &Vector) -> bool {
         true => (CKM_SP800_108_FEEDBACK_KDF, vector.bytes("IV")),
         false => (CKM_SP800_108_DOUBLE_PIPELINE_KDF, Vec::new()),
     };
-    let fields = [chain(), counter(CK_SP800_108_COUNTER, 32), data(&vector.bytes("FixedInputData"))];
-    let (base, output) = (secret(CKK_GENERIC_SECRET, &vector.bytes("KI")), vector.bytes("KO"));
+    let fields =
+        [iteration_variable(), counter(CK_SP800_108_COUNTER, 32), data(&vector.bytes("FixedInputData"))];
+    let (base, output) = (secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("KI")), vector.bytes("KO"));
     let derived = derive(sp800_108(kind, CKM_SHA256_HMAC, &fields, &initial), &base, output.len());
-    assert_eq!(derived, Ok(output), "{}", vector.what);
+    assert_eq!(derived, Ok(output), "{}", vector.location);
     true
 }
 
 /// Runs one of Botan's vectors. Its section names the PRF, and the widths of the counter and the length if they are not
 /// 32 bits.
-fn structured(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
+fn run_botan_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     let (_, named) = vector.sections.trim().split_once('(').expect("a PRF");
     let mut parts = named.trim_end_matches(')').split(',');
     let named = parts.next().expect("a PRF").trim_end_matches(')');
@@ -82,15 +87,20 @@ fn structured(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     let initial = if kind == CKM_SP800_108_FEEDBACK_KDF && salt.len() >= block { block } else { 0 };
     let (initial, context) = salt.split_at(initial);
     let fixed = data(&[&vector.bytes("Label")[..], &[0], context].concat());
-    let with = sp800_108(kind, prf, &[chain(), counter, fixed, length], initial);
-    assert_eq!(derive(with, &base(prf, &value), output.len()), Ok(output), "{}", vector.what);
+    let with = sp800_108(kind, prf, &[iteration_variable(), counter, fixed, length], initial);
+    assert_eq!(
+        derive(with, &base_key_template(prf, &value), output.len()),
+        Ok(output),
+        "{}",
+        vector.location
+    );
     true
 }
 
 pub fn feedback_mode(vector: &Vector) -> bool {
-    structured(vector, CKM_SP800_108_FEEDBACK_KDF)
+    run_botan_vector(vector, CKM_SP800_108_FEEDBACK_KDF)
 }
 
 pub fn double_pipeline_mode(vector: &Vector) -> bool {
-    structured(vector, CKM_SP800_108_DOUBLE_PIPELINE_KDF)
+    run_botan_vector(vector, CKM_SP800_108_DOUBLE_PIPELINE_KDF)
 }

@@ -2,7 +2,9 @@
 
 use super::file::Vector;
 use super::symmetric;
-use crate::published::calls::{derive, digest_with, plain, secret, sign, verify};
+use crate::published::calls::{
+    derive, digest_with, parameterless_mechanism, secret_key_template, sign, verify,
+};
 use crate::published::hashes::{self, Hash};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::Attribute;
@@ -15,7 +17,7 @@ fn hash(vector: &Vector) -> &'static Hash {
 }
 
 /// Returns t for SHA-512/224 and SHA-512/256, which also run through the generic SHA-512/t mechanisms.
-fn bits(hash: &Hash) -> Option<CK_ULONG> {
+fn truncation_bits(hash: &Hash) -> Option<CK_ULONG> {
     match hash.digest {
         CKM_SHA512_224 => Some(224),
         CKM_SHA512_256 => Some(256),
@@ -27,15 +29,15 @@ pub fn digest(vector: &Vector) -> bool {
     let (hash, expected) = (hash(vector), vector.bytes("MD"));
     let mut message = vector.bytes("Msg");
     message.truncate(vector.number("Len") / 8);
-    let mut ways = vec![(plain(hash.digest), plain(hash.key_derivation))];
-    ways.extend(bits(hash).map(|t| (with(CKM_SHA512_T, t), with(CKM_SHA512_T_KEY_DERIVATION, t))));
+    let mut ways = vec![(parameterless_mechanism(hash.digest), parameterless_mechanism(hash.key_derivation))];
+    ways.extend(truncation_bits(hash).map(|t| (with(CKM_SHA512_T, t), with(CKM_SHA512_T_KEY_DERIVATION, t))));
     for (digest, key_derivation) in ways {
-        assert_eq!(digest_with(digest, &message), expected, "{}", vector.what);
+        assert_eq!(digest_with(digest, &message), expected, "{}", vector.location);
         // A key cannot be empty.
         if !message.is_empty() {
-            let base = secret(CKK_GENERIC_SECRET, &message);
+            let base = secret_key_template(CKK_GENERIC_SECRET, &message);
             let derived = derive(key_derivation, &base, expected.len());
-            assert_eq!(derived.as_ref(), Ok(&expected), "{}", vector.what);
+            assert_eq!(derived.as_ref(), Ok(&expected), "{}", vector.location);
         }
     }
     true
@@ -46,22 +48,24 @@ pub fn shake(vector: &Vector) -> bool {
         "SHAKE128VariableOut" => CKM_SHAKE_128_KEY_DERIVATION,
         _ => CKM_SHAKE_256_KEY_DERIVATION,
     };
-    let base = secret(CKK_GENERIC_SECRET, &vector.bytes("Msg"));
-    let derived = derive(plain(kind), &base, vector.number("Outputlen") / 8);
-    assert_eq!(derived, Ok(vector.bytes("Output")), "{}", vector.what);
+    let base = secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Msg"));
+    let derived = derive(parameterless_mechanism(kind), &base, vector.number("Outputlen") / 8);
+    assert_eq!(derived, Ok(vector.bytes("Output")), "{}", vector.location);
     true
 }
 
 pub fn hmac(vector: &Vector) -> bool {
-    let (hash, key) = (hash(vector), secret(CKK_GENERIC_SECRET, &vector.bytes("Key")));
-    let ways = [(plain(hash.hmac), usize::MAX), (with(hash.hmac_general, 5 as CK_ULONG), 5)];
-    macs(vector, &key, ways, &vector.bytes("Msg"), &vector.bytes("MAC"))
+    let (hash, key) = (hash(vector), secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Key")));
+    let ways =
+        [(parameterless_mechanism(hash.hmac), usize::MAX), (with(hash.hmac_general, 5 as CK_ULONG), 5)];
+    check_macs(vector, &key, ways, &vector.bytes("Msg"), &vector.bytes("MAC"))
 }
 
 pub fn xcbc(vector: &Vector) -> bool {
-    let key = secret(CKK_AES, &vector.bytes("Key"));
-    let ways = [(plain(CKM_AES_XCBC_MAC), 16), (plain(CKM_AES_XCBC_MAC_96), 12)];
-    macs(vector, &key, ways, &vector.bytes("Msg"), &vector.bytes("MAC"))
+    let key = secret_key_template(CKK_AES, &vector.bytes("Key"));
+    let ways =
+        [(parameterless_mechanism(CKM_AES_XCBC_MAC), 16), (parameterless_mechanism(CKM_AES_XCBC_MAC_96), 12)];
+    check_macs(vector, &key, ways, &vector.bytes("Msg"), &vector.bytes("MAC"))
 }
 
 pub fn cmac(vector: &Vector) -> bool {
@@ -70,12 +74,18 @@ pub fn cmac(vector: &Vector) -> bool {
         CKK_AES => (CKM_AES_CMAC, CKM_AES_CMAC_GENERAL),
         _ => (CKM_DES3_CMAC, CKM_DES3_CMAC_GENERAL),
     };
-    let ways = [(plain(whole), usize::MAX), (with(cut, 5 as CK_ULONG), 5)];
-    macs(vector, &secret(key_type, &value), ways, &vector.bytes("MESSAGE"), &vector.bytes("OUTPUT"))
+    let ways = [(parameterless_mechanism(whole), usize::MAX), (with(cut, 5 as CK_ULONG), 5)];
+    check_macs(
+        vector,
+        &secret_key_template(key_type, &value),
+        ways,
+        &vector.bytes("MESSAGE"),
+        &vector.bytes("OUTPUT"),
+    )
 }
 
 /// Checks that each mechanism computes and verifies the MAC, truncated to the given length, and rejects an altered one.
-fn macs(
+fn check_macs(
     vector: &Vector,
     key: &[Attribute],
     ways: [(CK_MECHANISM, usize); 2],
@@ -84,10 +94,10 @@ fn macs(
 ) -> bool {
     for (with, length) in ways {
         let mut mac = whole[..length.min(whole.len())].to_vec();
-        assert_eq!(sign(key, with, message).as_ref(), Ok(&mac), "{}", vector.what);
-        assert_eq!(verify(key, with, message, &mac), Ok(()), "{}", vector.what);
+        assert_eq!(sign(key, with, message).as_ref(), Ok(&mac), "{}", vector.location);
+        assert_eq!(verify(key, with, message, &mac), Ok(()), "{}", vector.location);
         mac[3] ^= 1;
-        assert_eq!(verify(key, with, message, &mac), Err(CKR_SIGNATURE_INVALID), "{}", vector.what);
+        assert_eq!(verify(key, with, message, &mac), Err(CKR_SIGNATURE_INVALID), "{}", vector.location);
     }
     true
 }

@@ -6,11 +6,11 @@ use std::path::Path;
 /// One test vector, with the section headers and shared key fields that precede it.
 pub struct Vector {
     /// The file, section and block number, for failure messages.
-    pub what: String,
+    pub location: String,
     file: String,
     pub sections: String,
     /// The vector must be refused.
-    pub refused: bool,
+    pub must_fail: bool,
     fields: BTreeMap<String, String>,
 }
 
@@ -25,11 +25,11 @@ impl Vector {
     }
 
     pub fn text(&self, name: &str) -> &str {
-        self.fields.get(name).unwrap_or_else(|| panic!("{}: no {name}", self.what))
+        self.fields.get(name).unwrap_or_else(|| panic!("{}: no {name}", self.location))
     }
 
     pub fn number(&self, name: &str) -> usize {
-        self.text(name).parse().unwrap_or_else(|e| panic!("{}: {name}: {e}", self.what))
+        self.text(name).parse().unwrap_or_else(|e| panic!("{}: {name}: {e}", self.location))
     }
 
     /// Decodes a hex field. An odd number of digits is padded with a leading zero.
@@ -38,7 +38,7 @@ impl Vector {
         let digits = if text.len() % 2 == 1 { format!("0{text}") } else { text.to_owned() };
         let pair = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16);
         let bytes: Result<Vec<u8>, _> = (0..digits.len()).step_by(2).map(pair).collect();
-        bytes.unwrap_or_else(|e| panic!("{}: {name}: {e}", self.what))
+        bytes.unwrap_or_else(|e| panic!("{}: {name}: {e}", self.location))
     }
 
     /// Decodes a big-endian integer field, without leading zeros.
@@ -48,7 +48,7 @@ impl Vector {
     }
 
     /// Decodes an integer field, left-padded to `length` bytes. Returns `None` if it does not fit.
-    pub fn fixed(&self, name: &str, length: usize) -> Option<Vec<u8>> {
+    pub fn padded(&self, name: &str, length: usize) -> Option<Vec<u8>> {
         let number = self.unsigned(name);
         let zeros = length.checked_sub(number.len())?;
         Some([vec![0; zeros], number].concat())
@@ -57,7 +57,7 @@ impl Vector {
     /// The number in the section's line `[NAME = number]`.
     pub fn section_number(&self, name: &str) -> usize {
         let found = self.sections.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_prefix('='));
-        found.and_then(|n| n.trim().parse().ok()).unwrap_or_else(|| panic!("{}: no {name}", self.what))
+        found.and_then(|n| n.trim().parse().ok()).unwrap_or_else(|| panic!("{}: no {name}", self.location))
     }
 }
 
@@ -67,7 +67,7 @@ pub fn read(path: &Path) -> Vec<Vector> {
     let (mut vectors, mut sections, mut above) = (Vec::new(), String::new(), BTreeMap::new());
     let mut section_open = false;
     for (number, block) in text.split("\n\n").enumerate() {
-        let (mut fields, mut refused) = (BTreeMap::new(), false);
+        let (mut fields, mut must_fail) = (BTreeMap::new(), false);
         for line in block.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             if let Some(section) = line.strip_prefix('[').and_then(|l| l.strip_suffix(']')) {
                 if !std::mem::replace(&mut section_open, true) {
@@ -77,7 +77,7 @@ pub fn read(path: &Path) -> Vec<Vector> {
                 continue;
             }
             let (name, value) = line.split_once('=').map_or((line, ""), |(n, v)| (n.trim(), v.trim()));
-            refused |=
+            must_fail |=
                 name == "FAIL" || (name == "Result" && (value.starts_with('F') || value.ends_with("_ERROR")));
             fields.insert(name.to_owned(), value.to_owned());
         }
@@ -93,9 +93,10 @@ pub fn read(path: &Path) -> Vec<Vector> {
         for (name, value) in &above {
             fields.entry(name.clone()).or_insert_with(|| value.clone());
         }
-        let what = format!("{} [{}] block {number}", path.display(), sections.trim().replace('\n', "] ["));
+        let location =
+            format!("{} [{}] block {number}", path.display(), sections.trim().replace('\n', "] ["));
         let file = path.file_stem().expect("a name").to_string_lossy().into_owned();
-        vectors.push(Vector { what, file, sections: sections.clone(), refused, fields });
+        vectors.push(Vector { location, file, sections: sections.clone(), must_fail, fields });
     }
     vectors
 }

@@ -1,9 +1,9 @@
 //! Runs the test vectors for IKE key derivation. Each key is derived from earlier ones that the vector contains.
 
 use super::file::Vector;
-use crate::published::calls::{note, secret, with_key};
+use crate::published::calls::{record_pass, secret_key_template, with_key};
 use cryptoki_sys::*;
-use pkcs11_tests::ike::{extended_2, first, next};
+use pkcs11_tests::ike::{ike_prf, ike1_prf, ike2_prf_plus};
 
 fn prf(vector: &Vector) -> (CK_MECHANISM_TYPE, usize) {
     let named = vector.sections.lines().find(|line| line.starts_with("SHA-"));
@@ -12,58 +12,62 @@ fn prf(vector: &Vector) -> (CK_MECHANISM_TYPE, usize) {
         "SHA-256" => (CKM_SHA256_HMAC, 32),
         "SHA-384" => (CKM_SHA384_HMAC, 48),
         "SHA-512" => (CKM_SHA512_HMAC, 64),
-        other => panic!("{}: {other}", vector.what),
+        other => panic!("{}: {other}", vector.location),
     }
 }
 
 /// Checks one derived key against the field `expected`. `with` builds the mechanism; its argument creates a key from a
 /// named field.
-fn holds(
+fn check_derived_key(
     vector: &Vector,
     base: &[u8],
     expected: &str,
     with: impl Fn(&dyn Fn(&str) -> CK_OBJECT_HANDLE) -> CK_MECHANISM,
 ) {
     let expected = vector.bytes(expected);
-    let made = with_key(&secret(CKK_GENERIC_SECRET, base), |module, session, key| {
+    let made = with_key(&secret_key_template(CKK_GENERIC_SECRET, base), |module, session, key| {
         let other = |name: &str| {
-            let value = secret(CKK_GENERIC_SECRET, &vector.bytes(name));
+            let value = secret_key_template(CKK_GENERIC_SECRET, &vector.bytes(name));
             module.create(session, &value).expect("another key")
         };
         let with = with(&other);
-        note(with.mechanism, module.derived_value(session, with, key, expected.len() as CK_ULONG))
+        record_pass(with.mechanism, module.derived_value(session, with, key, expected.len() as CK_ULONG))
     });
-    assert_eq!(made, Ok(expected), "{}", vector.what);
+    assert_eq!(made, Ok(expected), "{}", vector.location);
 }
 
 /// IKEv1, with signatures or a pre-shared key.
-pub fn version_1(vector: &Vector) -> bool {
+pub fn ikev1(vector: &Vector) -> bool {
     let ((prf, _), shared) = (prf(vector), vector.has("pre-shared-key"));
     let (nonces, cookies) =
         (["Ni", "Nr"].map(|name| vector.bytes(name)), ["CKY_I", "CKY_R"].map(|name| vector.bytes(name)));
     let (nonces, cookies) = (nonces.each_ref().map(|one| &one[..]), cookies.each_ref().map(|one| &one[..]));
     let base = vector.bytes(if shared { "pre-shared-key" } else { "g^xy" });
-    holds(vector, &base, "SKEYID", |_| first(prf, !shared, None, nonces));
+    check_derived_key(vector, &base, "SKEYID", |_| ike_prf(prf, !shared, None, nonces));
     let base = vector.bytes("SKEYID");
-    holds(vector, &base, "SKEYID_d", |key| next(prf, key("g^xy"), None, cookies, 0));
+    check_derived_key(vector, &base, "SKEYID_d", |key| ike1_prf(prf, key("g^xy"), None, cookies, 0));
     for (number, previous, name) in [(1, "SKEYID_d", "SKEYID_a"), (2, "SKEYID_a", "SKEYID_e")] {
-        holds(vector, &base, name, |key| next(prf, key("g^xy"), Some(key(previous)), cookies, number));
+        check_derived_key(vector, &base, name, |key| {
+            ike1_prf(prf, key("g^xy"), Some(key(previous)), cookies, number)
+        });
     }
     true
 }
 
-pub fn version_2(vector: &Vector) -> bool {
+pub fn ikev2(vector: &Vector) -> bool {
     let ((prf, length), bytes) = (prf(vector), |name| vector.bytes(name));
     let (initiator, responder) = (bytes("Ni"), bytes("Nr"));
     let nonces = [&initiator[..], &responder];
-    holds(vector, &bytes("g^ir"), "SKEYSEED", |_| first(prf, true, None, nonces));
+    check_derived_key(vector, &bytes("g^ir"), "SKEYSEED", |_| ike_prf(prf, true, None, nonces));
     let seed = [nonces.concat(), bytes("SPIi"), bytes("SPIr")].concat();
-    holds(vector, &bytes("SKEYSEED"), "DKM", |_| extended_2(prf, None, &seed));
+    check_derived_key(vector, &bytes("SKEYSEED"), "DKM", |_| ike2_prf_plus(prf, None, &seed));
     // SK_d is the beginning of the derived bytes.
     let (all, new) = (bytes("DKM"), "g^ir (new)");
     let base = &all[..length];
-    holds(vector, base, "DKM(Child SA)", |_| extended_2(prf, None, &nonces.concat()));
-    holds(vector, base, "DKM(Child SA D-H)", |key| extended_2(prf, Some(key(new)), &nonces.concat()));
-    holds(vector, base, "SKEYSEED(Rekey)", |key| first(prf, false, Some(key(new)), nonces));
+    check_derived_key(vector, base, "DKM(Child SA)", |_| ike2_prf_plus(prf, None, &nonces.concat()));
+    check_derived_key(vector, base, "DKM(Child SA D-H)", |key| {
+        ike2_prf_plus(prf, Some(key(new)), &nonces.concat())
+    });
+    check_derived_key(vector, base, "SKEYSEED(Rekey)", |key| ike_prf(prf, false, Some(key(new)), nonces));
     true
 }

@@ -1,11 +1,11 @@
 //! Runs the test vectors for AES, triple DES, ChaCha20 and key wrap.
 
 use super::file::Vector;
-use crate::published::calls::{self, secret};
+use crate::published::calls::{self, secret_key_template};
 use cryptoki_sys::*;
 use pkcs11_tests::Result;
 use pkcs11_tests::cloudhsm::CLOUDHSM_WRAP_PKCS5_PAD;
-use pkcs11_tests::derivation::{joined, kept};
+use pkcs11_tests::derivation::{leak_copy, with_string_data};
 use pkcs11_tests::params::with;
 use std::ptr::{from_mut, null_mut};
 
@@ -22,7 +22,7 @@ fn crypt(encrypt: bool, mechanism: CK_MECHANISM, value: &[u8], input: &[u8]) -> 
         CKM_CHACHA20 => CKK_CHACHA20,
         _ => CKK_AES,
     };
-    calls::crypt(encrypt, mechanism, &secret(key_type, value), input)
+    calls::encrypt_or_decrypt(encrypt, mechanism, &secret_key_template(key_type, value), input)
 }
 
 pub fn block(vector: &Vector) -> bool {
@@ -49,22 +49,22 @@ fn run_block(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
         let with = if vector.has("IV") { mechanism(kind, &mut iv) } else { mechanism(kind, &mut ()) };
         crypt(encrypt, with, &value, input)
     };
-    assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.what);
-    assert_eq!(run(false, &sealed).as_ref(), Ok(&plain), "{}", vector.what);
-    if let Some(with) = of_data(kind, iv, &plain) {
-        let derived = calls::derive(with, &secret(CKK_AES, &value), sealed.len());
-        assert_eq!(derived, Ok(sealed), "{}", vector.what);
+    assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.location);
+    assert_eq!(run(false, &sealed).as_ref(), Ok(&plain), "{}", vector.location);
+    if let Some(with) = encrypt_data_mechanism(kind, iv, &plain) {
+        let derived = calls::derive(with, &secret_key_template(CKK_AES, &value), sealed.len());
+        assert_eq!(derived, Ok(sealed), "{}", vector.location);
     }
     true
 }
 
 /// Returns the `CKM_AES_…_ENCRYPT_DATA` mechanism that derives the ciphertext of `data` as a key, if the mode has one.
-fn of_data(kind: CK_MECHANISM_TYPE, iv: [u8; 16], data: &[u8]) -> Option<CK_MECHANISM> {
+fn encrypt_data_mechanism(kind: CK_MECHANISM_TYPE, iv: [u8; 16], data: &[u8]) -> Option<CK_MECHANISM> {
     match kind {
-        CKM_AES_ECB => Some(joined(CKM_AES_ECB_ENCRYPT_DATA, data)),
+        CKM_AES_ECB => Some(with_string_data(CKM_AES_ECB_ENCRYPT_DATA, data)),
         CKM_AES_CBC => {
             let parameter =
-                CK_AES_CBC_ENCRYPT_DATA_PARAMS { iv, pData: kept(data), length: data.len() as CK_ULONG };
+                CK_AES_CBC_ENCRYPT_DATA_PARAMS { iv, pData: leak_copy(data), length: data.len() as CK_ULONG };
             Some(with(CKM_AES_CBC_ENCRYPT_DATA, parameter))
         }
         _ => None,
@@ -84,9 +84,9 @@ pub fn cfb1(vector: &Vector) -> bool {
         };
         let packed: Vec<u8> = input.as_bytes().chunks(8).map(byte).collect();
         let made =
-            crypt(encrypt, with, &value, &packed).unwrap_or_else(|e| panic!("{}: {e:#x}", vector.what));
+            crypt(encrypt, with, &value, &packed).unwrap_or_else(|e| panic!("{}: {e:#x}", vector.location));
         let bits: String = made.iter().map(|byte| format!("{byte:08b}")).collect();
-        assert_eq!(bits[..expected.len()], *expected, "{}", vector.what);
+        assert_eq!(bits[..expected.len()], *expected, "{}", vector.location);
     }
     true
 }
@@ -96,13 +96,13 @@ pub fn cts(vector: &Vector) -> bool {
     let (value, plain) = (vector.bytes("Key"), vector.bytes("Plaintext"));
     let with = with(CKM_AES_CTS, <[u8; 16]>::try_from(vector.bytes("IV")).expect("an IV"));
     let made = crypt(true, with, &value, &plain);
-    if vector.refused {
-        assert_eq!(made, Err(CKR_DATA_LEN_RANGE), "{}", vector.what);
+    if vector.must_fail {
+        assert_eq!(made, Err(CKR_DATA_LEN_RANGE), "{}", vector.location);
         return true;
     }
     let sealed = vector.bytes("Ciphertext");
-    assert_eq!(made.as_ref(), Ok(&sealed), "{}", vector.what);
-    assert_eq!(crypt(false, with, &value, &sealed), Ok(plain), "{}", vector.what);
+    assert_eq!(made.as_ref(), Ok(&sealed), "{}", vector.location);
+    assert_eq!(crypt(false, with, &value, &sealed), Ok(plain), "{}", vector.location);
     true
 }
 
@@ -111,8 +111,8 @@ pub fn xts(vector: &Vector) -> bool {
     let (value, plain, sealed) = (vector.bytes("Key"), vector.bytes("PT"), vector.bytes("CT"));
     let mut unit: [u8; 16] = vector.bytes("i").try_into().expect("a data unit's number");
     let mut run = |encrypt, input: &[u8]| crypt(encrypt, mechanism(CKM_AES_XTS, &mut unit), &value, input);
-    assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.what);
-    assert_eq!(run(false, &sealed), Ok(plain), "{}", vector.what);
+    assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.location);
+    assert_eq!(run(false, &sealed), Ok(plain), "{}", vector.location);
     true
 }
 
@@ -127,7 +127,7 @@ pub fn chacha20(vector: &Vector) -> bool {
         ulNonceBits: 96,
     };
     let made = crypt(true, mechanism(CKM_CHACHA20, &mut parameter), &value, &plain);
-    assert_eq!(made, Ok(sealed), "{}", vector.what);
+    assert_eq!(made, Ok(sealed), "{}", vector.location);
     true
 }
 
@@ -143,32 +143,32 @@ pub fn gcm(vector: &Vector) -> bool {
         ulTagBits: vector.section_number("Taglen") as CK_ULONG,
     };
     let opened = crypt(false, mechanism(CKM_AES_GCM, &mut parameter), &value, &sealed);
-    if vector.refused {
-        assert_eq!(opened, Err(CKR_ENCRYPTED_DATA_INVALID), "{}", vector.what);
+    if vector.must_fail {
+        assert_eq!(opened, Err(CKR_ENCRYPTED_DATA_INVALID), "{}", vector.location);
         return true;
     }
     let plain = vector.bytes("PT");
-    assert_eq!(opened.as_ref(), Ok(&plain), "{}", vector.what);
+    assert_eq!(opened.as_ref(), Ok(&plain), "{}", vector.location);
     let made = crypt(true, mechanism(CKM_AES_GCM, &mut parameter), &value, &plain);
-    assert_eq!(made, Ok(sealed), "{}", vector.what);
+    assert_eq!(made, Ok(sealed), "{}", vector.location);
     true
 }
 
 pub fn key_wrap(vector: &Vector) -> bool {
-    let kind = if vector.what.contains("KWP_") { CKM_AES_KEY_WRAP_KWP } else { CKM_AES_KEY_WRAP };
+    let kind = if vector.location.contains("KWP_") { CKM_AES_KEY_WRAP_KWP } else { CKM_AES_KEY_WRAP };
     let (value, sealed) = (vector.bytes("K"), vector.bytes("C"));
     let opened = crypt(false, mechanism(kind, &mut ()), &value, &sealed);
-    if vector.refused {
-        assert!(opened.is_err(), "{}", vector.what);
+    if vector.must_fail {
+        assert!(opened.is_err(), "{}", vector.location);
         return true;
     }
     let plain = vector.bytes("P");
-    assert_eq!(opened.as_ref(), Ok(&plain), "{}", vector.what);
+    assert_eq!(opened.as_ref(), Ok(&plain), "{}", vector.location);
     assert_eq!(
         crypt(true, mechanism(kind, &mut ()), &value, &plain).as_ref(),
         Ok(&sealed),
         "{}",
-        vector.what
+        vector.location
     );
     let filled = usize::from(*plain.last().expect("a plaintext"));
     if kind == CKM_AES_KEY_WRAP && (1..=8).contains(&filled) && plain.ends_with(&vec![filled as u8; filled]) {
@@ -177,9 +177,9 @@ pub fn key_wrap(vector: &Vector) -> bool {
         let text = &plain[..plain.len() - filled];
         for kind in [CKM_AES_KEY_WRAP_PKCS7, CLOUDHSM_WRAP_PKCS5_PAD] {
             let made = crypt(true, mechanism(kind, &mut ()), &value, text);
-            assert_eq!(made.as_ref(), Ok(&sealed), "{}", vector.what);
+            assert_eq!(made.as_ref(), Ok(&sealed), "{}", vector.location);
             let opened = crypt(false, mechanism(kind, &mut ()), &value, &sealed);
-            assert_eq!(opened.as_deref(), Ok(text), "{}", vector.what);
+            assert_eq!(opened.as_deref(), Ok(text), "{}", vector.location);
         }
     }
     true
@@ -198,18 +198,21 @@ pub fn triple_des(vector: &Vector) -> bool {
     let (plain, sealed) = (vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
     let with = match vector.has("IV") {
         true => with(CKM_DES3_CBC, <[u8; 8]>::try_from(vector.bytes("IV")).expect("an IV")),
-        false => calls::plain(CKM_DES3_ECB),
+        false => calls::parameterless_mechanism(CKM_DES3_ECB),
     };
-    let run = |encrypt, input: &[u8]| calls::crypt(encrypt, with, &secret(key_type, &value), input);
-    assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.what);
-    assert_eq!(run(false, &sealed), Ok(plain.clone()), "{}", vector.what);
+    let run = |encrypt, input: &[u8]| {
+        calls::encrypt_or_decrypt(encrypt, with, &secret_key_template(key_type, &value), input)
+    };
+    assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.location);
+    assert_eq!(run(false, &sealed), Ok(plain.clone()), "{}", vector.location);
     if vector.has("IV") {
         // With padding, the result is the same with one more block.
         let with = CK_MECHANISM { mechanism: CKM_DES3_CBC_PAD, ..with };
-        let padded = calls::crypt(true, with, &secret(key_type, &value), &plain).expect("encrypt");
-        assert_eq!(padded[..plain.len()], sealed, "{}", vector.what);
-        let opened = calls::crypt(false, with, &secret(key_type, &value), &padded);
-        assert_eq!(opened, Ok(plain), "{}", vector.what);
+        let padded = calls::encrypt_or_decrypt(true, with, &secret_key_template(key_type, &value), &plain)
+            .expect("encrypt");
+        assert_eq!(padded[..plain.len()], sealed, "{}", vector.location);
+        let opened = calls::encrypt_or_decrypt(false, with, &secret_key_template(key_type, &value), &padded);
+        assert_eq!(opened, Ok(plain), "{}", vector.location);
     }
     true
 }
@@ -219,7 +222,7 @@ pub fn ctr(vector: &Vector) -> bool {
     let cb = vector.bytes("IV").try_into().expect("a block");
     let with = with(CKM_AES_CTR, CK_AES_CTR_PARAMS { ulCounterBits: 32, cb });
     let (value, plain, sealed) = (vector.bytes("KEY"), vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
-    assert_eq!(crypt(true, with, &value, &plain), Ok(sealed.clone()), "{}", vector.what);
-    assert_eq!(crypt(false, with, &value, &sealed), Ok(plain), "{}", vector.what);
+    assert_eq!(crypt(true, with, &value, &plain), Ok(sealed.clone()), "{}", vector.location);
+    assert_eq!(crypt(false, with, &value, &sealed), Ok(plain), "{}", vector.location);
     true
 }

@@ -1,19 +1,19 @@
 //! Runs the test vectors for TLS 1.2 key derivation, from the pre-master secret to the key block.
 
 use super::file::Vector;
-use crate::published::calls::{derive, note, secret, with_key};
+use crate::published::calls::{derive, record_pass, secret_key_template, with_key};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, no, number, template, yes};
-use pkcs11_tests::tls::{export_with, key_block, master, places};
+use pkcs11_tests::tls::{export_with, key_block, key_block_output, master};
 use pkcs11_tests::{call, check};
 use std::ptr::{null_mut, read};
 
 /// The sizes in bits of each MAC key, cipher key and IV in the vectors' key block, which has two of each.
-const SIZES: [CK_ULONG; 3] = [160, 256, 96];
+const KEY_BLOCK_BITS: [CK_ULONG; 3] = [160, 256, 96];
 
 /// Returns the template of a readable secret, like those of a TLS handshake.
-fn readable(value: &[u8]) -> Vec<Attribute> {
-    [&secret(CKK_GENERIC_SECRET, value)[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat()
+fn readable_template(value: &[u8]) -> Vec<Attribute> {
+    [&secret_key_template(CKK_GENERIC_SECRET, value)[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat()
 }
 
 fn random(vector: &Vector, name: &str) -> [u8; 32] {
@@ -22,46 +22,46 @@ fn random(vector: &Vector, name: &str) -> [u8; 32] {
 
 /// Checks master secret derivation with both `kinds`: the RSA variant, which returns the pre-master secret's version,
 /// and the DH variant.
-fn masters(vector: &Vector, kinds: [CK_MECHANISM_TYPE; 2], client: &[u8; 32], server: &[u8; 32]) {
-    let base = readable(&vector.bytes("pre_master_secret"));
+fn check_master_secret(vector: &Vector, kinds: [CK_MECHANISM_TYPE; 2], client: &[u8; 32], server: &[u8; 32]) {
+    let base = readable_template(&vector.bytes("pre_master_secret"));
     let version: *mut CK_VERSION = Box::leak(Box::new(CK_VERSION::default()));
     for (kind, place) in kinds.into_iter().zip([version, null_mut()]) {
         let made = derive(master(kind, client, server, place), &base, 48);
-        assert_eq!(made, Ok(vector.bytes("master_secret")), "{}", vector.what);
+        assert_eq!(made, Ok(vector.bytes("master_secret")), "{}", vector.location);
     }
 }
 
 /// The extended master secret (RFC 7627).
 pub fn extended_master_secret(vector: &Vector) -> bool {
     let kinds = [CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH];
-    masters(vector, kinds, &random(vector, "session_hash"), &[0; 32]);
+    check_master_secret(vector, kinds, &random(vector, "session_hash"), &[0; 32]);
     true
 }
 
 pub fn keys(vector: &Vector) -> bool {
     let randoms = ["clientHello_random", "serverHello_random"].map(|name| random(vector, name));
     let kinds = [CKM_TLS12_MASTER_KEY_DERIVE, CKM_TLS12_MASTER_KEY_DERIVE_DH];
-    masters(vector, kinds, &randoms[0], &randoms[1]);
+    check_master_secret(vector, kinds, &randoms[0], &randoms[1]);
     let [client, server] = ["client_random", "server_random"].map(|name| random(vector, name));
-    let (base, block) = (readable(&vector.bytes("master_secret")), vector.bytes("key_block"));
+    let (base, block) = (readable_template(&vector.bytes("master_secret")), vector.bytes("key_block"));
     for kind in [CKM_TLS_KDF, CKM_TLS12_KDF] {
         // In a key block, the server's random comes first.
         let whole = export_with(kind, b"key expansion", (&server, &client), None);
-        assert_eq!(derive(whole, &base, block.len()).as_ref(), Ok(&block), "{}", vector.what);
+        assert_eq!(derive(whole, &base, block.len()).as_ref(), Ok(&block), "{}", vector.location);
     }
     for kind in [CKM_TLS12_KEY_AND_MAC_DERIVE, CKM_TLS12_KEY_SAFE_DERIVE] {
-        let made = pieces(kind, &base, (&client, &server));
+        let made = derive_key_block(kind, &base, (&client, &server));
         // Only one of the mechanisms returns the IVs at its end.
         let told = if kind == CKM_TLS12_KEY_SAFE_DERIVE { block.len() - 24 } else { block.len() };
-        assert_eq!(made[..told], block[..told], "{}", vector.what);
+        assert_eq!(made[..told], block[..told], "{}", vector.location);
     }
     true
 }
 
 /// Derives the keys and IVs of a key block, and concatenates them.
-fn pieces(kind: CK_MECHANISM_TYPE, base: &[Attribute], randoms: (&[u8; 32], &[u8; 32])) -> Vec<u8> {
-    let (out, aes) = (places(), [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)]);
-    let (mut with, mut list) = (key_block(kind, randoms, SIZES, out), template(&aes));
+fn derive_key_block(kind: CK_MECHANISM_TYPE, base: &[Attribute], randoms: (&[u8; 32], &[u8; 32])) -> Vec<u8> {
+    let (out, aes) = (key_block_output(), [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)]);
+    let (mut with, mut list) = (key_block(kind, randoms, KEY_BLOCK_BITS, out), template(&aes));
     let (list, count) = (list.as_mut_ptr(), aes.len() as CK_ULONG);
     let made = with_key(base, |module, session, base| {
         check(call!(module, C_DeriveKey, session, &mut with, base, list, count, null_mut()))?;
@@ -75,5 +75,5 @@ fn pieces(kind: CK_MECHANISM_TYPE, base: &[Attribute], randoms: (&[u8; 32], &[u8
             keys.into_iter().map(|key| module.attribute(session, key, CKA_VALUE)).collect();
         Ok([values?.concat(), vectors.concat()].concat())
     });
-    note(kind, made).unwrap_or_else(|code| panic!("{kind:#x}: {code:#x}"))
+    record_pass(kind, made).unwrap_or_else(|code| panic!("{kind:#x}: {code:#x}"))
 }

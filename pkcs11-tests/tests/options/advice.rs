@@ -1,6 +1,6 @@
 //! Checks that every command line suggested in help texts and messages parses, and repeats no option.
 
-use crate::sandbox::{Sandbox, quoted};
+use crate::sandbox::{Sandbox, shell_quote};
 use crate::tree::tree;
 use regex::Regex;
 use std::collections::BTreeSet;
@@ -9,10 +9,10 @@ use std::sync::LazyLock;
 
 /// The error that shows that a line parsed. The interactive mode parses a whole line before it rejects `--config` with
 /// this message, so nothing is executed.
-const PARSED: &str = "The configuration is chosen when the interactive mode starts";
+const PARSED_MARKER: &str = "The configuration is chosen when the interactive mode starts";
 
 /// Sample values for the placeholders whose options check their values.
-const SAMPLES: [(&str, &str); 6] = [
+const PLACEHOLDER_VALUES: [(&str, &str); 6] = [
     ("ADDRESS", "127.0.0.1:1"),
     ("DATE", "2030-01-01"),
     ("TIME", "1h"),
@@ -22,7 +22,7 @@ const SAMPLES: [(&str, &str); 6] = [
 ];
 
 /// The command lines in a text, without the program's name: those in backticks, and indented ones on a line of their own.
-pub fn in_output(text: &str) -> Vec<String> {
+pub fn extract_command_lines(text: &str) -> Vec<String> {
     static LINE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"(?m)`strongroom ([^`]+)`|^  strongroom (.+)$").expect("pattern"));
     let lines = LINE.captures_iter(text).filter_map(|found| found.get(1).or(found.get(2)));
@@ -30,10 +30,11 @@ pub fn in_output(text: &str) -> Vec<String> {
 }
 
 /// The words of a line up to a pipe or a redirection, with samples for placeholders.
-fn words(line: &str) -> Vec<&str> {
-    let sample = |word| SAMPLES.iter().find(|(name, _)| *name == word).map_or(word, |(_, sample)| *sample);
-    let words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
-    words.filter(|word| !matches!(*word, "…" | "...")).map(sample).collect()
+fn split_words(line: &str) -> Vec<&str> {
+    let sample =
+        |word| PLACEHOLDER_VALUES.iter().find(|(name, _)| *name == word).map_or(word, |(_, sample)| *sample);
+    let split_words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
+    split_words.filter(|word| !matches!(*word, "…" | "...")).map(sample).collect()
 }
 
 /// Whether the words only name a command and perhaps its flags. Then its required arguments may be missing.
@@ -47,42 +48,42 @@ fn is_mention(mut words: &[&str]) -> bool {
     is_alias || rest.first().is_none_or(|word| word.starts_with("--"))
 }
 
-pub fn faults(lines: &BTreeSet<String>) -> Vec<String> {
+pub fn parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
     // Skip help, which prints no JSON, and the Windows-only commands.
     let is_checked = |words: &Vec<&str>| {
         !words.iter().any(|word| ["--help", "help", "--version", "windows"].contains(word))
     };
-    let lines: Vec<_> = lines.iter().map(|line| words(line)).filter(is_checked).collect();
+    let lines: Vec<_> = lines.iter().map(|line| split_words(line)).filter(is_checked).collect();
     let with_config = |words: &Vec<&str>| {
         let config = if words.first() == Some(&"--config") { "" } else { "--config absent.toml" };
         format!("{config} {}\n", words.join(" "))
     };
-    let input = quoted(&lines.iter().map(with_config).collect::<String>());
+    let input = shell_quote(&lines.iter().map(with_config).collect::<String>());
     let run =
         Sandbox::empty().run(&format!("printf %s {input} | strongroom --json interactive --no-history"));
     let answers: Vec<_> = run.stdout.lines().filter(|line| line.starts_with('{')).collect();
     assert_eq!(answers.len(), lines.len(), "{}", run.text());
-    let mut faults = Vec::new();
+    let mut parse_failures = Vec::new();
     for (words, answer) in lines.iter().zip(answers) {
         let is_incomplete = ["required arguments", "requires a subcommand", "a value is required"];
         let is_incomplete = is_incomplete.iter().any(|error| answer.contains(error));
         let names_group = tree().help.contains_key(&words.join(" "));
-        if !(answer.contains(PARSED) || names_group || is_incomplete && is_mention(words)) {
-            faults.push(format!("`strongroom {}` does not parse: {answer}", words.join(" ")));
+        if !(answer.contains(PARSED_MARKER) || names_group || is_incomplete && is_mention(words)) {
+            parse_failures.push(format!("`strongroom {}` does not parse: {answer}", words.join(" ")));
         }
         let mut seen = BTreeSet::new();
         if let Some(option) = words.iter().find(|word| word.starts_with("--") && !seen.insert(**word)) {
-            faults.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
+            parse_failures.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
         }
     }
-    faults
+    parse_failures
 }
 
 /// The text of the Rust files in a folder, without their unit tests.
-fn sources(folder: &Path, text: &mut String) {
+fn append_sources(folder: &Path, text: &mut String) {
     for path in std::fs::read_dir(folder).expect("folder").flatten().map(|entry| entry.path()) {
         if path.is_dir() {
-            sources(&path, text);
+            append_sources(&path, text);
         } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
             let source = std::fs::read_to_string(&path).expect("source");
             text.push_str(source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
@@ -93,7 +94,7 @@ fn sources(folder: &Path, text: &mut String) {
 #[test]
 fn command_lines_in_the_source_and_the_help_parse() {
     let mut text = String::new();
-    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../src"), &mut text);
+    append_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../src"), &mut text);
     let replace = |text: &str, pattern: &str, by: &str| {
         Regex::new(pattern).expect("pattern").replace_all(text, by).into_owned()
     };
@@ -101,7 +102,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
     let text = replace(&text, r"(?m)^ *//.*\n", "");
     let text = replace(&text, r"\\\n *", "").replace("\\\"", "\"");
     let mut lines = BTreeSet::new();
-    for line in in_output(&text) {
+    for line in extract_command_lines(&text) {
         // A placeholder attached to a word stands for extra options; a leading one stands for the command itself.
         let line = replace(&replace(&line, r"([a-z}])\{\w*\}", "$1"), r"\{\w*\}", "1");
         lines.extend(Some(line).filter(|line| !line.starts_with('1')));
@@ -114,7 +115,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
         }
     }
     assert!(lines.len() > 80, "too few lines were found: {lines:?}");
-    crate::assert_no_faults(&faults(&lines));
+    crate::assert_no_failures(&parse_failures(&lines));
 }
 
 #[test]
@@ -122,6 +123,6 @@ fn wrong_command_lines_are_found() {
     let wrong =
         ["key lst", "key list --all", "key resume my key", "key set-validity a", "--slot 1 status --slot 1"];
     let right = ["key list", "key resume 'my key'", "key set-validity"];
-    assert_eq!(faults(&wrong.map(String::from).into()).len(), wrong.len());
-    assert_eq!(faults(&right.map(String::from).into()), Vec::<String>::new());
+    assert_eq!(parse_failures(&wrong.map(String::from).into()).len(), wrong.len());
+    assert_eq!(parse_failures(&right.map(String::from).into()), Vec::<String>::new());
 }

@@ -4,12 +4,12 @@ use crate::tree::tree;
 
 /// What a command needs to run, which determines the global options that it uses.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
-pub enum Needs {
+pub enum Requirement {
     Nothing,
     Configuration,
     Slot,
     /// A slot, and something that the sandbox lacks, such as etcd. The command fails before a login.
-    More,
+    ExternalResource,
     #[default]
     Login,
 }
@@ -26,13 +26,13 @@ pub enum Expectation {
 
 /// One option, tried on a case.
 #[derive(Clone)]
-pub struct Trial {
+pub struct OptionTrial {
     /// The option, its values, and other options that it needs.
     pub words: String,
     pub expectation: Expectation,
 }
 
-impl Trial {
+impl OptionTrial {
     pub fn option(&self) -> &str {
         self.words.split(' ').next().unwrap_or_default()
     }
@@ -59,10 +59,10 @@ pub struct Case {
     pub before: Option<String>,
     pub prefix: String,
     pub then: Option<String>,
-    pub needs: Needs,
+    pub needs: Requirement,
     pub has_no_json: bool,
     pub fails: bool,
-    pub trials: Vec<Trial>,
+    pub trials: Vec<OptionTrial>,
 }
 
 impl Case {
@@ -73,7 +73,8 @@ impl Case {
     fn read(&mut self, row: &str) {
         let (row, reason) = row.split_once("  # ").unwrap_or((row, ""));
         let (keyword, rest) = row.trim().split_once(' ').unwrap_or((row.trim(), ""));
-        let mut add = |words: &str, expectation| self.trials.push(Trial { words: words.into(), expectation });
+        let mut add =
+            |words: &str, expectation| self.trials.push(OptionTrial { words: words.into(), expectation });
         match (keyword, rest) {
             ("+", _) => add(rest, Expectation::Effect),
             ("!", _) => add(rest, Expectation::Refusal),
@@ -87,10 +88,10 @@ impl Case {
             ("before", _) => self.before = Some(rest.into()),
             ("prefix", _) => self.prefix = rest.into(),
             ("then", _) => self.then = Some(rest.into()),
-            ("needs", "nothing") => self.needs = Needs::Nothing,
-            ("needs", "configuration") => self.needs = Needs::Configuration,
-            ("needs", "slot") => self.needs = Needs::Slot,
-            ("needs", "more") => self.needs = Needs::More,
+            ("needs", "nothing") => self.needs = Requirement::Nothing,
+            ("needs", "configuration") => self.needs = Requirement::Configuration,
+            ("needs", "slot") => self.needs = Requirement::Slot,
+            ("needs", "more") => self.needs = Requirement::ExternalResource,
             ("fails", "") if !reason.is_empty() => self.fails = true,
             ("no-json", "") if !reason.is_empty() => self.has_no_json = true,
             _ => panic!("cases.txt: unknown row, or an exception without a reason: {row}"),

@@ -1,7 +1,7 @@
 //! Tests that values which commands print are accepted, with the same meaning, by the options that take such values.
 
 use crate::advice;
-use crate::sandbox::{Sandbox, fixture, quoted};
+use crate::sandbox::{Sandbox, fixture, shell_quote};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -16,8 +16,8 @@ fn column(list: &Value, field: &str) -> Vec<String> {
 }
 
 /// Runs commands in one process with one login, and returns their JSON results. Each must succeed.
-fn batch(sandbox: &Sandbox, lines: &[String]) -> Vec<Value> {
-    let input = quoted(&lines.join("\n"));
+fn run_batch(sandbox: &Sandbox, lines: &[String]) -> Vec<Value> {
+    let input = shell_quote(&lines.join("\n"));
     let run = sandbox.run(&format!("echo {input} | strongroom --json interactive --no-history"));
     let answers: Vec<Value> = run.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     assert_eq!(answers.len(), lines.len(), "{}", run.text());
@@ -28,15 +28,15 @@ fn batch(sandbox: &Sandbox, lines: &[String]) -> Vec<Value> {
 }
 
 #[test]
-fn odd_labels_as_tables_json_and_advice_print_them() {
+fn unusual_labels_round_trip_through_all_outputs() {
     let sandbox = fixture().copy();
     for label in
         ["my key", "it's \"$HOME\"", "-dash", "two\nlines\t\u{1b}[1m", "schlüssel\u{202e}", r"back\slash"]
     {
-        let id = text(&sandbox.json(&format!("key create --type HMAC -- {}", quoted(label)))["id"]);
+        let id = text(&sandbox.json(&format!("key create --type HMAC -- {}", shell_quote(label)))["id"]);
         let table = sandbox.output(&format!("strongroom key list --filter key-reference={id}"));
-        let cell = quoted(table.lines().nth(1).and_then(|row| row.split("  ").next()).expect("a row"));
-        let answers = batch(
+        let cell = shell_quote(table.lines().nth(1).and_then(|row| row.split("  ").next()).expect("a row"));
+        let answers = run_batch(
             &sandbox,
             &[
                 format!("key info -- {cell}"),
@@ -47,8 +47,10 @@ fn odd_labels_as_tables_json_and_advice_print_them() {
         assert_eq!((text(&answers[0]["id"]), text(&answers[0]["label"])), (id.clone(), label.to_owned()));
         assert_eq!(column(&answers[1], "id"), [id.as_str()], "{label:?}");
         for (command, key_state) in [("suspend", "in use"), ("rotate", "")] {
-            let said = sandbox.output(&format!("strongroom key {command} -- {}", quoted(label)));
-            let [next] = &advice::in_output(&said)[..] else { panic!("one command line in: {said}") };
+            let said = sandbox.output(&format!("strongroom key {command} -- {}", shell_quote(label)));
+            let [next] = &advice::extract_command_lines(&said)[..] else {
+                panic!("one command line in: {said}")
+            };
             sandbox.output(&format!("strongroom {next}"));
             let is_in_use = sandbox.json(&format!("key info {id}"))["state"] == key_state;
             assert_eq!(is_in_use, command == "suspend", "{label:?}: {next}");
@@ -63,7 +65,7 @@ fn a_key_without_a_label_has_the_name_that_the_list_shows() {
         sandbox.json("key generate-symmetric generic-secret --key-length-bytes 32 --label '' --id 6a617661");
     let name =
         &column(&sandbox.json(&format!("key list --filter key-reference={}", text(&made["id"]))), "label")[0];
-    batch(&sandbox, &[format!("key info {name}"), format!("crypto sign {name} --data x")]);
+    run_batch(&sandbox, &[format!("key info {name}"), format!("crypto sign {name} --data x")]);
 }
 
 /// The values that Tab offers after these words.
@@ -73,7 +75,7 @@ fn completions(sandbox: &Sandbox, words: &str) -> Vec<String> {
 }
 
 #[test]
-fn key_types_curves_and_attributes() {
+fn key_types_curves_and_attributes_round_trip() {
     let sandbox = fixture().copy();
     let mut types = completions(&sandbox, "key create k --type");
     assert!(
@@ -81,7 +83,7 @@ fn key_types_curves_and_attributes() {
         "{types:?}"
     );
     let parses = types.iter().map(|name| format!("key create k --type {name}")).collect();
-    crate::assert_no_faults(&advice::faults(&parses));
+    crate::assert_no_failures(&advice::parse_failures(&parses));
     // Large RSA keys take seconds.
     types.retain(|name| !name.starts_with("RSA"));
     let pair = |label: &str, kind: &str| {
@@ -98,12 +100,14 @@ fn key_types_curves_and_attributes() {
         "c",
         "ec --curve p256 --private-attributes allowed-mechanisms=ecdsa,ecdsa-sha256 end-date=2099-01-02",
     ));
-    batch(&sandbox, &lines);
+    run_batch(&sandbox, &lines);
     let list = sandbox.json("key list");
     let rows = list["keys"].as_array().expect("keys").iter().filter(|row| row["class"] != "public");
     let rows: Vec<_> = rows.collect();
-    let infos =
-        batch(&sandbox, &rows.iter().map(|row| format!("key info {}", text(&row["id"]))).collect::<Vec<_>>());
+    let infos = run_batch(
+        &sandbox,
+        &rows.iter().map(|row| format!("key info {}", text(&row["id"]))).collect::<Vec<_>>(),
+    );
     let (mut filters, mut remade) = (Vec::new(), BTreeSet::new());
     for (row, info) in rows.iter().zip(&infos) {
         let fields = "label class owner key_type curve key_id check_value sensitive never_extractable end_date allowed_mechanisms";
@@ -114,7 +118,7 @@ fn key_types_curves_and_attributes() {
         );
         let terms = terms.iter().filter(|(_, value)| !value.is_null() && *value != "");
         let terms: Vec<_> =
-            terms.map(|(name, value)| quoted(&format!("attr.{name}={}", text(value)))).collect();
+            terms.map(|(name, value)| shell_quote(&format!("attr.{name}={}", text(value)))).collect();
         filters.push(format!("key list --filter {}", terms.join(" ")));
         remade.extend(
             [&row["type"], &row["algorithm"], &info["curve"]]
@@ -123,7 +127,7 @@ fn key_types_curves_and_attributes() {
                 .map(str::to_owned),
         );
     }
-    for ((row, found), filter) in rows.iter().zip(batch(&sandbox, &filters)).zip(&filters) {
+    for ((row, found), filter) in rows.iter().zip(run_batch(&sandbox, &filters)).zip(&filters) {
         assert_eq!(column(&found, "id"), [text(&row["id"])], "{filter}");
     }
     let printed_curves: BTreeSet<_> = infos.iter().filter_map(|info| info["curve"].as_str()).collect();
@@ -132,9 +136,9 @@ fn key_types_curves_and_attributes() {
             pair(&format!("again-{curve}"), &format!("ec --curve {curve}")),
             format!("key info again-{curve}"),
         ];
-        assert_eq!(batch(&sandbox, &lines)[1]["curve"], curve);
+        assert_eq!(run_batch(&sandbox, &lines)[1]["curve"], curve);
     }
-    crate::assert_no_faults(&advice::faults(
+    crate::assert_no_failures(&advice::parse_failures(
         &remade.iter().map(|name| format!("key create k --type {name}")).collect(),
     ));
 }
@@ -146,7 +150,7 @@ fn an_id_in_bare_hex_is_not_silently_stored_as_text() {
 }
 
 #[test]
-fn mechanisms_and_error_codes() {
+fn mechanisms_and_error_codes_round_trip() {
     let sandbox = fixture().copy();
     let list = sandbox.json("mechanism list");
     let names = column(&list, "mechanism");
@@ -154,7 +158,7 @@ fn mechanisms_and_error_codes() {
     for field in ["mechanism", "number"] {
         let values = column(&list, field).into_iter().step_by(7);
         let answers =
-            batch(&sandbox, &values.map(|value| format!("mechanism info {value}")).collect::<Vec<_>>());
+            run_batch(&sandbox, &values.map(|value| format!("mechanism info {value}")).collect::<Vec<_>>());
         assert!(answers.iter().map(|info| text(&info["mechanism"])).eq(names.iter().step_by(7).cloned()));
     }
     let signed = sandbox.json("crypto sign site --data x");
@@ -167,7 +171,7 @@ fn mechanisms_and_error_codes() {
 }
 
 #[test]
-fn users_roles_clients_and_key_stores() {
+fn users_roles_clients_and_key_stores_round_trip() {
     let sandbox = fixture().copy();
     let users = sandbox.json("user list");
     for user in users["users"].as_array().expect("users").iter().filter(|user| user["role"] != "AU") {
@@ -189,14 +193,14 @@ fn users_roles_clients_and_key_stores() {
 }
 
 #[test]
-fn audit_events_times_and_objects() {
+fn audit_events_times_and_objects_round_trip() {
     let sandbox = fixture().copy();
     let list = |options: &str| sandbox.output(&format!("strongroom audit list {options}"));
     let entries: Vec<Value> =
         list("--json").lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let events: BTreeSet<_> = entries.iter().map(|entry| text(&entry["event"])).collect();
     let parses = events.iter().map(|event| format!("audit list --event {event}")).collect();
-    crate::assert_no_faults(&advice::faults(&parses));
+    crate::assert_no_failures(&advice::parse_failures(&parses));
     let key = sandbox.json("key versions aes");
     let (id, made_at) = (&column(&key, "id")[0], &column(&key, "made_at")[0]);
     let entry = list(&format!("--object {id} --event generate"));
@@ -207,7 +211,7 @@ fn audit_events_times_and_objects() {
 }
 
 #[test]
-fn subjects_dates_and_certificate_names() {
+fn subjects_dates_and_certificate_names_round_trip() {
     let sandbox = fixture().copy();
     let subject = |file: &str| {
         sandbox.output(&format!("openssl x509 -in {file} -noout -subject -nameopt RFC2253,dump_all,dump_der"))
@@ -215,7 +219,7 @@ fn subjects_dates_and_certificate_names() {
     for (number, typed) in ["CN=Root,O=Example,C=DE", r"CN=a\, b,O=Müller \+ Söhne"].into_iter().enumerate()
     {
         let sign = |name: &str, file: &str| {
-            sandbox.json(&format!("certificate self-sign site --subject {} --out {file}", quoted(name)))
+            sandbox.json(&format!("certificate self-sign site --subject {} --out {file}", shell_quote(name)))
         };
         let (first, second) = (format!("first{number}.pem"), format!("second{number}.pem"));
         sign(typed, &first);
@@ -232,7 +236,7 @@ fn subjects_dates_and_certificate_names() {
 }
 
 #[test]
-fn recovery_keys_backup_names_and_durations() {
+fn recovery_keys_backup_names_and_durations_round_trip() {
     let sandbox = fixture().copy();
     let public = text(&sandbox.json("backup recovery-key generate --out new.key")["public_key"]);
     sandbox.json(&format!("backup schedule --recipient {public} --every 2days"));

@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use std::sync::{LazyLock, OnceLock};
 
 /// What every warning about an ignored option says after the option's name.
-const WARNING: &str = "has no effect";
+const NO_EFFECT_WARNING: &str = "has no effect";
 
 pub struct Sandbox(tempfile::TempDir);
 
-pub struct Run {
+pub struct ScriptOutput {
     pub succeeded: bool,
     pub stdout: String,
     pub stderr: String,
@@ -20,13 +20,13 @@ pub struct Run {
     files: BTreeSet<String>,
 }
 
-impl Run {
+impl ScriptOutput {
     pub fn text(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }
 
     pub fn warns_of(&self, option: &str) -> bool {
-        self.text().contains(&format!("{option} {WARNING}"))
+        self.text().contains(&format!("{option} {NO_EFFECT_WARNING}"))
     }
 
     pub fn is_usage_error(&self) -> bool {
@@ -34,7 +34,7 @@ impl Run {
     }
 
     /// Everything that can be compared between runs. Times, ids and other random values are masked.
-    pub fn observed(&self) -> String {
+    pub fn normalized(&self) -> String {
         static VOLATILE: LazyLock<Regex> = LazyLock::new(|| {
             let time = r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}T[0-9:.]+Z";
             let id = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}|([0-9a-fA-F]{2}[%:]){8,}[0-9a-fA-F]{2}";
@@ -65,12 +65,12 @@ impl Sandbox {
 
     pub fn copy(&self) -> Sandbox {
         let copy = Sandbox::empty();
-        copy_folder(self.0.path(), copy.0.path());
+        copy_directory(self.0.path(), copy.0.path());
         copy
     }
 
     /// Runs a script with the functions of `functions.sh`. In its output the sandbox's path is `~`.
-    pub fn run(&self, script: &str) -> Run {
+    pub fn run(&self, script: &str) -> ScriptOutput {
         let home = self.0.path().canonicalize().expect("folder");
         let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
         let path = std::env::var("PATH").unwrap_or_default();
@@ -89,7 +89,7 @@ impl Sandbox {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(&*home.to_string_lossy(), "~");
         let entries = std::fs::read_dir(&home).expect("folder").flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-        Run {
+        ScriptOutput {
             succeeded: output.status.success(),
             stdout: text(&output.stdout),
             stderr: text(&output.stderr),
@@ -112,12 +112,12 @@ impl Sandbox {
 }
 
 /// Copies a directory recursively, except the token's one-megabyte disk space reserve file.
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("folder").flatten() {
         let (kind, target) = (entry.file_type().expect("file type"), to.join(entry.file_name()));
         if kind.is_dir() {
             std::fs::create_dir(&target).expect("folder");
-            copy_folder(&entry.path(), &target);
+            copy_directory(&entry.path(), &target);
         } else if kind.is_file() && !target.ends_with("token.db-reserve") {
             std::fs::copy(entry.path(), target).expect("copy");
         }
@@ -131,6 +131,6 @@ pub fn data_file(name: &str) -> String {
 }
 
 /// Quotes text as a single shell word.
-pub fn quoted(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

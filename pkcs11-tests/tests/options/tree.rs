@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 #[derive(Default)]
-pub struct Tree {
+pub struct CommandTree {
     /// The commands that do something themselves, such as `key list` and `serve`, with their own options.
     pub runnable: BTreeMap<String, BTreeSet<String>>,
     pub global_options: BTreeSet<String>,
@@ -14,17 +14,17 @@ pub struct Tree {
     pub help: BTreeMap<String, String>,
 }
 
-pub fn tree() -> &'static Tree {
-    static TREE: OnceLock<Tree> = OnceLock::new();
+pub fn tree() -> &'static CommandTree {
+    static TREE: OnceLock<CommandTree> = OnceLock::new();
     TREE.get_or_init(|| {
-        let mut tree = Tree::default();
+        let mut tree = CommandTree::default();
         tree.add("", &Regex::new(r"(?m)^  (?:-\w, |    )(--[a-z0-9-]+)").expect("pattern"));
         assert!(tree.runnable.len() > 100, "the help's layout has changed");
         tree
     })
 }
 
-impl Tree {
+impl CommandTree {
     fn add(&mut self, command: &str, option: &Regex) {
         let output =
             Command::new(pkcs11_tests::tool_path()).args(command.split_whitespace()).arg("--help").output();

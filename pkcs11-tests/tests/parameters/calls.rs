@@ -4,7 +4,7 @@
 use super::codes;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, template, yes};
-use pkcs11_tests::{Module, call, loosened as fixture};
+use pkcs11_tests::{Module, call, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
 pub struct Call {
@@ -93,7 +93,7 @@ fn verify_signature(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK
 }
 
 /// Destroys the keys that a successful call created, and passes its return code on.
-pub fn made(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJECT_HANDLE]) -> CK_RV {
+pub fn destroy_created(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJECT_HANDLE]) -> CK_RV {
     if code == CKR_OK {
         // A handle of 0 is left out: the keys of a TLS key block are in its parameter, and end with the session.
         let named = keys.iter().filter(|key| **key != 0);
@@ -108,7 +108,7 @@ fn generate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HA
     // Only PBKDF2 needs a key type; all others have their own.
     let count = if with.mechanism == CKM_PKCS5_PBKD2 { 2 } else { 1 };
     let code = call!(module(), C_GenerateKey, session, with, list.as_mut_ptr(), count, &mut key);
-    made(session, code, &[key])
+    destroy_created(session, code, &[key])
 }
 
 fn generate_pair(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
@@ -117,18 +117,18 @@ fn generate_pair(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJE
     let (start, none) = (list.as_mut_ptr(), null_mut());
     let code =
         call!(module(), C_GenerateKeyPair, session, with, start, 1, none, 0, &mut public, &mut private);
-    made(session, code, &[public, private])
+    destroy_created(session, code, &[public, private])
 }
 
 /// Returns a key that every wrapping key may wrap.
-pub fn wrapped(session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+pub fn wrappable_key(session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
     static KEY: std::sync::OnceLock<CK_OBJECT_HANDLE> = std::sync::OnceLock::new();
     *KEY.get_or_init(|| module().secret(session))
 }
 
 fn wrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut out, mut length) = ([0; 8192], 8192);
-    call!(module(), C_WrapKey, session, with, key, wrapped(session), out.as_mut_ptr(), &mut length)
+    call!(module(), C_WrapKey, session, with, key, wrappable_key(session), out.as_mut_ptr(), &mut length)
 }
 
 fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
@@ -136,7 +136,7 @@ fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HA
     let (mut list, mut data, mut new) = (template(&attributes), [3; 256], 0);
     let (start, data) = (list.as_mut_ptr(), data.as_mut_ptr());
     let code = call!(module(), C_UnwrapKey, session, with, key, data, 256, start, 2, &mut new);
-    made(session, code, &[new])
+    destroy_created(session, code, &[new])
 }
 
 fn derive(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
@@ -144,14 +144,14 @@ fn derive(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HA
         [number(CKA_VALUE_LEN, 16), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), yes(CKA_EXTRACTABLE)];
     let (mut list, mut new) = (template(&attributes), 0);
     let code = call!(module(), C_DeriveKey, session, with, key, list.as_mut_ptr(), 3, &mut new);
-    made(session, code, &[new])
+    destroy_created(session, code, &[new])
 }
 
 fn encapsulate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut out, mut length, mut new) = ([0; 2048], 2048, 0);
     let (out, length) = (out.as_mut_ptr(), &mut length);
     let code = call!(module(), C_EncapsulateKey, session, with, key, null_mut(), 0, out, length, &mut new);
-    made(session, code, &[new])
+    destroy_created(session, code, &[new])
 }
 
 fn decapsulate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
@@ -168,7 +168,7 @@ fn decapsulate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJE
         1088,
         &mut new
     );
-    made(session, code, &[new])
+    destroy_created(session, code, &[new])
 }
 
 /// The functions that take a mechanism with its parameter. Those with a per-message parameter are in `messages`.

@@ -6,11 +6,11 @@ use cryptoki_sys::*;
 use pkcs11_tests::service;
 
 /// Permitted for every function.
-const PARAMETER: &[CK_RV] = &[CKR_MECHANISM_PARAM_INVALID, CKR_ARGUMENTS_BAD];
+const PARAMETER_ERRORS: &[CK_RV] = &[CKR_MECHANISM_PARAM_INVALID, CKR_ARGUMENTS_BAD];
 
 /// Permitted if the function does not support the mechanism, or not with any of the keys, and for a mechanism that
 /// generates keys of another length.
-const UNFIT: &[CK_RV] = &[CKR_MECHANISM_INVALID, CKR_KEY_TYPE_INCONSISTENT, CKR_KEY_SIZE_RANGE];
+const MISMATCH_ERRORS: &[CK_RV] = &[CKR_MECHANISM_INVALID, CKR_KEY_TYPE_INCONSISTENT, CKR_KEY_SIZE_RANGE];
 
 /// The following codes are permitted because a mutated parameter may still be valid. All mechanisms get the same data,
 /// keys and templates, which do not suit every one.
@@ -33,9 +33,9 @@ pub const DERIVE: &[CK_RV] = &[
 ];
 
 /// Whether the code is permitted. `fits`: the function accepts the key with a good parameter.
-pub fn right(call: &Call, fits: bool, code: CK_RV) -> bool {
-    let others = if fits { call.codes } else { UNFIT };
+pub fn is_permitted(call: &Call, fits: bool, code: CK_RV) -> bool {
+    let others = if fits { call.codes } else { MISMATCH_ERRORS };
     // Two huge lengths in one parameter exceed the maximum size of a request to a service.
-    let is_long = code == CKR_HOST_MEMORY && service::wanted();
-    is_long || PARAMETER.contains(&code) || others.contains(&code) || (fits && code == CKR_OK)
+    let is_long = code == CKR_HOST_MEMORY && service::is_requested();
+    is_long || PARAMETER_ERRORS.contains(&code) || others.contains(&code) || (fits && code == CKR_OK)
 }

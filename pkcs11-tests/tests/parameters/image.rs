@@ -3,22 +3,22 @@
 //! one region that is larger than anything the module reads.
 
 use cryptoki_sys::*;
-use pkcs11_tests::chance::Chance;
 use pkcs11_tests::params::size_at;
+use pkcs11_tests::seeded_rng::SeededRng;
 use std::ptr::null_mut;
 
-const WORD: usize = size_of::<usize>();
+const WORD_SIZE: usize = size_of::<usize>();
 /// The space for one structure or buffer; larger than any valid parameter needs.
-const SLOT: usize = 64 << 10;
-const SLOTS: usize = 64;
+const SLOT_SIZE: usize = 64 << 10;
+const SLOT_COUNT: usize = 64;
 /// The module reads at most 16 MiB through one pointer.
-const REGION: usize = SLOT * SLOTS + (17 << 20);
+const REGION_SIZE: usize = SLOT_SIZE * SLOT_COUNT + (17 << 20);
 
 /// The bytes of a structure, with the offset and the target of each pointer in it.
 #[derive(Clone)]
-pub struct Image {
+pub struct ParameterImage {
     bytes: Vec<u8>,
-    pointers: Vec<(usize, Image)>,
+    pointers: Vec<(usize, ParameterImage)>,
 }
 
 /// The start and end of each mapping that this process has now.
@@ -33,81 +33,85 @@ fn mappings() -> Vec<(usize, usize)> {
     text.lines().filter_map(one).collect()
 }
 
-impl Image {
+impl ParameterImage {
     /// Makes a deep copy of a mechanism's parameter, which must live as long as the process.
-    pub fn of(mechanism: &CK_MECHANISM) -> Image {
+    pub fn of(mechanism: &CK_MECHANISM) -> ParameterImage {
         let (start, length) = (mechanism.pParameter as usize, mechanism.ulParameterLen as usize);
-        if start == 0 { Image::blank(0) } else { Image::read(start, length, &mappings()) }
+        if start == 0 { ParameterImage::blank(0) } else { ParameterImage::read(start, length, &mappings()) }
     }
 
-    pub fn blank(length: usize) -> Image {
-        Image { bytes: vec![0; length], pointers: Vec::new() }
+    pub fn blank(length: usize) -> ParameterImage {
+        ParameterImage { bytes: vec![0; length], pointers: Vec::new() }
     }
 
     pub fn length(&self) -> usize {
         self.bytes.len()
     }
 
-    fn read(start: usize, length: usize, mapped: &[(usize, usize)]) -> Image {
+    fn read(start: usize, length: usize, mapped: &[(usize, usize)]) -> ParameterImage {
         // SAFETY: the caller found the bytes mapped.
         let bytes = unsafe { std::slice::from_raw_parts(start as *const u8, length) }.to_vec();
         let target = |place: usize| {
-            let address = usize::from_ne_bytes(bytes[place..place + WORD].try_into().expect("a word"));
+            let address = usize::from_ne_bytes(bytes[place..place + WORD_SIZE].try_into().expect("a word"));
             let (_, end) = mapped.iter().find(|(start, end)| (*start..*end).contains(&address))?;
             // A constant is copied as bytes, without following pointers in it.
-            let constant = || Image::read(address, 16.min(end - address), &[]);
-            Some((place, size_at(address).map_or_else(constant, |size| Image::read(address, size, mapped))))
+            let constant = || ParameterImage::read(address, 16.min(end - address), &[]);
+            Some((
+                place,
+                size_at(address).map_or_else(constant, |size| ParameterImage::read(address, size, mapped)),
+            ))
         };
-        let pointers = (0..bytes.len() / WORD).filter_map(|place| target(place * WORD)).collect();
-        Image { bytes, pointers }
+        let pointers = (0..bytes.len() / WORD_SIZE).filter_map(|place| target(place * WORD_SIZE)).collect();
+        ParameterImage { bytes, pointers }
     }
 
     /// Caps the PBKDF2 iteration count; a mutated one could take hours.
-    pub fn calm(&mut self, kind: CK_MECHANISM_TYPE) {
+    pub fn cap_iterations(&mut self, kind: CK_MECHANISM_TYPE) {
         const ITERATIONS: usize = std::mem::offset_of!(CK_PKCS5_PBKD2_PARAMS2, iterations);
-        if let (CKM_PKCS5_PBKD2, Some(word)) = (kind, self.bytes.get_mut(ITERATIONS..ITERATIONS + WORD)) {
+        if let (CKM_PKCS5_PBKD2, Some(word)) = (kind, self.bytes.get_mut(ITERATIONS..ITERATIONS + WORD_SIZE))
+        {
             let [_, _, rest @ ..] = word else { return };
             rest.fill(0);
         }
     }
 
     /// Applies one random mutation, to this structure or to one that it points to.
-    pub fn spoil(&mut self, chance: &mut Chance) {
+    pub fn mutate(&mut self, chance: &mut SeededRng) {
         if !self.pointers.is_empty() && chance.below(3) == 0 {
             let place = chance.below(self.pointers.len());
-            return self.pointers[place].1.spoil(chance);
+            return self.pointers[place].1.mutate(chance);
         }
         // A zero word may be a NULL pointer, so a structure that has one is not filled with random bytes.
-        let open = self.bytes.chunks_exact(WORD).any(|word| word == [0; WORD]);
+        let open = self.bytes.chunks_exact(WORD_SIZE).any(|word| word == [0; WORD_SIZE]);
         if self.pointers.is_empty() && !open && chance.below(4) == 0 {
-            return self.bytes.iter_mut().for_each(|byte| *byte = chance.number() as u8);
+            return self.bytes.iter_mut().for_each(|byte| *byte = chance.next_u64() as u8);
         }
-        if self.bytes.len() < WORD {
-            return self.bytes.iter_mut().for_each(|byte| *byte ^= chance.number() as u8);
+        if self.bytes.len() < WORD_SIZE {
+            return self.bytes.iter_mut().for_each(|byte| *byte ^= chance.next_u64() as u8);
         }
-        let place = chance.below(self.bytes.len() / WORD) * WORD;
+        let place = chance.below(self.bytes.len() / WORD_SIZE) * WORD_SIZE;
         self.pointers.retain(|(pointer, _)| *pointer != place);
-        let word = &mut self.bytes[place..place + WORD];
+        let word = &mut self.bytes[place..place + WORD_SIZE];
         let old = u64::from_ne_bytes((&*word).try_into().expect("a word"));
         let new = match old {
             // Zero may be a NULL pointer or an integer. Replace it with a pointer to zeros, which is also a huge
             // integer.
-            0 => return self.pointers.push((place, Image::blank(64))),
+            0 => return self.pointers.push((place, ParameterImage::blank(64))),
             old if old > 1 << 32 => 0,
-            old => absurd(old, chance),
+            old => extreme_value(old, chance),
         };
         word.copy_from_slice(&new.to_ne_bytes());
     }
 }
 
-fn absurd(old: u64, chance: &mut Chance) -> u64 {
+fn extreme_value(old: u64, chance: &mut SeededRng) -> u64 {
     match chance.below(6) {
         0 => old.wrapping_add(1),
         1 => old.wrapping_sub(1),
-        2 => chance.number() >> chance.below(64),
+        2 => chance.next_u64() >> chance.below(64),
         3 => 1 << chance.below(64),
         4 => (1 << chance.below(64)) - 1,
-        _ => chance.one(&[
+        _ => chance.choose(&[
             0,
             1,
             12,
@@ -125,36 +129,36 @@ fn absurd(old: u64, chance: &mut Chance) -> u64 {
 }
 
 /// A mapping that is larger than anything the module reads.
-pub struct Region {
+pub struct ParameterRegion {
     start: *mut u8,
     used: usize,
 }
 
-impl Region {
-    pub fn new() -> Region {
+impl ParameterRegion {
+    pub fn new() -> ParameterRegion {
         let (rights, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: a new mapping.
-        let start = unsafe { libc::mmap(null_mut(), REGION, rights, kind | libc::MAP_NORESERVE, -1, 0) };
+        let start = unsafe { libc::mmap(null_mut(), REGION_SIZE, rights, kind | libc::MAP_NORESERVE, -1, 0) };
         assert_ne!(start, libc::MAP_FAILED);
-        Region { start: start.cast(), used: 0 }
+        ParameterRegion { start: start.cast(), used: 0 }
     }
 
     /// Writes an image into the region, misaligned by `offset` bytes. Replaces the previous image.
-    pub fn lay(&mut self, image: &Image, offset: usize) -> *mut u8 {
+    pub fn write_image(&mut self, image: &ParameterImage, offset: usize) -> *mut u8 {
         // SAFETY: clears only the used slots, which are inside the mapping.
-        unsafe { self.start.write_bytes(0, self.used * SLOT) };
+        unsafe { self.start.write_bytes(0, self.used * SLOT_SIZE) };
         self.used = 0;
         self.place(image, offset)
     }
 
-    fn place(&mut self, image: &Image, offset: usize) -> *mut u8 {
-        assert!(self.used < SLOTS, "a parameter of too many parts");
-        let start = self.start.wrapping_add(self.used * SLOT + offset);
+    fn place(&mut self, image: &ParameterImage, offset: usize) -> *mut u8 {
+        assert!(self.used < SLOT_COUNT, "a parameter of too many parts");
+        let start = self.start.wrapping_add(self.used * SLOT_SIZE + offset);
         self.used += 1;
         let mut bytes = image.bytes.clone();
         for (place, target) in &image.pointers {
             let address = self.place(target, 0) as usize;
-            bytes[*place..place + WORD].copy_from_slice(&address.to_ne_bytes());
+            bytes[*place..place + WORD_SIZE].copy_from_slice(&address.to_ne_bytes());
         }
         // SAFETY: an image is shorter than a slot.
         unsafe { start.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };

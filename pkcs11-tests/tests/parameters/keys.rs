@@ -2,17 +2,17 @@
 
 use super::calls::{Call, module};
 use cryptoki_sys::*;
-use pkcs11_tests::chance::Chance;
 use pkcs11_tests::keys::{BP384, ED448, P256, X448, X25519, bytes, number, yes};
-use pkcs11_tests::loosened as fixture;
+use pkcs11_tests::relaxed_fixture as fixture;
+use pkcs11_tests::seeded_rng::SeededRng;
 
 /// A key's class, type and length, which decide whether a mechanism accepts it. Key pairs have no length here.
-pub type Kind = [CK_ULONG; 3];
+pub type KeyKind = [CK_ULONG; 3];
 
-pub struct Keys(Vec<(CK_OBJECT_HANDLE, Kind)>);
+pub struct KeyPool(Vec<(CK_OBJECT_HANDLE, KeyKind)>);
 
-impl Keys {
-    pub fn new() -> Keys {
+impl KeyPool {
+    pub fn new() -> KeyPool {
         let (at, session) = (module(), fixture().session);
         let pair = |kind, params, public: &[CK_ATTRIBUTE_TYPE], private: &[CK_ATTRIBUTE_TYPE]| {
             let public = public.iter().copied().map(yes).chain([bytes(CKA_EC_PARAMS, params)]);
@@ -26,7 +26,7 @@ impl Keys {
         let montgomery =
             |params| pair(CKM_EC_MONTGOMERY_KEY_PAIR_GEN, params, &[CKA_WRAP], &[CKA_DERIVE, CKA_UNWRAP]);
         let pairs = [
-            at.rsa_of_all_uses(session),
+            at.rsa_with_all_usages(session),
             curve(P256),
             curve(BP384),
             montgomery(X25519),
@@ -34,9 +34,9 @@ impl Keys {
             at.ed(session),
             pair(CKM_EC_EDWARDS_KEY_PAIR_GEN, ED448, &[], &[]),
             at.dh(session),
-            at.of_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65),
-            at.of_set(session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F),
-            at.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768),
+            at.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65),
+            at.pair_with_parameter_set(session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F),
+            at.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768),
         ];
         let uses =
             [CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY, CKA_DERIVE].map(yes);
@@ -59,11 +59,16 @@ impl Keys {
             value.map_or(0, CK_ULONG::from_ne_bytes)
         };
         let kind = |key| [CKA_CLASS, CKA_KEY_TYPE, CKA_VALUE_LEN].map(|kind| number(key, kind));
-        Keys(all.map(|key| (key, kind(key))).collect())
+        KeyPool(all.map(|key| (key, kind(key))).collect())
     }
 
     /// The kind of key that the call accepts with a good parameter, if there is one.
-    pub fn fitting(&self, session: CK_SESSION_HANDLE, call: &Call, good: CK_MECHANISM) -> Option<Kind> {
+    pub fn accepted_kind(
+        &self,
+        session: CK_SESSION_HANDLE,
+        call: &Call,
+        good: CK_MECHANISM,
+    ) -> Option<KeyKind> {
         let of_key = |code| {
             matches!(
                 code,
@@ -79,8 +84,8 @@ impl Keys {
     }
 
     /// A random key of this kind, or of any.
-    pub fn one_of(&self, kind: Option<Kind>, chance: &mut Chance) -> CK_OBJECT_HANDLE {
-        let fits = |key: &&(_, Kind)| kind.is_none_or(|kind| key.1 == kind);
-        chance.one(&self.0.iter().filter(fits).collect::<Vec<_>>()).0
+    pub fn random_key(&self, kind: Option<KeyKind>, chance: &mut SeededRng) -> CK_OBJECT_HANDLE {
+        let fits = |key: &&(_, KeyKind)| kind.is_none_or(|kind| key.1 == kind);
+        chance.choose(&self.0.iter().filter(fits).collect::<Vec<_>>()).0
     }
 }

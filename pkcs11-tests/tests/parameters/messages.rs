@@ -1,32 +1,32 @@
 //! Fuzz targets for the functions with a per-message parameter, which points to a nonce and a tag that the module may
 //! write.
 
-use super::calls::{Call, made, module, wrapped};
+use super::calls::{Call, destroy_created, module, wrappable_key};
 use super::codes;
 use cryptoki_sys::*;
 use pkcs11_tests::call;
-use pkcs11_tests::derivation::kept;
+use pkcs11_tests::derivation::leak_copy;
 use pkcs11_tests::keys::{number, template};
 use pkcs11_tests::params::with;
 use std::ptr::null_mut;
 
 /// How many bytes each call works on.
-const DATA: usize = 48;
+const DATA_LENGTH: usize = 48;
 
 /// The mechanisms that support message-based operations.
-pub const KINDS: [CK_MECHANISM_TYPE; 3] = [CKM_AES_GCM, CKM_AES_CCM, CKM_CHACHA20_POLY1305];
+pub const AEAD_MECHANISMS: [CK_MECHANISM_TYPE; 3] = [CKM_AES_GCM, CKM_AES_CCM, CKM_CHACHA20_POLY1305];
 
 thread_local! {
-    static GOOD: [CK_MECHANISM; 3] = KINDS.map(good);
+    static GOOD: [CK_MECHANISM; 3] = AEAD_MECHANISMS.map(good);
 }
 
 /// A good parameter for a message.
-pub fn parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+pub fn valid_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     GOOD.with(|good| *good.iter().find(|good| good.mechanism == kind).expect("a mechanism with messages"))
 }
 
 fn good(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    let (nonce, tag) = (kept(&[9u8; 12]), kept(&[0u8; 16]));
+    let (nonce, tag) = (leak_copy(&[9u8; 12]), leak_copy(&[0u8; 16]));
     match kind {
         CKM_AES_GCM => with(
             kind,
@@ -42,7 +42,7 @@ fn good(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         CKM_AES_CCM => with(
             kind,
             CK_CCM_MESSAGE_PARAMS {
-                ulDataLen: DATA as CK_ULONG,
+                ulDataLen: DATA_LENGTH as CK_ULONG,
                 pNonce: nonce,
                 ulNonceLen: 12,
                 ulNonceFixedBits: 0,
@@ -63,7 +63,7 @@ macro_rules! either {
 }
 
 /// Runs `work` between C_Message…Init, which needs no parameter, and the end of the operation.
-fn inside<const ENCRYPTS: bool>(
+fn within_message_operation<const ENCRYPTS: bool>(
     session: CK_SESSION_HANDLE,
     kind: CK_MECHANISM_TYPE,
     key: CK_OBJECT_HANDLE,
@@ -77,15 +77,15 @@ fn inside<const ENCRYPTS: bool>(
     code
 }
 
-fn whole<const ENCRYPTS: bool>(
+fn fuzz_single_part<const ENCRYPTS: bool>(
     session: CK_SESSION_HANDLE,
     with: &mut CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> CK_RV {
     let (place, size, none) = (with.pParameter, with.ulParameterLen, null_mut());
-    let (mut data, mut out, mut length) = ([5; DATA], [0; DATA], DATA as CK_ULONG);
+    let (mut data, mut out, mut length) = ([5; DATA_LENGTH], [0; DATA_LENGTH], DATA_LENGTH as CK_ULONG);
     let (data, out, count, length) = (data.as_mut_ptr(), out.as_mut_ptr(), length, &mut length);
-    inside::<ENCRYPTS>(
+    within_message_operation::<ENCRYPTS>(
         session,
         with.mechanism,
         key,
@@ -98,25 +98,25 @@ fn begin<const ENCRYPTS: bool>(session: CK_SESSION_HANDLE, with: &CK_MECHANISM) 
     either!(ENCRYPTS, C_EncryptMessageBegin or C_DecryptMessageBegin, session, place, size, none, 0)
 }
 
-fn first<const ENCRYPTS: bool>(
+fn fuzz_begin<const ENCRYPTS: bool>(
     session: CK_SESSION_HANDLE,
     with: &mut CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> CK_RV {
-    inside::<ENCRYPTS>(session, with.mechanism, key, || begin::<ENCRYPTS>(session, with))
+    within_message_operation::<ENCRYPTS>(session, with.mechanism, key, || begin::<ENCRYPTS>(session, with))
 }
 
 /// Processes the last part of a message that was begun with a valid parameter.
-fn last<const ENCRYPTS: bool>(
+fn fuzz_last_part<const ENCRYPTS: bool>(
     session: CK_SESSION_HANDLE,
     with: &mut CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> CK_RV {
     let (place, size, flags) = (with.pParameter, with.ulParameterLen, CKF_END_OF_MESSAGE);
-    let (mut data, mut out, mut length) = ([5; DATA], [0; DATA], DATA as CK_ULONG);
+    let (mut data, mut out, mut length) = ([5; DATA_LENGTH], [0; DATA_LENGTH], DATA_LENGTH as CK_ULONG);
     let (data, out, count, length) = (data.as_mut_ptr(), out.as_mut_ptr(), length, &mut length);
-    inside::<ENCRYPTS>(session, with.mechanism, key, || {
-        let good = parameter(with.mechanism);
+    within_message_operation::<ENCRYPTS>(session, with.mechanism, key, || {
+        let good = valid_parameter(with.mechanism);
         assert_eq!(begin::<ENCRYPTS>(session, &good), CKR_OK);
         either!(ENCRYPTS, C_EncryptMessageNext or C_DecryptMessageNext, session, place, size, data, count, out, length, flags)
     })
@@ -124,14 +124,14 @@ fn last<const ENCRYPTS: bool>(
 
 fn wrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut out, mut length, none) = ([0; 64], 64, null_mut());
-    let (target, other) = (out.as_mut_ptr(), wrapped(session));
+    let (target, other) = (out.as_mut_ptr(), wrappable_key(session));
     call!(module(), C_WrapKeyAuthenticated, session, with, key, other, none, 0, target, &mut length)
 }
 
 fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let attributes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
-    let (mut list, mut data, mut new, none) = (template(&attributes), [3; DATA], 0, null_mut());
-    let (start, data, count) = (list.as_mut_ptr(), data.as_mut_ptr(), DATA as CK_ULONG);
+    let (mut list, mut data, mut new, none) = (template(&attributes), [3; DATA_LENGTH], 0, null_mut());
+    let (start, data, count) = (list.as_mut_ptr(), data.as_mut_ptr(), DATA_LENGTH as CK_ULONG);
     let code = call!(
         module(),
         C_UnwrapKeyAuthenticated,
@@ -146,16 +146,16 @@ fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HA
         0,
         &mut new
     );
-    made(session, code, &[new])
+    destroy_created(session, code, &[new])
 }
 
 pub const CALLS: [Call; 8] = [
-    Call { name: "C_EncryptMessage", run: whole::<true>, codes: codes::ENCRYPT },
-    Call { name: "C_EncryptMessageBegin", run: first::<true>, codes: codes::ENCRYPT },
-    Call { name: "C_EncryptMessageNext", run: last::<true>, codes: codes::ENCRYPT },
-    Call { name: "C_DecryptMessage", run: whole::<false>, codes: codes::DECRYPT_MESSAGE },
-    Call { name: "C_DecryptMessageBegin", run: first::<false>, codes: codes::DECRYPT_MESSAGE },
-    Call { name: "C_DecryptMessageNext", run: last::<false>, codes: codes::DECRYPT_MESSAGE },
+    Call { name: "C_EncryptMessage", run: fuzz_single_part::<true>, codes: codes::ENCRYPT },
+    Call { name: "C_EncryptMessageBegin", run: fuzz_begin::<true>, codes: codes::ENCRYPT },
+    Call { name: "C_EncryptMessageNext", run: fuzz_last_part::<true>, codes: codes::ENCRYPT },
+    Call { name: "C_DecryptMessage", run: fuzz_single_part::<false>, codes: codes::DECRYPT_MESSAGE },
+    Call { name: "C_DecryptMessageBegin", run: fuzz_begin::<false>, codes: codes::DECRYPT_MESSAGE },
+    Call { name: "C_DecryptMessageNext", run: fuzz_last_part::<false>, codes: codes::DECRYPT_MESSAGE },
     Call { name: "C_WrapKeyAuthenticated", run: wrap, codes: codes::NONE },
     Call { name: "C_UnwrapKeyAuthenticated", run: unwrap, codes: codes::UNWRAP },
 ];

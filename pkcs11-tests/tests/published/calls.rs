@@ -4,32 +4,32 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
-use pkcs11_tests::{Module, Result, call, check, loosened as fixture};
+use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::collections::BTreeSet;
 use std::ptr::null_mut;
 use std::sync::Mutex;
 
-static PASSED: Mutex<BTreeSet<CK_MECHANISM_TYPE>> = Mutex::new(BTreeSet::new());
+static PASSED_MECHANISMS: Mutex<BTreeSet<CK_MECHANISM_TYPE>> = Mutex::new(BTreeSet::new());
 
 /// Records the mechanism as covered if the call succeeded, and returns the outcome unchanged.
-pub fn note<T>(kind: CK_MECHANISM_TYPE, outcome: Result<T>) -> Result<T> {
+pub fn record_pass<T>(kind: CK_MECHANISM_TYPE, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
-        PASSED.lock().expect("no test failed").insert(kind);
+        PASSED_MECHANISMS.lock().expect("no test failed").insert(kind);
     }
     outcome
 }
 
 /// The mechanisms that have passed a published vector so far.
-pub fn passed() -> BTreeSet<CK_MECHANISM_TYPE> {
-    PASSED.lock().expect("no test failed").clone()
+pub fn passed_mechanisms() -> BTreeSet<CK_MECHANISM_TYPE> {
+    PASSED_MECHANISMS.lock().expect("no test failed").clone()
 }
 
-pub fn plain(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+pub fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 /// Returns the template of a secret key with all usage flags set.
-pub fn secret(key_type: CK_KEY_TYPE, value: &[u8]) -> Vec<Attribute> {
+pub fn secret_key_template(key_type: CK_KEY_TYPE, value: &[u8]) -> Vec<Attribute> {
     let own = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, key_type), bytes(CKA_VALUE, value)];
     let usage = [CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY, CKA_DERIVE].map(yes);
     [&own[..], &usage].concat()
@@ -53,7 +53,7 @@ pub fn verify(key: &[Attribute], mut with: CK_MECHANISM, data: &[u8], signature:
         check(call!(module, C_VerifyInit, session, &mut with, key))?;
         check(call!(module, C_Verify, session, data, size, signature, length))
     });
-    note(with.mechanism, outcome)
+    record_pass(with.mechanism, outcome)
 }
 
 /// Returns the signature or MAC of `data`, which may be up to 50,000 bytes long.
@@ -65,11 +65,16 @@ pub fn sign(key: &[Attribute], mut with: CK_MECHANISM, data: &[u8]) -> Result<Ve
         check(call!(module, C_Sign, session, data, size, out.as_mut_ptr(), &mut length))
     });
     out.truncate(length as usize);
-    note(with.mechanism, outcome.map(|()| out))
+    record_pass(with.mechanism, outcome.map(|()| out))
 }
 
 /// Encrypts or decrypts in one call.
-pub fn crypt(encrypt: bool, mut with: CK_MECHANISM, key: &[Attribute], input: &[u8]) -> Result<Vec<u8>> {
+pub fn encrypt_or_decrypt(
+    encrypt: bool,
+    mut with: CK_MECHANISM,
+    key: &[Attribute],
+    input: &[u8],
+) -> Result<Vec<u8>> {
     let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
     let (mut out, mut length) = (vec![0; input.len() + 64], input.len() as CK_ULONG + 64);
     let (start, room) = (out.as_mut_ptr(), &mut length);
@@ -82,18 +87,18 @@ pub fn crypt(encrypt: bool, mut with: CK_MECHANISM, key: &[Attribute], input: &[
         check(call!(module, C_Decrypt, session, data, size, start, room))
     });
     out.truncate(length as usize);
-    note(with.mechanism, outcome.map(|()| out))
+    record_pass(with.mechanism, outcome.map(|()| out))
 }
 
 /// Derives a key of `length` bytes and returns its value.
 pub fn derive(with: CK_MECHANISM, key: &[Attribute], length: usize) -> Result<Vec<u8>> {
     let outcome =
         with_key(key, |module, session, key| module.derived_value(session, with, key, length as CK_ULONG));
-    note(with.mechanism, outcome)
+    record_pass(with.mechanism, outcome)
 }
 
 pub fn digest(kind: CK_MECHANISM_TYPE, data: &[u8]) -> Vec<u8> {
-    digest_with(plain(kind), data)
+    digest_with(parameterless_mechanism(kind), data)
 }
 
 pub fn digest_with(mut with: CK_MECHANISM, data: &[u8]) -> Vec<u8> {
@@ -103,6 +108,6 @@ pub fn digest_with(mut with: CK_MECHANISM, data: &[u8]) -> Vec<u8> {
     let done = check(call!(module, C_DigestInit, session, &mut with))
         .and_then(|()| check(call!(module, C_Digest, session, data, size, out.as_mut_ptr(), &mut length)));
     check(call!(module, C_CloseSession, session)).expect("close");
-    note(with.mechanism, done).unwrap_or_else(|code| panic!("{:#x}: {code:#x}", with.mechanism));
+    record_pass(with.mechanism, done).unwrap_or_else(|code| panic!("{:#x}: {code:#x}", with.mechanism));
     out[..length as usize].to_vec()
 }

@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 const MAX_WORDS_OF_VALUE: usize = 4;
 
 /// The prefix of the last line of an error message.
-const ADVICE: &str = "What to do: ";
+const ADVICE_PREFIX: &str = "What to do: ";
 
 static PKCS11_ERROR: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\bCKR_[A-Z_]+").expect("a pattern"));
 
@@ -29,7 +29,7 @@ pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
         return vec![format!("exit code {old_code} is now {new_code}")];
     }
     // In a pipeline the exit code is another program's, and only the message shows a failure.
-    if old_code == "0" && today.contains(ADVICE) && !released.contains(ADVICE) {
+    if old_code == "0" && today.contains(ADVICE_PREFIX) && !released.contains(ADVICE_PREFIX) {
         return vec!["fails now".to_owned()];
     }
     if command.contains("--help") {
@@ -71,7 +71,7 @@ fn is_sentence(text: &str) -> bool {
 
 /// Returns whether a line is a human-readable message rather than data.
 fn is_message(line: &str) -> bool {
-    let is_error = ["strongroom: ", "error: ", ADVICE].iter().any(|start| line.starts_with(start));
+    let is_error = ["strongroom: ", "error: ", ADVICE_PREFIX].iter().any(|start| line.starts_with(start));
     is_error || json(line).is_none() && values(line).is_empty()
 }
 
@@ -123,13 +123,13 @@ fn json_is_kept(released: &Value, today: &Value) -> bool {
 
 /// Parses the list of known differences. Each paragraph has a reason, in lines that begin with `#`, followed by its
 /// differences.
-pub fn listed(text: &str) -> BTreeSet<String> {
-    let mut listed = BTreeSet::new();
+pub fn known_differences(text: &str) -> BTreeSet<String> {
+    let mut known_differences = BTreeSet::new();
     for paragraph in text.split("\n\n") {
         assert!(paragraph.starts_with("# "), "differences without a reason:\n{paragraph}");
-        listed.extend(paragraph.lines().filter(|line| !line.starts_with('#')).map(str::to_owned));
+        known_differences.extend(paragraph.lines().filter(|line| !line.starts_with('#')).map(str::to_owned));
     }
-    listed
+    known_differences
 }
 
 #[test]

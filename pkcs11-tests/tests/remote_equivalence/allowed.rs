@@ -29,7 +29,7 @@ const KEY_ERRORS: [&str; 3] =
     ["CKR_KEY_HANDLE_INVALID", "CKR_KEY_FUNCTION_NOT_PERMITTED", "CKR_KEY_INDIGESTIBLE"];
 
 /// The identifiers in the manual's table.
-pub fn documented() -> Vec<&'static str> {
+pub fn documented_identifiers() -> Vec<&'static str> {
     let manual = include_str!("../../../docs/differences.md");
     let (_, section) = manual.split_once("\n## Through a service\n").expect("the section");
     let rows =
@@ -40,7 +40,7 @@ pub fn documented() -> Vec<&'static str> {
 /// Returns the identifier of the documented difference that permits these outcomes, if any. `model` is the state before
 /// the step. If there is one, the caller must cancel the session's operations in all slots.
 pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) -> Option<&'static str> {
-    if local.of_other_threads() != remote.of_other_threads() {
+    if local.background_results() != remote.background_results() {
         return None;
     }
     let (local, remote) = (local.code(), remote.code());
@@ -48,7 +48,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
         // A lost key or state is noticed before the keys that the call names are checked.
         let is_valid_state =
             ["CKR_OK", "CKR_KEY_NEEDED", "CKR_KEY_NOT_NEEDED", "CKR_KEY_CHANGED"].contains(&local);
-        return restoring(model, step, remote).filter(|_| is_valid_state);
+        return restore_tolerance(model, step, remote).filter(|_| is_valid_state);
     }
     let is_context_login = step.get("user") == "context";
     let is_saving = step.function() == "C_GetOperationState";
@@ -65,8 +65,8 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     let operations = model.sessions.get(step.get("session"))?.operations.iter();
     let concerned =
         operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
-    let mut losses = concerned.flat_map(|(_, operation)| losses(operation));
-    losses
+    let mut possible_losses = concerned.flat_map(|(_, operation)| possible_losses(operation));
+    possible_losses
         .find(|(row, codes)| {
             shows_end || codes.contains(&remote) || wants_pin_again && *row == REAUTHENTICATION
         })
@@ -74,7 +74,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
 }
 
 /// Returns the documented differences that may have ended an operation, each with the return codes that it permits.
-fn losses(operation: &Operation) -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
+fn possible_losses(operation: &Operation) -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
     let rows = [
         (is_too_long(operation), LONG_OPERATION, &["CKR_DEVICE_ERROR"][..]),
         (operation.had_pin_at_disruption, REAUTHENTICATION, &["CKR_USER_NOT_LOGGED_IN"]),
@@ -89,7 +89,7 @@ fn is_too_long(operation: &Operation) -> bool {
     operation.bytes_at_disruption > MAX_REPLAYED_BYTES || operation.is_from_old_state
 }
 
-fn restoring(model: &Model, step: &Step, remote: &str) -> Option<&'static str> {
+fn restore_tolerance(model: &Model, step: &Step, remote: &str) -> Option<&'static str> {
     let (state, is_old) = model.saved_state(step)?;
     state.operations.values().filter(|operation| operation.is_disrupted).find_map(|operation| {
         if remote == "CKR_SAVED_STATE_INVALID" && (is_old || is_too_long(operation)) {

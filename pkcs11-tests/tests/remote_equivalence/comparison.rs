@@ -28,10 +28,13 @@ pub struct Difference {
     pub remote: Outcome,
 }
 
-pub type Compared<T> = Result<T, Box<Difference>>;
+pub type ComparisonResult<T> = Result<T, Box<Difference>>;
 
 /// Runs a fixed sequence in all targets and compares the outcomes.
-pub fn replay<'a>(targets: impl IntoIterator<Item = &'a mut Target>, steps: &[Step]) -> Compared<Coverage> {
+pub fn replay<'a>(
+    targets: impl IntoIterator<Item = &'a mut Target>,
+    steps: &[Step],
+) -> ComparisonResult<Coverage> {
     let mut comparison = Comparison::start(targets);
     steps.iter().try_for_each(|step| comparison.run(step).map(drop))?;
     Ok(comparison.coverage)
@@ -56,7 +59,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns the local outcome, or `None` if the step was skipped or its difference tolerated.
-    pub fn run(&mut self, step: &Step) -> Compared<Option<Outcome>> {
+    pub fn run(&mut self, step: &Step) -> ComparisonResult<Option<Outcome>> {
         if !self.model.permits(step) {
             return Ok(None);
         }
@@ -73,7 +76,7 @@ impl<'a> Comparison<'a> {
             self.resynchronize(&step!("forget output={}.tag", step.get("as")), "")?;
             return Ok(None);
         }
-        self.model.follow(step, &local);
+        self.model.apply_step(step, &local);
         while let Some((copy, session)) = allowed::orphaned_copy(&self.model) {
             self.resynchronize(
                 &step!("C_DestroyObject session={session} key={copy}"),
@@ -86,10 +89,10 @@ impl<'a> Comparison<'a> {
 
     /// Runs a step that brings the slots back into the same state. A remote slot may return `lost_key_code`, under the
     /// documented difference `lost-key`.
-    fn resynchronize(&mut self, step: &Step, lost_key_code: &str) -> Compared<()> {
+    fn resynchronize(&mut self, step: &Step, lost_key_code: &str) -> ComparisonResult<()> {
         let outcomes = self.execute(step);
         self.compare(step, &outcomes, |_, remote| (remote.code() == lost_key_code).then_some(LOST_KEY))?;
-        self.model.follow(step, &outcomes[0]);
+        self.model.apply_step(step, &outcomes[0]);
         Ok(())
     }
 
@@ -108,7 +111,7 @@ impl<'a> Comparison<'a> {
         step: &Step,
         outcomes: &[Outcome],
         tolerance: impl Fn(&Model, &Outcome) -> Option<&'static str>,
-    ) -> Compared<bool> {
+    ) -> ComparisonResult<bool> {
         let (local, mut is_tolerated) = (&outcomes[0], false);
         for (index, remote) in outcomes.iter().enumerate().rev() {
             if remote == local && remote.code() != "CRASH" && !remote.0.contains(INVALID_SIGNATURE) {
@@ -116,7 +119,7 @@ impl<'a> Comparison<'a> {
             }
             let target = &self.slots[index].0;
             let row = tolerance(&self.model, remote).filter(|_| target.is_remote());
-            let Some(row) = row.filter(|row| allowed::documented().contains(row)) else {
+            let Some(row) = row.filter(|row| allowed::documented_identifiers().contains(row)) else {
                 let (target, history) = (target.name.clone(), self.history.clone());
                 let (step, local, remote) = (step.clone(), local.clone(), remote.clone());
                 return Err(Box::new(Difference { target, history, step, local, remote }));
@@ -150,7 +153,7 @@ impl<'a> Comparison<'a> {
             ("call in a child", self.model.parent.is_some()),
             ("C_Initialize in a child", self.model.parent.is_some() && step.function() == "C_Initialize"),
             ("call on another thread", step.has("thread")),
-            ("signed requests", local.of_other_threads().starts_with("signed")),
+            ("signed requests", local.background_results().starts_with("signed")),
         ];
         for (situation, _) in situations.into_iter().filter(|(_, applies)| *applies && local.is_ok()) {
             self.count(situation.to_owned());

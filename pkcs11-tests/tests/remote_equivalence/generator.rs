@@ -5,7 +5,7 @@ use crate::model::{Model, Object};
 use crate::step::{Outcome, Purpose, Step, step};
 use crate::workloads::Workload;
 use cryptoki_sys::CKF_FIND_OBJECTS;
-use pkcs11_tests::chance::Chance;
+use pkcs11_tests::seeded_rng::SeededRng;
 use std::collections::{BTreeMap, VecDeque};
 
 type Action = fn(&mut Generator, &Model, &str) -> Vec<Step>;
@@ -16,8 +16,8 @@ const ACTIONS: [(&str, usize, Action); 19] = [
     ("close", 6, Generator::close),
     ("login", 5, Generator::login),
     ("info", 4, Generator::info),
-    ("make", 12, Generator::make),
-    ("copy", 9, Generator::make_from_key),
+    ("make", 12, Generator::create_object),
+    ("copy", 9, Generator::create_from_key),
     ("change", 8, Generator::change),
     ("read", 6, Generator::read),
     ("search", 8, Generator::search),
@@ -34,7 +34,7 @@ const ACTIONS: [(&str, usize, Action); 19] = [
 ];
 
 pub struct Generator {
-    pub chance: Chance,
+    pub rng: SeededRng,
     /// Names from [`ACTIONS`]; also `threads` and `mistakes`.
     disabled: Vec<String>,
     plans: Vec<VecDeque<Step>>,
@@ -42,7 +42,7 @@ pub struct Generator {
     urgent: VecDeque<Step>,
     /// The index of the plan of the last step.
     current: usize,
-    names: usize,
+    name_counter: usize,
     steps_left_in_child: usize,
     /// The last workload of each session, to be repeated.
     pub last_workloads: BTreeMap<String, Workload>,
@@ -53,12 +53,12 @@ pub struct Generator {
 impl Generator {
     pub fn new(seed: u64, disabled: Vec<String>) -> Generator {
         Generator {
-            chance: Chance(seed),
+            rng: SeededRng(seed),
             disabled,
             plans: Vec::new(),
             urgent: VecDeque::new(),
             current: 0,
-            names: 0,
+            name_counter: 0,
             steps_left_in_child: 0,
             last_workloads: BTreeMap::new(),
             reversible: Vec::new(),
@@ -77,7 +77,7 @@ impl Generator {
         }
         // Most bugs only show after a disruption in the middle of an operation.
         if model.sessions.values().any(|session| !session.operations.is_empty()) {
-            match self.chance.below(100) {
+            match self.rng.below(100) {
                 0 if self.is_enabled("restart") => return self.restart(model, "").remove(0),
                 1 if self.is_enabled("fork") && model.parent.is_none() => {
                     return self.fork(model, "").remove(0);
@@ -88,13 +88,13 @@ impl Generator {
         let is_useful =
             |step: &Step| !step.has("session") || model.sessions.contains_key(step.get("session"));
         self.plans.retain(|plan| plan.front().is_some_and(is_useful));
-        let mut adds_plan = self.percent(50 / (1 + self.plans.len()));
+        let mut adds_plan = self.with_probability(50 / (1 + self.plans.len()));
         while adds_plan || self.plans.is_empty() {
             let plan = self.plan(model);
             self.plans.extend((!plan.is_empty()).then(|| plan.into()));
             adds_plan = false;
         }
-        self.current = self.chance.below(self.plans.len());
+        self.current = self.rng.below(self.plans.len());
         let step = self.plans[self.current].pop_front().expect("no plan is empty");
         let step = self.add_mistake(step);
         self.add_threads(step)
@@ -104,36 +104,36 @@ impl Generator {
     pub fn observe(&mut self, model: &Model, step: &Step, outcome: &Outcome) {
         let session = step.get("session");
         match (step.function(), outcome.code()) {
-            ("fork", _) if self.percent(35) => self.initialize(model),
+            ("fork", _) if self.with_probability(35) => self.initialize(model),
             ("C_Finalize", _) => self.initialize(model),
-            (_, "CKR_USER_NOT_LOGGED_IN") if !step.purposes().is_empty() && self.percent(70) => {
+            (_, "CKR_USER_NOT_LOGGED_IN") if !step.purposes().is_empty() && self.with_probability(70) => {
                 self.urgent.extend([step!("C_Login session={session} user=context"), step.clone()]);
             }
-            (_, code) if step.begins_operation() && code != "CKR_OK" && self.percent(85) => {
+            (_, code) if step.begins_operation() && code != "CKR_OK" && self.with_probability(85) => {
                 self.plans.get_mut(self.current).into_iter().for_each(VecDeque::clear);
             }
             _ => {}
         }
     }
 
-    pub fn percent(&mut self, probability: usize) -> bool {
-        self.chance.below(100) < probability
+    pub fn with_probability(&mut self, probability: usize) -> bool {
+        self.rng.below(100) < probability
     }
 
     pub fn name(&mut self, prefix: char) -> String {
-        self.names += 1;
-        format!("{prefix}{}", self.names)
+        self.name_counter += 1;
+        format!("{prefix}{}", self.name_counter)
     }
 
     pub fn pick<T: Clone>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
         let items: Vec<T> = items.into_iter().collect();
-        items.get(self.chance.below(items.len())).cloned()
+        items.get(self.rng.below(items.len())).cloned()
     }
 
     /// Picks an object of one of these kinds, or of any kind if `kinds` is empty.
     pub fn object<'a>(&mut self, model: &'a Model, kinds: &[&str]) -> Option<(&'a String, &'a Object)> {
         let is_visible = |object: &Object| !object.is_private || model.login.as_deref() == Some("user");
-        let takes_hidden = self.percent(10);
+        let takes_hidden = self.with_probability(10);
         self.pick(model.objects.iter().filter(|(_, object)| {
             (kinds.is_empty() || kinds.contains(&&*object.kind)) && (takes_hidden || is_visible(object))
         }))
@@ -153,15 +153,15 @@ impl Generator {
 
     fn plan(&mut self, model: &Model) -> Vec<Step> {
         let Some(session) = self.pick(model.sessions.keys()) else { return vec![self.open()] };
-        if model.login.as_deref() != Some("user") && self.percent(40) {
+        if model.login.as_deref() != Some("user") && self.with_probability(40) {
             return self.login(model, session);
         }
-        if model.objects.len() < 4 && self.percent(50) {
-            return self.make(model, session);
+        if model.objects.len() < 4 && self.with_probability(50) {
+            return self.create_object(model, session);
         }
         let enabled = ACTIONS.iter().filter(|(name, ..)| self.is_enabled(name));
         let weighted: Vec<_> = enabled.flat_map(|(_, weight, action)| vec![*action; *weight]).collect();
-        self.chance.one(&weighted)(self, model, session)
+        self.rng.choose(&weighted)(self, model, session)
     }
 
     /// Occasionally corrupts a step's arguments, or precedes it with a length query or a call with a short buffer.
@@ -170,18 +170,18 @@ impl Generator {
             return step;
         }
         let has_buffer = step.get("as").starts_with('v') || step.function() == "C_GetAttributeValue";
-        let earlier = 1 + self.chance.below(self.names);
-        match self.chance.below(100) {
+        let earlier = 1 + self.rng.below(self.name_counter);
+        match self.rng.below(100) {
             0..12 if has_buffer => {
                 self.plans[self.current].push_front(step.clone());
-                step.with("buffer", self.chance.one(&["query", "query", "short"]))
+                step.with("buffer", self.rng.choose(&["query", "query", "short"]))
             }
             12 if has_buffer => step.with("buffer", "null"),
             13 if step.has("session") => step.with("session", format!("s{earlier}")),
             14 | 15 if step.has("key") => step.with("key", format!("k{earlier}")),
             16 if step.has("data") => step.with("data", "null"),
             17..20 if step.has("mechanism") => {
-                step.with("mechanism", self.chance.one(&["null", "null", "hmac", "cbc", "cbc-short-iv"]))
+                step.with("mechanism", self.rng.choose(&["null", "null", "hmac", "cbc", "cbc-short-iv"]))
             }
             20 if step.has("label") => step.with("template", "null"),
             _ => step,
@@ -190,17 +190,17 @@ impl Generator {
 
     fn add_threads(&mut self, step: Step) -> Step {
         let is_restart = matches!(step.function(), "restart" | "stop");
-        match self.chance.below(100) {
+        match self.rng.below(100) {
             _ if !self.is_enabled("threads") || step.function() == "fork" => step,
             0..30 if is_restart => step.with("requests", 4),
-            0..6 => step.with("requests", 1 + self.chance.below(2)),
+            0..6 => step.with("requests", 1 + self.rng.below(2)),
             6..12 => step.with("thread", 1),
             _ => step,
         }
     }
 
     fn open(&mut self) -> Step {
-        let mode = match self.chance.below(100) {
+        let mode = match self.rng.below(100) {
             0..20 => " mode=read-only",
             20..23 => " mode=parallel",
             _ => "",
@@ -209,7 +209,7 @@ impl Generator {
     }
 
     fn close(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        match self.chance.below(100) {
+        match self.rng.below(100) {
             0..8 => vec![step!("C_CloseAllSessions")],
             8..80 if model.sessions.len() == 1 => {
                 vec![self.open(), step!("C_CloseSession session={session}")]
@@ -219,10 +219,10 @@ impl Generator {
     }
 
     fn login(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        if model.login.is_some() && self.percent(65) {
+        if model.login.is_some() && self.with_probability(65) {
             return vec![step!("C_Logout session={session}")];
         }
-        vec![match self.chance.below(100) {
+        vec![match self.rng.below(100) {
             0..10 => step!("C_Login session={session} user=so"),
             10..18 => step!("C_Login session={session} user=user pin=wrong"),
             18..22 => step!("C_Login session={session} user=context"),
@@ -236,45 +236,48 @@ impl Generator {
     }
 
     /// Returns the step arguments for a new object. Labels are often duplicates.
-    fn new_object(&mut self, model: &Model, session: &str, prefix: char) -> String {
+    fn new_object_arguments(&mut self, model: &Model, session: &str, prefix: char) -> String {
         let is_user = model.login.as_deref() == Some("user");
         let can_write =
             model.login.is_some() && !model.sessions[session].is_read_only && model.parent.is_none();
-        let token = u8::from(self.percent(if can_write { 40 } else { 4 }));
-        let private = u8::from(self.percent(if is_user { 50 } else { 4 }));
-        let label = self.chance.one(&["a", "b"]);
+        let token = u8::from(self.with_probability(if can_write { 40 } else { 4 }));
+        let private = u8::from(self.with_probability(if is_user { 50 } else { 4 }));
+        let label = self.rng.choose(&["a", "b"]);
         format!("session={session} as={} token={token} private={private} label={label}", self.name(prefix))
     }
 
-    fn make(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        let kind = self.chance.one(&["aes", "aes", "hmac", "hmac", "ec", "ec", "generated", "data"]);
-        self.make_kind(model, session, kind)
+    fn create_object(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let kind = self.rng.choose(&["aes", "aes", "hmac", "hmac", "ec", "ec", "generated", "data"]);
+        self.create_object_of_kind(model, session, kind)
     }
 
     /// Plans the creation of an object of this kind. Generated secret keys are named `g`, not `k`, so that no injected
     /// mistake passes one to a call whose output is compared.
-    pub fn make_kind(&mut self, model: &Model, session: &str, kind: &str) -> Vec<Step> {
-        let new = self.new_object(model, session, if kind == "generated" { 'g' } else { 'k' });
+    pub fn create_object_of_kind(&mut self, model: &Model, session: &str, kind: &str) -> Vec<Step> {
+        let new = self.new_object_arguments(model, session, if kind == "generated" { 'g' } else { 'k' });
         let made = match kind {
-            "ec" if self.percent(40) => {
+            "ec" if self.with_probability(40) => {
                 step!("C_GenerateKeyPair {new} always-authenticate=1").with("private", 1)
             }
             "ec" => step!("C_GenerateKeyPair {new}"),
             "generated" => step!("C_GenerateKey {new}"),
-            "aes" | "hmac" if self.percent(60) => step!("C_CreateObject {new} sensitive=0 extractable=1"),
+            "aes" | "hmac" if self.with_probability(60) => {
+                step!("C_CreateObject {new} sensitive=0 extractable=1")
+            }
             _ => step!("C_CreateObject {new}"),
         };
         vec![made.with("kind", kind)]
     }
 
-    fn make_from_key(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        let source = self.chance.one(&["base", "wrapping", "any", "any"]);
+    fn create_from_key(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let source = self.rng.choose(&["base", "wrapping", "any", "any"]);
         let kinds = if source == "any" { vec!["aes", "hmac", "ec", "generated"] } else { vec![source] };
         let Some((key, object)) = self.object(model, &kinds) else {
-            return self.make_kind(model, session, kinds[0]);
+            return self.create_object_of_kind(model, session, kinds[0]);
         };
-        let new = self.new_object(model, session, if object.kind == "generated" { 'g' } else { 'k' });
-        let kind = self.chance.one(&["aes", "hmac"]);
+        let new =
+            self.new_object_arguments(model, session, if object.kind == "generated" { 'g' } else { 'k' });
+        let kind = self.rng.choose(&["aes", "hmac"]);
         match source {
             "base" => vec![step!("C_DeriveKey {new} key={key} kind={kind}")],
             "wrapping" => {
@@ -285,7 +288,7 @@ impl Generator {
                     step!("C_UnwrapKey {new} key={key} data=@{wrapped} kind={kind}"),
                 ]
             }
-            _ if self.percent(80) => vec![step!("C_CopyObject {new} key={key}").without("private")],
+            _ if self.with_probability(80) => vec![step!("C_CopyObject {new} key={key}").without("private")],
             _ => vec![step!("C_CopyObject {new} key={key}").with("private", 1)],
         }
     }
@@ -302,48 +305,48 @@ impl Generator {
             "sensitive=1",
             "extractable=0",
         ];
-        let change = match self.percent(40) {
+        let change = match self.with_probability(40) {
             true => step!("C_DestroyObject session={session} key={key}"),
-            false => step!("C_SetAttributeValue session={session} key={key} {}", self.chance.one(&changes)),
+            false => step!("C_SetAttributeValue session={session} key={key} {}", self.rng.choose(&changes)),
         };
         vec![change, step!("C_GetAttributeValue session={session} key={key}")]
     }
 
     fn read(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let Some((key, _)) = self.object(model, &[]) else { return Vec::new() };
-        vec![match self.chance.one(&["value", "history", "all", "common", "size", "found"]) {
+        vec![match self.rng.choose(&["value", "history", "all", "common", "size", "found"]) {
             "size" => step!("C_GetObjectSize session={session} key={key}"),
             "found" => {
-                step!("C_GetAttributeValue session={session} key=x{} set=history", self.chance.below(3))
+                step!("C_GetAttributeValue session={session} key=x{} set=history", self.rng.below(3))
             }
             set => step!("C_GetAttributeValue session={session} key={key} set={set}"),
         }]
     }
 
     fn search(&mut self, _: &Model, session: &str) -> Vec<Step> {
-        let filter = self.chance.one(&["", "", " label=a", " label=b", " token=1", " token=0", " sign=1"]);
-        if self.percent(50) {
+        let filter = self.rng.choose(&["", "", " label=a", " label=b", " token=1", " token=0", " sign=1"]);
+        if self.with_probability(50) {
             return vec![step!("search session={session}{filter}")];
         }
         let mut plan = vec![step!("C_FindObjectsInit session={session}{filter}")];
-        for _ in 0..1 + self.chance.below(3) {
-            plan.push(step!("C_FindObjects session={session} count={}", self.chance.one(&[0, 1, 2, 3, 50])));
+        for _ in 0..1 + self.rng.below(3) {
+            plan.push(step!("C_FindObjects session={session} count={}", self.rng.choose(&[0, 1, 2, 3, 50])));
         }
-        plan.extend(self.percent(85).then(|| step!("C_FindObjectsFinal session={session}")));
+        plan.extend(self.with_probability(85).then(|| step!("C_FindObjectsFinal session={session}")));
         plan
     }
 
     fn cancel(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let running =
             self.pick(model.sessions[session].operations.keys()).map_or(0, |purpose| purpose.flag());
-        let other = self.chance.one(&Purpose::ALL).flag();
-        let flags = self.chance.one(&[running, running, running | other, other, CKF_FIND_OBJECTS]);
+        let other = self.rng.choose(&Purpose::ALL).flag();
+        let flags = self.rng.choose(&[running, running, running | other, other, CKF_FIND_OBJECTS]);
         vec![step!("C_SessionCancel session={session} flags={flags}")]
     }
 
     fn restart(&mut self, _: &Model, _: &str) -> Vec<Step> {
-        let (signal, host) = (self.chance.one(&["KILL", "TERM"]), self.chance.below(2));
-        vec![match self.chance.below(10) {
+        let (signal, host) = (self.rng.choose(&["KILL", "TERM"]), self.rng.below(2));
+        vec![match self.rng.below(10) {
             0..4 => step!("restart host=both signal={signal}"),
             4..6 => step!("restart host={host} signal={signal}"),
             6..9 => step!("stop host={host} signal={signal}"),
@@ -352,7 +355,7 @@ impl Generator {
     }
 
     fn fork(&mut self, _: &Model, _: &str) -> Vec<Step> {
-        self.steps_left_in_child = 4 + self.chance.below(16);
+        self.steps_left_in_child = 4 + self.rng.below(16);
         vec![step!("fork")]
     }
 

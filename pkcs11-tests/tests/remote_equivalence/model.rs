@@ -88,9 +88,9 @@ impl Model {
         Some((state, age >= 16))
     }
 
-    pub fn follow(&mut self, step: &Step, outcome: &Outcome) {
+    pub fn apply_step(&mut self, step: &Step, outcome: &Outcome) {
         if !step.purposes().is_empty() {
-            return self.follow_operation(step, outcome);
+            return self.apply_to_operation(step, outcome);
         }
         if !outcome.is_ok() {
             return;
@@ -126,11 +126,11 @@ impl Model {
             "C_SetAttributeValue" if step.get("sensitive") == "1" => self.lose_key(key),
             "C_CreateObject" | "C_GenerateKey" | "C_GenerateKeyPair" | "C_UnwrapKey" | "C_DeriveKey"
             | "C_CopyObject" => self.add_object(step),
-            _ => self.follow_session_state(step),
+            _ => self.apply_to_session(step),
         }
     }
 
-    fn follow_session_state(&mut self, step: &Step) {
+    fn apply_to_session(&mut self, step: &Step) {
         let restored = self.saved_state(step).map(|(state, is_old)| (state.operations.clone(), is_old));
         let Some(session) = self.sessions.get_mut(step.get("session")) else { return };
         let operations = &mut session.operations;
@@ -153,7 +153,7 @@ impl Model {
         }
     }
 
-    fn follow_operation(&mut self, step: &Step, outcome: &Outcome) {
+    fn apply_to_operation(&mut self, step: &Step, outcome: &Outcome) {
         let length =
             outcome.0.split(' ').find_map(|word| word.strip_prefix("length=")?.parse::<usize>().ok());
         if outcome.is_ok() && !step.has("buffer") {

@@ -25,7 +25,7 @@ const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
 ];
 
 /// Attributes that show where a key came from. A key that was recreated in another way would differ in them.
-const HISTORY: [CK_ATTRIBUTE_TYPE; 5] =
+const PROVENANCE_ATTRIBUTES: [CK_ATTRIBUTE_TYPE; 5] =
     [CKA_CLASS, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE, CKA_KEY_GEN_MECHANISM];
 
 /// The class, type and usage of a secret key of this kind.
@@ -90,7 +90,7 @@ impl Program {
                 Err(code) => code,
             },
             _ => {
-                let made = self.make(step, &given)?;
+                let made = self.create_object(step, &given)?;
                 code_of(made.map(|handle| self.handles.insert(step.get("as").to_owned(), handle)))
             }
         };
@@ -99,7 +99,7 @@ impl Program {
 
     /// Executes a step that creates an object. Keys that are created, unwrapped or derived have the same value in each
     /// slot. Generated keys do not.
-    fn make(&mut self, step: &Step, given: &[Attribute]) -> Option<Result<CK_OBJECT_HANDLE>> {
+    fn create_object(&mut self, step: &Step, given: &[Attribute]) -> Option<Result<CK_OBJECT_HANDLE>> {
         let (module, session, key) = (self.module, self.handle(step, "session"), self.handle(step, "key"));
         let secret = |more: &[Attribute]| [&secret_key(step.get("kind")), given, more].concat();
         let (value, length) = (bytes(CKA_VALUE, &Sha256::digest(step.get("as"))), number(CKA_VALUE_LEN, 32));
@@ -149,7 +149,7 @@ impl Program {
     fn read_attributes(&self, session: CK_ULONG, object: CK_ULONG, step: &Step) -> (CK_RV, String) {
         let kinds = match step.get("set") {
             "value" => vec![CKA_VALUE],
-            "history" => HISTORY.to_vec(),
+            "history" => PROVENANCE_ATTRIBUTES.to_vec(),
             "all" => ATTRIBUTES.map(|(_, kind)| kind).to_vec(),
             _ => vec![CKA_LABEL, CKA_TOKEN, CKA_PRIVATE],
         };

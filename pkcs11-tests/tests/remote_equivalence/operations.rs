@@ -85,16 +85,16 @@ impl Program {
         }
         let (data, signature) = (self.input(step, "data"), self.input(step, "signature"));
         // GCM returns all plaintext with the last call.
-        let room = if step.function().contains("Decrypt") { 1 << 18 } else { data.len() + 4096 };
-        let length = if step.get("buffer") == "short" { 1 } else { room as CK_ULONG };
+        let capacity = if step.function().contains("Decrypt") { 1 << 18 } else { data.len() + 4096 };
+        let length = if step.get("buffer") == "short" { 1 } else { capacity as CK_ULONG };
         let tag = self.input(step, "tag").try_into().unwrap_or_default();
-        let mut buffers = Buffers { data, signature, output: vec![0; room], length, tag };
+        let mut buffers = Buffers { data, signature, output: vec![0; capacity], length, tag };
         let code = self.call(step, &mut buffers)?;
         let has_output = code == CKR_OK && buffers.length != length && step.get("buffer") != "query";
         let output = has_output.then(|| &buffers.output[..buffers.length as usize]);
         let mut details =
             Vec::from_iter((buffers.length != length).then(|| format!("length={}", buffers.length)));
-        let verdict = if code == CKR_OK { self.follow_ecdsa(step, &buffers.data, output) } else { None };
+        let verdict = if code == CKR_OK { self.track_ecdsa(step, &buffers.data, output) } else { None };
         if let Some(output) = output {
             let is_opaque = step.function() == "C_GetOperationState";
             details.extend(verdict.or_else(|| (!is_opaque).then(|| fingerprint(output))));
@@ -155,7 +155,7 @@ impl Program {
 
     /// Tracks the effect of a successful call on an ECDSA operation. If the call produced a signature, returns whether
     /// it is valid, as text.
-    fn follow_ecdsa(&mut self, step: &Step, data: &[u8], output: Option<&[u8]>) -> Option<String> {
+    fn track_ecdsa(&mut self, step: &Step, data: &[u8], output: Option<&[u8]>) -> Option<String> {
         let own = (step.get("session").to_owned(), step.function().contains("Message"));
         let key = step.get("key").to_owned();
         match step.function() {

@@ -84,7 +84,7 @@ impl Difference {
 
     /// Returns a key for deduplication: two differences with the same signature are probably the same bug.
     pub fn signature(&self) -> String {
-        if self.local.of_other_threads() != self.remote.of_other_threads() {
+        if self.local.background_results() != self.remote.background_results() {
             return "the requests of other threads".to_owned();
         }
         format!("{}: {} against {}", self.step.function(), self.local.code(), self.remote.code())

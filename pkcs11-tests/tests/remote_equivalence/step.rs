@@ -125,7 +125,7 @@ impl Outcome {
         self.code() == "CKR_OK"
     }
 
-    pub fn of_other_threads(&self) -> &str {
+    pub fn background_results(&self) -> &str {
         self.0.split_once(" | ").map_or("", |(_, results)| results)
     }
 }

@@ -1,9 +1,9 @@
 //! The slots that are compared: each has its own token, its services, and a program for each sequence.
 
 use crate::step::{Outcome, Step};
-use pkcs11_tests::network::{Host, answer, enroll};
+use pkcs11_tests::network::{Host, enroll, run_for_json};
 use pkcs11_tests::service::Service;
-use pkcs11_tests::{PIN, SWITCHES, allow, make_user};
+use pkcs11_tests::{ALLOW_SWITCHES, PIN, allow, create_crypto_user};
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -26,7 +26,7 @@ pub struct Target {
     services: Services,
     token_config: PathBuf,
     program_config: PathBuf,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Target {
@@ -43,9 +43,9 @@ impl Target {
             format!("[[slot]]\npath = \"token.db\"\nmax_failures = 100\n{defaults}{kdf}"),
         )
         .expect("a configuration");
-        allow(&config, &SWITCHES);
-        answer(&config, &["cluster", "activate"]);
-        make_user(&config, "user", PIN);
+        allow(&config, &ALLOW_SWITCHES);
+        run_for_json(&config, &["cluster", "activate"]);
+        create_crypto_user(&config, "user", PIN);
         let (program_config, services) = match name {
             "local" | "other-defaults" => (config.clone(), Services::None),
             "socket" => {
@@ -58,7 +58,7 @@ impl Target {
             }
             _ => panic!("unknown target {name}: use local, socket or hosts"),
         };
-        Target { name: name.to_owned(), services, token_config: config, program_config, _folder: folder }
+        Target { name: name.to_owned(), services, token_config: config, program_config, _directory: folder }
     }
 
     pub fn is_remote(&self) -> bool {

@@ -45,28 +45,28 @@ impl Generator {
     /// Plans an operation. It often repeats the session's previous Init call, which the client serves from its cache
     /// without a request.
     pub fn operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        if let Some((key, _)) = self.object(model, &["generated"]).filter(|_| self.percent(15)) {
+        if let Some((key, _)) = self.object(model, &["generated"]).filter(|_| self.with_probability(15)) {
             return vec![step!("probe session={session} key={key}"); 2];
         }
         let is_usable =
             |workload: &Workload| workload.key.is_empty() || model.objects.contains_key(&workload.key);
         let last = self.last_workloads.get(session).cloned();
-        let chosen = match self.chance.below(100) {
+        let chosen = match self.rng.below(100) {
             0..35 if last.as_ref().is_some_and(is_usable) => last,
             35..38 if last.is_some() => last,
             38..65 if self.reversible.iter().any(is_usable) => self.reverse(is_usable),
             _ => {
-                let purpose = self.chance.one(&[Purpose::Sign, Purpose::Encrypt, Purpose::Digest]);
+                let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Encrypt, Purpose::Digest]);
                 self.workload(model, purpose)
             }
         };
         let Some(mut workload) =
-            chosen.filter(|it| !self.is_planned(session, it.purpose) || self.percent(10))
+            chosen.filter(|it| !self.is_planned(session, it.purpose) || self.with_probability(10))
         else {
             return Vec::new();
         };
         let mut plan = Vec::new();
-        for _ in 0..self.chance.one(&[1, 1, 2]) {
+        for _ in 0..self.rng.choose(&[1, 1, 2]) {
             if workload.purpose != Purpose::Verify {
                 workload.output = self.name('v');
             }
@@ -82,7 +82,7 @@ impl Generator {
     /// Plans an operation twice, and makes its key unusable before or during the second run. A result that the client
     /// returned optimistically, before contacting the service, is then wrong.
     pub fn interference(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        let purpose = self.chance.one(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt]);
+        let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt]);
         let Some(workload) = self.workload(model, purpose).filter(|_| !self.is_planned(session, purpose))
         else {
             return Vec::new();
@@ -91,7 +91,7 @@ impl Generator {
         let other = self.pick(model.sessions.keys()).map_or(session, String::as_str);
         let set = |usage| step!("C_SetAttributeValue session={other} key={key} sign={usage} encrypt={usage}");
         let set = |usage| set(usage).without(if purpose == Purpose::Sign { "encrypt" } else { "sign" });
-        let mut events = match (self.chance.below(5), owner) {
+        let mut events = match (self.rng.below(5), owner) {
             (0, _) => vec![step!("C_DestroyObject session={other} key={key}")],
             (1, _) => vec![step!("C_Logout session={other}"), step!("C_Login session={other} user=user")],
             (2 | 3, Some(owner)) if owner != session && self.is_enabled("close") => {
@@ -99,13 +99,13 @@ impl Generator {
             }
             _ => vec![set(0), set(1)],
         };
-        if self.is_enabled("restart") && self.percent(15) {
-            events.insert(self.chance.below(events.len() + 1), step!("restart host=both signal=KILL"));
+        if self.is_enabled("restart") && self.with_probability(15) {
+            events.insert(self.rng.below(events.len() + 1), step!("restart host=both signal=KILL"));
         }
         let mut second = workload.in_parts(session);
         let mut position = 0;
         for event in events {
-            position += self.chance.below(second.len() - position);
+            position += self.rng.below(second.len() - position);
             second.insert(position, event);
             position += 1;
         }
@@ -114,13 +114,13 @@ impl Generator {
 
     fn steps_of(&mut self, workload: &Workload, model: &Model, session: &str) -> Vec<Step> {
         let mut steps = match &workload.parts[..] {
-            [part] if self.percent(75) => {
+            [part] if self.with_probability(75) => {
                 vec![workload.init(session), workload.last(session, "").with("data", part)]
             }
             _ => workload.in_parts(session),
         };
         if workload.purpose == Purpose::Digest
-            && let Some((key, _)) = self.object(model, &["aes", "hmac"]).filter(|_| self.percent(35))
+            && let Some((key, _)) = self.object(model, &["aes", "hmac"]).filter(|_| self.with_probability(35))
         {
             steps = workload.in_parts(session);
             steps.insert(1, step!("C_DigestKey session={session} key={key}"));
@@ -133,16 +133,17 @@ impl Generator {
     /// or leaves it until the token demands it.
     fn add_context_login(&mut self, steps: &mut Vec<Step>, model: &Model, session: &str) {
         if model.objects.get(steps[0].get("key")).is_some_and(|key| key.always_authenticate)
-            && self.percent(60)
+            && self.with_probability(60)
         {
-            let position = if self.percent(70) { 1 } else { self.chance.below(steps.len() + 1) };
-            let pin = if self.percent(10) { " pin=wrong" } else { "" };
+            let position = if self.with_probability(70) { 1 } else { self.rng.below(steps.len() + 1) };
+            let pin = if self.with_probability(10) { " pin=wrong" } else { "" };
             steps.insert(position, step!("C_Login session={session} user=context{pin}"));
         }
     }
 
     fn part(&mut self) -> String {
-        if self.percent(4) { 70_000 } else { self.chance.one(&[0, 5, 16, 16, 33, 100, 1000]) }.to_string()
+        if self.with_probability(4) { 70_000 } else { self.rng.choose(&[0, 5, 16, 16, 33, 100, 1000]) }
+            .to_string()
     }
 
     /// Chooses a random digest, signature or encryption workload.
@@ -150,7 +151,7 @@ impl Generator {
         let (key, mechanism) = match purpose {
             Purpose::Digest => (String::new(), "sha256"),
             Purpose::Encrypt => {
-                let mechanism = self.chance.one(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm"]);
+                let mechanism = self.rng.choose(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm"]);
                 (self.object(model, &["aes"])?.0.clone(), mechanism)
             }
             _ => match self.signing_key(model)? {
@@ -159,14 +160,14 @@ impl Generator {
                 (key, _) => (key.clone(), "ecdsa"),
             },
         };
-        let parts = (0..self.chance.one(&[1, 1, 2, 3])).map(|_| self.part()).collect();
+        let parts = (0..self.rng.choose(&[1, 1, 2, 3])).map(|_| self.part()).collect();
         Some(Workload { purpose, mechanism, key, parts, output: self.name('v') })
     }
 
     /// Prefers keys with CKA_ALWAYS_AUTHENTICATE, whose operations have the most states.
     fn signing_key<'a>(&mut self, model: &'a Model) -> Option<(&'a String, &'a Object)> {
         let preferred = self.pick(model.objects.iter().filter(|(_, key)| key.always_authenticate));
-        preferred.filter(|_| self.percent(30)).or_else(|| self.object(model, &["aes", "hmac", "ec"]))
+        preferred.filter(|_| self.with_probability(30)).or_else(|| self.object(model, &["aes", "hmac", "ec"]))
     }
 
     /// Verifies or decrypts a recent output.
@@ -182,14 +183,14 @@ impl Generator {
             let key = if done.mechanism == "ecdsa" { format!("{}.public", done.key) } else { done.key };
             return Workload { purpose: Purpose::Verify, key, ..done };
         }
-        let halves: &[_] = if self.percent(50) { &[""] } else { &[" half=1", " half=2"] };
+        let halves: &[_] = if self.with_probability(50) { &[""] } else { &[" half=1", " half=2"] };
         let parts = halves.iter().map(|half| format!("@{}{half}", done.output)).collect();
         Workload { purpose: Purpose::Decrypt, parts, output: self.name('v'), ..done }
     }
 
     /// Encrypts while digesting or signing, and then reverses both.
     pub fn dual_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        let purpose = self.chance.one(&[Purpose::Digest, Purpose::Sign]);
+        let purpose = self.rng.choose(&[Purpose::Digest, Purpose::Sign]);
         let Some((mut other, mut cipher)) =
             self.workload(model, purpose).zip(self.workload(model, Purpose::Encrypt))
         else {
@@ -198,7 +199,7 @@ impl Generator {
         let mut plan = Vec::new();
         let reverse =
             if purpose == Purpose::Sign { "C_DecryptVerifyUpdate" } else { "C_DecryptDigestUpdate" };
-        cipher.mechanism = self.chance.one(&["ctr", "ctr", "cbc"]);
+        cipher.mechanism = self.rng.choose(&["ctr", "ctr", "cbc"]);
         for function in [&format!("C_{purpose:?}EncryptUpdate"), reverse] {
             plan.extend([other.init(session), cipher.init(session)]);
             let update = |part| step!("{function} session={session} data={part} as={}", cipher.output);
@@ -214,7 +215,7 @@ impl Generator {
 
     /// Signs or encrypts one message whole and one in parts, and then verifies or decrypts the first.
     pub fn message_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        let purpose = self.chance.one(&[Purpose::Sign, Purpose::Encrypt]);
+        let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Encrypt]);
         let Some(workload) = self.workload(model, purpose) else { return Vec::new() };
         let mechanism = if purpose == Purpose::Sign { workload.mechanism } else { "gcm-messages" };
         let (key, first, second, data) =
@@ -245,7 +246,7 @@ impl Generator {
 
     /// Saves an operation halfway and finishes it twice, or restores an earlier state.
     pub fn save_and_restore(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        if let Some(state) = self.pick(&model.saved_states).filter(|_| self.percent(40)) {
+        if let Some(state) = self.pick(&model.saved_states).filter(|_| self.with_probability(40)) {
             let mut plan = vec![step!("C_SetOperationState session={session} data=@{}", state.name)];
             for (purpose, operation) in &state.operations {
                 if let Some(key) = operation.keys.first().filter(|_| *purpose != Purpose::Digest) {
@@ -257,7 +258,7 @@ impl Generator {
             }
             return plan;
         }
-        let purpose = self.chance.one(&[Purpose::Digest, Purpose::Sign]);
+        let purpose = self.rng.choose(&[Purpose::Digest, Purpose::Sign]);
         let Some(workload) = self.workload(model, purpose) else { return Vec::new() };
         let (state, other) =
             (self.name('v'), self.pick(model.sessions.keys()).map_or(session, String::as_str));
@@ -270,7 +271,7 @@ impl Generator {
 
     /// Plans a call for an operation that is probably not active.
     pub fn stray_call(&mut self, _: &Model, session: &str) -> Vec<Step> {
-        let call = self.chance.one(&[
+        let call = self.rng.choose(&[
             "C_SignUpdate data=5",
             "C_DigestUpdate data=5",
             "C_VerifyUpdate data=5",

@@ -17,17 +17,17 @@ fn write_config(path: &Path, seal: &str) {
 }
 
 /// A directory with a token that has an officer, a user, and one key of that user. No process has it open.
-pub struct Place {
-    pub folder: tempfile::TempDir,
+pub struct SealFixture {
+    pub directory: tempfile::TempDir,
     pub config: PathBuf,
 }
 
-impl Place {
-    pub fn new(seal: &str) -> Place {
-        let place = Place::empty(seal);
+impl SealFixture {
+    pub fn new(seal: &str) -> SealFixture {
+        let place = SealFixture::empty(seal);
         let module = Module::load();
         module.initialize(&place.config).expect("C_Initialize");
-        module.make_token();
+        module.create_token();
         let session = module.user();
         let key = [yes(CKA_TOKEN), yes(CKA_SIGN), bytes(CKA_LABEL, b"key"), number(CKA_VALUE_LEN, 32)];
         module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &key).expect("key");
@@ -35,33 +35,33 @@ impl Place {
         place
     }
 
-    pub fn empty(seal: &str) -> Place {
+    pub fn empty(seal: &str) -> SealFixture {
         let folder = tempfile::tempdir().expect("temporary folder");
         std::fs::write(folder.path().join("words"), "correct horse\n").expect("passphrase");
         let config = folder.path().join("config.toml");
         write_config(&config, seal);
-        Place { folder, config }
+        SealFixture { directory: folder, config }
     }
 
     /// Copies all files to a new temporary directory.
-    pub fn copy(&self) -> Place {
+    pub fn copy(&self) -> SealFixture {
         let folder = tempfile::tempdir().expect("temporary folder");
-        for entry in std::fs::read_dir(self.folder.path()).expect("folder") {
+        for entry in std::fs::read_dir(self.directory.path()).expect("folder") {
             let entry = entry.expect("entry");
             if entry.file_type().expect("type").is_file() {
                 std::fs::copy(entry.path(), folder.path().join(entry.file_name())).expect("copy");
             }
         }
         let config = folder.path().join("config.toml");
-        Place { folder, config }
+        SealFixture { directory: folder, config }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Writes a configuration for the same token with another seal, and returns its path.
-    pub fn with(&self, seal: &str) -> PathBuf {
+    pub fn config_with_seal(&self, seal: &str) -> PathBuf {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let config = self.path(&format!("config-{}.toml", COUNT.fetch_add(1, Ordering::Relaxed)));
         write_config(&config, seal);
@@ -69,22 +69,22 @@ impl Place {
     }
 
     /// Builds a `strongroom` command that runs in this directory, with the officer's and the user's password.
-    pub fn tool(&self, config: &Path, words: &[&str]) -> Command {
+    pub fn command(&self, config: &Path, words: &[&str]) -> Command {
         let mut command =
             Command::new(tool_path().canonicalize().expect("the strongroom command: build it first"));
-        command.args(words).arg("--config").arg(config).current_dir(self.folder.path());
+        command.args(words).arg("--config").arg(config).current_dir(self.directory.path());
         command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
         command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
         command
     }
 
-    pub fn done(&self, words: &[&str]) -> String {
-        said(&self.tool(&self.config, words).output().expect("strongroom"))
+    pub fn run_ok(&self, words: &[&str]) -> String {
+        stdout_of_success(&self.command(&self.config, words).output().expect("strongroom"))
     }
 
     /// Runs a command that must fail. Its error message must contain `reason` and a "What to do" line.
-    pub fn refused(&self, words: &[&str], reason: &str) {
-        let output = self.tool(&self.config, words).output().expect("strongroom");
+    pub fn assert_fails(&self, words: &[&str], reason: &str) {
+        let output = self.command(&self.config, words).output().expect("strongroom");
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && text.contains(reason), "{words:?}: {text}");
         assert!(text.contains("What to do: "), "{words:?}: {text}");
@@ -92,7 +92,9 @@ impl Place {
 
     /// Returns the number and state of each seal.
     pub fn seals(&self, config: &Path) -> Vec<(u64, String)> {
-        let text = said(&self.tool(config, &["seal", "status", "--json"]).output().expect("strongroom"));
+        let text = stdout_of_success(
+            &self.command(config, &["seal", "status", "--json"]).output().expect("strongroom"),
+        );
         let answer: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         let seals = answer["data"]["seals"].as_array().expect("an array");
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
@@ -100,7 +102,7 @@ impl Place {
     }
 
     /// Opens the token through the module in a child process. Returns the reported result and the module's log.
-    pub fn through_the_module(&self, config: &Path, credentials: Option<&Path>) -> (String, String) {
+    pub fn open_in_child_process(&self, config: &Path, credentials: Option<&Path>) -> (String, String) {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", "role_use", "--ignored", "--nocapture", "--test-threads=1"]);
         command.env("STRONGROOM_CONFIG", config).env_remove("CREDENTIALS_DIRECTORY");
@@ -113,19 +115,19 @@ impl Place {
         (text[at..].lines().next().expect("a line").to_owned(), words.into_owned())
     }
 
-    pub fn opens(&self, config: &Path, credentials: Option<&Path>) {
-        let (answer, words) = self.through_the_module(config, credentials);
+    pub fn assert_opens(&self, config: &Path, credentials: Option<&Path>) {
+        let (answer, words) = self.open_in_child_process(config, credentials);
         assert_eq!(answer, "signs", "{}: {words}", config.display());
     }
 
-    pub fn does_not_open(&self, config: &Path, credentials: Option<&Path>, why: &str) {
-        let (answer, words) = self.through_the_module(config, credentials);
+    pub fn assert_does_not_open(&self, config: &Path, credentials: Option<&Path>, why: &str) {
+        let (answer, words) = self.open_in_child_process(config, credentials);
         assert_eq!(answer, format!("{CKR_TOKEN_NOT_RECOGNIZED:#x}"), "{words}");
         assert!(words.contains(why), "{why:?} is not in {words}");
     }
 }
 
-pub fn said(output: &Output) -> String {
+pub fn stdout_of_success(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

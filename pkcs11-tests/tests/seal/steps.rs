@@ -1,7 +1,7 @@
 //! Fault injection for seal rotation: a kill, a torn write or a full disk at each file system operation.
 
-use super::ONE;
-use super::place::{Place, said};
+use super::MODULE_LOCK;
+use super::place::{SealFixture, stdout_of_success};
 use pkcs11_tests::steps;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -9,16 +9,22 @@ use std::process::Output;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Runs `strongroom` with the fault injection library `c/steps.c` preloaded.
-fn under_steps(place: &Place, steps: &Path, words: &[&str], mode: &str, step: usize) -> Output {
-    let mut command = place.tool(&place.config, words);
-    command.env("LD_PRELOAD", steps).env("STEPS_FOLDER", place.folder.path());
+fn run_with_fault_injection(
+    place: &SealFixture,
+    steps: &Path,
+    words: &[&str],
+    mode: &str,
+    step: usize,
+) -> Output {
+    let mut command = place.command(&place.config, words);
+    command.env("LD_PRELOAD", steps).env("STEPS_FOLDER", place.directory.path());
     command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string());
-    command.env("STEPS_LOG", place.folder.path().with_extension("steps"));
+    command.env("STEPS_LOG", place.directory.path().with_extension("steps"));
     command.output().expect("strongroom")
 }
 
-fn steps_of(place: &Place) -> Vec<String> {
-    let path = place.folder.path().with_extension("steps");
+fn take_step_log(place: &SealFixture) -> Vec<String> {
+    let path = place.directory.path().with_extension("steps");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     let _ = std::fs::remove_file(path);
     text.lines().map(str::to_owned).collect()
@@ -26,38 +32,45 @@ fn steps_of(place: &Place) -> Vec<String> {
 
 /// Kills the command at this step, or makes the disk full from this step on. Then checks that the configured seal still
 /// opens the token, and that the next rotation leaves exactly one seal.
-fn struck(base: &Place, steps: &Path, words: &[&str], mode: &str, step: usize, name: &str) {
+fn check_recovery_from_fault(
+    base: &SealFixture,
+    steps: &Path,
+    words: &[&str],
+    mode: &str,
+    step: usize,
+    name: &str,
+) {
     let place = base.copy();
-    let output = under_steps(&place, steps, words, mode, step);
-    let _ = steps_of(&place);
+    let output = run_with_fault_injection(&place, steps, words, mode, step);
+    let _ = take_step_log(&place);
     let what =
         format!("{words:?} {mode} at step {step}, {name}: {}", String::from_utf8_lossy(&output.stderr));
     if mode != "full" {
         assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}");
     }
-    let verify = place.tool(&place.config, &["verify"]).output().expect("strongroom");
+    let verify = place.command(&place.config, &["verify"]).output().expect("strongroom");
     assert!(verify.status.success(), "{what}: {}", String::from_utf8_lossy(&verify.stderr));
     let states = place.seals(&place.config);
     let used = states.iter().filter(|(_, state)| state == "in use").count();
     let left = states.iter().filter(|(_, state)| state == "left over").count();
     assert!(used == 1 && used + left == states.len() && left <= 1, "{what}: {states:?}");
-    let again = place.tool(&place.config, &["seal", "rotate"]).output().expect("strongroom");
+    let again = place.command(&place.config, &["seal", "rotate"]).output().expect("strongroom");
     assert!(again.status.success(), "{what}: {}", String::from_utf8_lossy(&again.stderr));
     let after = place.seals(&place.config);
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");
 }
 
-/// Injects faults at the steps of one command that `steps::chosen` selects, in three threads, and returns their number.
+/// Injects faults at the steps of one command that `steps::select_faults` selects, in three threads, and returns their number.
 /// `crash.rs` covers the officer's login, which precedes these steps.
-fn strike(seal: &str, words: &[&str], modes: &[&str]) -> usize {
-    let base = Place::new(seal);
+fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
+    let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
     let folder = tempfile::tempdir().expect("folder");
     let steps = steps::build(folder.path());
     let whole = base.copy();
-    let output = under_steps(&whole, &steps, words, "count", 0);
-    said(&output);
-    let names = steps_of(&whole);
+    let output = run_with_fault_injection(&whole, &steps, words, "count", 0);
+    stdout_of_success(&output);
+    let names = take_step_log(&whole);
     for wanted in ["rename ", "sync ", "write token.db-wal", "cut "] {
         assert!(names.iter().any(|name| name.starts_with(wanted)), "no {wanted:?} in {names:?}");
     }
@@ -70,31 +83,32 @@ fn strike(seal: &str, words: &[&str], modes: &[&str]) -> usize {
         _ => true,
     };
     let all = modes.iter().flat_map(|mode| (begin..=names.len()).map(move |step| (*mode, step)));
-    let strikes = steps::chosen(all.filter(|(mode, step)| wanted(mode, &names[step - 1])));
+    let faults = steps::select_faults(all.filter(|(mode, step)| wanted(mode, &names[step - 1])));
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
-                while let Some((mode, step)) = strikes.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    struck(&base, &steps, words, mode, *step, &names[step - 1]);
+                while let Some((mode, step)) = faults.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    check_recovery_from_fault(&base, &steps, words, mode, *step, &names[step - 1]);
                 }
             });
         }
     });
-    strikes.len()
+    faults.len()
 }
 
 #[test]
-fn killed_at_every_step_of_a_rotation() {
-    let _one = ONE.lock();
-    let struck = strike("key_file = \"token.seal\"", &["seal", "rotate"], &["kill", "torn", "full"]);
-    assert!(struck > 15, "only {struck} strikes");
+fn key_file_rotation_survives_a_fault_at_every_step() {
+    let _one = MODULE_LOCK.lock();
+    let fault_count =
+        inject_faults("key_file = \"token.seal\"", &["seal", "rotate"], &["kill", "torn", "full"]);
+    assert!(fault_count > 15, "only {fault_count} strikes");
 }
 
 #[test]
-fn killed_at_every_step_of_a_new_passphrase() {
-    let _one = ONE.lock();
+fn passphrase_rotation_survives_a_kill_at_every_step() {
+    let _one = MODULE_LOCK.lock();
     let words = ["seal", "rotate", "--new-passphrase-file", "new-words"];
-    let struck = strike("passphrase_file = \"words\"", &words, &["kill"]);
-    assert!(struck > 4, "only {struck} strikes");
+    let fault_count = inject_faults("passphrase_file = \"words\"", &words, &["kill"]);
+    assert!(fault_count > 4, "only {fault_count} strikes");
 }

@@ -6,7 +6,7 @@ use std::mem::offset_of;
 
 /// An output buffer that a function fills, and whose used length it may report.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct OutputBuffer {
     pub start: u64,
     /// The capacity in items, and the size of one item. A size of 0 means that the items need not be written.
     pub count: u64,
@@ -20,57 +20,63 @@ pub struct Room {
 /// The memory regions that a call may write.
 #[derive(Debug, Default)]
 pub struct Outputs {
-    places: Vec<(u64, u64)>,
-    pub rooms: Vec<Room>,
+    regions: Vec<(u64, u64)>,
+    pub buffers: Vec<OutputBuffer>,
 }
 
-const WORD: u64 = 8;
+const WORD_SIZE: u64 = 8;
 /// `C_GetAttributeValue` returns the remaining attributes with all of these codes (§5.7.5).
-const ATTRIBUTES: &[CK_RV] =
+const ATTRIBUTE_RETURN_CODES: &[CK_RV] =
     &[CKR_OK, CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
 
 impl Outputs {
     pub fn contain(&self, address: u64) -> bool {
-        self.places.iter().any(|(start, length)| (*start..start + length).contains(&address))
+        self.regions.iter().any(|(start, length)| (*start..start + length).contains(&address))
     }
 
     fn value(&mut self, start: impl Into<u64>, length: usize) {
         let start = start.into();
-        self.places.extend((start != 0).then_some((start, length as u64)));
+        self.regions.extend((start != 0).then_some((start, length as u64)));
     }
 
     /// Like [`Outputs::value`], for an output that every successful call writes in full.
-    fn whole(&mut self, start: u64, length: usize) {
-        self.room(Room { start, count: length as u64, size: 1, length: None, codes: &[CKR_OK] });
+    fn add_fixed_output(&mut self, start: u64, length: usize) {
+        self.buffer(OutputBuffer { start, count: length as u64, size: 1, length: None, codes: &[CKR_OK] });
     }
 
-    fn room(&mut self, room: Room) {
-        if room.start != 0 {
-            self.places.push((room.start, room.count * room.size));
-            self.rooms.push(room);
+    fn buffer(&mut self, buffer: OutputBuffer) {
+        if buffer.start != 0 {
+            self.regions.push((buffer.start, buffer.count * buffer.size));
+            self.buffers.push(buffer);
         }
     }
 
     /// Adds a variable-length output. The value at `length` is its capacity before the call, and the item count
     /// afterwards.
-    fn list(&mut self, start: u64, length: u64, size: u64) {
+    fn add_variable_output(&mut self, start: u64, length: u64, size: u64) {
         self.value(length, 8);
         let count = if start == 0 { 0 } else { value(length) };
-        self.room(Room { start, count, size, length: Some(length), codes: &[CKR_OK] });
+        self.buffer(OutputBuffer { start, count, size, length: Some(length), codes: &[CKR_OK] });
     }
 
     /// Adds the outputs of an attribute template. Entries of a nested template need not be written, because it may have
     /// fewer attributes than the caller provided for.
-    fn attributes(&mut self, (list, count): (u64, u64), is_inner: bool) {
+    fn attributes(&mut self, (template, count): (u64, u64), is_inner: bool) {
         for place in 0..count {
-            let entry = list + place * size_of::<CK_ATTRIBUTE>() as u64;
+            let entry = template + place * size_of::<CK_ATTRIBUTE>() as u64;
             let given: CK_ATTRIBUTE = value(entry);
             let length = entry + offset_of!(CK_ATTRIBUTE, ulValueLen) as u64;
             self.value(length, 8);
             let (start, is_list) = (given.pValue as u64, given.type_ & CKF_ARRAY_ATTRIBUTE != 0);
             let size = u64::from(!is_list && !is_inner);
             self.value(start, if is_list { 0 } else { given.ulValueLen as usize });
-            self.room(Room { start, count: given.ulValueLen, size, length: Some(length), codes: ATTRIBUTES });
+            self.buffer(OutputBuffer {
+                start,
+                count: given.ulValueLen,
+                size,
+                length: Some(length),
+                codes: ATTRIBUTE_RETURN_CODES,
+            });
             if is_list && start != 0 {
                 let inner = given.ulValueLen / size_of::<CK_ATTRIBUTE>() as u64;
                 (0..inner).for_each(|one| self.value(start + one * size_of::<CK_ATTRIBUTE>() as u64, 8));
@@ -80,7 +86,7 @@ impl Outputs {
     }
 
     /// Adds the outputs in a message parameter: the tag, and the nonce if the token generates it.
-    fn message(&mut self, parameter: u64, length: u64) {
+    fn add_message_outputs(&mut self, parameter: u64, length: u64) {
         if length == size_of::<CK_GCM_MESSAGE_PARAMS>() as u64 {
             let given: CK_GCM_MESSAGE_PARAMS = value(parameter);
             self.value(given.pTag as u64, given.ulTagBits as usize / 8);
@@ -93,7 +99,7 @@ impl Outputs {
     }
 
     /// Adds the outputs that a key derivation returns in its mechanism parameter.
-    fn derived(&mut self, mechanism: &CK_MECHANISM) {
+    fn add_derivation_outputs(&mut self, mechanism: &CK_MECHANISM) {
         let parameter = mechanism.pParameter as u64;
         match mechanism.mechanism {
             CKM_TLS12_MASTER_KEY_DERIVE => {
@@ -133,7 +139,7 @@ impl Outputs {
 
     /// Adds the nonce that the token generates when it wraps a key. With the option `token_ivs`, it also generates an
     /// AES-GCM IV to replace one of 12 zero bytes.
-    fn made(&mut self, mechanism: &CK_MECHANISM) {
+    fn add_generated_nonce(&mut self, mechanism: &CK_MECHANISM) {
         let (parameter, length) = (mechanism.pParameter as u64, mechanism.ulParameterLen as usize);
         if mechanism.mechanism == CKM_AES_GCM && length == size_of::<CK_GCM_WRAP_PARAMS>() {
             let given: CK_GCM_WRAP_PARAMS = value(parameter);
@@ -151,32 +157,40 @@ impl Outputs {
 }
 
 /// The outputs of a call with these arguments.
-pub fn of(name: &str, words: &[u64]) -> Outputs {
+pub fn of(name: &str, arguments: &[u64]) -> Outputs {
     let mut all = Outputs::default();
     match name {
-        "C_GetTokenInfo" => all.whole(words[1], size_of::<CK_TOKEN_INFO>()),
-        "C_GetMechanismInfo" => all.whole(words[2], size_of::<CK_MECHANISM_INFO>()),
-        "C_GetSessionInfo" => all.whole(words[1], size_of::<CK_SESSION_INFO>()),
-        "C_AsyncComplete" => all.value(words[2], size_of::<CK_ASYNC_DATA>()),
-        "C_GetObjectSize" | "C_GetSessionValidationFlags" | "C_AsyncGetID" => all.whole(words[2], 8),
-        "C_CreateObject" => all.value(words[3], 8),
-        "C_OpenSession" | "C_CopyObject" => all.whole(words[4], 8),
-        "C_GenerateKey" => all.value(words[4], 8),
-        "C_GenerateKeyPair" => [6, 7].into_iter().for_each(|place| all.whole(words[place], 8)),
-        "C_UnwrapKey" | "C_DecapsulateKey" => all.value(words[7], 8),
-        "C_UnwrapKeyAuthenticated" => all.value(words[9], 8),
-        "C_GetMechanismList" => all.list(words[1], words[2], WORD),
-        "C_GetAttributeValue" => all.attributes((words[2], words[3]), false),
+        "C_GetTokenInfo" => all.add_fixed_output(arguments[1], size_of::<CK_TOKEN_INFO>()),
+        "C_GetMechanismInfo" => all.add_fixed_output(arguments[2], size_of::<CK_MECHANISM_INFO>()),
+        "C_GetSessionInfo" => all.add_fixed_output(arguments[1], size_of::<CK_SESSION_INFO>()),
+        "C_AsyncComplete" => all.value(arguments[2], size_of::<CK_ASYNC_DATA>()),
+        "C_GetObjectSize" | "C_GetSessionValidationFlags" | "C_AsyncGetID" => {
+            all.add_fixed_output(arguments[2], 8)
+        }
+        "C_CreateObject" => all.value(arguments[3], 8),
+        "C_OpenSession" | "C_CopyObject" => all.add_fixed_output(arguments[4], 8),
+        "C_GenerateKey" => all.value(arguments[4], 8),
+        "C_GenerateKeyPair" => [6, 7].into_iter().for_each(|place| all.add_fixed_output(arguments[place], 8)),
+        "C_UnwrapKey" | "C_DecapsulateKey" => all.value(arguments[7], 8),
+        "C_UnwrapKeyAuthenticated" => all.value(arguments[9], 8),
+        "C_GetMechanismList" => all.add_variable_output(arguments[1], arguments[2], WORD_SIZE),
+        "C_GetAttributeValue" => all.attributes((arguments[2], arguments[3]), false),
         "C_FindObjects" => {
-            all.value(words[3], 8);
-            let (start, count, length) = (words[1], words[2], Some(words[3]));
-            all.room(Room { start, count, size: WORD, length, codes: &[CKR_OK] });
+            all.value(arguments[3], 8);
+            let (start, count, length) = (arguments[1], arguments[2], Some(arguments[3]));
+            all.buffer(OutputBuffer { start, count, size: WORD_SIZE, length, codes: &[CKR_OK] });
         }
         "C_GenerateRandom" => {
-            all.room(Room { start: words[1], count: words[2], size: 1, length: None, codes: &[CKR_OK] });
+            all.buffer(OutputBuffer {
+                start: arguments[1],
+                count: arguments[2],
+                size: 1,
+                length: None,
+                codes: &[CKR_OK],
+            });
         }
         "C_GetOperationState" | "C_EncryptFinal" | "C_DecryptFinal" | "C_DigestFinal" | "C_SignFinal" => {
-            all.list(words[1], words[2], 1);
+            all.add_variable_output(arguments[1], arguments[2], 1);
         }
         "C_Encrypt"
         | "C_EncryptUpdate"
@@ -189,35 +203,37 @@ pub fn of(name: &str, words: &[u64]) -> Outputs {
         | "C_DigestEncryptUpdate"
         | "C_DecryptDigestUpdate"
         | "C_SignEncryptUpdate"
-        | "C_DecryptVerifyUpdate" => all.list(words[3], words[4], 1),
-        "C_SignMessage" | "C_SignMessageNext" | "C_DecryptMessageNext" => all.list(words[5], words[6], 1),
-        "C_DecryptMessage" => all.list(words[7], words[8], 1),
-        "C_EncryptMessage" => {
-            all.list(words[7], words[8], 1);
-            all.message(words[1], words[2]);
+        | "C_DecryptVerifyUpdate" => all.add_variable_output(arguments[3], arguments[4], 1),
+        "C_SignMessage" | "C_SignMessageNext" | "C_DecryptMessageNext" => {
+            all.add_variable_output(arguments[5], arguments[6], 1)
         }
-        "C_EncryptMessageBegin" => all.message(words[1], words[2]),
+        "C_DecryptMessage" => all.add_variable_output(arguments[7], arguments[8], 1),
+        "C_EncryptMessage" => {
+            all.add_variable_output(arguments[7], arguments[8], 1);
+            all.add_message_outputs(arguments[1], arguments[2]);
+        }
+        "C_EncryptMessageBegin" => all.add_message_outputs(arguments[1], arguments[2]),
         "C_EncryptMessageNext" => {
-            all.list(words[5], words[6], 1);
-            all.message(words[1], words[2]);
+            all.add_variable_output(arguments[5], arguments[6], 1);
+            all.add_message_outputs(arguments[1], arguments[2]);
         }
         "C_EncapsulateKey" => {
-            all.list(words[5], words[6], 1);
-            all.value(words[7], 8);
+            all.add_variable_output(arguments[5], arguments[6], 1);
+            all.value(arguments[7], 8);
         }
         "C_WrapKey" => {
-            all.list(words[4], words[5], 1);
-            all.made(&value(words[1]));
+            all.add_variable_output(arguments[4], arguments[5], 1);
+            all.add_generated_nonce(&value(arguments[1]));
         }
         "C_WrapKeyAuthenticated" => {
-            all.list(words[6], words[7], 1);
-            let mechanism: CK_MECHANISM = value(words[1]);
-            all.message(mechanism.pParameter as u64, mechanism.ulParameterLen);
+            all.add_variable_output(arguments[6], arguments[7], 1);
+            let mechanism: CK_MECHANISM = value(arguments[1]);
+            all.add_message_outputs(mechanism.pParameter as u64, mechanism.ulParameterLen);
         }
-        "C_EncryptInit" if words[1] != 0 => all.made(&value(words[1])),
+        "C_EncryptInit" if arguments[1] != 0 => all.add_generated_nonce(&value(arguments[1])),
         "C_DeriveKey" => {
-            all.value(words[5], 8);
-            all.derived(&value(words[1]));
+            all.value(arguments[5], 8);
+            all.add_derivation_outputs(&value(arguments[1]));
         }
         _ => {}
     }

@@ -2,8 +2,8 @@
 //! that they point to is leaked, so it lives as long as the process.
 
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::kept;
-use pkcs11_tests::params::{of_any, with};
+use pkcs11_tests::derivation::leak_copy;
+use pkcs11_tests::params::{any_mechanism, with};
 use pkcs11_tests::tls::master;
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ pub type Call = (&'static str, Vec<u64>);
 
 const AAD: &[u8] = b"header";
 
-fn place<T: Clone + 'static>(items: &[T]) -> u64 {
-    kept(items) as u64
+fn leak_address<T: Clone + 'static>(items: &[T]) -> u64 {
+    leak_copy(items) as u64
 }
 
 /// Returns AES-GCM and AES-CCM mechanisms: for key wrapping with a nonce from the caller or from the token, and with a
 /// blank IV that the token may fill in.
-fn nonces() -> Vec<CK_MECHANISM> {
-    let (aad, length) = (kept(AAD), AAD.len() as CK_ULONG);
+fn mechanisms_with_nonces() -> Vec<CK_MECHANISM> {
+    let (aad, length) = (leak_copy(AAD), AAD.len() as CK_ULONG);
     let mut all = Vec::new();
     for generator in [CKG_NO_GENERATE, CKG_GENERATE] {
         let gcm = CK_GCM_WRAP_PARAMS {
-            pIv: kept(&[0; 12]),
+            pIv: leak_copy(&[0; 12]),
             ulIvLen: 12,
             ulIvFixedBits: 0,
             ivGenerator: generator,
@@ -33,7 +33,7 @@ fn nonces() -> Vec<CK_MECHANISM> {
         };
         let ccm = CK_CCM_WRAP_PARAMS {
             ulDataLen: 32,
-            pNonce: kept(&[0; 12]),
+            pNonce: leak_copy(&[0; 12]),
             ulNonceLen: 12,
             ulNonceFixedBits: 0,
             nonceGenerator: generator,
@@ -44,7 +44,7 @@ fn nonces() -> Vec<CK_MECHANISM> {
         all.extend([with(CKM_AES_GCM, gcm), with(CKM_AES_CCM, ccm)]);
     }
     let blank = CK_GCM_PARAMS {
-        pIv: kept(&[0; 12]),
+        pIv: leak_copy(&[0; 12]),
         ulIvLen: 12,
         ulIvBits: 96,
         pAAD: aad,
@@ -56,20 +56,20 @@ fn nonces() -> Vec<CK_MECHANISM> {
 }
 
 /// Derivations that return more than a key.
-fn derivations() -> Vec<CK_MECHANISM> {
-    let version = || kept(&[CK_VERSION { major: 7, minor: 7 }]);
+fn mechanisms_with_extra_outputs() -> Vec<CK_MECHANISM> {
+    let version = || leak_copy(&[CK_VERSION { major: 7, minor: 7 }]);
     let made = |kind| master(kind, &[1; 32], &[2; 32], version());
     let key = CK_DERIVED_KEY {
-        pTemplate: kept(&[attribute(CKA_LABEL, AAD)]),
+        pTemplate: leak_copy(&[attribute(CKA_LABEL, AAD)]),
         ulAttributeCount: 1,
-        phKey: kept(&[7]),
+        phKey: leak_copy(&[7]),
     };
     let several = CK_SP800_108_KDF_PARAMS {
         prfType: CKM_SHA256_HMAC,
         ulNumberOfDataParams: 0,
         pDataParams: std::ptr::null_mut(),
         ulAdditionalDerivedKeys: 2,
-        pAdditionalDerivedKeys: kept(&[key, CK_DERIVED_KEY { phKey: kept(&[7]), ..key }]),
+        pAdditionalDerivedKeys: leak_copy(&[key, CK_DERIVED_KEY { phKey: leak_copy(&[7]), ..key }]),
     };
     vec![
         made(CKM_TLS12_MASTER_KEY_DERIVE),
@@ -79,24 +79,24 @@ fn derivations() -> Vec<CK_MECHANISM> {
 }
 
 fn attribute<T: Clone + 'static>(kind: CK_ATTRIBUTE_TYPE, value: &[T]) -> CK_ATTRIBUTE {
-    CK_ATTRIBUTE { type_: kind, pValue: kept(value).cast(), ulValueLen: size_of_val(value) as CK_ULONG }
+    CK_ATTRIBUTE { type_: kind, pValue: leak_copy(value).cast(), ulValueLen: size_of_val(value) as CK_ULONG }
 }
 
 /// Returns message-based calls, whose per-message parameters are not part of a `CK_MECHANISM`.
-fn messages() -> Vec<Call> {
-    let (data, out, length) = (place(&[7u8; 32]), place(&[0u8; 32]), place(&[32u64]));
+fn message_calls() -> Vec<Call> {
+    let (data, out, length) = (leak_address(&[7u8; 32]), leak_address(&[0u8; 32]), leak_address(&[32u64]));
     let mut all = Vec::new();
     for generator in [CKG_NO_GENERATE, CKG_GENERATE] {
         let ccm = CK_CCM_MESSAGE_PARAMS {
             ulDataLen: 32,
-            pNonce: kept(&[3; 12]),
+            pNonce: leak_copy(&[3; 12]),
             ulNonceLen: 12,
             ulNonceFixedBits: 0,
             nonceGenerator: generator,
-            pMAC: kept(&[5; 16]),
+            pMAC: leak_copy(&[5; 16]),
             ulMACLen: 16,
         };
-        let (parameter, size) = (place(&[ccm]), size_of_val(&ccm) as u64);
+        let (parameter, size) = (leak_address(&[ccm]), size_of_val(&ccm) as u64);
         for name in ["C_EncryptMessage", "C_DecryptMessage"] {
             all.push((name, vec![0, parameter, size, 0, 0, data, 32, out, length]));
         }
@@ -107,11 +107,11 @@ fn messages() -> Vec<Call> {
 /// Returns a call for each capability of each mechanism that has a parameter, plus calls with message parameters and
 /// nested templates.
 pub fn calls(known: &BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS>) -> Vec<Call> {
-    let usual = known.keys().map(|kind| of_any(*kind)).filter(|one| !one.pParameter.is_null());
-    let (data, length, handle) = (place(&[7u8; 64]), place(&[64u64]), place(&[7u64]));
-    let mut all = messages();
-    for mechanism in usual.chain(nonces()).chain(derivations()) {
-        let by = place(&[mechanism]);
+    let usual = known.keys().map(|kind| any_mechanism(*kind)).filter(|one| !one.pParameter.is_null());
+    let (data, length, handle) = (leak_address(&[7u8; 64]), leak_address(&[64u64]), leak_address(&[7u64]));
+    let mut all = message_calls();
+    for mechanism in usual.chain(mechanisms_with_nonces()).chain(mechanisms_with_extra_outputs()) {
+        let by = leak_address(&[mechanism]);
         let calls = [
             (CKF_ENCRYPT, "C_EncryptInit", vec![0, by, 9]),
             (CKF_DECRYPT, "C_DecryptInit", vec![0, by, 9]),
@@ -126,7 +126,7 @@ pub fn calls(known: &BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS>) -> Vec<Call> {
     }
     let inner = [attribute(CKA_LABEL, AAD), attribute(CKA_ID, AAD)];
     let outer = [attribute(CKA_WRAP_TEMPLATE, &inner), attribute(CKA_ID, AAD)];
-    all.push(("C_GetAttributeValue", vec![0, 9, place(&outer), 2]));
-    all.push(("C_SetAttributeValue", vec![0, 9, place(&outer), 2]));
+    all.push(("C_GetAttributeValue", vec![0, 9, leak_address(&outer), 2]));
+    all.push(("C_SetAttributeValue", vec![0, 9, leak_address(&outer), 2]));
     all
 }

@@ -2,9 +2,9 @@
 //! calls with that client's memory.
 
 use super::memory::{read, write};
-use super::outputs::{self, Outputs, Room};
+use super::outputs::{self, OutputBuffer, Outputs};
 use cryptoki_sys::*;
-use pkcs11_tests::native::{Call, GREETING, answer, stand_in};
+use pkcs11_tests::native::{Call, GREETING_LENGTH, encode_response, start_mock_service};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, RW, call, module_path};
 use std::collections::VecDeque;
@@ -12,21 +12,22 @@ use std::sync::{Arc, Mutex};
 
 /// The mock's scripted responses to the next calls, and the last request that received one.
 #[derive(Default)]
-struct Script {
-    answers: VecDeque<Vec<u8>>,
-    asked: Option<Call>,
+struct ResponseScript {
+    responses: VecDeque<Vec<u8>>,
+    request: Option<Call>,
 }
 
 pub struct Victim {
     module: Module,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Mutex<ResponseScript>>,
     /// Canary memory that no call refers to.
-    other: Box<[u8; 32]>,
+    canary: Box<[u8; 32]>,
     _folder: tempfile::TempDir,
 }
 
 /// Functions whose first argument is a slot ID, not a session.
-const OF_SLOTS: [&str; 4] = ["C_GetTokenInfo", "C_GetMechanismList", "C_GetMechanismInfo", "C_InitToken"];
+const SLOT_FUNCTIONS: [&str; 4] =
+    ["C_GetTokenInfo", "C_GetMechanismList", "C_GetMechanismInfo", "C_InitToken"];
 
 impl Victim {
     pub fn new() -> Victim {
@@ -36,10 +37,10 @@ impl Victim {
         std::fs::copy(module_path(), &library).expect("a copy of the library");
         std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
             .expect("configuration");
-        let script = Arc::new(Mutex::new(Script::default()));
+        let script = Arc::new(Mutex::new(ResponseScript::default()));
         let shared = Arc::clone(&script);
-        stand_in(&socket, move |message| {
-            if message.len() == GREETING && message[0] == 0x81 {
+        start_mock_service(&socket, move |message| {
+            if message.len() == GREETING_LENGTH && message[0] == 0x81 {
                 return message.iter().map(|byte| byte | 0x81).collect();
             }
             let (call, mut script) = (Call::read(message), shared.lock().expect("a script"));
@@ -49,17 +50,20 @@ impl Victim {
                 name if !name.starts_with("C_") => Some(0),
                 _ => None,
             };
-            match if own.is_some() { None } else { script.answers.pop_front() } {
-                None => answer(CKR_OK, &own.map(|place| (place, vec![7; 8])).into_iter().collect::<Vec<_>>()),
+            match if own.is_some() { None } else { script.responses.pop_front() } {
+                None => encode_response(
+                    CKR_OK,
+                    &own.map(|place| (place, vec![7; 8])).into_iter().collect::<Vec<_>>(),
+                ),
                 Some(answer) => {
-                    script.asked = Some(call);
+                    script.request = Some(call);
                     answer
                 }
             }
         });
         let module = Module::load_from(&library);
         module.initialize(&config).expect("C_Initialize");
-        Victim { module, script, other: Box::new([7; 32]), _folder: folder }
+        Victim { module, script, canary: Box::new([7; 32]), _folder: folder }
     }
 
     /// Signs twice, so that the second `C_SignInit` is pipelined with `C_Sign`. The response to that `C_SignInit` tries
@@ -67,13 +71,14 @@ impl Victim {
     pub fn sign_twice(&self) -> (CK_RV, [u8; 4]) {
         let (mut by, mut signature, mut length) = (mechanism(CKM_SHA256_HMAC), [7; 4], 4);
         let place = signature.as_mut_ptr();
-        let good = answer(CKR_OK, &[]);
-        let signed = answer(
+        let good = encode_response(CKR_OK, &[]);
+        let signed = encode_response(
             CKR_OK,
             &[(place as u64, vec![1; 4]), (&raw mut length as u64, vec![4, 0, 0, 0, 0, 0, 0, 0])],
         );
         let session = self.module.session(RW).expect("a session");
-        self.script.lock().expect("a script").answers = [good, signed.clone(), signed.clone(), signed].into();
+        self.script.lock().expect("a script").responses =
+            [good, signed.clone(), signed.clone(), signed].into();
         assert_eq!(call!(self.module, C_SignInit, session, &mut by, 9), CKR_OK);
         assert_eq!(call!(self.module, C_Sign, session, place, 4, place, &mut length), CKR_OK);
         signature.fill(7);
@@ -88,10 +93,10 @@ impl Victim {
         let mut all = [0; 10];
         all[..words.len()].copy_from_slice(words);
         // Otherwise the library would restore the objects of earlier calls, and consume the scripted response for that.
-        self.script.lock().expect("a script").answers.clear();
+        self.script.lock().expect("a script").responses.clear();
         assert_eq!(call!(self.module, C_CloseAllSessions, 0), CKR_OK);
-        all[0] = if OF_SLOTS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
-        self.script.lock().expect("a script").answers = [answer].into();
+        all[0] = if SLOT_FUNCTIONS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
+        self.script.lock().expect("a script").responses = [answer].into();
         let [a, b, c, d, e, f, g, h, i, j] = all;
         // SAFETY: these are the arguments of a call that another client is making now. All are machine words, and a C
         // function ignores extra arguments.
@@ -103,19 +108,25 @@ impl Victim {
 
     /// Replays a call with every forged response that could write outside its outputs. Returns a description of each
     /// violation.
-    pub fn repeat(&self, name: &str, words: &[u64]) -> Vec<String> {
-        self.call(name, words, answer(CKR_FUNCTION_FAILED, &[]));
-        let asked = self.script.lock().expect("a script").asked.take();
-        let Some(asked) = asked else { return vec![format!("{name} did not reach the service")] };
+    pub fn replay_with_forged_responses(&self, name: &str, words: &[u64]) -> Vec<String> {
+        self.call(name, words, encode_response(CKR_FUNCTION_FAILED, &[]));
+        let request = self.script.lock().expect("a script").request.take();
+        let Some(request) = request else { return vec![format!("{name} did not reach the service")] };
         let outputs = outputs::of(name, words);
-        let mut found = self.forged_writes(name, words, &asked, &outputs);
-        found.extend(self.forged_lengths(name, words, &outputs.rooms));
+        let mut found = self.check_forged_writes(name, words, &request, &outputs);
+        found.extend(self.check_forged_lengths(name, words, &outputs.buffers));
         found
     }
 
-    fn forged_writes(&self, name: &str, words: &[u64], asked: &Call, outputs: &Outputs) -> Vec<String> {
-        let mut places = vec![(self.other.as_ptr() as u64, self.other.len())];
-        for (start, length, content) in &asked.memory {
+    fn check_forged_writes(
+        &self,
+        name: &str,
+        words: &[u64],
+        request: &Call,
+        outputs: &Outputs,
+    ) -> Vec<String> {
+        let mut places = vec![(self.canary.as_ptr() as u64, self.canary.len())];
+        for (start, length, content) in &request.memory {
             places.extend([(*start, *length), (start - 1, 1), (start + *length as u64, 1)]);
             // Structures: their pointers, lengths and types.
             let fields = if content.is_some() { length.min(&256) / 8 } else { 0 };
@@ -125,7 +136,7 @@ impl Victim {
         let mut found = Vec::new();
         for (start, bytes) in &before {
             let forged = bytes.iter().map(|byte| !byte).collect();
-            self.call(name, words, answer(CKR_OK, &[(*start, forged)]));
+            self.call(name, words, encode_response(CKR_OK, &[(*start, forged)]));
             for (start, bytes) in &before {
                 let after = read(*start, bytes.len());
                 let changed = (*start..).zip(bytes.iter().zip(&after)).filter(|(_, (old, new))| old != new);
@@ -140,16 +151,16 @@ impl Victim {
     }
 
     /// Checks responses that report more items than the buffer holds, or more than they wrote.
-    fn forged_lengths(&self, name: &str, words: &[u64], rooms: &[Room]) -> Vec<String> {
-        let items = |room: &Room| (room.start, vec![0xaa; (room.count * room.size) as usize]);
+    fn check_forged_lengths(&self, name: &str, words: &[u64], rooms: &[OutputBuffer]) -> Vec<String> {
+        let items = |room: &OutputBuffer| (room.start, vec![0xaa; (room.count * room.size) as usize]);
         let length =
-            |room: &Room, more: u64| Some((room.length?, (room.count + more).to_le_bytes().to_vec()));
-        let all = |room: &Room| length(room, 0).into_iter().chain([items(room)]);
+            |room: &OutputBuffer, more: u64| Some((room.length?, (room.count + more).to_le_bytes().to_vec()));
+        let all = |room: &OutputBuffer| length(room, 0).into_iter().chain([items(room)]);
         let before: Vec<_> = rooms.iter().flat_map(all).map(|(at, all)| (at, read(at, all.len()))).collect();
         let mut found = Vec::new();
         let mut tried = |code, mut written: Vec<(u64, Vec<u8>)>, expected: bool| {
             written.retain(|(_, bytes)| !bytes.is_empty());
-            let returned = self.call(name, words, answer(code, &written));
+            let returned = self.call(name, words, encode_response(code, &written));
             before.iter().for_each(|(start, bytes)| write(*start, bytes));
             if (returned == code) != expected {
                 found.push(format!("{name} returned {returned:#x} for {code:#x} with {written:x?}"));

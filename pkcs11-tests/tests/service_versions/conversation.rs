@@ -1,21 +1,22 @@
 //! The file format of a recorded conversation between a client library and a service: a `>` line for each request, and
 //! a `<` line for its response.
 
-use pkcs11_tests::native::{Call, GREETING, Reader, results};
+use pkcs11_tests::native::{Call, GREETING_LENGTH, Reader, decode_response};
 
 /// A request and its response, without their length prefixes. The first exchange is the greetings.
-pub type Pair = (Vec<u8>, Vec<u8>);
+pub type Exchange = (Vec<u8>, Vec<u8>);
 
-pub fn text(pairs: &[Pair]) -> String {
+pub fn text(pairs: &[Exchange]) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let pair = |(message, answer): &Pair| {
-        let name = if message.len() == GREETING { "the greetings".into() } else { Call::read(message).name };
+    let pair = |(message, answer): &Exchange| {
+        let name =
+            if message.len() == GREETING_LENGTH { "the greetings".into() } else { Call::read(message).name };
         format!("{name}\n> {}\n< {}\n", hex(message), hex(answer))
     };
     pairs.iter().map(pair).collect()
 }
 
-pub fn parse(text: &str) -> Vec<Pair> {
+pub fn parse(text: &str) -> Vec<Exchange> {
     let bytes = |hex: &str| -> Vec<u8> {
         let byte = |start| u8::from_str_radix(&hex[start..start + 2], 16).expect("hex");
         (0..hex.len()).step_by(2).map(byte).collect()
@@ -26,7 +27,7 @@ pub fn parse(text: &str) -> Vec<Pair> {
 
 /// Returns the index of a function's argument that is an object handle, and of the one that points to the handles it
 /// returns.
-fn handles(name: &str) -> (Option<usize>, Option<usize>) {
+fn handle_arguments(name: &str) -> (Option<usize>, Option<usize>) {
     match name {
         "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => (Some(2), None),
         "C_GetAttributeValue" | "C_DestroyObject" => (Some(1), None),
@@ -41,10 +42,10 @@ fn handles(name: &str) -> (Option<usize>, Option<usize>) {
 
 /// Maps the handles in a recording to those that the live service returned.
 #[derive(Default)]
-pub struct Handles(Vec<(bool, u64, u64)>);
+pub struct HandleMap(Vec<(bool, u64, u64)>);
 
-impl Handles {
-    fn now(&self, is_session: bool, old: u64) -> u64 {
+impl HandleMap {
+    fn live_handle(&self, is_session: bool, old: u64) -> u64 {
         let found = self.0.iter().rev().find(|known| (known.0, known.1) == (is_session, old));
         found.map_or(old, |known| known.2)
     }
@@ -55,11 +56,11 @@ impl Handles {
         let has_session = !matches!(&call.name[..], "C_InitToken" | "C_OpenSession");
         let session = has_session.then_some((0, true));
         for (place, is_session) in
-            session.into_iter().chain(handles(&call.name).0.map(|place| (place, false)))
+            session.into_iter().chain(handle_arguments(&call.name).0.map(|place| (place, false)))
         {
             let start = 4 + call.name.len() + 4 + 8 * place;
-            let now = self.now(is_session, call.words[place]);
-            message[start..start + 8].copy_from_slice(&now.to_le_bytes());
+            let live_handle = self.live_handle(is_session, call.words[place]);
+            message[start..start + 8].copy_from_slice(&live_handle.to_le_bytes());
         }
         message
     }
@@ -67,9 +68,9 @@ impl Handles {
     /// Asserts that the recorded and the live response are equal except for handles, and adds those to the map.
     pub fn compare(&mut self, message: &[u8], old: &[u8], new: &[u8]) {
         let call = Call::read(message);
-        let ((old_code, old), (code, new)) = (results(old), results(new));
+        let ((old_code, old), (code, new)) = (decode_response(old), decode_response(new));
         assert_eq!((code, new.len()), (old_code, old.len()), "{call:?}");
-        let place = handles(&call.name).1.map(|place| call.words[place]);
+        let place = handle_arguments(&call.name).1.map(|place| call.words[place]);
         for ((old_address, old), (address, new)) in old.iter().zip(&new) {
             assert_eq!((address, new.len()), (old_address, old.len()), "{call:?}");
             if Some(*address) != place {

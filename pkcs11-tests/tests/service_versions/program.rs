@@ -6,28 +6,29 @@ use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::ptr::null_mut;
 
 /// A fixed address that the OS does not use for mappings by itself.
-const START: usize = 0x20_0000_0000;
-const LENGTH: usize = 1 << 16;
+const ARENA_ADDRESS: usize = 0x20_0000_0000;
+const ARENA_LENGTH: usize = 1 << 16;
 
-struct Memory {
+struct FixedAddressArena {
     used: usize,
 }
 
-impl Memory {
-    fn new() -> Memory {
+impl FixedAddressArena {
+    fn new() -> FixedAddressArena {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
-        let (place, access) = (std::ptr::without_provenance_mut(START), libc::PROT_READ | libc::PROT_WRITE);
+        let (place, access) =
+            (std::ptr::without_provenance_mut(ARENA_ADDRESS), libc::PROT_READ | libc::PROT_WRITE);
         // SAFETY: a new mapping that replaces none.
-        let start = unsafe { libc::mmap(place, LENGTH, access, flags, -1, 0) };
-        assert_eq!(start.addr(), START, "the addresses are taken");
-        Memory { used: 0 }
+        let start = unsafe { libc::mmap(place, ARENA_LENGTH, access, flags, -1, 0) };
+        assert_eq!(start.addr(), ARENA_ADDRESS, "the addresses are taken");
+        FixedAddressArena { used: 0 }
     }
 
     /// Copies the values into a fresh part of the mapping, which is never reused.
     fn put<T: Copy>(&mut self, values: &[T]) -> &'static mut [T] {
-        let start = START + self.used;
+        let start = ARENA_ADDRESS + self.used;
         self.used = (self.used + size_of_val(values)).next_multiple_of(16);
-        assert!(self.used <= LENGTH);
+        assert!(self.used <= ARENA_LENGTH);
         // SAFETY: this part of the mapping is aligned and long enough, and was given to nobody else.
         let place = unsafe {
             std::slice::from_raw_parts_mut(std::ptr::with_exposed_provenance_mut::<T>(start), values.len())
@@ -47,8 +48,8 @@ impl Memory {
             pValue: self.put(value).as_mut_ptr().cast(),
             ulValueLen: value.len() as CK_ULONG,
         };
-        let all: Vec<CK_ATTRIBUTE> = attributes.iter().map(attribute).collect();
-        (self.put(&all).as_mut_ptr(), all.len() as CK_ULONG)
+        let entries: Vec<CK_ATTRIBUTE> = attributes.iter().map(attribute).collect();
+        (self.put(&entries).as_mut_ptr(), entries.len() as CK_ULONG)
     }
 
     fn mechanism(&mut self, mechanism: CK_MECHANISM_TYPE, parameter: &[u8]) -> *mut CK_MECHANISM {
@@ -70,28 +71,29 @@ const HMAC: [u8; 32] = [
 ];
 
 /// Initialises the module, and returns the code of `C_OpenSession`.
-pub fn open(module: &Module) -> CK_RV {
+pub fn try_open_session(module: &Module) -> CK_RV {
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
     let mut session = 0;
     call!(module, C_OpenSession, 0, RW, null_mut(), None, &mut session)
 }
 
 /// Runs the whole scenario, starting with `C_InitToken`. Panics on any unexpected result.
-pub fn all(module: &Module) -> String {
-    let memory = &mut Memory::new();
+pub fn run_scenario(module: &Module) -> String {
+    let memory = &mut FixedAddressArena::new();
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
-    let session = logged_in(module, memory);
-    objects(module, memory, session);
-    signatures(module, memory, session);
-    encryption(module, memory, session);
+    let session = initialize_token_and_login(module, memory);
+    exercise_objects(module, memory, session);
+    exercise_signatures(module, memory, session);
+    exercise_encryption(module, memory, session);
     assert_eq!(call!(module, C_Logout, session), CKR_OK);
     assert_eq!(call!(module, C_CloseSession, session), CKR_OK);
     assert_eq!(call!(module, C_CloseSession, session), CKR_SESSION_HANDLE_INVALID);
     "done".into()
 }
 
-fn logged_in(module: &Module, memory: &mut Memory) -> CK_SESSION_HANDLE {
-    let pin = |memory: &mut Memory, pin: &[u8]| (memory.put(pin).as_mut_ptr(), pin.len() as CK_ULONG);
+fn initialize_token_and_login(module: &Module, memory: &mut FixedAddressArena) -> CK_SESSION_HANDLE {
+    let pin =
+        |memory: &mut FixedAddressArena, pin: &[u8]| (memory.put(pin).as_mut_ptr(), pin.len() as CK_ULONG);
     let ((so, so_length), (user, length)) = (pin(memory, SO_PIN), pin(memory, PIN));
     let label = memory.put(&[b' '; 32]).as_mut_ptr();
     assert_eq!(call!(module, C_InitToken, 0, so, so_length, label), CKR_OK);
@@ -114,9 +116,9 @@ fn logged_in(module: &Module, memory: &mut Memory) -> CK_SESSION_HANDLE {
 }
 
 /// Imports a secret key with a known value.
-fn secret(
+fn import_secret_key(
     module: &Module,
-    memory: &mut Memory,
+    memory: &mut FixedAddressArena,
     session: CK_SESSION_HANDLE,
     (kind, label, value): (CK_KEY_TYPE, &[u8], &[u8]),
     uses: &[CK_ATTRIBUTE_TYPE],
@@ -136,8 +138,9 @@ fn secret(
     *key
 }
 
-fn objects(module: &Module, memory: &mut Memory, session: CK_SESSION_HANDLE) {
-    let made = secret(module, memory, session, (CKK_GENERIC_SECRET, b"made", &[1; 16]), &[CKA_SIGN]);
+fn exercise_objects(module: &Module, memory: &mut FixedAddressArena, session: CK_SESSION_HANDLE) {
+    let made =
+        import_secret_key(module, memory, session, (CKK_GENERIC_SECRET, b"made", &[1; 16]), &[CKA_SIGN]);
     let length = (32 as CK_ULONG).to_ne_bytes();
     let (template, count) =
         memory.template(&[(CKA_VALUE_LEN, &length), (CKA_LABEL, b"new"), (CKA_ENCRYPT, YES)]);
@@ -164,9 +167,9 @@ fn objects(module: &Module, memory: &mut Memory, session: CK_SESSION_HANDLE) {
     assert_eq!(call!(module, C_DestroyObject, session, made), CKR_OBJECT_HANDLE_INVALID);
 }
 
-fn signatures(module: &Module, memory: &mut Memory, session: CK_SESSION_HANDLE) {
+fn exercise_signatures(module: &Module, memory: &mut FixedAddressArena, session: CK_SESSION_HANDLE) {
     let uses = [CKA_SIGN, CKA_VERIFY];
-    let key = secret(module, memory, session, (CKK_GENERIC_SECRET, b"mac", HMAC_KEY), &uses);
+    let key = import_secret_key(module, memory, session, (CKK_GENERIC_SECRET, b"mac", HMAC_KEY), &uses);
     let data = memory.put(b"Hi There").as_mut_ptr();
     let mechanism = memory.mechanism(CKM_SHA256_HMAC, &[]);
     let (mac, length) = (memory.put(&[0u8; 32]), memory.number(0));
@@ -196,8 +199,9 @@ fn signatures(module: &Module, memory: &mut Memory, session: CK_SESSION_HANDLE) 
 }
 
 /// Encrypts in parts, and decrypts in one call.
-fn encryption(module: &Module, memory: &mut Memory, session: CK_SESSION_HANDLE) {
-    let key = secret(module, memory, session, (CKK_AES, b"aes", &[7; 32]), &[CKA_ENCRYPT, CKA_DECRYPT]);
+fn exercise_encryption(module: &Module, memory: &mut FixedAddressArena, session: CK_SESSION_HANDLE) {
+    let key =
+        import_secret_key(module, memory, session, (CKK_AES, b"aes", &[7; 32]), &[CKA_ENCRYPT, CKA_DECRYPT]);
     let mechanism = memory.mechanism(CKM_AES_CBC_PAD, &[3; 16]);
     let (text, sealed, length) = (memory.put(&[5u8; 40]), memory.put(&[0u8; 48]), memory.number(48));
     let (plain, to) = (text.as_mut_ptr(), sealed.as_mut_ptr());

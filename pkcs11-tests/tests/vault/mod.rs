@@ -10,25 +10,25 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-pub struct Vault {
+pub struct CliFixture {
     folder: tempfile::TempDir,
 }
 
 /// Asserts that a command succeeded, and returns its standard output.
-fn good(what: &str, ran: Output) -> Vec<u8> {
-    let said = [&ran.stdout[..], &ran.stderr].concat();
-    assert!(ran.status.success(), "{what}: {}", String::from_utf8_lossy(&said));
+fn stdout_of_success(what: &str, ran: Output) -> Vec<u8> {
+    let output = [&ran.stdout[..], &ran.stderr].concat();
+    assert!(ran.status.success(), "{what}: {}", String::from_utf8_lossy(&output));
     ran.stdout
 }
 
-impl Vault {
+impl CliFixture {
     /// Creates a token with an officer, the default user `user`, and the users alice and bob.
-    pub fn new() -> Vault {
-        let vault = Vault { folder: tempfile::tempdir().expect("temporary folder") };
+    pub fn new() -> CliFixture {
+        let vault = CliFixture { folder: tempfile::tempdir().expect("temporary folder") };
         vault.configure("");
-        vault.said(&["cluster", "activate"]);
+        vault.checked_output(&["cluster", "activate"]);
         for name in ["user", "alice", "bob"] {
-            vault.said(&["user", "create", name]);
+            vault.checked_output(&["user", "create", name]);
         }
         vault
     }
@@ -49,11 +49,11 @@ impl Vault {
 
     /// Builds a `strongroom` command that runs in this directory. Its environment has the passwords of the users and of
     /// key files.
-    pub fn command<S: AsRef<OsStr>>(&self, words: &[S]) -> Command {
+    pub fn command<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Command {
         let mut command =
             Command::new(tool_path().canonicalize().expect("the strongroom command: build it first"));
         command
-            .args(words)
+            .args(arguments)
             .current_dir(self.folder())
             .env("HOME", self.folder())
             .env("STRONGROOM_CONFIG", "strongroom.toml")
@@ -64,17 +64,17 @@ impl Vault {
         command
     }
 
-    pub fn run(&self, words: &[&str]) -> Output {
-        self.command(words).output().expect("strongroom")
+    pub fn run(&self, arguments: &[&str]) -> Output {
+        self.command(arguments).output().expect("strongroom")
     }
 
-    pub fn said(&self, words: &[&str]) -> String {
-        let said = good(&words.join(" "), self.run(words));
-        String::from_utf8(said).expect("text").trim_end().to_owned()
+    pub fn checked_output(&self, arguments: &[&str]) -> String {
+        let checked_output = stdout_of_success(&arguments.join(" "), self.run(arguments));
+        String::from_utf8(checked_output).expect("text").trim_end().to_owned()
     }
 
     /// Runs a bash script in this directory, and returns its standard output. Every command in it must succeed.
-    pub fn plays(&self, commands: &str) -> String {
+    pub fn run_shell(&self, commands: &str) -> String {
         let own = self.command::<&str>(&[]);
         let tool = Path::new(own.get_program()).parent().expect("its folder").to_owned();
         let path = std::env::var("PATH").unwrap_or_default();
@@ -82,20 +82,21 @@ impl Vault {
         shell.args(["-euo", "pipefail", "-c", commands]).current_dir(self.folder()).stdin(Stdio::null());
         shell.envs(own.get_envs().filter_map(|(name, value)| Some((name, value?))));
         shell.env("PATH", format!("{}:{path}", tool.display()));
-        String::from_utf8_lossy(&good(commands, shell.output().expect("bash"))).into_owned()
+        String::from_utf8_lossy(&stdout_of_success(commands, shell.output().expect("bash"))).into_owned()
     }
 
     /// Runs a command that must fail with this exit code, and returns its standard output and error.
-    pub fn refused(&self, code: i32, words: &[&str]) -> String {
-        let ran = self.run(words);
-        let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
-        assert_eq!(ran.status.code(), Some(code), "{words:?}: {said}");
-        said
+    pub fn expect_failure(&self, code: i32, arguments: &[&str]) -> String {
+        let ran = self.run(arguments);
+        let output = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
+        assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {output}");
+        output
     }
 
     /// Runs a command with `--json`, and returns the `data` field of its output.
-    pub fn json(&self, words: &[&str]) -> Json {
-        let answer: Json = serde_json::from_str(&self.said(&[words, &["--json"]].concat())).expect("JSON");
+    pub fn json(&self, arguments: &[&str]) -> Json {
+        let answer: Json =
+            serde_json::from_str(&self.checked_output(&[arguments, &["--json"]].concat())).expect("JSON");
         answer["data"].clone()
     }
 
@@ -105,32 +106,33 @@ impl Vault {
     }
 
     /// The entries of the audit log for this event.
-    pub fn events(&self, event: &str) -> Vec<Json> {
-        let said = self.said(&["audit", "export"]);
-        let lines = said.lines().map(|line| serde_json::from_str::<Json>(line).expect("a line of the log"));
+    pub fn audit_events(&self, event: &str) -> Vec<Json> {
+        let log = self.checked_output(&["audit", "export"]);
+        let lines = log.lines().map(|line| serde_json::from_str::<Json>(line).expect("a line of the log"));
         lines.filter(|line| line["event"] == event).collect()
     }
 
     /// Runs `openssl` in this directory, with space-separated arguments.
-    pub fn openssl(&self, words: &str) -> Vec<u8> {
-        self.ran("openssl", &words.split(' ').collect::<Vec<_>>())
+    pub fn openssl(&self, arguments: &str) -> Vec<u8> {
+        self.ran("openssl", &arguments.split(' ').collect::<Vec<_>>())
     }
 
     /// Runs a program in this directory, and returns its output.
-    pub fn ran(&self, program: &str, words: &[&str]) -> Vec<u8> {
+    pub fn ran(&self, program: &str, arguments: &[&str]) -> Vec<u8> {
         let mut command = Command::new(program);
-        let ran = command.args(words).current_dir(self.folder()).stdin(Stdio::null()).output();
+        let ran = command.args(arguments).current_dir(self.folder()).stdin(Stdio::null()).output();
         let ran = ran.unwrap_or_else(|error| panic!("{program} must be installed: {error}"));
-        good(&format!("{program} {}", words.join(" ")), ran)
+        stdout_of_success(&format!("{program} {}", arguments.join(" ")), ran)
     }
 
     /// Runs `pkcs11-tool` in this directory as the default user.
-    pub fn pkcs11_tool(&self, words: &[&str]) -> String {
+    pub fn pkcs11_tool(&self, arguments: &[&str]) -> String {
         let mut command = Command::new("pkcs11-tool");
         command.arg("--module").arg(module_path().canonicalize().expect("the module"));
-        command.args(["--login", "--pin", "battery-staple"]).args(words).current_dir(self.folder());
+        command.args(["--login", "--pin", "battery-staple"]).args(arguments).current_dir(self.folder());
         let ran = command.env("STRONGROOM_CONFIG", "strongroom.toml").output();
-        String::from_utf8_lossy(&good(&words.join(" "), ran.expect("pkcs11-tool"))).into_owned()
+        String::from_utf8_lossy(&stdout_of_success(&arguments.join(" "), ran.expect("pkcs11-tool")))
+            .into_owned()
     }
 
     pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) {
@@ -142,11 +144,11 @@ impl Vault {
     }
 
     /// Signs with the private key `label`, and checks that openssl verifies the signature with the PEM file `public`.
-    pub fn signs(&self, label: &str, mechanism: &str, public: &str) {
+    pub fn assert_signature_verifies(&self, label: &str, mechanism: &str, public: &str) {
         self.write("message", "to be signed");
         let sign = ["crypto", "sign", "-m", mechanism, "--key-label", label, "--data-path", "message"];
         let format = if mechanism.starts_with("ecdsa") { "der" } else { "raw" };
-        self.said(&[&sign[..], &["--out", "signature", "--signature-format", format]].concat());
+        self.checked_output(&[&sign[..], &["--out", "signature", "--signature-format", format]].concat());
         match mechanism {
             "eddsa" => self.openssl(&format!(
                 "pkeyutl -verify -pubin -inkey {public} -rawin -in message -sigfile signature"

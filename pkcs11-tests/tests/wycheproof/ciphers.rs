@@ -1,11 +1,11 @@
 //! Runs the Wycheproof vectors for ciphers, key wrap and MACs.
 
-use super::sample::{Count, Sample, offers};
-use crate::published::calls::{crypt, plain, secret, verify};
+use super::sample::{VectorCounts, VectorSampler, is_supported};
+use crate::published::calls::{encrypt_or_decrypt, parameterless_mechanism, secret_key_template, verify};
 use crate::published::hashes;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{CLOUDHSM_AES_GCM, CLOUDHSM_WRAP_NO_PAD, CLOUDHSM_WRAP_ZERO_PAD};
-use pkcs11_tests::derivation::kept;
+use pkcs11_tests::derivation::leak_copy;
 use pkcs11_tests::params::with;
 use std::ptr::null_mut;
 use wycheproof::{aead, cipher, keywrap, mac, mac_with_nonce};
@@ -14,10 +14,10 @@ fn gcm(kind: CK_MECHANISM_TYPE, nonce: &[u8], aad: &[u8], tag_bits: usize) -> CK
     with(
         kind,
         CK_GCM_PARAMS {
-            pIv: if nonce.is_empty() { null_mut() } else { kept(nonce) },
+            pIv: if nonce.is_empty() { null_mut() } else { leak_copy(nonce) },
             ulIvLen: nonce.len() as CK_ULONG,
             ulIvBits: 8 * nonce.len() as CK_ULONG,
-            pAAD: kept(aad),
+            pAAD: leak_copy(aad),
             ulAADLen: aad.len() as CK_ULONG,
             ulTagBits: tag_bits as CK_ULONG,
         },
@@ -29,9 +29,9 @@ fn ccm(test: &aead::Test, tag_bits: usize) -> CK_MECHANISM {
         CKM_AES_CCM,
         CK_CCM_PARAMS {
             ulDataLen: test.pt.len() as CK_ULONG,
-            pNonce: kept(&test.nonce),
+            pNonce: leak_copy(&test.nonce),
             ulNonceLen: test.nonce.len() as CK_ULONG,
-            pAAD: kept(&test.aad),
+            pAAD: leak_copy(&test.aad),
             ulAADLen: test.aad.len() as CK_ULONG,
             ulMACLen: tag_bits as CK_ULONG / 8,
         },
@@ -42,20 +42,20 @@ fn chacha20_poly1305(test: &aead::Test) -> CK_MECHANISM {
     with(
         CKM_CHACHA20_POLY1305,
         CK_SALSA20_CHACHA20_POLY1305_PARAMS {
-            pNonce: kept(&test.nonce),
+            pNonce: leak_copy(&test.nonce),
             ulNonceLen: 8 * test.nonce.len() as CK_ULONG,
-            pAAD: kept(&test.aad),
+            pAAD: leak_copy(&test.aad),
             ulAADLen: test.aad.len() as CK_ULONG,
         },
     )
 }
 
-pub fn authenticated(count: &mut Count) {
+pub fn run_aead_vectors(count: &mut VectorCounts) {
     for name in aead::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in aead::TestSet::load(name).expect("vectors").test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
-                let (key_type, given) = match name {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
+                let (key_type, mechanism) = match name {
                     aead::TestName::AesGcm => {
                         (CKK_AES, gcm(CKM_AES_GCM, &test.nonce, &test.aad, group.tag_size))
                     }
@@ -63,19 +63,28 @@ pub fn authenticated(count: &mut Count) {
                     aead::TestName::ChaCha20Poly1305 => (CKK_CHACHA20, chacha20_poly1305(test)),
                     _ => continue,
                 };
-                let (key, what) = (secret(key_type, &test.key), format!("{name:?} {}", test.tc_id));
+                let (key, what) =
+                    (secret_key_template(key_type, &test.key), format!("{name:?} {}", test.tc_id));
                 let sealed = [&test.ct[..], &test.tag].concat();
-                let opened = crypt(false, given, &key, &sealed);
-                count.judge(test.result, &opened, &what);
+                let opened = encrypt_or_decrypt(false, mechanism, &key, &sealed);
+                count.check_outcome(test.result, &opened, &what);
                 if opened.is_ok() {
                     assert_eq!(opened.as_deref(), Ok(&test.pt[..]), "{what}");
-                    assert_eq!(crypt(true, given, &key, &test.pt), Ok(sealed.clone()), "{what}");
+                    assert_eq!(
+                        encrypt_or_decrypt(true, mechanism, &key, &test.pt),
+                        Ok(sealed.clone()),
+                        "{what}"
+                    );
                 }
                 // CloudHSM's mechanism expects the IV before the ciphertext, and it is always 12 bytes long.
                 if name == aead::TestName::AesGcm && test.nonce.len() == 12 {
                     let whole = [&test.nonce[..], &sealed].concat();
-                    let again =
-                        crypt(false, gcm(CLOUDHSM_AES_GCM, b"", &test.aad, group.tag_size), &key, &whole);
+                    let again = encrypt_or_decrypt(
+                        false,
+                        gcm(CLOUDHSM_AES_GCM, b"", &test.aad, group.tag_size),
+                        &key,
+                        &whole,
+                    );
                     assert_eq!(again.is_ok(), opened.is_ok(), "{what}");
                 }
             }
@@ -83,19 +92,19 @@ pub fn authenticated(count: &mut Count) {
     }
 }
 
-pub fn unauthenticated(count: &mut Count) {
+pub fn run_cipher_vectors(count: &mut VectorCounts) {
     for name in cipher::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         let (kind, key_type) = match name {
             cipher::TestName::AesCbcPkcs5 => (CKM_AES_CBC_PAD, CKK_AES),
             cipher::TestName::AesXts => (CKM_AES_XTS, CKK_AES_XTS),
             _ => continue,
         };
-        if !offers(kind) {
+        if !is_supported(kind) {
             continue;
         }
         for group in cipher::TestSet::load(name).expect("vectors").test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 // There is no XTS with AES-192.
                 if key_type == CKK_AES_XTS && test.key.len() == 48 {
                     continue;
@@ -103,13 +112,14 @@ pub fn unauthenticated(count: &mut Count) {
                 // The vectors give the XTS data unit number as 8 little-endian bytes.
                 let mut iv = [0; 16];
                 iv[..test.nonce.len()].copy_from_slice(&test.nonce);
-                let (key, what) = (secret(key_type, &test.key), format!("{name:?} {}", test.tc_id));
-                let opened = crypt(false, with(kind, iv), &key, &test.ct);
-                count.judge(test.result, &opened, &what);
+                let (key, what) =
+                    (secret_key_template(key_type, &test.key), format!("{name:?} {}", test.tc_id));
+                let opened = encrypt_or_decrypt(false, with(kind, iv), &key, &test.ct);
+                count.check_outcome(test.result, &opened, &what);
                 if opened.is_ok() {
                     assert_eq!(opened.as_deref(), Ok(&test.pt[..]), "{what}");
                     assert_eq!(
-                        crypt(true, with(kind, iv), &key, &test.pt).as_deref(),
+                        encrypt_or_decrypt(true, with(kind, iv), &key, &test.pt).as_deref(),
                         Ok(&test.ct[..]),
                         "{what}"
                     );
@@ -119,7 +129,7 @@ pub fn unauthenticated(count: &mut Count) {
     }
 }
 
-pub fn key_wrap(count: &mut Count) {
+pub fn run_key_wrap_vectors(count: &mut VectorCounts) {
     for name in keywrap::TestName::all() {
         let kinds: &[CK_MECHANISM_TYPE] = match name {
             keywrap::TestName::AesKeyWrap => &[CKM_AES_KEY_WRAP, CLOUDHSM_WRAP_NO_PAD],
@@ -128,16 +138,17 @@ pub fn key_wrap(count: &mut Count) {
             }
             _ => continue,
         };
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in keywrap::TestSet::load(name).expect("vectors").test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 for kind in kinds {
-                    let (key, what) = (secret(CKK_AES, &test.key), format!("{name:?} {}", test.tc_id));
-                    let opened = crypt(false, plain(*kind), &key, &test.ct);
-                    count.judge(test.result, &opened, &what);
+                    let (key, what) =
+                        (secret_key_template(CKK_AES, &test.key), format!("{name:?} {}", test.tc_id));
+                    let opened = encrypt_or_decrypt(false, parameterless_mechanism(*kind), &key, &test.ct);
+                    count.check_outcome(test.result, &opened, &what);
                     if opened.is_ok() {
                         assert_eq!(opened.as_deref(), Ok(&test.pt[..]), "{what}");
-                        let sealed = crypt(true, plain(*kind), &key, &test.pt);
+                        let sealed = encrypt_or_decrypt(true, parameterless_mechanism(*kind), &key, &test.pt);
                         assert_eq!(sealed.as_deref(), Ok(&test.ct[..]), "{what}");
                     }
                 }
@@ -146,7 +157,7 @@ pub fn key_wrap(count: &mut Count) {
     }
 }
 
-pub fn macs(count: &mut Count) {
+pub fn run_mac_vectors(count: &mut VectorCounts) {
     for name in mac::TestName::all() {
         let set = mac::TestSet::load(name).expect("vectors");
         let algorithm = format!("{:?}", set.algorithm);
@@ -155,39 +166,40 @@ pub fn macs(count: &mut Count) {
             None if name == mac::TestName::AesCmac => (CKK_AES, CKM_AES_CMAC, CKM_AES_CMAC_GENERAL),
             None => continue,
         };
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in set.test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
-                let (key, what) = (secret(key_type, &test.key), format!("{name:?} {}", test.tc_id));
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
+                let (key, what) =
+                    (secret_key_template(key_type, &test.key), format!("{name:?} {}", test.tc_id));
                 let length = group.tag_size as CK_ULONG / 8;
                 let outcome = verify(&key, with(cut, length), &test.msg, &test.tag);
-                count.judge(test.result, &outcome, &what);
+                count.check_outcome(test.result, &outcome, &what);
                 // For SHA-512/224 and SHA-512/256, there is also the mechanism that takes the number of bits.
                 if let CKM_SHA512_224_HMAC | CKM_SHA512_256_HMAC = whole {
                     let bits = if whole == CKM_SHA512_224_HMAC { 224 } else { 256 };
                     let outcome =
                         verify(&key, with(CKM_SHA512_T_HMAC, bits as CK_ULONG), &test.msg, &test.tag);
                     if length == bits / 8 {
-                        count.judge(test.result, &outcome, &what);
+                        count.check_outcome(test.result, &outcome, &what);
                     }
                 }
-                let outcome = verify(&key, plain(whole), &test.msg, &test.tag);
+                let outcome = verify(&key, parameterless_mechanism(whole), &test.msg, &test.tag);
                 // The mechanism without a length refuses a shorter MAC.
                 if outcome != Err(CKR_SIGNATURE_LEN_RANGE) {
-                    count.judge(test.result, &outcome, &what);
+                    count.check_outcome(test.result, &outcome, &what);
                 }
             }
         }
     }
 }
 
-pub fn gmac(count: &mut Count) {
-    let mut sample = Sample::default();
+pub fn run_gmac_vectors(count: &mut VectorCounts) {
+    let mut sample = VectorSampler::default();
     for group in mac_with_nonce::TestSet::load(mac_with_nonce::TestName::Gmac).expect("vectors").test_groups {
-        for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
-            let given = gcm(CKM_AES_GMAC, &test.nonce, b"", group.tag_size);
-            let outcome = verify(&secret(CKK_AES, &test.key), given, &test.msg, &test.tag);
-            count.judge(test.result, &outcome, &format!("GMAC {}", test.tc_id));
+        for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
+            let mechanism = gcm(CKM_AES_GMAC, &test.nonce, b"", group.tag_size);
+            let outcome = verify(&secret_key_template(CKK_AES, &test.key), mechanism, &test.msg, &test.tag);
+            count.check_outcome(test.result, &outcome, &format!("GMAC {}", test.tc_id));
         }
     }
 }

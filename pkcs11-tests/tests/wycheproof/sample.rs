@@ -2,28 +2,28 @@
 //! directly against the mechanism table (`src/model/mechanism/tests/wycheproof.rs`).
 
 use cryptoki_sys::*;
-use pkcs11_tests::{Result, call, loosened as fixture};
+use pkcs11_tests::{Result, call, relaxed_fixture as fixture};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use wycheproof::TestResult;
 
 /// Selects the first vector for each combination of expected result and flags.
 #[derive(Default)]
-pub struct Sample(BTreeSet<String>);
+pub struct VectorSampler(BTreeSet<String>);
 
-impl Sample {
-    pub fn takes(&mut self, result: TestResult, flags: &impl Debug) -> bool {
+impl VectorSampler {
+    pub fn should_run(&mut self, result: TestResult, flags: &impl Debug) -> bool {
         self.0.insert(format!("{result:?} {flags:?}"))
     }
 }
 
 /// The number of vectors tested, and the number of negative vectors among them.
 #[derive(Default)]
-pub struct Count(pub usize, pub usize);
+pub struct VectorCounts(pub usize, pub usize);
 
-impl Count {
+impl VectorCounts {
     /// Checks an outcome against the published one.
-    pub fn judge<T: Debug>(&mut self, result: TestResult, outcome: &Result<T>, what: &str) {
+    pub fn check_outcome<T: Debug>(&mut self, result: TestResult, outcome: &Result<T>, what: &str) {
         match result {
             TestResult::Valid => assert!(outcome.is_ok(), "{what}: {outcome:x?}"),
             TestResult::Invalid => assert!(outcome.is_err(), "{what} was taken"),
@@ -35,12 +35,12 @@ impl Count {
 }
 
 /// Whether the module has the mechanism.
-pub fn offers(kind: CK_MECHANISM_TYPE) -> bool {
+pub fn is_supported(kind: CK_MECHANISM_TYPE) -> bool {
     call!(fixture().module, C_GetMechanismInfo, 0, kind, &mut CK_MECHANISM_INFO::default()) == CKR_OK
 }
 
 /// Parses the first DER element. Returns its tag, its content, and the remaining bytes.
-pub fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+pub fn parse_der_element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (tag, first, rest) = (*der.first()?, *der.get(1)?, der.get(2..)?);
     let (length, rest) = match first {
         0..=0x7f => (usize::from(first), rest),
@@ -53,9 +53,9 @@ pub fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 
 /// Extracts the curve parameters and the point from an EC SubjectPublicKeyInfo.
 pub fn public_key(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (_, info, _) = element(der)?;
-    let (_, algorithm, rest) = element(info)?;
-    let (_, _, params) = element(algorithm)?;
-    let (_, bits, _) = element(rest)?;
+    let (_, info, _) = parse_der_element(der)?;
+    let (_, algorithm, rest) = parse_der_element(info)?;
+    let (_, _, params) = parse_der_element(algorithm)?;
+    let (_, bits, _) = parse_der_element(rest)?;
     Some((params, bits.get(1..)?))
 }

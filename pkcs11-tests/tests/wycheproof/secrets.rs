@@ -1,22 +1,24 @@
 //! Runs the Wycheproof vectors for key agreement, key derivation, key encapsulation and RSA decryption.
 
-use super::sample::{Count, Sample, public_key};
+use super::sample::{VectorCounts, VectorSampler, public_key};
 use crate::nist::asymmetric::ec_private;
-use crate::published::calls::{crypt, derive, note, plain, secret, with_key};
+use crate::published::calls::{
+    derive, encrypt_or_decrypt, parameterless_mechanism, record_pass, secret_key_template, with_key,
+};
 use crate::published::hashes;
 use cryptoki_sys::*;
-use pkcs11_tests::derivation::{HKDF, ecdh as agreement, kept};
+use pkcs11_tests::derivation::{HKDF, ecdh as agreement, leak_copy};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
-use pkcs11_tests::loosened as fixture;
 use pkcs11_tests::params::with;
+use pkcs11_tests::relaxed_fixture as fixture;
 use std::ptr::null_mut;
 use wycheproof::{TestResult, ecdh, hkdf, mlkem, pbkdf2, rsa_oaep, rsa_pkcs1_decrypt, xdh};
 
 /// Runs the ECDH sets whose public keys are SubjectPublicKeyInfo structures. Only keys that name the set's own curve
 /// are used, and their point is extracted.
-pub fn ecdh(count: &mut Count) {
+pub fn ecdh(count: &mut VectorCounts) {
     for name in ecdh::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in ecdh::TestSet::load(name).expect("vectors").test_groups {
             let whole = group.encoding == ecdh::EcdhEncoding::Asn1;
             let good = group.tests.iter().find(|test| test.result == TestResult::Valid && whole);
@@ -26,7 +28,7 @@ pub fn ecdh(count: &mut Count) {
                 else {
                     continue;
                 };
-                if !sample.takes(test.result, &test.flags) {
+                if !sample.should_run(test.result, &test.flags) {
                     continue;
                 }
                 let d = &test.private_key[test.private_key.iter().take_while(|byte| **byte == 0).count()..];
@@ -37,23 +39,23 @@ pub fn ecdh(count: &mut Count) {
                     break;
                 }
                 let what = format!("{name:?} {}", test.tc_id);
-                count.judge(test.result, &outcome, &what);
+                count.check_outcome(test.result, &outcome, &what);
                 assert!(outcome.is_err() || outcome.as_deref() == Ok(&test.shared_secret[..]), "{what}");
             }
         }
     }
 }
 
-pub fn xdh(count: &mut Count) {
+pub fn xdh(count: &mut VectorCounts) {
     for name in xdh::TestName::all() {
         // RFC 8410's object identifiers.
         let (params, length) = match name {
             xdh::TestName::X25519 => (b"\x06\x03\x2b\x65\x6e", 32),
             xdh::TestName::X448 => (b"\x06\x03\x2b\x65\x6f", 56),
         };
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in xdh::TestSet::load(name).expect("vectors").test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let key = [
                     number(CKA_CLASS, CKO_PRIVATE_KEY),
                     number(CKA_KEY_TYPE, CKK_EC_MONTGOMERY),
@@ -67,37 +69,38 @@ pub fn xdh(count: &mut Count) {
                     break;
                 }
                 let what = format!("{name:?} {}", test.tc_id);
-                count.judge(test.result, &outcome, &what);
+                count.check_outcome(test.result, &outcome, &what);
                 assert!(outcome.is_err() || outcome.as_deref() == Ok(&test.shared_secret[..]), "{what}");
             }
         }
     }
 }
 
-pub fn hkdf(count: &mut Count) {
+pub fn hkdf(count: &mut VectorCounts) {
     for name in hkdf::TestName::all() {
         let hash = hashes::find(format!("{name:?}").trim_start_matches("Hkdf")).expect("a hash");
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in hkdf::TestSet::load(name).expect("vectors").test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let given = CK_HKDF_PARAMS {
                     prfHashMechanism: hash.digest,
                     ulSaltType: if test.salt.is_empty() { CKF_HKDF_SALT_NULL } else { CKF_HKDF_SALT_DATA },
-                    pSalt: if test.salt.is_empty() { null_mut() } else { kept(&test.salt) },
+                    pSalt: if test.salt.is_empty() { null_mut() } else { leak_copy(&test.salt) },
                     ulSaltLen: test.salt.len() as CK_ULONG,
-                    pInfo: kept(&test.info),
+                    pInfo: leak_copy(&test.info),
                     ulInfoLen: test.info.len() as CK_ULONG,
                     ..HKDF
                 };
-                let (key, what) = (secret(CKK_HKDF, &test.ikm), format!("{name:?} {}", test.tc_id));
+                let (key, what) =
+                    (secret_key_template(CKK_HKDF, &test.ikm), format!("{name:?} {}", test.tc_id));
                 let outcome = derive(with(CKM_HKDF_DERIVE, given), &key, test.size);
-                count.judge(test.result, &outcome, &what);
+                count.check_outcome(test.result, &outcome, &what);
                 let object = [number(CKA_CLASS, CKO_DATA), number(CKA_VALUE_LEN, test.size as CK_ULONG)];
                 let data = with_key(&key, |module, session, key| {
                     let made = module.derive(session, with(CKM_HKDF_DATA, given), key, &object)?;
                     module.attribute(session, made, CKA_VALUE)
                 });
-                count.judge(test.result, &note(CKM_HKDF_DATA, data.clone()), &what);
+                count.check_outcome(test.result, &record_pass(CKM_HKDF_DATA, data.clone()), &what);
                 for made in [outcome, data].into_iter().flatten() {
                     assert_eq!(made, test.okm[..], "{what}");
                 }
@@ -106,7 +109,7 @@ pub fn hkdf(count: &mut Count) {
     }
 }
 
-pub fn pbkdf2(count: &mut Count) {
+pub fn pbkdf2(count: &mut VectorCounts) {
     use pbkdf2::TestName::*;
     let (module, session) = (&fixture().module, fixture().open());
     for name in pbkdf2::TestName::all() {
@@ -117,21 +120,21 @@ pub fn pbkdf2(count: &mut Count) {
             Pbkdf2HmacSha384 => CKP_PKCS5_PBKD2_HMAC_SHA384,
             Pbkdf2HmacSha512 => CKP_PKCS5_PBKD2_HMAC_SHA512,
         };
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         let groups = pbkdf2::TestSet::load(name).expect("vectors").test_groups;
         for test in groups.iter().flat_map(|group| &group.tests) {
-            if test.iteration_count > 10_000 || !sample.takes(test.result, &test.flags) {
+            if test.iteration_count > 10_000 || !sample.should_run(test.result, &test.flags) {
                 continue;
             }
             let given = CK_PKCS5_PBKD2_PARAMS2 {
                 saltSource: CKZ_SALT_SPECIFIED,
-                pSaltSourceData: kept(&test.salt).cast(),
+                pSaltSourceData: leak_copy(&test.salt).cast(),
                 ulSaltSourceDataLen: test.salt.len() as CK_ULONG,
                 iterations: test.iteration_count as CK_ULONG,
                 prf,
                 pPrfData: null_mut(),
                 ulPrfDataLen: 0,
-                pPassword: kept(&test.password),
+                pPassword: leak_copy(&test.password),
                 ulPasswordLen: test.password.len() as CK_ULONG,
             };
             let open = [
@@ -143,24 +146,24 @@ pub fn pbkdf2(count: &mut Count) {
             let made = module.generate_with(session, with(CKM_PKCS5_PBKD2, given), &open);
             let made = made.and_then(|key| module.attribute(session, key, CKA_VALUE));
             let what = format!("{name:?} {}", test.tc_id);
-            count.judge(test.result, &note(CKM_PKCS5_PBKD2, made.clone()), &what);
+            count.check_outcome(test.result, &record_pass(CKM_PKCS5_PBKD2, made.clone()), &what);
             assert!(made.is_err() || made.as_deref() == Ok(&test.dk[..]), "{what}");
         }
     }
 }
 
-pub fn ml_kem(count: &mut Count) {
+pub fn ml_kem(count: &mut VectorCounts) {
     use mlkem::MlKemParameterSet::*;
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     for name in mlkem::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in mlkem::TestSet::load(name).expect("vectors").test_groups {
             let set = match group.parameter_set {
                 MlKem512 => CKP_ML_KEM_512,
                 MlKem768 => CKP_ML_KEM_768,
                 MlKem1024 => CKP_ML_KEM_1024,
             };
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let (Some(seed), Some(ciphertext)) = (&test.seed, &test.ct) else { continue };
                 let key = [
                     number(CKA_CLASS, CKO_PRIVATE_KEY),
@@ -174,7 +177,7 @@ pub fn ml_kem(count: &mut Count) {
                     module.attribute(session, made, CKA_VALUE)
                 });
                 let what = format!("{name:?} {}", test.tc_id);
-                count.judge(test.result, &note(CKM_ML_KEM, outcome.clone()), &what);
+                count.check_outcome(test.result, &record_pass(CKM_ML_KEM, outcome.clone()), &what);
                 if let (Ok(made), Some(shared)) = (outcome, &test.shared_secret) {
                     assert_eq!(made, shared[..], "{what}");
                 }
@@ -201,24 +204,28 @@ fn rsa_private(key: &wycheproof::RsaPrivate) -> Vec<Attribute> {
     ]
 }
 
-pub fn rsa_oaep(count: &mut Count) {
+pub fn rsa_oaep(count: &mut VectorCounts) {
     for name in rsa_oaep::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in rsa_oaep::TestSet::load(name).expect("vectors").test_groups {
             let find = |hash| hashes::find(&format!("{hash:?}")).filter(|hash| hash.mgf != hashes::NONE);
             let Some((hash, mgf)) = find(group.hash).zip(find(group.mgf_hash)) else { continue };
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let given = CK_RSA_PKCS_OAEP_PARAMS {
                     hashAlg: hash.digest,
                     mgf: mgf.mgf,
                     source: CKZ_DATA_SPECIFIED,
-                    pSourceData: kept(&test.label).cast(),
+                    pSourceData: leak_copy(&test.label).cast(),
                     ulSourceDataLen: test.label.len() as CK_ULONG,
                 };
                 let what = format!("{name:?} {}", test.tc_id);
-                let outcome =
-                    crypt(false, with(CKM_RSA_PKCS_OAEP, given), &rsa_private(&group.key), &test.ct);
-                count.judge(test.result, &outcome, &what);
+                let outcome = encrypt_or_decrypt(
+                    false,
+                    with(CKM_RSA_PKCS_OAEP, given),
+                    &rsa_private(&group.key),
+                    &test.ct,
+                );
+                count.check_outcome(test.result, &outcome, &what);
                 assert!(outcome.is_err() || outcome.as_deref() == Ok(&test.pt[..]), "{what}");
             }
         }
@@ -227,12 +234,17 @@ pub fn rsa_oaep(count: &mut Count) {
 
 /// Runs the PKCS#1 v1.5 decryption vectors. Bad padding yields random bytes instead of an error that would reveal it
 /// (implicit rejection).
-pub fn rsa_pkcs1(count: &mut Count) {
+pub fn rsa_pkcs1(count: &mut VectorCounts) {
     for name in rsa_pkcs1_decrypt::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in rsa_pkcs1_decrypt::TestSet::load(name).expect("vectors").test_groups {
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
-                let outcome = crypt(false, plain(CKM_RSA_PKCS), &rsa_private(&group.key), &test.ct);
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
+                let outcome = encrypt_or_decrypt(
+                    false,
+                    parameterless_mechanism(CKM_RSA_PKCS),
+                    &rsa_private(&group.key),
+                    &test.ct,
+                );
                 let what = format!("{name:?} {}", test.tc_id);
                 if test.result == TestResult::Valid {
                     assert_eq!(outcome.as_deref(), Ok(&test.pt[..]), "{what}");

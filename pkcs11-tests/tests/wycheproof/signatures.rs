@@ -1,8 +1,8 @@
 //! Runs the Wycheproof vectors for signature verification.
 
-use super::sample::{Count, Sample, element, offers, public_key};
+use super::sample::{VectorCounts, VectorSampler, is_supported, parse_der_element, public_key};
 use crate::nist::asymmetric::ec_public;
-use crate::published::calls::{digest, plain, verify};
+use crate::published::calls::{digest, parameterless_mechanism, verify};
 use crate::published::hashes;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_EDDSA;
@@ -11,10 +11,10 @@ use pkcs11_tests::params::with;
 use wycheproof::{ecdsa, eddsa, mldsa_verify, rsa_pkcs1_verify, rsa_pss_verify};
 
 /// Converts a DER signature to fixed-length r || s. Returns `None` if it is malformed.
-fn fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
-    let (0x30, pair, []) = element(signature)? else { return None };
-    let (2, r, rest) = element(pair)? else { return None };
-    let (2, s, []) = element(rest)? else { return None };
+fn der_to_raw_signature(signature: &[u8], length: usize) -> Option<Vec<u8>> {
+    let (0x30, pair, []) = parse_der_element(signature)? else { return None };
+    let (2, r, rest) = parse_der_element(pair)? else { return None };
+    let (2, s, []) = parse_der_element(rest)? else { return None };
     let half = |number: &[u8]| {
         let number = &number[number.iter().take_while(|byte| **byte == 0).count()..];
         Some([vec![0; length.checked_sub(number.len())?], number.to_vec()].concat())
@@ -22,19 +22,20 @@ fn fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
     Some([half(r)?, half(s)?].concat())
 }
 
-pub fn ecdsa(count: &mut Count) {
+pub fn ecdsa(count: &mut VectorCounts) {
     for name in ecdsa::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in ecdsa::TestSet::load(name).expect("vectors").test_groups {
             let Some(hash) = hashes::find(&format!("{:?}", group.hash)) else { continue };
             let (params, point) = public_key(&group.der).expect("a public key");
             let (key, length) = (ec_public(params, point), point.len() / 2);
-            if group.test_type == ecdsa::TestGroupTypeId::EcdsaBitcoin || !offers(hash.ecdsa) {
+            if group.test_type == ecdsa::TestGroupTypeId::EcdsaBitcoin || !is_supported(hash.ecdsa) {
                 continue;
             }
             for test in group.tests {
                 let der = group.test_type == ecdsa::TestGroupTypeId::Ecdsa;
-                let signature = if der { fixed(&test.sig, length) } else { Some(test.sig.to_vec()) };
+                let signature =
+                    if der { der_to_raw_signature(&test.sig, length) } else { Some(test.sig.to_vec()) };
                 // DER encoding errors do not apply to this interface. A short r or s is padded to full length.
                 let Some(signature) = signature.filter(|signature| signature.len() == 2 * length) else {
                     continue;
@@ -45,28 +46,33 @@ pub fn ecdsa(count: &mut Count) {
                         | ecdsa::TestFlag::MissingZero
                         | ecdsa::TestFlag::InvalidEncoding]
                 );
-                if encoding || !sample.takes(test.result, &test.flags) {
+                if encoding || !sample.should_run(test.result, &test.flags) {
                     continue;
                 }
                 let what = format!("{name:?} {}", test.tc_id);
-                let whole = verify(&key, plain(hash.ecdsa), &test.msg, &signature);
+                let whole = verify(&key, parameterless_mechanism(hash.ecdsa), &test.msg, &signature);
                 if whole == Err(CKR_CURVE_NOT_SUPPORTED) {
                     break;
                 }
-                count.judge(test.result, &whole, &what);
-                let hashed = verify(&key, plain(CKM_ECDSA), &digest(hash.digest, &test.msg), &signature);
-                count.judge(test.result, &hashed, &what);
+                count.check_outcome(test.result, &whole, &what);
+                let hashed = verify(
+                    &key,
+                    parameterless_mechanism(CKM_ECDSA),
+                    &digest(hash.digest, &test.msg),
+                    &signature,
+                );
+                count.check_outcome(test.result, &hashed, &what);
             }
         }
     }
 }
 
-pub fn eddsa(count: &mut Count) {
+pub fn eddsa(count: &mut VectorCounts) {
     for name in eddsa::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in eddsa::TestSet::load(name).expect("vectors").test_groups {
-            let (_, info, _) = element(&group.der).expect("a public key");
-            let (_, params, _) = element(info).expect("an algorithm");
+            let (_, info, _) = parse_der_element(&group.der).expect("a public key");
+            let (_, params, _) = parse_der_element(info).expect("an algorithm");
             let key = [
                 number(CKA_CLASS, CKO_PUBLIC_KEY),
                 number(CKA_KEY_TYPE, CKK_EC_EDWARDS),
@@ -77,15 +83,17 @@ pub fn eddsa(count: &mut Count) {
             // Ed448 always needs a parameter.
             let none =
                 CK_EDDSA_PARAMS { phFlag: CK_FALSE, ulContextDataLen: 0, pContextData: std::ptr::null_mut() };
-            let given = |kind| if name == eddsa::TestName::Ed448 { with(kind, none) } else { plain(kind) };
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            let given = |kind| {
+                if name == eddsa::TestName::Ed448 { with(kind, none) } else { parameterless_mechanism(kind) }
+            };
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let outcomes =
                     [CKM_EDDSA, CLOUDHSM_EDDSA].map(|kind| verify(&key, given(kind), &test.msg, &test.sig));
                 if outcomes[0] == Err(CKR_CURVE_NOT_SUPPORTED) {
                     break;
                 }
                 for outcome in outcomes {
-                    count.judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+                    count.check_outcome(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
                 }
             }
         }
@@ -103,30 +111,36 @@ fn rsa_public(key: &wycheproof::RsaPublic) -> Vec<Attribute> {
     ]
 }
 
-pub fn rsa_pkcs1(count: &mut Count) {
+pub fn rsa_pkcs1(count: &mut VectorCounts) {
     for name in rsa_pkcs1_verify::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in rsa_pkcs1_verify::TestSet::load(name).expect("vectors").test_groups {
-            let Some(hash) = hashes::find(&format!("{:?}", group.hash)).filter(|hash| offers(hash.pkcs1))
+            let Some(hash) =
+                hashes::find(&format!("{:?}", group.hash)).filter(|hash| is_supported(hash.pkcs1))
             else {
                 continue;
             };
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
-                let outcome = verify(&rsa_public(&group.key), plain(hash.pkcs1), &test.msg, &test.sig);
-                count.judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
+                let outcome = verify(
+                    &rsa_public(&group.key),
+                    parameterless_mechanism(hash.pkcs1),
+                    &test.msg,
+                    &test.sig,
+                );
+                count.check_outcome(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
             }
         }
     }
 }
 
-pub fn rsa_pss(count: &mut Count) {
+pub fn rsa_pss(count: &mut VectorCounts) {
     for name in rsa_pss_verify::TestName::all() {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in rsa_pss_verify::TestSet::load(name).expect("vectors").test_groups {
             let hash = hashes::find(&format!("{:?}", group.hash));
             let mgf = group.mgf_hash.and_then(|hash| hashes::find(&format!("{hash:?}")));
             let Some((hash, mgf)) =
-                hash.zip(mgf).filter(|(hash, mgf)| offers(hash.pss) && mgf.mgf != hashes::NONE)
+                hash.zip(mgf).filter(|(hash, mgf)| is_supported(hash.pss) && mgf.mgf != hashes::NONE)
             else {
                 continue;
             };
@@ -135,22 +149,26 @@ pub fn rsa_pss(count: &mut Count) {
                 mgf: mgf.mgf,
                 sLen: group.salt_size as CK_ULONG,
             };
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let (key, what) = (rsa_public(&group.key), format!("{name:?} {}", test.tc_id));
-                count.judge(test.result, &verify(&key, with(hash.pss, given), &test.msg, &test.sig), &what);
+                count.check_outcome(
+                    test.result,
+                    &verify(&key, with(hash.pss, given), &test.msg, &test.sig),
+                    &what,
+                );
                 let text = digest(hash.digest, &test.msg);
                 let hashed = verify(&key, with(CKM_RSA_PKCS_PSS, given), &text, &test.sig);
-                count.judge(test.result, &hashed, &what);
+                count.check_outcome(test.result, &hashed, &what);
             }
         }
     }
 }
 
-pub fn ml_dsa(count: &mut Count) {
+pub fn ml_dsa(count: &mut VectorCounts) {
     for (name, set) in
         mldsa_verify::TestName::all().into_iter().zip([CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87])
     {
-        let mut sample = Sample::default();
+        let mut sample = VectorSampler::default();
         for group in mldsa_verify::TestSet::load(name).expect("vectors").test_groups {
             let key = [
                 number(CKA_CLASS, CKO_PUBLIC_KEY),
@@ -159,7 +177,7 @@ pub fn ml_dsa(count: &mut Count) {
                 bytes(CKA_VALUE, &group.pubkey),
                 yes(CKA_VERIFY),
             ];
-            for test in group.tests.iter().filter(|test| sample.takes(test.result, &test.flags)) {
+            for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let context = test.ctx.as_ref().map_or(&[][..], |context| context);
                 let given = CK_SIGN_ADDITIONAL_CONTEXT {
                     hedgeVariant: CKH_HEDGE_PREFERRED,
@@ -167,7 +185,7 @@ pub fn ml_dsa(count: &mut Count) {
                     ulContextLen: context.len() as CK_ULONG,
                 };
                 let outcome = verify(&key, with(CKM_ML_DSA, given), &test.msg, &test.sig);
-                count.judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+                count.check_outcome(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
             }
         }
     }

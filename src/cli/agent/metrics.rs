@@ -6,82 +6,91 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
-use strongroom_replication::{HostStatus, Numbers};
+use strongroom_replication::{HostStatus, ReplicationMetrics};
 use strongroom_server::metrics_endpoint as metrics;
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, Standing};
+use strongroom_token::store::sync_lock::{self, MemberSyncState};
 
 /// The most recent metrics reported by the agent's loop.
 #[derive(Clone, Default)]
-pub struct Latest(Arc<Mutex<Numbers>>);
+pub struct LatestMetrics(Arc<Mutex<ReplicationMetrics>>);
 
-impl Latest {
-    pub fn set(&self, now: Numbers) {
+impl LatestMetrics {
+    pub fn set(&self, now: ReplicationMetrics) {
         *self.0.lock() = now;
     }
 
-    fn now(&self) -> Numbers {
+    fn now(&self) -> ReplicationMetrics {
         *self.0.lock()
     }
 }
 
 /// The inputs from which the agent's metrics are collected.
-pub struct Source {
+pub struct AgentMetricsSource {
     pub token: &'static Token,
-    pub numbers: Latest,
+    pub numbers: LatestMetrics,
 }
 
-impl metrics::Source for Source {
+impl metrics::MetricsSource for AgentMetricsSource {
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
-        let here = strongroom_replication::measured(self.token).map_err(|error| error.cause().to_owned())?;
+        let local = strongroom_replication::current_host_status(self.token)
+            .map_err(|error| error.cause().to_owned())?;
         let numbers = self.numbers.now();
         let cluster = registry.sub_registry_with_prefix("cluster");
-        self.gauges(cluster, &numbers, &here);
-        counters(cluster, &numbers);
-        self.members(cluster).map_err(|error| error.cause().to_owned())
+        self.register_gauges(cluster, &numbers, &local);
+        register_counters(cluster, &numbers);
+        self.register_peers(cluster).map_err(|error| error.cause().to_owned())
     }
 }
 
-impl Source {
-    fn gauges(&self, cluster: &mut Registry, numbers: &Numbers, here: &HostStatus) {
+impl AgentMetricsSource {
+    fn register_gauges(&self, cluster: &mut Registry, numbers: &ReplicationMetrics, local: &HostStatus) {
         let mut gauge = |name, help, value: i64| cluster.register(name, help, ConstGauge::new(value));
-        gauge("connected", "Whether etcd is reachable and this host has caught up with it", numbers.connected.into());
+        gauge(
+            "connected",
+            "Whether etcd is reachable and this host has caught up with it",
+            numbers.connected.into(),
+        );
         gauge(
             "applied_revision",
             "The etcd revision up to which this host has applied all changes",
-            numbers.applied.max(here.revision),
+            numbers.applied_revision.max(local.revision),
         );
-        gauge("etcd_revision", "The etcd revision in its last response", numbers.engine);
-        gauge("etcd_warnings", "Number of warnings that etcd will run out of space", numbers.etcd_warnings as i64);
-        gauge("epoch", "The key epoch that this host uses for writes", here.epoch.into());
+        gauge("etcd_revision", "The etcd revision in its last response", numbers.etcd_revision);
+        gauge(
+            "etcd_warnings",
+            "Number of warnings that etcd will run out of space",
+            numbers.etcd_warnings as i64,
+        );
+        gauge("epoch", "The key epoch that this host uses for writes", local.epoch.into());
         gauge(
             "stale_records",
             "Records not yet re-encrypted under the current epoch's keys",
-            here.stale as i64,
+            local.stale as i64,
         );
         if let Some(lag) = numbers.lag() {
             gauge("lag_revisions", "Record revisions that this host has not applied yet", lag);
         }
-        gauge("outbox_records", "Records not yet sent to etcd", here.pending as i64);
-        gauge("records", "Records in this host's file", here.records as i64);
-        if numbers.contact > 0 {
-            let contact = ConstGauge::new(numbers.contact as i64);
+        gauge("outbox_records", "Records not yet sent to etcd", local.pending as i64);
+        gauge("records", "Records in this host's file", local.records as i64);
+        if numbers.last_contact > 0 {
+            let contact = ConstGauge::new(numbers.last_contact as i64);
             let help = "Time of the last response from etcd";
             cluster.register_with_unit("last_contact_timestamp", help, Unit::Seconds, contact);
         }
     }
 
     /// Registers a set of gauges for each peer, from the status that the agent's loop last reported.
-    fn members(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
+    fn register_peers(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
         let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
         let (in_step, differs, heard) = (labelled(), labelled(), labelled());
-        let condition = sync_lock::condition(self.token.path()).unwrap_or_default();
+        let condition = sync_lock::read_status(self.token.path()).unwrap_or_default();
         for member in self.token.members()? {
             let id = member.id.to_string();
             let Some(seen) = condition.members.iter().find(|one| one.id == id) else { continue };
             let labels = [("peer", member.name)];
-            in_step.get_or_create(&labels).set((seen.standing == Standing::InStep).into());
-            differs.get_or_create(&labels).set((seen.standing == Standing::Differs).into());
+            in_step.get_or_create(&labels).set((seen.standing == MemberSyncState::InStep).into());
+            differs.get_or_create(&labels).set((seen.standing == MemberSyncState::Differs).into());
             heard.get_or_create(&labels).set(seen.heard as i64);
         }
         cluster.register("peer_in_step", "Whether another host is in sync", in_step);
@@ -96,12 +105,16 @@ impl Source {
     }
 }
 
-fn counters(cluster: &mut Registry, numbers: &Numbers) {
+fn register_counters(cluster: &mut Registry, numbers: &ReplicationMetrics) {
     let mut counter = |name, help, value| cluster.register(name, help, ConstCounter::new(value));
     counter("refused_values", "Values in etcd that were rejected", numbers.refused);
-    counter("overruled_changes", "Local changes discarded after a conflict with another host", numbers.overruled);
+    counter(
+        "overruled_changes",
+        "Local changes discarded after a conflict with another host",
+        numbers.lost_conflicts,
+    );
     counter("sent_records", "Records sent to etcd by this host", numbers.sent);
-    counter("taken_records", "Records from other hosts applied to this host's file", numbers.taken);
-    counter("disconnections", "Number of times the connection to etcd was lost", numbers.cut_off);
-    counter("full_readings", "Number of full resynchronisations", numbers.read_again);
+    counter("taken_records", "Records from other hosts applied to this host's file", numbers.received);
+    counter("disconnections", "Number of times the connection to etcd was lost", numbers.disconnections);
+    counter("full_readings", "Number of full resynchronisations", numbers.full_resyncs);
 }

@@ -1,25 +1,25 @@
 //! The part of a restore's output that names changed keys, dropped objects, locked users and untrusted keys.
 
-use super::restore::MOST_NAMED;
-use crate::output::Answer;
+use super::restore::MAX_LISTED_OBJECTS;
+use crate::output::Output;
 use serde_json::json;
-use strongroom_token::backup::{Notices, RestoredKey};
+use strongroom_token::backup::{RestoreNotices, RestoredKey};
 
-pub fn add_fields(answer: Answer, notices: &Notices) -> Answer {
-    let Notices { keys, dropped, locked, untrusted } = notices;
-    let answer = answer.with("keys", json!(keys)).with("dropped", json!(dropped));
-    answer.with("locked", json!(locked)).with("untrusted", json!(untrusted))
+pub fn add_fields(output: Output, notices: &RestoreNotices) -> Output {
+    let RestoreNotices { keys, dropped, locked, untrusted } = notices;
+    let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
+    output.with("locked", json!(locked)).with("untrusted", json!(untrusted))
 }
 
-pub fn lines(notices: &Notices) -> Vec<String> {
-    let Notices { keys, dropped, locked, untrusted } = notices;
+pub fn lines(notices: &RestoreNotices) -> Vec<String> {
+    let RestoreNotices { keys, dropped, locked, untrusted } = notices;
     // Unusable keys are always listed, regardless of the limit.
     let (unusable, working): (Vec<_>, Vec<_>) =
         keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
     let mut lines: Vec<_> =
-        unusable.iter().chain(working.iter().take(MOST_NAMED)).map(|key| describe(key)).collect();
-    if working.len() > MOST_NAMED {
-        let more = working.len() - MOST_NAMED;
+        unusable.iter().chain(working.iter().take(MAX_LISTED_OBJECTS)).map(|key| describe(key)).collect();
+    if working.len() > MAX_LISTED_OBJECTS {
+        let more = working.len() - MAX_LISTED_OBJECTS;
         lines.push(format!("{more} more keys have a different active version: --json lists them all."));
     }
     if !dropped.is_empty() {
@@ -40,7 +40,7 @@ pub fn lines(notices: &Notices) -> Vec<String> {
 }
 
 fn list(ids: &[String]) -> String {
-    match ids.split_at_checked(MOST_NAMED) {
+    match ids.split_at_checked(MAX_LISTED_OBJECTS) {
         Some((named, rest @ [_, ..])) => {
             format!("{} and {} more (--json lists them all)", named.join(", "), rest.len())
         }

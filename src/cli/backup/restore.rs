@@ -1,25 +1,28 @@
 //! `strongroom backup restore`: restores a whole token, one user or one key, or merges a backup into a cluster.
 
 use super::notices;
-use super::secrets::With;
-use super::{NOBODY, named, unusable};
+use super::secrets::BackupSecretOptions;
+use super::{NO_LOGIN, resolve_backup_path, unusable_backup};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome, quoted};
+use crate::output::{CommandResult, Failure, Output, quoted};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_keyfile::pem;
 use strongroom_token::Token;
-use strongroom_token::backup::{BackupFile, Cluster, Merged, Restored, ReturnedObject, Terms, What, id_of};
+use strongroom_token::backup::{
+    BackupFile, ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope,
+    RestoredObject, parse_id,
+};
 
 #[derive(clap::Args)]
 pub struct Restore {
     /// The backup's file, or its name in `backup list`.
     file: PathBuf,
     #[command(flatten)]
-    secret: With,
+    secret: BackupSecretOptions,
     /// Only this user, with their keys and what is shared with them.
     #[arg(long, value_name = "NAME", conflicts_with = "only_key")]
     only_user: Option<String>,
@@ -49,70 +52,75 @@ pub struct Restore {
 }
 
 impl Run for Restore {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let token = context.token()?;
-        let file = &named(token, &self.file);
+        let file = &resolve_backup_path(token, &self.file);
         let id = |id: &String| {
             let wrong = || Failure::usage(format!("{id} is no id.")).next("give the object's CKA_UNIQUE_ID.");
-            id_of(id).ok_or_else(wrong)
+            parse_id(id).ok_or_else(wrong)
         };
         let what = match (&self.only_user, &self.only_key, &self.only_version) {
-            (Some(name), ..) => What::User(name),
-            (_, Some(key), _) => What::Key(id(key)?),
-            (.., Some(version)) => What::Version(id(version)?),
-            (None, None, None) => What::Whole,
+            (Some(name), ..) => RestoreScope::User(name),
+            (_, Some(key), _) => RestoreScope::Key(id(key)?),
+            (.., Some(version)) => RestoreScope::Version(id(version)?),
+            (None, None, None) => RestoreScope::Whole,
         };
         let failed = |error| match (error, what) {
             (Error::UserNotLoggedIn, _) => Failure::from(error),
             // The logged cause gives the remedy. Do not suggest `--force`, which may not help.
-            (Error::ActionProhibited, What::User(_) | What::Key(_) | What::Version(_)) => {
-                Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display()))
-            }
-            _ => unusable(file, error, "nothing was restored, and nothing changed."),
+            (
+                Error::ActionProhibited,
+                RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
+            ) => Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display())),
+            _ => unusable_backup(file, error, "nothing was restored, and nothing changed."),
         };
-        let audit_key = self.audit_key.as_deref().map(pem::read).transpose()?;
+        let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let cluster = match (self.merge, self.new_cluster) {
-            (true, _) => Cluster::Merge,
-            (_, true) => Cluster::New,
-            _ => Cluster::Unsaid,
+            (true, _) => ClusterRestoreMode::Merge,
+            (_, true) => ClusterRestoreMode::New,
+            _ => ClusterRestoreMode::Unspecified,
         };
-        let terms = Terms { force: self.force, audit_key, cluster, unknown: self.with_unknown };
+        let terms =
+            RestoreOptions { force: self.force, audit_key, cluster, include_unknown: self.with_unknown };
         let header = BackupFile::open(file).map_err(failed)?.header;
         // Check this before reading a password: the officer password of the backup's token would count as a failed
         // login on this one.
         if is_of_another_token(token, &header.token) {
-            return Err(another_token(file, token.path()));
+            return Err(token_mismatch(file, token.path()));
         }
         let made = header.made;
         let secret = self.secret.read()?;
-        let officer = match token.is_made() {
+        let officer = match token.file_exists() {
             true => {
-                token.ready().and_then(|()| token.users().map(drop)).map_err(|_| in_the_way(token.path()))?;
+                token
+                    .check_ready()
+                    .and_then(|()| token.users().map(drop))
+                    .map_err(|_| existing_token_unusable(token.path()))?;
                 Some(context.officer(false)?)
             }
             false => None,
         };
-        let access = officer.as_ref().map_or(NOBODY, |officer| officer.access());
+        let access = officer.as_ref().map_or(NO_LOGIN, |officer| officer.access());
         let mut progress = Progress::new("bytes");
-        let watch = &mut |done, all| progress.at(done, all);
+        let watch = &mut |done, all| progress.update(done, all);
         let restored = token.restore_backup(access, file, &secret, what, terms, watch);
         progress.end();
         let restored = restored.map_err(failed)?;
-        let named = !restored.new && !matches!(what, What::Whole);
+        let named = !restored.created_token && !matches!(what, RestoreScope::Whole);
         Ok(match (named, self.merge) {
             (true, _) => returned(&restored, what, &made, token.path()),
             (false, true) => merged(restored),
-            (false, false) => restore_answer(restored, token.path().display()),
+            (false, false) => restore_output(restored, token.path().display()),
         })
     }
 }
 
 /// Returns whether a token exists and has a different ID. The serial number is a prefix of the ID.
 fn is_of_another_token(token: &Token, id: &str) -> bool {
-    token.is_made() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
+    token.file_exists() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
 }
 
-fn another_token(backup: &Path, token: &Path) -> Failure {
+fn token_mismatch(backup: &Path, token: &Path) -> Failure {
     let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
     Failure::new(format!(
         "{} is a backup of another token than {}, which is never overwritten; nothing was restored.",
@@ -126,7 +134,7 @@ fn another_token(backup: &Path, token: &Path) -> Failure {
 }
 
 /// The failure for a present token that cannot be opened, so that no officer can log in to restore over it.
-fn in_the_way(path: &Path) -> Failure {
+fn existing_token_unusable(path: &Path) -> Failure {
     Failure::new(format!("The present token {} cannot be used; nothing was restored.", path.display())).next(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
          no login is needed then. `strongroom doctor` may suggest an alternative.",
@@ -134,8 +142,8 @@ fn in_the_way(path: &Path) -> Failure {
     ))
 }
 
-fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
-    let Restored { new, users, objects, left_out, notices, .. } = restored;
+fn restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Output {
+    let RestoreOutcome { created_token: new, users, objects, skipped: left_out, notices, .. } = restored;
     let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
     let mut sentence = format!("{users} users and {objects} objects were restored to {where_to}.");
     if left_out > 0 {
@@ -148,31 +156,35 @@ fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
     }
     sentence += "\nNext: `strongroom verify`; the passwords from the time of the backup are valid.";
     let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
-    notices::add_fields(Answer::done(sentence, data), &notices)
+    notices::add_fields(Output::message(sentence, data), &notices)
 }
 
 /// The maximum number of objects listed in a message. Unusable keys are listed in addition.
-pub(super) const MOST_NAMED: usize = 20;
+pub(super) const MAX_LISTED_OBJECTS: usize = 20;
 
 /// Reports the restore of one user or key. Lists restored sharing and trust, which may have been revoked since the
 /// backup.
-fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Answer {
-    let Restored { users, objects, left_out, merged, returned, notices, .. } = restored;
+fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path: &Path) -> Output {
+    let RestoreOutcome { users, objects, skipped: left_out, merged, details: returned, notices, .. } =
+        restored;
     let day = made.get(..10).unwrap_or(made);
     let mut lines = vec![match what {
-        What::User(name) => {
-            format!("{name} and {objects} objects were restored to the token {}, as of {day}.", path.display())
+        RestoreScope::User(name) => {
+            format!(
+                "{name} and {objects} objects were restored to the token {}, as of {day}.",
+                path.display()
+            )
         }
         _ => format!("{objects} objects were restored to the token {}, as of {day}.", path.display()),
     }];
-    let is_told = |object: &&ReturnedObject| {
+    let is_notable = |object: &&RestoredObject| {
         object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
     };
-    let told = returned.objects.iter().filter(is_told);
-    let told: Vec<String> = told.map(described).collect();
-    lines.extend(told.iter().take(MOST_NAMED).cloned());
-    if told.len() > MOST_NAMED {
-        lines.push(format!("… and {} more: --json lists them all.", told.len() - MOST_NAMED));
+    let told = returned.objects.iter().filter(is_notable);
+    let told: Vec<String> = told.map(describe_object).collect();
+    lines.extend(told.iter().take(MAX_LISTED_OBJECTS).cloned());
+    if told.len() > MAX_LISTED_OBJECTS {
+        lines.push(format!("… and {} more: --json lists them all.", told.len() - MAX_LISTED_OBJECTS));
     }
     if *left_out > 0 {
         lines.push(format!(
@@ -199,22 +211,25 @@ fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Ans
     }
     if merged.pending {
         lines.push(
-            "The cluster has not confirmed the restore yet: check with `strongroom cluster status`.".to_owned(),
+            "The cluster has not confirmed the restore yet: check with `strongroom cluster status`."
+                .to_owned(),
         );
     }
     lines.push(match what {
-        What::User(name) => format!("Next: `strongroom verify`; the password of {name} is the one that was valid on {day}."),
+        RestoreScope::User(name) => {
+            format!("Next: `strongroom verify`; the password of {name} is the one that was valid on {day}.")
+        }
         _ => "Next: `strongroom verify`.".to_owned(),
     });
     let data = json!({
         "new": false, "users": users, "objects": objects, "left_out": left_out, "as_on": made, "returned": returned,
         "merged": merged,
     });
-    notices::add_fields(Answer::done(lines.join("\n"), data), notices)
+    notices::add_fields(Output::message(lines.join("\n"), data), notices)
 }
 
-fn described(object: &ReturnedObject) -> String {
-    let ReturnedObject { id, owner, shared_with, trusted, suspended, in_place } = object;
+fn describe_object(object: &RestoredObject) -> String {
+    let RestoredObject { id, owner, shared_with, trusted, suspended, in_place } = object;
     let shared = match shared_with.is_empty() {
         true => String::new(),
         false => format!(", and {} may use it again", shared_with.join(", ")),
@@ -225,17 +240,26 @@ fn described(object: &ReturnedObject) -> String {
     format!("{id} is {owner}'s{shared}{trusted}{suspended}{replaced}.")
 }
 
-fn merged(restored: Restored) -> Answer {
-    let Restored { users, objects, left_out, merged, .. } = restored;
-    let Merged { same, updated, newer, destroyed, unknown, removed, pending } = merged;
+fn merged(restored: RestoreOutcome) -> Output {
+    let RestoreOutcome { users, objects, skipped: left_out, merged, .. } = restored;
+    let MergeCounts { same, updated, newer, destroyed, unknown, removed, pending } = merged;
     let mut sentence = format!("{users} users and {objects} objects were restored to the cluster.");
     let left = [
         (updated, "records were older in the cluster, and were updated from the backup."),
         (same, "already match the backup."),
         (newer, "are newer in the cluster, and were kept."),
-        (destroyed, "were destroyed in the cluster, and were not restored; --only-key or --only-user restores one."),
-        (unknown, "were not written by a member of this cluster, and were skipped; --with-unknown includes them."),
-        (left_out, "were skipped: officers, users whose name is taken, or objects that no user here could decrypt."),
+        (
+            destroyed,
+            "were destroyed in the cluster, and were not restored; --only-key or --only-user restores one.",
+        ),
+        (
+            unknown,
+            "were not written by a member of this cluster, and were skipped; --with-unknown includes them.",
+        ),
+        (
+            left_out,
+            "were skipped: officers, users whose name is taken, or objects that no user here could decrypt.",
+        ),
         (removed, "that the backup records as destroyed were also removed here."),
     ];
     for (count, what) in left.iter().filter(|(count, _)| *count > 0) {
@@ -249,5 +273,5 @@ fn merged(restored: Restored) -> Answer {
         false => "\nNext: `strongroom cluster status`; all members should soon show the same digest.",
     };
     let data = json!({ "users": users, "objects": objects, "left_out": left_out, "merged": merged });
-    Answer::done(sentence, data)
+    Output::message(sentence, data)
 }

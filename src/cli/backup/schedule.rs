@@ -1,33 +1,33 @@
 //! `strongroom backup schedule` and `backup prune`: periodic backups through systemd or cron, and their retention.
 
 use super::secrets::recovery_keys;
-use super::{folder_of, removed};
+use super::{backup_directory, pruned_message};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
-use crate::service::{UnitCommand, WALLS, exec_start, folders, seal_credentials, user};
+use crate::output::{CommandResult, Failure, Output};
+use crate::systemd::{HARDENING, UnitCommand, exec_start, seal_credentials, token_directories, user_line};
 use serde_json::json;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
-use strongroom_token::backup::{DEFAULT_KEEP_DAYS, KEEP_DAYS, Schedule};
+use strongroom_token::backup::{BackupSchedule, DEFAULT_KEEP_DAYS, KEEP_DAYS_RANGE};
 
 const HOUR: Duration = Duration::from_secs(3600);
-const MOST_HOURS: u32 = 31 * 24;
-const UNIT: &str = "strongroom-backup";
+const MAX_INTERVAL_HOURS: u32 = 31 * 24;
+const UNIT_NAME: &str = "strongroom-backup";
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Scheduling {
+pub struct ScheduleArgs {
     #[command(subcommand)]
     command: Option<Subcommand>,
     /// How often: 1h to 31days, in whole hours.
     #[arg(long, value_parser = hours, default_value = "24h")]
     every: u32,
     /// How long backups are kept, in days.
-    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = days())]
+    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = keep_days_parser())]
     keep_days: u32,
     /// The destination directory [default: `backups` beside the token's file].
     #[arg(long)]
@@ -51,15 +51,15 @@ enum Subcommand {
 #[derive(clap::Args)]
 pub struct Prune {
     /// Remove backups that are older than this, in days.
-    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = days())]
+    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = keep_days_parser())]
     keep_days: u32,
     /// The folder [default: the schedule's, or `backups` beside the token's file].
     #[arg(long)]
     folder: Option<PathBuf>,
 }
 
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(i64::from(*KEEP_DAYS.start())..=i64::from(*KEEP_DAYS.end()))
+fn keep_days_parser() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(i64::from(*KEEP_DAYS_RANGE.start())..=i64::from(*KEEP_DAYS_RANGE.end()))
 }
 
 fn hours(text: &str) -> Result<u32, String> {
@@ -67,19 +67,19 @@ fn hours(text: &str) -> Result<u32, String> {
     let every = humantime::parse_duration(text).map_err(|_| wrong())?;
     let hours = u32::try_from(every.as_secs() / HOUR.as_secs()).map_err(|_| wrong())?;
     let whole = every == HOUR * hours;
-    if whole && (1..=MOST_HOURS).contains(&hours) { Ok(hours) } else { Err(wrong()) }
+    if whole && (1..=MAX_INTERVAL_HOURS).contains(&hours) { Ok(hours) } else { Err(wrong()) }
 }
 
-impl Run for Scheduling {
-    fn run(&self, context: &mut Context) -> Outcome {
+impl Run for ScheduleArgs {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self.command {
             Some(Subcommand::Show) => show(context),
             Some(Subcommand::Off) => {
                 let officer = context.officer(false)?;
                 context.ready_token()?.set_schedule(officer.access(), None)?;
-                Ok(Answer::done(
+                Ok(Output::message(
                     format!(
-                        "The backup schedule was removed. Stop the timer: `systemctl disable --now {UNIT}.timer`."
+                        "The backup schedule was removed. Stop the timer: `systemctl disable --now {UNIT_NAME}.timer`."
                     ),
                     json!({ "scheduled": false }),
                 ))
@@ -89,15 +89,15 @@ impl Run for Scheduling {
     }
 }
 
-fn show(context: &mut Context) -> Outcome {
+fn show(context: &mut Context) -> CommandResult {
     match context.ready_token()?.schedule()? {
-        Some(schedule) => Ok(Answer::record(schedule)),
-        None => Ok(Answer::done("Nothing is scheduled.", json!({ "scheduled": false }))),
+        Some(schedule) => Ok(Output::record(schedule)),
+        None => Ok(Output::message("Nothing is scheduled.", json!({ "scheduled": false }))),
     }
 }
 
-impl Scheduling {
-    fn set(&self, context: &mut Context) -> Outcome {
+impl ScheduleArgs {
+    fn set(&self, context: &mut Context) -> CommandResult {
         recovery_keys(&self.recipient)?;
         let officer = context.officer(false)?;
         let token = context.ready_token()?;
@@ -108,35 +108,35 @@ impl Scheduling {
         // The timer runs in another working directory.
         let absolute = std::path::absolute(&folder);
         let folder = absolute.map_err(|e| Failure::new(format!("{}: {e}.", folder.display())))?;
-        let schedule = Schedule {
+        let schedule = BackupSchedule {
             every_hours: self.every,
             keep_days: self.keep_days,
             folder,
             recipients: self.recipient.clone(),
         };
-        let folders = folders(context, "")?;
+        let folders = token_directories(context, "")?;
         let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
-        let account = user(token.path())? + &seal_credentials(&[context.slot()?]);
+        let account = user_line(token.path())? + &seal_credentials(&[context.slot()?]);
         token.set_schedule(officer.access(), Some(&schedule))?;
         let start = exec_start(command.words());
-        let name = self.systemd.as_deref().map_or(UNIT.to_owned(), |folder| unit_name(folder, &start));
+        let name = self.systemd.as_deref().map_or(UNIT_NAME.to_owned(), |folder| unit_name(folder, &start));
         let units = units(&name, self.every, &start, &account, &folders);
-        let mut sentence = format!(
+        let mut message = format!(
             "A backup every {} hours into {}, kept {} days. The schedule is kept in the token; a timer has to run it.\n",
             self.every,
             schedule.folder.display(),
             self.keep_days
         );
         match &self.systemd {
-            Some(folder) => write_units(folder, &name, &units, &mut sentence)?,
+            Some(folder) => write_units(folder, &name, &units, &mut message)?,
             None => units.iter().for_each(|(name, text)| {
-                let _ = write!(sentence, "\n# {name}\n{text}");
+                let _ = write!(message, "\n# {name}\n{text}");
             }),
         }
         if let Some(line) = crontab(self.every, command.words()) {
-            let _ = write!(sentence, "\n# or in a crontab\n{line}\n");
+            let _ = write!(message, "\n# or in a crontab\n{line}\n");
         }
-        Ok(Answer::done(sentence, schedule))
+        Ok(Output::message(message, schedule))
     }
 }
 
@@ -151,15 +151,15 @@ fn unit_name(folder: &Path, command: &str) -> String {
         let Ok(text) = fs::read_to_string(folder.join(format!("{name}.service"))) else { return true };
         text.lines().find_map(|line| line.strip_prefix("ExecStart=")).and_then(words) == words(command)
     };
-    let others = (2..).map(|number| format!("{UNIT}-{number}"));
-    std::iter::once(UNIT.to_owned()).chain(others).find(is_free).unwrap_or_default()
+    let others = (2..).map(|number| format!("{UNIT_NAME}-{number}"));
+    std::iter::once(UNIT_NAME.to_owned()).chain(others).find(is_free).unwrap_or_default()
 }
 
 fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str) -> [(String, String); 2] {
     let service = format!(
         "[Unit]\nDescription=Backup of a Strongroom token\nRequiresMountsFor={folders}\n\n\
          [Service]\nType=oneshot\n{user}UMask=0077\nNice=10\nIOSchedulingClass=idle\nExecStart={command}\n\
-         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}"
+         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING}"
     );
     // `OnCalendar` also counts time spent suspended. Intervals that it cannot express use `OnUnitActiveSec`, which does
     // not.
@@ -192,7 +192,7 @@ fn write_units(
     folder: &Path,
     unit: &str,
     units: &[(String, String)],
-    sentence: &mut String,
+    message: &mut String,
 ) -> Result<(), Failure> {
     for (name, text) in units {
         let path = folder.join(name);
@@ -200,33 +200,33 @@ fn write_units(
             Failure::new(format!("{}: {e}; the schedule is set, but its timer is not.", path.display()))
                 .next("specify a writable directory, or use the crontab line.")
         })?;
-        let _ = writeln!(sentence, "{} is written.", path.display());
+        let _ = writeln!(message, "{} is written.", path.display());
     }
-    let _ = writeln!(sentence, "Next: `systemctl daemon-reload && systemctl enable --now {unit}.timer`.");
+    let _ = writeln!(message, "Next: `systemctl daemon-reload && systemctl enable --now {unit}.timer`.");
     Ok(())
 }
 
 impl Run for Prune {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let officer = context.officer(false)?;
         let token = context.ready_token()?;
-        let folder = folder_of(token, self.folder.as_deref());
-        let gone = token.prune(officer.access(), &folder, self.keep_days, SystemTime::now());
-        let gone = gone.map_err(|error| match error {
+        let folder = backup_directory(token, self.folder.as_deref());
+        let pruned = token.prune(officer.access(), &folder, self.keep_days, SystemTime::now());
+        let pruned = pruned.map_err(|error| match error {
             Error::UserNotLoggedIn => Failure::from(error),
             other => Failure::new(format!("{}: not all old backups were removed.", folder.display()))
                 .next(other.remedy()),
         })?;
-        let names: Vec<_> = gone.iter().map(|path| path.display().to_string()).collect();
-        let sentence = match gone.is_empty() {
+        let names: Vec<_> = pruned.iter().map(|path| path.display().to_string()).collect();
+        let message = match pruned.is_empty() {
             true => format!(
                 "Nothing was removed: {} has no backup of this token that is older than {} days, or only its last \
                  good one.",
                 folder.display(),
                 self.keep_days
             ),
-            false => removed(&gone),
+            false => pruned_message(&pruned),
         };
-        Ok(Answer::done(sentence, json!({ "removed": names })))
+        Ok(Output::message(message, json!({ "removed": names })))
     }
 }

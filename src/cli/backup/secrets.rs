@@ -3,22 +3,24 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::draft::{Contents, write_new};
-use crate::identity::{ask, ask_new, of_file, variable};
-use crate::output::{Answer, Failure, Outcome};
+use crate::identity::{password_from_file, prompt_new_password, prompt_password, secret_from_env};
+use crate::output::{CommandResult, Failure, Output};
+use crate::output_file::{Contents, write_new};
 use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
-use strongroom_model::config::password_in;
-use strongroom_token::backup::{Recipient, RecoveryKey, SHORTEST_PASSPHRASE, Secrets, new_recovery_key};
+use strongroom_model::config::parse_password_file;
+use strongroom_token::backup::{
+    BackupSecret, MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, new_recovery_key,
+};
 
-const VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
+const PASSPHRASE_VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
 const PROMPT: &str = "Passphrase of the backup";
 
 /// The recipients for which a backup is encrypted.
 #[derive(clap::Args)]
-pub struct For {
+pub struct RecipientOptions {
     /// A recovery public key; may be given again.
     #[arg(long, value_name = "PUBLIC KEY")]
     recipient: Vec<String>,
@@ -27,22 +29,26 @@ pub struct For {
     passphrase_file: Option<PathBuf>,
 }
 
-impl For {
+impl RecipientOptions {
     pub fn read(&self) -> Result<Vec<Recipient>, Failure> {
         let mut recipients =
             recovery_keys(&self.recipient)?.into_iter().map(Recipient::Recovery).collect::<Vec<_>>();
         let passphrase = match &self.passphrase_file {
-            Some(path) => Some(of_file(path)?),
+            Some(path) => Some(password_from_file(path)?),
             None if !recipients.is_empty() => None,
-            None => match variable(VARIABLE) {
+            None => match secret_from_env(PASSPHRASE_VARIABLE) {
                 Some(words) => Some(words),
-                None => Some(ask_new(PROMPT, &instead("--recipient"), SHORTEST_PASSPHRASE..=usize::MAX)?),
+                None => Some(prompt_new_password(
+                    PROMPT,
+                    &prompt_alternatives("--recipient"),
+                    MIN_PASSPHRASE_LENGTH..=usize::MAX,
+                )?),
             },
         };
         if let Some(words) = passphrase {
-            if words.len() < SHORTEST_PASSPHRASE {
+            if words.len() < MIN_PASSPHRASE_LENGTH {
                 return Err(Failure::new(format!(
-                    "A backup passphrase must be at least {SHORTEST_PASSPHRASE} bytes long; no backup was \
+                    "A backup passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no backup was \
                      created."
                 ))
                 .next("choose a longer one: anyone who has the file can guess passphrases offline."));
@@ -53,8 +59,8 @@ impl For {
     }
 }
 
-fn instead(option: &str) -> String {
-    format!("{VARIABLE}, or give --passphrase-file or {option}")
+fn prompt_alternatives(option: &str) -> String {
+    format!("{PASSPHRASE_VARIABLE}, or give --passphrase-file or {option}")
 }
 
 /// Parses recovery public keys.
@@ -70,7 +76,7 @@ pub fn recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
 
 /// The secret that decrypts a backup.
 #[derive(clap::Args)]
-pub struct With {
+pub struct BackupSecretOptions {
     /// A file with the passphrase [default: STRONGROOM_BACKUP_PASSPHRASE, or it is asked for].
     #[arg(long, value_name = "FILE", conflicts_with = "recovery_key")]
     passphrase_file: Option<PathBuf>,
@@ -79,20 +85,22 @@ pub struct With {
     recovery_key: Option<PathBuf>,
 }
 
-impl With {
-    pub fn read(&self) -> Result<Secrets, Failure> {
+impl BackupSecretOptions {
+    pub fn read(&self) -> Result<BackupSecret, Failure> {
         match (&self.recovery_key, &self.passphrase_file) {
             (Some(path), _) => {
                 let next = "use the file that `strongroom backup recovery-key generate` created.";
-                let text = read_small(path).map(|bytes| Secret::from(password_in(bytes)));
+                let text = read_small(path).map(|bytes| Secret::from(parse_password_file(bytes)));
                 let text = text.map_err(|e| Failure::new(format!("{}: {e}.", path.display())).next(next))?;
-                Secrets::from_key_file(&text)
-                    .map_err(|_| Failure::new(format!("{} is not a recovery key.", path.display())).next(next))
+                BackupSecret::from_key_file(&text).map_err(|_| {
+                    Failure::new(format!("{} is not a recovery key.", path.display())).next(next)
+                })
             }
-            (None, Some(path)) => Ok(Secrets::Passphrase(of_file(path)?)),
-            (None, None) => match variable(VARIABLE) {
-                Some(words) => Ok(Secrets::Passphrase(words)),
-                None => ask(PROMPT, &instead("--recovery-key")).map(Secrets::Passphrase),
+            (None, Some(path)) => Ok(BackupSecret::Passphrase(password_from_file(path)?)),
+            (None, None) => match secret_from_env(PASSPHRASE_VARIABLE) {
+                Some(words) => Ok(BackupSecret::Passphrase(words)),
+                None => prompt_password(PROMPT, &prompt_alternatives("--recovery-key"))
+                    .map(BackupSecret::Passphrase),
             },
         }
     }
@@ -109,14 +117,15 @@ pub enum RecoveryKeys {
 }
 
 impl Run for RecoveryKeys {
-    fn run(&self, _: &mut Context) -> Outcome {
+    fn run(&self, _: &mut Context) -> CommandResult {
         let RecoveryKeys::Generate { out } = self;
         let (public, private) = new_recovery_key()?;
         let comment = format!("# Strongroom recovery key. It opens the backups made for\n# {public}\n");
         let text = Secret::from([comment.as_bytes(), &private[..], b"\n"].concat());
-        write_new(out, Contents::Secret, &text).map_err(|failure| failure.because("No key was generated."))?;
+        write_new(out, Contents::Secret, &text)
+            .map_err(|failure| failure.because("No key was generated."))?;
         let data = json!({ "file": out, "public_key": public.to_string() });
-        Ok(Answer::done(
+        Ok(Output::message(
             format!(
                 "{public}\nThe private key is in {}: keep it off this machine, in two places. It is all that is \
                  needed to decrypt backups for the public key above.",

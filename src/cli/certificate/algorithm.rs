@@ -1,13 +1,13 @@
 //! Builds the signature AlgorithmIdentifier of a certificate or request.
 
-use crate::crypto::usual::Usage;
+use crate::crypto::default_mechanism::MechanismChoice;
 use der::asn1::{Any, Null};
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5912::*;
 use der::{Decode, Sequence};
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_model::mechanism::Shape;
+use strongroom_model::mechanism::ParamShape;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
 /// RSASSA-PSS-params (RFC 4055 §3.1).
@@ -54,18 +54,18 @@ fn ecdsa(hash: Hash) -> Option<ObjectIdentifier> {
 }
 
 /// Returns whether the key in this SubjectPublicKeyInfo is of a type that can sign.
-pub fn signs(info: &[u8]) -> bool {
+pub fn can_sign(info: &[u8]) -> bool {
     use PublicKey::*;
     matches!(pkcs8::decode_public(info), Some(Rsa(_) | Ec(..) | Edwards(..) | MlDsa(..) | SlhDsa(..)))
 }
 
 /// Returns the signature algorithm for this mechanism and SubjectPublicKeyInfo, or `None` if X.509 has no such
 /// combination.
-pub fn identifier(usage: &Usage, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
+pub fn identifier(usage: &MechanismChoice, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
     let hash = usage.signed_hash();
     let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
     match pkcs8::decode_public(info)? {
-        PublicKey::Rsa(_) if usage.mechanism.params == Shape::Pss => pss(hash?),
+        PublicKey::Rsa(_) if usage.mechanism.params == ParamShape::Pss => pss(hash?),
         PublicKey::Rsa(_) => {
             Some(AlgorithmIdentifierOwned { oid: rsa(hash?)?, parameters: Some(Null.into()) })
         }

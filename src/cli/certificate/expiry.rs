@@ -2,8 +2,8 @@
 
 use super::file;
 use super::names::{common_name, rfc4514};
-use super::validity::{EXPIRED, EXPIRES_SOON, SOON_SECONDS};
-use crate::output::{Failure, moment};
+use super::validity::{EXPIRED, EXPIRES_SOON, EXPIRY_WARNING_SECONDS};
+use crate::output::{Failure, format_timestamp};
 use cryptoki_sys::*;
 use der::Decode;
 use serde::Serialize;
@@ -64,7 +64,7 @@ impl Lifetime {
         Some(Lifetime { start: 0, end: parse_time(&[&day[..], b"235959"].concat())? })
     }
 
-    pub fn has_ended(self, now: SystemTime) -> bool {
+    pub fn has_expired(self, now: SystemTime) -> bool {
         self.end < unix_seconds(now)
     }
 
@@ -73,9 +73,9 @@ impl Lifetime {
     }
 
     /// Returns whether expiry is near: within a third of the lifetime, clamped to between 7 and 30 days.
-    pub fn is_ending(self, now: SystemTime) -> bool {
-        let warning =
-            (self.end.saturating_sub(self.start) / 3).clamp(MIN_WARNING_SECONDS, SOON_SECONDS.unsigned_abs());
+    pub fn expires_soon(self, now: SystemTime) -> bool {
+        let warning = (self.end.saturating_sub(self.start) / 3)
+            .clamp(MIN_WARNING_SECONDS, EXPIRY_WARNING_SECONDS.unsigned_abs());
         self.is_current(now) && self.end - unix_seconds(now) < warning
     }
 
@@ -87,7 +87,7 @@ impl Lifetime {
             units.into_iter().find(|(unit, _)| distance >= *unit).unwrap_or((MINUTE, "minute"));
         let count = ((distance + unit / 2) / unit).max(1);
         let span = format!("{count} {name}{}", if count == 1 { "" } else { "s" });
-        if self.has_ended(now) { format!("{span} ago") } else { format!("in {span}") }
+        if self.has_expired(now) { format!("{span} ago") } else { format!("in {span}") }
     }
 }
 
@@ -106,7 +106,7 @@ pub enum Kind {
 }
 
 /// A certificate, key or enrolment with an expiry date.
-pub struct Item {
+pub struct ExpiringItem {
     pub kind: Kind,
     pub name: String,
     /// CKA_UNIQUE_ID; empty for clients.
@@ -140,7 +140,7 @@ fn issuer(der: &[u8]) -> Option<String> {
         content.take(VERSION)?;
     }
     content.take(INTEGER).and(content.take(SEQUENCE))?;
-    content.take_whole(SEQUENCE).map(rfc4514)
+    content.take_tlv(SEQUENCE).map(rfc4514)
 }
 
 /// The certificates in rows of [`CERTIFICATE_ATTRIBUTES`]. One is replaced if its key is among `retired_keys`
@@ -149,7 +149,7 @@ pub fn certificates(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
     now: SystemTime,
-) -> Vec<Item> {
+) -> Vec<ExpiringItem> {
     let dated = rows.iter().filter_map(|row| {
         Some((row, (rfc4514(field(row, 3)), field(row, 4)), Lifetime::of_certificate(field(row, 2))?))
     });
@@ -167,7 +167,7 @@ pub fn certificates(
             .any(|(der, end)| *end > lifetime.end && can_replace(field(row, 2), der));
         let is_replaced = is_renewed || retired_keys.iter().any(|retired| retired == key);
         let name = if label.is_empty() { subject.clone() } else { label };
-        Item { kind: Kind::Certificate, name, id, lifetime: *lifetime, is_replaced }
+        ExpiringItem { kind: Kind::Certificate, name, id, lifetime: *lifetime, is_replaced }
     });
     items.collect()
 }
@@ -177,31 +177,31 @@ pub fn list_certificates(
     session: &Session,
     retired_keys: &[Vec<u8>],
     now: SystemTime,
-) -> Result<Vec<Item>, Error> {
+) -> Result<Vec<ExpiringItem>, Error> {
     let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     Ok(certificates(&session.list(template, CERTIFICATE_ATTRIBUTES, usize::MAX)?.0, retired_keys, now))
 }
 
 /// The token's invitations, and its clients that were enrolled for a limited time.
 #[cfg(unix)]
-pub fn clients(token: &strongroom_token::Token) -> Result<Vec<Item>, Error> {
+pub fn clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
     let items = token.clients()?.into_iter().filter_map(|client| {
         let kind = if client.invited_until.is_some() { Kind::Invitation } else { Kind::Client };
         let lifetime = Lifetime { start: 0, end: client.invited_until.or(client.valid_until)? };
-        Some(Item { kind, name: client.name, id: String::new(), lifetime, is_replaced: false })
+        Some(ExpiringItem { kind, name: client.name, id: String::new(), lifetime, is_replaced: false })
     });
     Ok(items.collect())
 }
 
 /// This machine's enrolment for a slot, by the certificate in its identity file. `None`: it has none, or that never expires.
-pub fn enrolment(slot: &RemoteSlot) -> Result<Option<Item>, Failure> {
+pub fn enrolment(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
-    let der = pem::der_of(path, "CERTIFICATE")?;
+    let der = pem::read_der(path, "CERTIFICATE")?;
     let certificate =
         Certificate::from_der(&der).map_err(|_| file::malformed(path, file::Kind::Certificate))?;
     let content = certificate.tbs_certificate();
     let end = content.validity().not_after;
-    Ok((end != x509_cert::time::Time::INFINITY).then(|| Item {
+    Ok((end != x509_cert::time::Time::INFINITY).then(|| ExpiringItem {
         kind: Kind::Enrolment,
         name: common_name(content.subject()).unwrap_or_default(),
         id: String::new(),
@@ -211,21 +211,22 @@ pub fn enrolment(slot: &RemoteSlot) -> Result<Option<Item>, Failure> {
 }
 
 /// Names the items that have expired or soon will, for `doctor`. `None` if there are none.
-pub fn warning(items: &[Item], now: SystemTime) -> Option<String> {
+pub fn warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
     let group = |state: &str, applies: fn(Lifetime, SystemTime) -> bool| {
-        let names =
-            items.iter().filter(|item| applies(item.lifetime, now)).map(|Item { name, lifetime, .. }| {
-                format!("{name} ({:.10}, {})", moment(lifetime.end), lifetime.relative_end(now))
-            });
-        let names = abridged(names.collect());
+        let names = items.iter().filter(|item| applies(item.lifetime, now)).map(
+            |ExpiringItem { name, lifetime, .. }| {
+                format!("{name} ({:.10}, {})", format_timestamp(lifetime.end), lifetime.relative_end(now))
+            },
+        );
+        let names = abridge_names(names.collect());
         (!names.is_empty()).then(|| format!("{state}: {names}"))
     };
-    let groups = [group(EXPIRED, Lifetime::has_ended), group(EXPIRES_SOON, Lifetime::is_ending)];
+    let groups = [group(EXPIRED, Lifetime::has_expired), group(EXPIRES_SOON, Lifetime::expires_soon)];
     Some(groups.into_iter().flatten().collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }
 
 /// Sorts and joins names, replacing those beyond [`MAX_NAMES`] with a count.
-pub fn abridged(mut names: Vec<String>) -> String {
+pub fn abridge_names(mut names: Vec<String>) -> String {
     let more = names.len().saturating_sub(MAX_NAMES);
     names.sort();
     names.truncate(MAX_NAMES);

@@ -1,9 +1,9 @@
 //! The files of the certificate commands: reads certificates and requests, and writes the result of `--out`.
 
 use crate::context::Context;
-use crate::draft::{Contents, Draft, check_output, unwritable};
-use crate::key::written;
-use crate::output::{Answer, Failure, Outcome};
+use crate::key::write_public;
+use crate::output::{CommandResult, Failure, Output};
+use crate::output_file::{Contents, PendingFile, check_output, write_failure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
@@ -146,17 +146,17 @@ impl Destination {
     }
 
     /// Writes PEM. `what` names the document in messages; `data` is the JSON output if there is no file.
-    pub fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> Outcome {
+    pub fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
         self.check(context)?;
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {
-            return written(what, self.path.as_deref(), text.into(), |_| data.clone());
+            return write_public(what, self.path.as_deref(), text.into(), |_| data.clone());
         };
-        let mut draft = Draft::for_output(context, path, Contents::Public)?;
+        let mut draft = PendingFile::for_output(context, path, Contents::Public)?;
         draft
             .write_all(text.as_bytes())
-            .and_then(|()| draft.keep())
-            .map_err(|error| unwritable(path, &error))?;
+            .and_then(|()| draft.commit())
+            .map_err(|error| write_failure(path, &error))?;
         let path = path.display().to_string();
-        Ok(Answer::done(format!("The {what} is in {path}."), json!({ "file": path, "bytes": text.len() })))
+        Ok(Output::message(format!("The {what} is in {path}."), json!({ "file": path, "bytes": text.len() })))
     }
 }

@@ -4,7 +4,7 @@ use super::bytes;
 use super::names::format_name;
 use super::validity::preference;
 use super::verify::is_signed_by;
-use crate::key::find::called;
+use crate::key::find::find_by_name;
 use crate::output::{Failure, notice};
 use cryptoki_sys::*;
 use der::asn1::OctetString;
@@ -13,10 +13,10 @@ use der::{Decode, Encode};
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_client::admin::Session;
-use strongroom_keyfile::x509::Signed;
+use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
-use strongroom_model::object::certificate::{Period, is_ca};
+use strongroom_model::object::certificate::{CertificateStatus, is_ca};
 use strongroom_model::token::Handle;
 use x509_cert::Certificate;
 use x509_cert::ext::Extension;
@@ -26,23 +26,28 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 /// A certificate of the token, parsed.
 #[derive(Clone)]
-pub struct Stored {
+pub struct StoredCertificate {
     pub label: String,
     pub der: Vec<u8>,
     unique_id: Vec<u8>,
     parsed: Certificate,
 }
 
-impl Stored {
+impl StoredCertificate {
     /// Returns all certificates that are visible to the session and can be parsed.
-    fn all(session: &Session) -> Result<Vec<Stored>, Failure> {
+    fn all(session: &Session) -> Result<Vec<StoredCertificate>, Failure> {
         let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
         let rows = session.list(template, [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID], usize::MAX)?.0;
         let stored = rows.iter().filter_map(|row| {
             let bytes = |at: usize| row.get(at)?.as_ref().ok()?.bytes().map(<[u8]>::to_vec);
             let (label, der) =
                 (String::from_utf8_lossy(&bytes(0).unwrap_or_default()).into_owned(), bytes(1)?);
-            Some(Stored { label, parsed: Certificate::from_der(&der).ok()?, der, unique_id: bytes(2)? })
+            Some(StoredCertificate {
+                label,
+                parsed: Certificate::from_der(&der).ok()?,
+                der,
+                unique_id: bytes(2)?,
+            })
         });
         Ok(stored.collect())
     }
@@ -83,7 +88,7 @@ impl Stored {
         }
         let key = self.parsed.tbs_certificate().subject_public_key_info().to_der().unwrap_or_default();
         let verified =
-            Signed::from_der(der).ok().and_then(|signed| is_signed_by(session, &signed, &key).ok());
+            SignedStructure::from_der(der).ok().and_then(|signed| is_signed_by(session, &signed, &key).ok());
         verified.unwrap_or_else(|| {
             let authority = content.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
             let wanted = authority.and_then(|(_, authority)| authority.key_identifier);
@@ -94,7 +99,7 @@ impl Stored {
 
 /// The one certificate with this label or id.
 fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
-    match called(session, name, &[CKO_CERTIFICATE])?[..] {
+    match find_by_name(session, name, &[CKO_CERTIFICATE])?[..] {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
             .next("`strongroom certificate list` shows the available certificates.")),
@@ -114,14 +119,14 @@ pub fn by_name_or_only_of_key(session: &Session, name: &str) -> Result<Handle, F
 }
 
 fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
-    if !called(session, name, &[CKO_CERTIFICATE])?.is_empty() {
+    if !find_by_name(session, name, &[CKO_CERTIFICATE])?.is_empty() {
         return by_name(session, name);
     }
     let mut keys = Vec::new();
-    for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
+    for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
         keys.extend(public_key_info(session, key)?.filter(|info| !keys.contains(info)));
     }
-    let all = Stored::all(session)?;
+    let all = StoredCertificate::all(session)?;
     match &keys[..] {
         [] => by_name(session, name),
         [key] if must_be_only && all.iter().filter(|one| one.is_for(key)).count() > 1 => {
@@ -144,15 +149,18 @@ fn public_key_info(session: &Session, key: Handle) -> Result<Option<SubjectPubli
     Ok(SubjectPublicKeyInfoOwned::from_der(&bytes(session, key, CKA_PUBLIC_KEY_INFO)?).ok())
 }
 
-fn preferred<'a>(all: &'a [Stored], key: &SubjectPublicKeyInfoOwned) -> Option<&'a Stored> {
+fn preferred<'a>(
+    all: &'a [StoredCertificate],
+    key: &SubjectPublicKeyInfoOwned,
+) -> Option<&'a StoredCertificate> {
     let now = SystemTime::now();
     all.iter().filter(|one| one.is_for(key)).max_by_key(|one| preference(&one.der, now))
 }
 
 /// Returns the certificate to renew for this private key: its own or, after a rotation, that of the latest version that
 /// has one.
-pub fn current(session: &Session, key: Handle) -> Result<Option<Stored>, Failure> {
-    let all = Stored::all(session)?;
+pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificate>, Failure> {
+    let all = StoredCertificate::all(session)?;
     if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred(&all, &key)) {
         return Ok(Some(own.clone()));
     }
@@ -173,7 +181,7 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<Stored>, Failure
 
 /// The DER of a certificate, followed by that of its issuers up to a self-signed root. Warns if the token lacks one.
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
-    let (all, now) = (Stored::all(session)?, SystemTime::now());
+    let (all, now) = (StoredCertificate::all(session)?, SystemTime::now());
     let mut last = Certificate::from_der(&leaf).map_err(|_| {
         Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("leave --chain out.")
     })?;
@@ -186,18 +194,20 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         }
         // CAs that certify each other would form a cycle.
         issuers.retain(|one| !chain.contains(&one.der));
-        let is_valid = |one: &Stored| Period::of(&one.der, now) == Some(Period::Valid);
-        let is_new_key =
-            |one: &Stored| !all.iter().any(|used| chain.contains(&used.der) && one.is_for(used.key()));
-        let leads_on = |one: &Stored| {
+        let is_valid =
+            |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == Some(CertificateStatus::Valid);
+        let is_new_key = |one: &StoredCertificate| {
+            !all.iter().any(|used| chain.contains(&used.der) && one.is_for(used.key()))
+        };
+        let extends_chain = |one: &StoredCertificate| {
             let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for(one.key()));
             others.any(|other| other.has_issued(session, (&one.der, &one.parsed)) && is_new_key(other))
         };
         // Prefer the longer chain, which works for clients that trust either CA. Prefer a root to a certificate whose
         // issuer is missing.
-        let rank = |one: &&Stored| {
+        let rank = |one: &&StoredCertificate| {
             let is_root = one.subject() == one.parsed.tbs_certificate().issuer();
-            (is_valid(one), is_ca(&one.der), leads_on(one), is_root, preference(&one.der, now))
+            (is_valid(one), is_ca(&one.der), extends_chain(one), is_root, preference(&one.der, now))
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
             notice(format!(

@@ -130,7 +130,7 @@ pub fn common_name(name: &Name) -> Option<String> {
 /// The default subject of a request for a host: `CN=HOST,OU=LABEL`. CAs check the common name against the hosts, so the
 /// key's label goes into the unit, where an import finds it again with [`label_in`].
 pub fn host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
-    let common_name = (host.len() <= LONGEST_NAME).then(|| format!("CN={}", escape(host)));
+    let common_name = (host.len() <= MAX_COMMON_NAME_LENGTH).then(|| format!("CN={}", escape(host)));
     let unit = label.filter(|label| *label != host).map(|label| format!("OU={}", escape(label)));
     let parts: Vec<_> = [common_name, unit].into_iter().flatten().collect();
     if parts.is_empty() { Ok(Name::default()) } else { subject(&parts.join(",")) }
@@ -179,7 +179,7 @@ pub fn format_address(bytes: &[u8]) -> String {
 pub fn subject(text: &str) -> Result<Name, String> {
     let text = match text.strip_prefix('/') {
         Some(parts) => from_slash_form(parts)?,
-        None if !text.contains('=') => format!("CN={}", text.chars().map(literal).collect::<String>()),
+        None if !text.contains('=') => format!("CN={}", text.chars().map(escape_char).collect::<String>()),
         None => text.to_owned(),
     };
     let repeated = |_| "an attribute is repeated within one part of the name".to_owned();
@@ -194,7 +194,7 @@ pub fn subject(text: &str) -> Result<Name, String> {
 }
 
 /// Escapes a character if it is special in RFC 4514.
-fn literal(c: char) -> String {
+fn escape_char(c: char) -> String {
     match c {
         ',' | '+' | '"' | '\\' | '<' | '>' | ';' | '#' | '=' => format!("\\{c}"),
         _ => c.to_string(),
@@ -224,9 +224,9 @@ fn from_slash_form(mut rest: &str) -> Result<String, String> {
                 Some('+') if is_attribute(value.as_str()) => break rdn.push('+'),
                 Some('\\') => match value.next().ok_or("the name ends with a backslash")? {
                     ' ' => rdn += "\\20",
-                    c => rdn += &literal(c),
+                    c => rdn += &escape_char(c),
                 },
-                Some(c) => rdn += &literal(c),
+                Some(c) => rdn += &escape_char(c),
             }
         }
         rest = value.as_str();
@@ -263,7 +263,7 @@ fn parts(text: &str, separator: char) -> Vec<String> {
 }
 
 /// The maximum length of a common name, in characters (RFC 5280 §A.1).
-pub const LONGEST_NAME: usize = 64;
+pub const MAX_COMMON_NAME_LENGTH: usize = 64;
 
 /// Parses and checks one `TYPE=value`.
 fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
@@ -275,9 +275,11 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
     let text = String::from_utf8_lossy(parsed.value.value());
     match oid {
         _ if value.is_empty() => Err(format!("{part} has no value")),
-        Some(COUNTRY) if text.len() != 2 => Err("C must be a country code of two letters, such as C=DE".into()),
-        Some(COMMON_NAME) if text.chars().count() > LONGEST_NAME => {
-            Err(format!("CN has at most {LONGEST_NAME} characters; --host takes longer names"))
+        Some(COUNTRY) if text.len() != 2 => {
+            Err("C must be a country code of two letters, such as C=DE".into())
+        }
+        Some(COMMON_NAME) if text.chars().count() > MAX_COMMON_NAME_LENGTH => {
+            Err(format!("CN has at most {MAX_COMMON_NAME_LENGTH} characters; --host takes longer names"))
         }
         _ => Ok(parsed),
     }
@@ -303,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_taken_as_people_write_them() {
+    fn subject_accepts_common_notations() {
         for (text, name) in [
             ("CN=a, O=b", "CN=a,O=b"),
             ("/O=b/CN=a", "CN=a,O=b"),
@@ -314,7 +316,7 @@ mod tests {
         ] {
             assert_eq!(subject(text), Ok(Name::from_str(name).unwrap()), "{text}");
         }
-        let long = "n".repeat(LONGEST_NAME);
+        let long = "n".repeat(MAX_COMMON_NAME_LENGTH);
         assert!(subject(&long).is_ok());
         for wrong in ["", "CN=", "C=Germany", "O=Example+C=Germany", "CN=a,foo=b", "CN=a,,O=b", &(long + "n")]
         {
@@ -323,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_stands_for_a_whole_first_part() {
+    fn wildcard_must_be_entire_leftmost_label() {
         for good in
             ["localhost", "www.example.org", "*.example.org", "192.0.2.7", "2001:db8::1", "_a.example"]
         {

@@ -2,7 +2,7 @@
 
 use super::file::{self, Kind};
 use super::names::format_alternative_name;
-use super::signer::unwritten;
+use super::signer::encoding_failure;
 use super::verify;
 use crate::output::{Failure, notice};
 use der::asn1::Any;
@@ -11,7 +11,7 @@ use der::{Decode, Encode};
 use std::path::Path;
 use strongroom_client::admin::Session;
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
-use strongroom_keyfile::x509::Signed;
+use strongroom_keyfile::x509::SignedStructure;
 use x509_cert::attr::Attribute;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::{Extension, Extensions};
@@ -23,7 +23,7 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 const MICROSOFT_EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.4.1.311.2.1.14");
 
 pub struct Request {
-    pub signed: Signed,
+    pub signed: SignedStructure,
     pub subject: Name,
     pub public_key: SubjectPublicKeyInfoOwned,
     /// Each requested list of extensions.
@@ -38,17 +38,17 @@ impl Request {
 
     pub fn parse(der: &[u8]) -> Option<Request> {
         const ATTRIBUTES: u8 = 0xa0;
-        let signed = Signed::from_der(Reader::new(der).take_whole(SEQUENCE)?).ok()?;
-        let mut info = Reader::new(signed.what.value());
+        let signed = SignedStructure::from_der(Reader::new(der).take_tlv(SEQUENCE)?).ok()?;
+        let mut info = Reader::new(signed.to_be_signed.value());
         // There is only one version, but old certbot releases wrote the number of X.509 v3.
         info.take(INTEGER)?;
-        let subject = Name::from_der(info.take_whole(SEQUENCE)?).ok()?;
-        let public_key = SubjectPublicKeyInfoOwned::from_der(info.take_whole(SEQUENCE)?).ok()?;
+        let subject = Name::from_der(info.take_tlv(SEQUENCE)?).ok()?;
+        let public_key = SubjectPublicKeyInfoOwned::from_der(info.take_tlv(SEQUENCE)?).ok()?;
         // Some tools omit the attributes if there are none.
         let mut attributes = Reader::new(info.take(ATTRIBUTES).unwrap_or_default());
         let mut extensions = Vec::new();
         while !attributes.is_empty() {
-            let attribute = Attribute::from_der(attributes.take_whole(SEQUENCE)?).ok()?;
+            let attribute = Attribute::from_der(attributes.take_tlv(SEQUENCE)?).ok()?;
             if [ExtensionReq::OID, MICROSOFT_EXTENSION_REQUEST].contains(&attribute.oid) {
                 extensions.extend(attribute.values.into_vec());
             }
@@ -74,7 +74,11 @@ impl Request {
 
     /// Checks the request's signature, which proves that its sender has the private key.
     pub fn verify(&self, session: &Session) -> Result<(), Failure> {
-        match verify::is_signed_by(session, &self.signed, &self.public_key.to_der().map_err(unwritten)?)? {
+        match verify::is_signed_by(
+            session,
+            &self.signed,
+            &self.public_key.to_der().map_err(encoding_failure)?,
+        )? {
             true => Ok(()),
             false => Err(Failure::new("The request's signature is invalid.")
                 .next("ask for a new request: this one was altered after it was signed.")),

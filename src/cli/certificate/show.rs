@@ -5,7 +5,7 @@ use super::file::{self, Kind};
 use super::names::{format_address, format_name, rfc4514};
 use super::request::{Request, list_names};
 use super::{Context, bytes, lookup, validity, verify};
-use crate::output::{Answer, Failure, Outcome, moment};
+use crate::output::{CommandResult, Failure, Output, format_timestamp};
 use cryptoki_sys::CKA_VALUE;
 use der::Decode;
 use der::oid::AssociatedOid;
@@ -24,7 +24,7 @@ use x509_parser::objects::{oid_registry, oid2sn};
 use x509_parser::parse_x509_certificate;
 
 #[derive(Serialize)]
-struct Shown {
+struct CertificateDetails {
     subject: String,
     issuer: String,
     /// Host names, addresses and the like.
@@ -80,11 +80,11 @@ fn purposes(usage: &ExtendedKeyUsage<'_>) -> Vec<String> {
     known.chain(usage.other.iter().map(ToString::to_string)).collect()
 }
 
-fn shown(der: &[u8], certificate: &X509Certificate<'_>) -> Shown {
-    let date = |seconds: i64| moment(seconds.try_into().unwrap_or_default());
+fn certificate_details(der: &[u8], certificate: &X509Certificate<'_>) -> CertificateDetails {
+    let date = |seconds: i64| format_timestamp(seconds.try_into().unwrap_or_default());
     let names = certificate.subject_alternative_name().ok().flatten();
     let algorithm = &certificate.signature_algorithm.algorithm;
-    Shown {
+    CertificateDetails {
         subject: rfc4514(certificate.subject().as_raw()),
         issuer: rfc4514(certificate.issuer().as_raw()),
         names: names.map(|found| found.value.general_names.iter().map(name).collect()).unwrap_or_default(),
@@ -113,7 +113,7 @@ fn shown(der: &[u8], certificate: &X509Certificate<'_>) -> Shown {
 
 /// The fields of a request that `certificate sign` uses.
 #[derive(Serialize)]
-struct ShownRequest {
+struct RequestDetails {
     #[serde(rename = "type")]
     kind: &'static str,
     subject: String,
@@ -123,14 +123,14 @@ struct ShownRequest {
     sha256: String,
 }
 
-fn show_file(path: &Path) -> Outcome {
+fn show_file(path: &Path) -> CommandResult {
     let (kind, der) = file::read(path, &[Kind::Certificate, Kind::Request])?;
     if kind == Kind::Certificate {
         let (_, certificate) = parse_x509_certificate(&der).map_err(|_| file::malformed(path, kind))?;
-        return Ok(Answer::record(shown(&der, &certificate)));
+        return Ok(Output::record(certificate_details(&der, &certificate)));
     }
     let request = Request::parse(&der).ok_or_else(|| file::malformed(path, kind))?;
-    Ok(Answer::record(ShownRequest {
+    Ok(Output::record(RequestDetails {
         kind: "certificate request",
         subject: format_name(&request.subject),
         names: request.alternative_names().as_ref().map(list_names).unwrap_or_default(),
@@ -142,7 +142,7 @@ fn show_file(path: &Path) -> Outcome {
 
 /// Shows a certificate or request from a file, or a certificate in the token. An unrelated file of the same name does
 /// not shadow the token's certificate.
-pub fn show(context: &mut Context, wanted: &str) -> Outcome {
+pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
     let path = Path::new(wanted);
     let (session, found) = if path.exists() && !path.is_dir() {
         let failure = match show_file(path) {
@@ -164,33 +164,33 @@ pub fn show(context: &mut Context, wanted: &str) -> Outcome {
         Failure::new(format!("The certificate {wanted} cannot be read."))
             .next("`strongroom certificate export` writes it as it is.")
     })?;
-    Ok(Answer::record(shown(&der, &certificate)))
+    Ok(Output::record(certificate_details(&der, &certificate)))
 }
 
 /// The summary of a new certificate. Its fields are named and written as in `certificate show`.
-pub struct Issued {
+pub struct IssuedSummary {
     subject: String,
     names: Vec<String>,
     serial: String,
     valid_until: String,
 }
 
-impl Issued {
-    pub fn of(der: &[u8]) -> der::Result<Issued> {
+impl IssuedSummary {
+    pub fn of(der: &[u8]) -> der::Result<IssuedSummary> {
         let certificate = Certificate::from_der(der)?;
         let content = certificate.tbs_certificate();
         let names = content.extensions().into_iter().flatten().find(|one| one.extn_id == SubjectAltName::OID);
-        Ok(Issued {
+        Ok(IssuedSummary {
             subject: format_name(content.subject()),
             names: names.map(list_names).unwrap_or_default(),
             serial: content.serial_number().to_string().to_lowercase(),
-            valid_until: moment(content.validity().not_after.to_unix_duration().as_secs()),
+            valid_until: format_timestamp(content.validity().not_after.to_unix_duration().as_secs()),
         })
     }
 
-    pub fn added_to(&self, answer: Answer) -> Answer {
+    pub fn append_to(&self, answer: Output) -> Output {
         answer
-            .and(self.to_string())
+            .append_line(self.to_string())
             .with("subject", json!(self.subject))
             .with("names", json!(self.names))
             .with("serial", json!(self.serial))
@@ -198,9 +198,9 @@ impl Issued {
     }
 }
 
-impl std::fmt::Display for Issued {
+impl std::fmt::Display for IssuedSummary {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Issued { subject, names, serial, valid_until } = self;
+        let IssuedSummary { subject, names, serial, valid_until } = self;
         let names = if names.is_empty() { "none".into() } else { printable(&names.join(", ")) };
         write!(
             to,

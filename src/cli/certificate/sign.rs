@@ -5,12 +5,12 @@ use super::names::{host, subject};
 use super::request::Request;
 use super::show;
 use super::signer::{
-    Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
+    Signer, alternative_names, critical_without_subject, encoding_failure, extension, key_identifier,
 };
 use super::validity::preference;
 use crate::context::Context;
 use crate::key::names::argument;
-use crate::output::{Failure, Outcome, moment, notice};
+use crate::output::{CommandResult, Failure, format_timestamp, notice};
 use cryptoki_sys::*;
 use der::Decode;
 use der::oid::ObjectIdentifier;
@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;
-use strongroom_keyfile::x509::Content;
+use strongroom_keyfile::x509::CertificateFields;
 use strongroom_model::object::Value;
 use x509_cert::Certificate;
 use x509_cert::ext::Extensions;
@@ -112,7 +112,7 @@ pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>
 }
 
 /// Returns the certificate's `notAfter` as time since the Unix epoch.
-fn end(certificate: &Certificate) -> Duration {
+fn not_after(certificate: &Certificate) -> Duration {
     certificate.tbs_certificate().validity().not_after.to_unix_duration()
 }
 
@@ -140,19 +140,22 @@ impl Sign {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let begin = issuer.tbs_certificate().validity().not_before.to_unix_duration();
         if now < begin {
-            let start = moment(begin.as_secs());
+            let start = format_timestamp(begin.as_secs());
             return Err(Failure::new(format!("The CA's certificate is not valid before {start}."))
                 .next("wait until then, or give the CA a certificate that is valid today."));
         }
-        let left = end(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
-            Failure::new(format!("The CA's certificate expired on {}.", day(end(issuer))))
+        let left = not_after(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
+            Failure::new(format!("The CA's certificate expired on {}.", day(not_after(issuer))))
                 .next("give the CA a new certificate first.")
         })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {
-            notice(format!("The certificate's validity is limited to that of the CA certificate, which expires on {}.", day(end(issuer))));
+            notice(format!(
+                "The certificate's validity is limited to that of the CA certificate, which expires on {}.",
+                day(not_after(issuer))
+            ));
         }
-        Validity::from_now(wanted.min(left)).map_err(unwritten)
+        Validity::from_now(wanted.min(left)).map_err(encoding_failure)
     }
 
     fn extensions(
@@ -213,38 +216,38 @@ impl Sign {
 }
 
 fn day(time: Duration) -> String {
-    moment(time.as_secs()).chars().take(10).collect()
+    format_timestamp(time.as_secs()).chars().take(10).collect()
 }
 
-pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
-    let request = Request::read(&order.request)?;
-    order.out.check(context)?;
-    let signer = Signer::new(context, &order.key, order.mechanism.as_deref())?;
-    let issuer = order.issuer(&signer)?;
+pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
+    let request = Request::read(&args.request)?;
+    args.out.check(context)?;
+    let signer = Signer::new(context, &args.key, args.mechanism.as_deref())?;
+    let issuer = args.issuer(&signer)?;
     let limits = issuer.tbs_certificate().get_extension::<BasicConstraints>().ok().flatten();
-    if order.ca && limits.is_some_and(|(_, basic)| basic.path_len_constraint == Some(0)) {
+    if args.ca && limits.is_some_and(|(_, basic)| basic.path_len_constraint == Some(0)) {
         return Err(Failure::new(format!(
             "The CA of the key {} is not allowed to sign CA certificates.",
-            order.key
+            args.key
         ))
         .next("sign with its parent CA."));
     }
-    request.verify(&signer.session).map_err(|failure| failure.about(&order.request.display().to_string()))?;
-    let subject = order.subject.clone().unwrap_or_else(|| request.subject.clone());
-    let content = Content {
+    request.verify(&signer.session).map_err(|failure| failure.about(&args.request.display().to_string()))?;
+    let subject = args.subject.clone().unwrap_or_else(|| request.subject.clone());
+    let content = CertificateFields {
         issuer: issuer.tbs_certificate().subject().clone(),
         key: request.public_key.clone(),
-        validity: order.validity(&issuer)?,
-        extensions: order.extensions(&request, &subject, &signer, &issuer)?,
+        validity: args.validity(&issuer)?,
+        extensions: args.extensions(&request, &subject, &signer, &issuer)?,
         subject,
     };
     let der = signer.certificate(context, content)?;
-    let issued = show::Issued::of(&der).map_err(unwritten)?;
+    let issued = show::IssuedSummary::of(&der).map_err(encoding_failure)?;
     let text = pem::encode("CERTIFICATE", der);
-    let answer = order.out.write(context, "certificate", &text, json!({ "key": order.key, "pem": text }))?;
+    let answer = args.out.write(context, "certificate", &text, json!({ "key": args.key, "pem": text }))?;
     // Without --out, standard output is the PEM alone.
-    if order.out.is_standard_output() && !context.options.json {
+    if args.out.is_standard_output() && !context.options.json {
         notice(format!("Issued a certificate.\n{issued}"));
     }
-    Ok(issued.added_to(answer))
+    Ok(issued.append_to(answer))
 }

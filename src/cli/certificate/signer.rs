@@ -3,9 +3,9 @@
 use super::{algorithm, bytes};
 use crate::context::Context;
 use crate::crypto;
-use crate::crypto::usual::{self, Usage};
-use crate::key::find::the_one;
-use crate::mechanism::named;
+use crate::crypto::default_mechanism::{self, MechanismChoice};
+use crate::key::find::find_private_or_secret;
+use crate::mechanism::find_mechanism;
 use crate::output::Failure;
 use cryptoki_sys::CKA_PUBLIC_KEY_INFO;
 use der::asn1::{Any, Ia5String, OctetString};
@@ -16,7 +16,7 @@ use std::str::FromStr;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
-use strongroom_keyfile::x509::{Content, Signed};
+use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
 use x509_cert::ext::pkix::SubjectAltName;
@@ -30,7 +30,7 @@ pub struct Signer {
     pub session: Rc<Session>,
     pub key: Handle,
     pub info: SubjectPublicKeyInfoOwned,
-    usage: Usage,
+    usage: MechanismChoice,
     /// The X.509 signature algorithm that corresponds to `usage`.
     algorithm: AlgorithmIdentifierOwned,
 }
@@ -39,43 +39,43 @@ impl Signer {
     /// Logs in and finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
     pub fn new(context: &mut Context, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
         let session = context.user_session()?;
-        let key = the_one(&session, name)?;
+        let key = find_private_or_secret(&session, name)?;
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         if info.is_empty() {
             return Err(Failure::new(format!("{name} is not a key pair."))
                 .next("`strongroom key list` shows the available keys."));
         }
-        if !algorithm::signs(&info) {
+        if !algorithm::can_sign(&info) {
             return Err(Failure::new("This key cannot sign certificates.").next("use a signing key."));
         }
         let usage = match mechanism {
-            Some(name) => usual::of_document(&session, key, named(name)?)?,
-            None => usual::of(&session, key, Purpose::Sign)?,
+            Some(name) => default_mechanism::with_mechanism(&session, key, find_mechanism(name)?)?,
+            None => default_mechanism::for_key(&session, key, Purpose::Sign)?,
         };
         let algorithm = algorithm::identifier(&usage, &info).ok_or_else(|| {
             Failure::usage(format!("{} cannot sign certificates with this key.", usage.mechanism.name))
                 .next("leave --mechanism out, or name one with SHA-256, SHA-384 or SHA-512.")
         })?;
-        let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(unwritten)?;
+        let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(encoding_failure)?;
         Ok(Signer { session, key, info, usage, algorithm })
     }
 
     /// Signs a to-be-signed structure and returns the signed document as DER.
-    pub fn signed(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
-        let what = what.to_der().map_err(unwritten)?;
+    pub fn sign_der(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
+        let what = what.to_der().map_err(encoding_failure)?;
         let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
-        Signed::der(&what, self.algorithm.clone(), &signature).map_err(unwritten)
+        SignedStructure::der(&what, self.algorithm.clone(), &signature).map_err(encoding_failure)
     }
 
     /// Signs a certificate and returns its DER.
-    pub fn certificate(&self, context: &mut Context, content: Content) -> Result<Vec<u8>, Failure> {
-        let statement = content.statement(self.algorithm.clone())?;
-        self.signed(context, &Any::from_der(&statement).map_err(unwritten)?)
+    pub fn certificate(&self, context: &mut Context, content: CertificateFields) -> Result<Vec<u8>, Failure> {
+        let statement = content.into_tbs_der(self.algorithm.clone())?;
+        self.sign_der(context, &Any::from_der(&statement).map_err(encoding_failure)?)
     }
 }
 
 /// Maps a DER encoding error, which should never occur here, to a general error.
-pub fn unwritten(_: der::Error) -> Failure {
+pub fn encoding_failure(_: der::Error) -> Failure {
     Error::GeneralError.into()
 }
 
@@ -83,14 +83,14 @@ pub fn extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
 where
     for<'a> (bool, &'a T): ToExtension<Error = der::Error>,
 {
-    (is_critical, value).to_extension(&Name::default(), &[]).map_err(unwritten)
+    (is_critical, value).to_extension(&Name::default(), &[]).map_err(encoding_failure)
 }
 
 /// The subject alternative names for these host names and addresses, if there are any.
 pub fn alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
     let name = |host: &String| match IpAddr::from_str(host) {
         Ok(address) => Ok(GeneralName::from(address)),
-        Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(unwritten),
+        Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(encoding_failure),
     };
     let names: Vec<_> = hosts.iter().map(name).collect::<Result<_, _>>()?;
     if names.is_empty() { Ok(None) } else { extension(false, &SubjectAltName(names)).map(Some) }
@@ -103,5 +103,6 @@ pub fn critical_without_subject(names: Extension, subject: &Name) -> Extension {
 
 /// Computes the standard key identifier: SHA-1 of the public key bits (RFC 5280 §4.2.1.2).
 pub fn key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
-    OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec()).map_err(unwritten)
+    OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec())
+        .map_err(encoding_failure)
 }

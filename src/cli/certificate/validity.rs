@@ -2,12 +2,12 @@
 
 use std::cmp::Reverse;
 use std::time::SystemTime;
-use strongroom_model::object::certificate::{Period, validity};
+use strongroom_model::object::certificate::{CertificateStatus, validity};
 use x509_parser::certificate::X509Certificate;
 
 /// A certificate "expires soon" when its remaining time is below both this and a third of its lifetime. Renewal tools
 /// act before that.
-pub const SOON_SECONDS: i64 = 30 * 24 * 60 * 60;
+pub const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
 
 pub const EXPIRED: &str = "expired";
 pub const EXPIRES_SOON: &str = "expires soon";
@@ -20,7 +20,7 @@ pub fn state(certificate: &X509Certificate<'_>, now: SystemTime) -> &'static str
     match until - now {
         _ if now < from => "not yet valid",
         ..0 => EXPIRED,
-        left if left < SOON_SECONDS.min((until - from) / 3) => EXPIRES_SOON,
+        left if left < EXPIRY_WARNING_SECONDS.min((until - from) / 3) => EXPIRES_SOON,
         _ => "valid",
     }
 }
@@ -29,7 +29,7 @@ pub fn state(certificate: &X509Certificate<'_>, now: SystemTime) -> &'static str
 /// that becomes valid first, else the one that expired last.
 pub fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
     let [start, end] = validity(der).unwrap_or_default();
-    let period = Period::of(der, now);
-    let future_start = (period == Some(Period::NotYetValid)).then_some(Reverse(start));
-    (period == Some(Period::Valid), future_start, end)
+    let period = CertificateStatus::of(der, now);
+    let future_start = (period == Some(CertificateStatus::NotYetValid)).then_some(Reverse(start));
+    (period == Some(CertificateStatus::Valid), future_start, end)
 }

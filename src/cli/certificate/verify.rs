@@ -1,9 +1,9 @@
 //! Verifies the signature of a request or a certificate. The AlgorithmIdentifier is parsed, because tools encode the same
 //! algorithm in several ways.
 
-use super::signer::unwritten;
+use super::signer::encoding_failure;
+use crate::crypto::default_mechanism::MechanismChoice;
 use crate::crypto::signature;
-use crate::crypto::usual::Usage;
 use crate::output::Failure;
 use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
@@ -14,10 +14,10 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_keyfile::sound::{Half, half, public_key};
-use strongroom_keyfile::x509::Signed;
+use strongroom_keyfile::validation::{ValidatedPublicKey, certifiable_public_key, public_key};
+use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{self, Mechanism, Params, Shape};
+use strongroom_model::mechanism::{self, Mechanism, ParamShape, Params};
 use strongroom_model::object::Value;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
@@ -58,7 +58,7 @@ const ALGORITHMS: &[(&str, Algorithm)] = &[
 ];
 
 /// The signature algorithms that are rejected because their hash is insecure.
-const BROKEN: &[(&str, &str)] = &[
+const INSECURE_ALGORITHMS: &[(&str, &str)] = &[
     ("1.2.840.113549.1.1.2", "MD2"),
     ("1.2.840.113549.1.1.3", "MD4"),
     ("1.2.840.113549.1.1.4", "MD5"),
@@ -82,7 +82,7 @@ struct PssParameters {
 
 const USE_SHA_2: &str = "ask for a new request that is signed with SHA-256, SHA-384 or SHA-512.";
 
-fn broken(hash: &str) -> Failure {
+fn insecure_hash(hash: &str) -> Failure {
     Failure::new(format!("It is signed with {hash}, which is no longer secure.")).next(USE_SHA_2)
 }
 
@@ -113,7 +113,7 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
     };
     let salt_length = parameters.salt_length.unwrap_or(20).into();
     match parse_hash(parameters.hash)? {
-        Hash::Sha1 => Err(broken("SHA-1")),
+        Hash::Sha1 => Err(insecure_hash("SHA-1")),
         _ if parameters.trailer.is_some_and(|trailer| trailer != 1) => Err(malformed()),
         // MGF1 does not need collision resistance, so SHA-1 is acceptable there.
         hash => Ok(Algorithm::Pss { hash, mgf: parse_hash(mgf)?, salt_length }),
@@ -123,8 +123,8 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
 /// Only PSS has parameters. Those of the others, NULL or absent, are ignored.
 fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Result<Algorithm, Failure> {
     let oid = identifier.oid.to_string();
-    if let Some((_, hash)) = BROKEN.iter().find(|(known, _)| *known == oid) {
-        return Err(broken(hash));
+    if let Some((_, hash)) = INSECURE_ALGORITHMS.iter().find(|(known, _)| *known == oid) {
+        return Err(insecure_hash(hash));
     }
     match ALGORITHMS.iter().find(|(known, _)| *known == oid) {
         Some((_, algorithm)) => Ok(*algorithm),
@@ -136,7 +136,7 @@ fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Resul
 
 impl Algorithm {
     /// The mechanism that verifies it with a key of this type.
-    fn usage(self, key_type: u64) -> Option<Usage> {
+    fn usage(self, key_type: u64) -> Option<MechanismChoice> {
         let hash = match (self, key_type) {
             (Algorithm::Pkcs1(hash) | Algorithm::Pss { hash, .. }, CKK_RSA)
             | (Algorithm::Ecdsa(hash), CKK_EC) => Some(hash),
@@ -147,22 +147,22 @@ impl Algorithm {
         let is_same_scheme = |row: &&Mechanism| {
             row.sign.is_some()
                 && row.keys.contains(&key_type)
-                && (row.params == Shape::Pss) == is_pss
+                && (row.params == ParamShape::Pss) == is_pss
                 && !row.name.contains("_HASH_")
         };
         let rows = || mechanism::all().filter(is_same_scheme);
-        rows().map(Usage::of_data).find(|usage| usage.signed_hash() == hash).or_else(|| {
+        rows().map(MechanismChoice::without_prehash).find(|usage| usage.signed_hash() == hash).or_else(|| {
             // PKCS#11 has no RSA mechanisms with SHA-512/224 and SHA-512/256, so the command computes those hashes.
             let mechanism = rows().find(|row| matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_PSS))?;
-            Some(Usage { mechanism, hash })
+            Some(MechanismChoice { mechanism, hash })
         })
     }
 }
 
 /// Reads and checks the key that is to verify a signature.
-fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<Half, Failure> {
-    let der = info.to_der().map_err(unwritten)?;
-    half(&der).map_err(|failure| {
+fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey, Failure> {
+    let der = info.to_der().map_err(encoding_failure)?;
+    certifiable_public_key(&der).map_err(|failure| {
         let curve = info.algorithm.parameters.as_ref().and_then(|any| any.decode_as().ok());
         let what = match (info.algorithm.oid, curve) {
             (oid, _)
@@ -182,13 +182,13 @@ fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<Half, Failure> {
 
 /// The type and size of the key in a SubjectPublicKeyInfo, such as `RSA-2048`.
 pub fn describe_key(info: &[u8]) -> String {
-    public_key(info).map_or_else(|_| "unknown".into(), |key| key.said)
+    public_key(info).map_or_else(|_| "unknown".into(), |key| key.description)
 }
 
 /// Whether the key with this SubjectPublicKeyInfo signed the document. Fails, naming the reason, if the algorithm or the key
 /// is not acceptable.
-pub fn is_signed_by(session: &Session, document: &Signed, info: &[u8]) -> Result<bool, Failure> {
-    let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(unwritten)?;
+pub fn is_signed_by(session: &Session, document: &SignedStructure, info: &[u8]) -> Result<bool, Failure> {
+    let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(encoding_failure)?;
     let key = acceptable_key(&info)?;
     let algorithm = parse(&document.algorithm, &info.algorithm.oid)?;
     let usage = algorithm.usage(key.key_type).ok_or_else(|| unsupported(&document.algorithm.oid))?;
@@ -196,7 +196,7 @@ pub fn is_signed_by(session: &Session, document: &Signed, info: &[u8]) -> Result
         Algorithm::Pss { hash, mgf, salt_length } => Params::Pss { hash, mgf, salt_length },
         _ => Params::None,
     };
-    let mut data = document.what.to_der().map_err(unwritten)?;
+    let mut data = document.to_be_signed.to_der().map_err(encoding_failure)?;
     if let Some(hash) = usage.hash {
         let prefix = if usage.mechanism.id == CKM_RSA_PKCS { hash.digest_info_prefix() } else { &[] };
         data = [prefix, &hash.digest(&data)].concat();
@@ -205,7 +205,7 @@ pub fn is_signed_by(session: &Session, document: &Signed, info: &[u8]) -> Result
     if let Some(PublicKey::Ec(curve, _)) = pkcs8::decode_public(&key.info) {
         signature = signature::from_der(&signature, curve).unwrap_or_default();
     }
-    let mut template = key.parts;
+    let mut template = key.attributes;
     template.extend([
         (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
         (CKA_KEY_TYPE, Value::Ulong(key.key_type)),

@@ -1,10 +1,10 @@
 //! The Linux-only part of the command context: local token files and terminal logins.
 
 use super::{Context, LoggedIn};
-use crate::closed;
-use crate::identity::Held;
+use crate::identity::TerminalLogin;
 use crate::login::terminal;
 use crate::output::Failure;
+use crate::permission_denied;
 use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_base::error::Error;
@@ -20,7 +20,7 @@ use strongroom_token::{Access, Login, Token};
 pub(super) struct Near {
     library: Option<&'static Library>,
     /// This terminal's login, cached after the first lookup.
-    terminal: Option<Option<Rc<Held>>>,
+    terminal: Option<Option<Rc<TerminalLogin>>>,
 }
 
 impl Near {
@@ -32,14 +32,14 @@ impl Near {
 }
 
 /// A user logged in to an in-process token, for commands that need its file.
-pub struct Person {
+pub struct LocalLogin {
     pub login: Arc<Login>,
     pub session: u64,
     /// As for [`LoggedIn`].
     pub password: Option<Secret>,
 }
 
-impl Person {
+impl LocalLogin {
     /// Returns the login in the form that the token's methods take.
     pub fn access(&self) -> Access<'_> {
         Access { login: Some(&self.login), write: true, session: self.session }
@@ -50,17 +50,17 @@ impl Context {
     /// Returns a string that uniquely identifies the slot's token on this machine.
     pub fn token_name(&mut self) -> Result<String, Failure> {
         if let Some(remote) = self.remote_slot()? {
-            return Ok(format!("{}:{}", remote.place(), remote.theirs));
+            return Ok(format!("{}:{}", remote.display_addresses(), remote.service_slot));
         }
         let path = self.slot()?.path;
         Ok(real_path(&path).unwrap_or(path).display().to_string())
     }
 
     /// Returns the login that `strongroom login` stored for this terminal. Interactive mode does not use it.
-    pub fn terminal(&mut self) -> Option<Rc<Held>> {
+    pub fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
         if self.near.terminal.is_none() {
             let token = self.token_name().ok().filter(|_| !self.interactive);
-            self.near.terminal = Some(token.and_then(|token| terminal::held(&token)).map(Rc::new));
+            self.near.terminal = Some(token.and_then(|token| terminal::cached_login(&token)).map(Rc::new));
         }
         self.near.terminal.clone().flatten()
     }
@@ -74,7 +74,7 @@ impl Context {
     pub fn slot(&mut self) -> Result<SlotConfig, Failure> {
         let id = self.slot_id();
         if let Some(remote) = self.remote_slot()? {
-            let place = remote.place();
+            let place = remote.display_addresses();
             return Err(Failure::new(format!("The token of slot {id} is at the service {place}.")).next(
                 "run this command as the service's account with the service's configuration. Programs can use the \
                  slot from here, and so can `strongroom key`, `certificate`, `crypto` and `status`.",
@@ -109,7 +109,7 @@ impl Context {
     /// The slot's token, which is initialised but may be damaged.
     pub fn present_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.token()?;
-        if token.is_made() {
+        if token.file_exists() {
             return Ok(token);
         }
         Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
@@ -120,7 +120,7 @@ impl Context {
     }
 
     /// Fails if the slot has a token already, or one that cannot be read.
-    pub fn must_be_absent(&mut self) -> Result<(), Failure> {
+    pub fn ensure_no_token(&mut self) -> Result<(), Failure> {
         let token = self.token()?;
         let unusable = |_| {
             Failure::new("There is a token already, and it cannot be used.")
@@ -137,32 +137,32 @@ impl Context {
     /// The slot's token, which is initialised and can be used.
     pub fn ready_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.present_token()?;
-        token.ready().map_err(|error| unusable(token, error))?;
+        token.check_ready().map_err(|error| unusable(token, error))?;
         Ok(token)
     }
 
     /// Logs in to an in-process token.
-    fn person(&mut self, needed: Option<Role>, new_password: bool) -> Result<Person, Failure> {
+    fn log_in_locally(&mut self, needed: Option<Role>, new_password: bool) -> Result<LocalLogin, Failure> {
         let id = self.slot()?.id;
         let LoggedIn { session, password, .. } = self.log_in_with(needed, new_password)?;
-        let login = self.library()?.logged_in(id)?.ok_or(Error::UserNotLoggedIn)?;
-        Ok(Person { login, session: session.handle()?, password })
+        let login = self.library()?.current_login(id)?.ok_or(Error::UserNotLoggedIn)?;
+        Ok(LocalLogin { login, session: session.handle()?, password })
     }
 
     /// Logs in an officer. With `new_password`, --password-file and --password-fd hold the password that the
     /// command gives to another user, not the officer's own.
-    pub fn officer(&mut self, new_password: bool) -> Result<Person, Failure> {
-        self.person(Some(Role::Officer), new_password)
+    pub fn officer(&mut self, new_password: bool) -> Result<LocalLogin, Failure> {
+        self.log_in_locally(Some(Role::Officer), new_password)
     }
 
     /// Logs in a crypto user.
-    pub fn crypto_user(&mut self) -> Result<Person, Failure> {
-        self.person(Some(Role::User), false)
+    pub fn crypto_user(&mut self) -> Result<LocalLogin, Failure> {
+        self.log_in_locally(Some(Role::User), false)
     }
 
     /// Logs in the user whom the options name, of either role.
-    pub fn anyone(&mut self) -> Result<Person, Failure> {
-        self.person(None, false)
+    pub fn any_user(&mut self) -> Result<LocalLogin, Failure> {
+        self.log_in_locally(None, false)
     }
 
     /// Ends the login of this terminal, if it has one.
@@ -183,7 +183,7 @@ impl Context {
 
 /// The failure for a token that cannot be opened or read. The library's log has the reasons.
 pub fn unusable(token: &Token, error: Error) -> Failure {
-    if let Some((found, next)) = closed::refused(token.path()) {
+    if let Some((found, next)) = permission_denied::diagnose(token.path()) {
         return Failure::new(format!("{found}.")).next(next);
     }
     let next = match error {

@@ -42,8 +42,8 @@ fn verb(purpose: Purpose) -> &'static str {
 }
 
 /// Returns the key of this class from the same key pair, if it exists and is visible to the user.
-pub fn other_half(session: &Session, half: u64, class: u64) -> Result<Option<u64>, Failure> {
-    let info = session.attributes(half, [CKA_PUBLIC_KEY_INFO])?.pop();
+pub fn paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
+    let info = session.attributes(key, [CKA_PUBLIC_KEY_INFO])?.pop();
     let Some(Ok(info)) =
         info.filter(|info| info.as_ref().is_ok_and(|info| info.bytes().is_some_and(|b| !b.is_empty())))
     else {
@@ -61,40 +61,40 @@ impl KeyChoice {
             let text = |text: &String| Value::Bytes(text.clone().into_bytes());
             let id = self.key_id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id)));
             let label = self.key_label.as_ref().map(|label| (CKA_LABEL, text(label)));
-            return self.one_of(session, purpose, id.into_iter().chain(label).collect());
+            return self.find_unique(session, purpose, id.into_iter().chain(label).collect());
         };
         let called = |kind| vec![(kind, Value::Bytes(name.clone().into_bytes()))];
-        match self.one_of(session, purpose, called(CKA_UNIQUE_ID)) {
+        match self.find_unique(session, purpose, called(CKA_UNIQUE_ID)) {
             Ok(key) => Ok(key),
-            Err(_) => self.one_of(session, purpose, called(CKA_LABEL)).or_else(|failure| {
-                let named = find::called(session, name, &classes(purpose))?;
+            Err(_) => self.find_unique(session, purpose, called(CKA_LABEL)).or_else(|failure| {
+                let named = find::find_by_name(session, name, &classes(purpose))?;
                 if let [key] = named[..] { Ok(key) } else { Err(failure) }
             }),
         }
     }
 
-    fn one_of(&self, session: &Session, purpose: Purpose, template: Template) -> Result<u64, Failure> {
+    fn find_unique(&self, session: &Session, purpose: Purpose, template: Template) -> Result<u64, Failure> {
         let of_class =
             |class: &u64| session.find([&template[..], &[(CKA_CLASS, Value::Ulong(*class))]].concat());
-        let (classes, mut fit) = (classes(purpose), Vec::new());
+        let (classes, mut matching) = (classes(purpose), Vec::new());
         for class in &classes {
-            fit.extend(of_class(class)?);
+            matching.extend(of_class(class)?);
         }
-        if fit.is_empty() && classes.contains(&CKO_PUBLIC_KEY) {
+        if matching.is_empty() && classes.contains(&CKO_PUBLIC_KEY) {
             for private in of_class(&CKO_PRIVATE_KEY)? {
-                fit.extend(other_half(session, private, CKO_PUBLIC_KEY)?);
+                matching.extend(paired_key(session, private, CKO_PUBLIC_KEY)?);
             }
         }
-        match fit[..] {
+        match matching[..] {
             [key] => Ok(key),
-            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.called(), verb(purpose)))
+            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.display_name(), verb(purpose)))
                 .next("`strongroom key list` shows what is yours or shared with you; an officer (CO) sees no private keys.")),
-            _ => Err(find::ambiguous(session, "keys", &self.called(), &fit)),
+            _ => Err(find::ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
         }
     }
 
     /// The key's name for messages.
-    fn called(&self) -> String {
+    fn display_name(&self) -> String {
         let label = self.name.as_ref().or(self.key_label.as_ref());
         let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));
         label.cloned().or(id).unwrap_or_default()

@@ -1,7 +1,7 @@
 //! The input of an operation: text, a file or standard input. It is read in chunks, so a file may be larger than
 //! memory.
 
-use crate::output::{Failure, tell};
+use crate::output::{Failure, print_stderr};
 use crate::system::{self, END_OF_INPUT, FileExt, TEMPORARY_FOLDER};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,7 +10,7 @@ use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
-pub struct Data {
+pub struct InputOptions {
     /// A file with the data; without any, standard input.
     #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
     file: Option<PathBuf>,
@@ -26,10 +26,10 @@ pub struct Data {
 }
 
 /// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
-const KEPT: usize = 8 << 20;
+const MAX_BUFFERED_INPUT: usize = 8 << 20;
 
 /// The remaining input of an operation, after any prefix removed with `take`.
-pub struct Source {
+pub struct InputSource {
     from: From,
     /// The input's name in error messages.
     name: String,
@@ -55,21 +55,23 @@ fn unreadable(name: &str, error: &io::Error) -> Failure {
     Failure::new(format!("{name}: {error}.")).next("name a file you can read.")
 }
 
-impl Data {
-    pub fn open(&self) -> Result<Source, Failure> {
+impl InputOptions {
+    pub fn open(&self) -> Result<InputSource, Failure> {
         let (name, file) = match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
-            (Some(text), _) if self.base64 => return from_base64(text).map(Source::from),
-            (Some(text), _) => return Ok(Source::from(text.clone().into_bytes())),
+            (Some(text), _) if self.base64 => return from_base64(text).map(InputSource::from),
+            (Some(text), _) => return Ok(InputSource::from(text.clone().into_bytes())),
             (None, Some(path)) => (path.display().to_string(), File::open(path)),
             (None, None) => {
                 if io::stdin().is_terminal() {
-                    tell(format!("Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"));
+                    print_stderr(format!(
+                        "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
+                    ));
                 }
                 ("Standard input".into(), system::standard_input())
             }
         };
         let from = file.and_then(open).map_err(|error| unreadable(&name, &error))?;
-        Ok(Source { from, name })
+        Ok(InputSource { from, name })
     }
 }
 
@@ -82,17 +84,17 @@ fn open(mut file: File) -> io::Result<From> {
         }
     }
     let mut head = Vec::new();
-    (&file).take(KEPT as u64 + 1).read_to_end(&mut head)?;
-    Ok(if head.len() > KEPT { From::Pipe(head, file) } else { From::Memory(head) })
+    (&file).take(MAX_BUFFERED_INPUT as u64 + 1).read_to_end(&mut head)?;
+    Ok(if head.len() > MAX_BUFFERED_INPUT { From::Pipe(head, file) } else { From::Memory(head) })
 }
 
-impl std::convert::From<Vec<u8>> for Source {
-    fn from(data: Vec<u8>) -> Source {
-        Source { from: From::Memory(data), name: String::new() }
+impl std::convert::From<Vec<u8>> for InputSource {
+    fn from(data: Vec<u8>) -> InputSource {
+        InputSource { from: From::Memory(data), name: String::new() }
     }
 }
 
-impl Source {
+impl InputSource {
     /// Returns the length in bytes, or `None` for a pipe that has not been read to its end.
     pub fn length(&self) -> Option<u64> {
         match &self.from {
@@ -120,12 +122,12 @@ impl Source {
     }
 
     /// Returns the entire input if it has at most `limit` bytes.
-    pub fn whole(&mut self, most: usize) -> Result<Option<Vec<u8>>, Failure> {
-        if self.length().is_none_or(|length| length > most as u64) {
+    pub fn read_all(&mut self, limit: usize) -> Result<Option<Vec<u8>>, Failure> {
+        if self.length().is_none_or(|length| length > limit as u64) {
             return Ok(None);
         }
         let mut data = Vec::new();
-        self.parts(most, u64::MAX, |part| {
+        self.for_each_chunk(limit, u64::MAX, |part| {
             data.extend_from_slice(part);
             Ok::<_, Failure>(())
         })?;
@@ -147,19 +149,19 @@ impl Source {
     }
 
     /// Spools a pipe to an anonymous temporary file, so that it can be read more than once.
-    pub fn keep(&mut self) -> Result<(), Failure> {
+    pub fn spool(&mut self) -> Result<(), Failure> {
         if !matches!(self.from, From::Pipe(..)) {
             return Ok(());
         }
-        let folder = std::env::temp_dir();
+        let directory = std::env::temp_dir();
         let failed = |error: io::Error| {
-            Failure::new(format!("{}: {error}.", folder.display()))
+            Failure::new(format!("{}: {error}.", directory.display()))
                 .next(format!("give the data as a file (--data-path), or set {TEMPORARY_FOLDER} to a directory with enough free \
                  space."))
         };
-        let copy = tempfile::tempfile_in(&folder).map_err(failed)?;
+        let copy = tempfile::tempfile_in(&directory).map_err(failed)?;
         let mut length = 0;
-        self.parts(KEPT, u64::MAX, |part| {
+        self.for_each_chunk(MAX_BUFFERED_INPUT, u64::MAX, |part| {
             copy.write_all_at(part, length).map_err(failed)?;
             length += part.len() as u64;
             Ok::<_, Failure>(())
@@ -170,9 +172,9 @@ impl Source {
 
     /// Passes the first `until` bytes to `each` in chunks of `limit` bytes; only the last may be shorter. A pipe that
     /// was not spooled is empty on a second call.
-    pub fn parts<E: std::convert::From<Failure>>(
+    pub fn for_each_chunk<E: std::convert::From<Failure>>(
         &mut self,
-        most: usize,
+        limit: usize,
         until: u64,
         mut each: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -189,11 +191,11 @@ impl Source {
                 Box::new(head.chain(rest))
             }
         };
-        let (mut all, mut part) = (all.take(until), Vec::with_capacity(most));
+        let (mut all, mut part) = (all.take(until), Vec::with_capacity(limit));
         loop {
             part.clear();
             (&mut all)
-                .take(most as u64)
+                .take(limit as u64)
                 .read_to_end(&mut part)
                 .map_err(|error| unreadable(&self.name, &error))?;
             if part.is_empty() {

@@ -1,8 +1,8 @@
 //! Writes an operation's result to the `--out` file or to standard output, streaming it if it is long.
 
 use crate::context::Context;
-use crate::draft::{Contents, Draft, unwritable};
-use crate::output::{self, Answer, Failure, Outcome};
+use crate::output::{self, CommandResult, Failure, Output};
+use crate::output_file::{Contents, PendingFile, write_failure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
@@ -10,12 +10,12 @@ use std::io::Write;
 use std::path::Path;
 
 /// The maximum number of bytes buffered before output is streamed.
-const KEPT: usize = 12 << 20;
+const MAX_BUFFERED_OUTPUT: usize = 12 << 20;
 
 pub struct Sink<'a> {
-    file: Option<(&'a Path, Draft)>,
+    file: Option<(&'a Path, PendingFile)>,
     /// Buffered output, or the remainder that did not fill a base64 group.
-    kept: Vec<u8>,
+    buffer: Vec<u8>,
     /// Whether standard output is base64-encoded.
     as_text: bool,
     /// Whether the whole result is returned in JSON.
@@ -32,52 +32,54 @@ impl<'a> Sink<'a> {
         context: &mut Context,
     ) -> Result<Sink<'a>, Failure> {
         let as_json = context.options.json;
-        let open = |path| Draft::for_output(context, path, contents).map(|draft| (path, draft));
+        let open = |path| PendingFile::for_output(context, path, contents).map(|draft| (path, draft));
         // Plaintexts are printed as they are, signatures and ciphertexts in base64.
         let as_text = matches!(contents, Contents::Public);
         // An empty file is what `mktemp` leaves: nothing is lost with it.
         let before = out.and_then(|path| path.metadata().ok());
         let replaces = before.is_some_and(|before| before.is_file() && before.len() > 0);
         let file = out.map(open).transpose()?;
-        Ok(Sink { file, kept: Vec::new(), as_text, as_json, replaces, length: 0 })
+        Ok(Sink { file, buffer: Vec::new(), as_text, as_json, replaces, length: 0 })
     }
 
     pub fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
         self.length += part.len() as u64;
         if let Some((path, file)) = &mut self.file {
-            return file.write_all(part).map_err(|error| unwritable(path, &error));
+            return file.write_all(part).map_err(|error| write_failure(path, &error));
         }
-        self.kept.extend_from_slice(part);
-        if self.as_json || self.kept.len() <= KEPT {
+        self.buffer.extend_from_slice(part);
+        if self.as_json || self.buffer.len() <= MAX_BUFFERED_OUTPUT {
             return Ok(());
         }
         // Chunks can be base64-encoded separately if each is a multiple of 3 bytes.
-        let rest = if self.as_text { self.kept.len() / 3 * 3 } else { self.kept.len() };
-        let rest = self.kept.split_off(rest);
-        let ready = std::mem::replace(&mut self.kept, rest);
+        let rest = if self.as_text { self.buffer.len() / 3 * 3 } else { self.buffer.len() };
+        let rest = self.buffer.split_off(rest);
+        let ready = std::mem::replace(&mut self.buffer, rest);
         output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
     }
 
     /// Completes the output. `name` describes the result and is its key in the JSON `fields`. `remark` is appended to
     /// the message about the file.
-    pub fn answer(self, name: &str, mut told: Json, remark: &str) -> Outcome {
-        let many = self.length;
+    pub fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
+        let length = self.length;
         if let Some((path, file)) = self.file {
-            file.keep().map_err(|error| unwritable(path, &error))?;
+            file.commit().map_err(|error| write_failure(path, &error))?;
             let path = path.display().to_string();
             let sentence = format!("The {name} is in {path}{remark}.");
-            let answer = Answer::done(sentence, json!({ "file": path, "bytes": many }));
+            let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));
             return Ok(match self.replaces {
-                true => answer.and("The existing file was overwritten.").with("overwritten", true.into()),
-                false => answer,
+                true => {
+                    finish.append_line("The existing file was overwritten.").with("overwritten", true.into())
+                }
+                false => finish,
             });
         }
         if self.as_json {
-            told[name] = STANDARD.encode(&self.kept).into();
+            fields[name] = STANDARD.encode(&self.buffer).into();
         }
         Ok(match self.as_text {
-            true => Answer::done(STANDARD.encode(self.kept), told),
-            false => Answer::bytes(self.kept, told),
+            true => Output::message(STANDARD.encode(self.buffer), fields),
+            false => Output::bytes(self.buffer, fields),
         })
     }
 }

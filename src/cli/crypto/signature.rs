@@ -21,7 +21,7 @@ pub fn is_ecdsa(mechanism: &Mechanism) -> bool {
 
 /// Rejects `CKM_ECDSA` input whose length is not that of a hash. The mechanism truncates long input, so the rest of a
 /// file would be unsigned.
-pub fn must_be_hash(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
+pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
     match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
         true => Err(Failure::usage(format!(
             "CKM_ECDSA takes a hash, and {} bytes is not a valid hash length.",
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_say_the_same() {
+    fn raw_and_der_signatures_round_trip() {
         // Leading zeros are stripped, and a zero is prepended if the high bit is set.
         let raw = [&[0; 31][..], &[7], &[0x80; 32]].concat();
         let der = to_der(&raw);

@@ -1,58 +1,58 @@
 //! Runs a cryptographic operation over input of any length, falling back to other versions of the key where needed.
 
-use super::data::Source;
+use super::data::InputSource;
 use super::versions;
 use crate::context::{Context, LoggedIn};
 use crate::key::names::argument;
 use crate::key::state;
 use crate::output::{Failure, notice, reasons};
-use crate::parameters::Started;
+use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{Mechanism, Shape};
+use strongroom_model::mechanism::{Mechanism, ParamShape};
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
 
 /// The length in bytes of the AES-GCM tag that `crypto encrypt` appends.
-const GCM_TAG: usize = 16;
+const GCM_TAG_LENGTH: usize = 16;
 
 /// Why an operation ended early: the token refused it, or the data could not be read or written.
-pub enum Ended {
+pub enum OperationError {
     Refused(Error),
     Failed(Failure),
 }
 
-impl From<Error> for Ended {
-    fn from(error: Error) -> Ended {
-        Ended::Refused(error)
+impl From<Error> for OperationError {
+    fn from(error: Error) -> OperationError {
+        OperationError::Refused(error)
     }
 }
 
-impl From<Failure> for Ended {
-    fn from(failure: Failure) -> Ended {
-        Ended::Failed(failure)
+impl From<Failure> for OperationError {
+    fn from(failure: Failure) -> OperationError {
+        OperationError::Failed(failure)
     }
 }
 
-impl From<Ended> for Failure {
-    fn from(ended: Ended) -> Failure {
+impl From<OperationError> for Failure {
+    fn from(ended: OperationError) -> Failure {
         match ended {
-            Ended::Refused(error) => error.into(),
-            Ended::Failed(failure) => failure,
+            OperationError::Refused(error) => error.into(),
+            OperationError::Failed(failure) => failure,
         }
     }
 }
 
 /// A callback that receives the output in chunks.
-pub type Give<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
+pub type OutputCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
-pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
-    let values = session.attributes(key, state::STATE).unwrap_or_default();
-    let next = match (error, state::state_of(&values, state::day(0))) {
+pub fn start_failure(session: &Session, key: u64, error: Error) -> Failure {
+    let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
+    let next = match (error, state::state_of(&values, state::date_in_days(0))) {
         (Error::KeyFunctionNotPermitted, "suspended") => {
             return Failure::from(error).next(state::suspension_advice("KEY"));
         }
@@ -60,14 +60,21 @@ pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
             "its owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
              DATE`."
         }
-        (Error::KeyFunctionNotPermitted, "replaced") => "use the newer version: `strongroom key versions KEY`.",
+        (Error::KeyFunctionNotPermitted, "replaced") => {
+            "use the newer version: `strongroom key versions KEY`."
+        }
         _ => return error.into(),
     };
     Failure::from(error).next(next)
 }
 
 /// Re-authenticates for the operation just started, if its key has `CKA_ALWAYS_AUTHENTICATE`.
-pub fn confirm(context: &mut Context, session: &Session, key: u64, purpose: Purpose) -> Result<(), Failure> {
+pub fn reauthenticate(
+    context: &mut Context,
+    session: &Session,
+    key: u64,
+    purpose: Purpose,
+) -> Result<(), Failure> {
     let asks = || session.attributes(key, [CKA_ALWAYS_AUTHENTICATE]);
     if !matches!(purpose, Purpose::Sign | Purpose::Decrypt) || asks()? != [Ok(Value::Bool(true))] {
         return Ok(());
@@ -84,78 +91,97 @@ pub fn confirm(context: &mut Context, session: &Session, key: u64, purpose: Purp
 }
 
 /// Feeds the input to an operation that has been started, and finishes it.
-pub fn run(session: &Session, purpose: Purpose, source: &mut Source, give: Give<'_>) -> Result<(), Ended> {
-    let most = session.part();
-    if let Some(data) = source.whole(most)? {
-        return Ok(give(&session.one_shot(purpose, data)?)?);
+pub fn run(
+    session: &Session,
+    purpose: Purpose,
+    source: &mut InputSource,
+    emit: OutputCallback<'_>,
+) -> Result<(), OperationError> {
+    let chunk_size = session.max_part_length();
+    if let Some(data) = source.read_all(chunk_size)? {
+        return Ok(emit(&session.one_shot(purpose, data)?)?);
     }
-    source.parts(most, u64::MAX, |part| Ok::<_, Ended>(give(&session.update(purpose, part)?)?))?;
-    Ok(give(&session.end(purpose)?)?)
+    source.for_each_chunk(chunk_size, u64::MAX, |part| {
+        Ok::<_, OperationError>(emit(&session.update(purpose, part)?)?)
+    })?;
+    Ok(emit(&session.end(purpose)?)?)
 }
 
 /// Decrypts a long AES-GCM ciphertext in two passes: the first verifies the tag, the second yields the plaintext. This
 /// avoids buffering without releasing unauthenticated data.
-fn decrypt_twice(session: &Session, source: &mut Source, give: Give<'_>) -> Result<(), Ended> {
-    let (most, length) = (session.part(), source.length().unwrap_or_default());
-    let body = length.checked_sub(GCM_TAG as u64).ok_or(Error::EncryptedDataLenRange)?;
-    let tag = source.last(GCM_TAG)?;
-    source.parts(most, body, |part| Ok::<_, Ended>(session.check(part, false)?))?;
+fn decrypt_twice(
+    session: &Session,
+    source: &mut InputSource,
+    emit: OutputCallback<'_>,
+) -> Result<(), OperationError> {
+    let (chunk_size, length) = (session.max_part_length(), source.length().unwrap_or_default());
+    let body = length.checked_sub(GCM_TAG_LENGTH as u64).ok_or(Error::EncryptedDataLenRange)?;
+    let tag = source.last(GCM_TAG_LENGTH)?;
+    source.for_each_chunk(chunk_size, body, |part| Ok::<_, OperationError>(session.check(part, false)?))?;
     session.check(tag, true)?;
-    source.parts(most, body, |part| Ok::<_, Ended>(give(&session.update(Purpose::Decrypt, part)?)?))?;
+    source.for_each_chunk(chunk_size, body, |part| {
+        Ok::<_, OperationError>(emit(&session.update(Purpose::Decrypt, part)?)?)
+    })?;
     session.end(Purpose::Decrypt)?;
     Ok(())
 }
 
 /// A prepared operation: its key, mechanism, parameters and input.
-pub struct Task {
+pub struct CryptoTask {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
     pub session: Rc<Session>,
     pub key: u64,
-    pub source: Source,
-    pub started: Started,
+    pub source: InputSource,
+    pub started: PreparedParams,
 }
 
-impl Task {
+impl CryptoTask {
     /// Starts the operation with a version of the key. Returns the IV to prepend to the ciphertext.
     fn start(&self, context: &mut Context, key: u64) -> Result<Vec<u8>, Failure> {
         let (session, started) = (&self.session, &self.started);
         let iv = session
             .start(self.purpose, self.mechanism, started.params.clone(), Some(key))
-            .map_err(|error| refused(session, key, error))?;
-        confirm(context, session, key, self.purpose)?;
+            .map_err(|error| start_failure(session, key, error))?;
+        reauthenticate(context, session, key, self.purpose)?;
         Ok(iv.unwrap_or_else(|| started.fresh_iv.clone()))
     }
 
     /// Signs or encrypts.
-    pub fn run(mut self, context: &mut Context, give: Give<'_>) -> Result<(), Failure> {
-        give(&self.start(context, self.key)?)?;
-        Ok(run(&self.session, self.purpose, &mut self.source, give)?)
+    pub fn run(mut self, context: &mut Context, emit: OutputCallback<'_>) -> Result<(), Failure> {
+        emit(&self.start(context, self.key)?)?;
+        Ok(run(&self.session, self.purpose, &mut self.source, emit)?)
     }
 
     /// Runs a decryption that has been started.
-    fn decrypt(&mut self, give: Give<'_>) -> Result<(), Ended> {
+    fn decrypt(&mut self, emit: OutputCallback<'_>) -> Result<(), OperationError> {
         let (session, source) = (&self.session, &mut self.source);
-        if self.mechanism.params == Shape::Gcm && source.length() > Some(session.part() as u64) {
-            match decrypt_twice(session, source, give) {
+        if self.mechanism.params == ParamShape::Gcm
+            && source.length() > Some(session.max_part_length() as u64)
+        {
+            match decrypt_twice(session, source, emit) {
                 // An older service does not support two passes. The operation is still active, so fall back to one.
-                Err(Ended::Refused(Error::FunctionNotSupported)) => {}
+                Err(OperationError::Refused(Error::FunctionNotSupported)) => {}
                 done => return done,
             }
         }
-        run(session, self.purpose, source, give)
+        run(session, self.purpose, source, emit)
     }
 
     /// Decrypts with whichever version of the key encrypted the data. Returns that version's name if it is not the
     /// requested one.
-    pub fn open(mut self, context: &mut Context, give: Give<'_>) -> Result<Option<String>, Failure> {
-        let tells = versions::tells_keys_apart(self.mechanism);
-        if tells {
-            self.source.keep()?;
+    pub fn decrypt_with_any_version(
+        mut self,
+        context: &mut Context,
+        emit: OutputCallback<'_>,
+    ) -> Result<Option<String>, Failure> {
+        let detects_wrong_key = versions::detects_wrong_key(self.mechanism);
+        if detects_wrong_key {
+            self.source.spool()?;
         }
         self.start(context, self.key)?;
-        let error = match self.decrypt(give) {
-            Ok(()) if tells => return Ok(None),
+        let error = match self.decrypt(emit) {
+            Ok(()) if detects_wrong_key => return Ok(None),
             Ok(()) => {
                 if let Some(earlier) = versions::others(&self.session, self.key)?.first() {
                     let (mechanism, earlier) =
@@ -168,27 +194,27 @@ impl Task {
                 }
                 return Ok(None);
             }
-            Err(Ended::Refused(error @ (Error::EncryptedDataInvalid | Error::EncryptedDataLenRange))) => {
-                error
-            }
+            Err(OperationError::Refused(
+                error @ (Error::EncryptedDataInvalid | Error::EncryptedDataLenRange),
+            )) => error,
             Err(ended) => return Err(ended.into()),
         };
         let mut untried = Vec::new();
         for other in versions::others(&self.session, self.key)? {
             let name = versions::name(&self.session, other)?;
-            if !tells || self.start(context, other).is_err() {
+            if !detects_wrong_key || self.start(context, other).is_err() {
                 untried.push(name);
                 continue;
             }
-            match self.decrypt(give) {
+            match self.decrypt(emit) {
                 Ok(()) => {
                     // Discard the errors that the library logged for the other versions.
                     reasons();
                     notice(format!("{name}, another version of this key, decrypted it."));
                     return Ok(Some(name));
                 }
-                Err(Ended::Refused(_)) => {}
-                Err(Ended::Failed(failure)) => return Err(failure),
+                Err(OperationError::Refused(_)) => {}
+                Err(OperationError::Failed(failure)) => return Err(failure),
             }
         }
         let failure = Failure::from(error);
@@ -210,14 +236,16 @@ impl Task {
         signature: &[u8],
     ) -> Result<Result<(), Error>, Failure> {
         self.start(context, key)?;
-        let (session, source, most) = (&self.session, &mut self.source, self.session.part());
-        if let Some(data) = source.whole(most)? {
+        let (session, source, chunk_size) = (&self.session, &mut self.source, self.session.max_part_length());
+        if let Some(data) = source.read_all(chunk_size)? {
             return Ok(session.verify_whole(data, signature));
         }
-        match source.parts(most, u64::MAX, |part| Ok::<_, Ended>(session.verify_update(part)?)) {
+        match source.for_each_chunk(chunk_size, u64::MAX, |part| {
+            Ok::<_, OperationError>(session.verify_update(part)?)
+        }) {
             Ok(()) => Ok(session.verify_end(signature)),
-            Err(Ended::Refused(error)) => Ok(Err(error)),
-            Err(Ended::Failed(failure)) => Err(failure),
+            Err(OperationError::Refused(error)) => Ok(Err(error)),
+            Err(OperationError::Failed(failure)) => Err(failure),
         }
     }
 }

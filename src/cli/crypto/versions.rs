@@ -4,7 +4,7 @@ use crate::key::state::{read, text};
 use crate::output::Failure;
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID};
 use strongroom_client::admin::Session;
-use strongroom_model::mechanism::{Mechanism, Shape};
+use strongroom_model::mechanism::{Mechanism, ParamShape};
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::token::Handle;
@@ -29,6 +29,9 @@ pub fn name(session: &Session, version: Handle) -> Result<String, Failure> {
 }
 
 /// Returns whether decryption with this mechanism fails for a wrong key.
-pub fn tells_keys_apart(mechanism: &Mechanism) -> bool {
-    matches!(mechanism.params, Shape::Gcm | Shape::Ccm | Shape::ChaCha20Poly1305 | Shape::Oaep)
+pub fn detects_wrong_key(mechanism: &Mechanism) -> bool {
+    matches!(
+        mechanism.params,
+        ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20Poly1305 | ParamShape::Oaep
+    )
 }

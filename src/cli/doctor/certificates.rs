@@ -9,7 +9,7 @@ use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_token::{Access, Token};
 
-pub use expiry::abridged;
+pub use expiry::abridge_names;
 
 /// All findings about certificates.
 pub fn expiring(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
@@ -19,28 +19,28 @@ pub fn expiring(check: String, token: &Token, now: SystemTime) -> impl Iterator<
 
 fn mismatched(check: String, token: &Token) -> Option<Finding> {
     let names = token.mismatched_certificates().ok()?.into_iter().map(|certificate| {
-        let shared = if certificate.shared == CKA_ID { "CKA_ID" } else { "label" };
+        let shared = if certificate.shared_attribute == CKA_ID { "CKA_ID" } else { "label" };
         format!("{} ({}, by {shared})", certificate.label, certificate.id)
     });
-    let names = abridged(names.collect());
+    let names = abridge_names(names.collect());
     let found = format!("certificates that programs pair with a key that they do not match: {names}");
     let next = "Import the key's own certificate, or on a clone replicate the key again. `strongroom certificate delete \
                 ID` deletes the wrong one.";
-    (!names.is_empty()).then(|| Finding::look(check, found, next))
+    (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
 fn near_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
-    let nobody = Access { login: None, write: false, session: 0 };
+    let anonymous = Access { login: None, write: false, session: 0 };
     let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     let found =
-        token.list(nobody, &template, &expiry::CERTIFICATE_ATTRIBUTES, (Id::NONE, usize::MAX)).ok()?;
+        token.list(anonymous, &template, &expiry::CERTIFICATE_ATTRIBUTES, (Id::NONE, usize::MAX)).ok()?;
     let found = expiry::warning(&expiry::certificates(&found.rows, &[], now), now)?;
-    Some(Finding::look(check, found, expiry::RENEW_CERTIFICATE))
+    Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE))
 }
 
 /// Enrolled clients whose certificates have expired or soon will. Invitations last an hour, and get no warning.
 pub fn expiring_clients(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let mut clients = expiry::clients(token).ok()?;
     clients.retain(|client| client.kind == expiry::Kind::Client);
-    Some(Finding::look(check, expiry::warning(&clients, now)?, expiry::RENEW_CLIENT))
+    Some(Finding::warning(check, expiry::warning(&clients, now)?, expiry::RENEW_CLIENT))
 }

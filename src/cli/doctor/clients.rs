@@ -14,13 +14,13 @@ fn home(rest: &str) -> Option<PathBuf> {
 }
 
 /// Reads the files of a directory, and returns each path with its text.
-fn texts(folder: &Path) -> Vec<(PathBuf, String)> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn read_directory(directory: &Path) -> Vec<(PathBuf, String)> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.path(), std::fs::read_to_string(entry.path()).ok()?))).collect()
 }
 
 /// The paths of Strongroom's modules that a configuration names.
-fn modules_named(text: &str) -> Vec<PathBuf> {
+fn module_paths(text: &str) -> Vec<PathBuf> {
     let separators = |c: char| c.is_whitespace() || "=\"',;".contains(c);
     let code = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let words = code.flat_map(|line| line.split(separators).collect::<Vec<_>>());
@@ -29,13 +29,13 @@ fn modules_named(text: &str) -> Vec<PathBuf> {
 
 /// The finding for configuration files that may name the module. `how` says where a user sets it up.
 fn module_finding(check: &str, files: Vec<(PathBuf, String)>, how: &str) -> Finding {
-    let mut named = files.into_iter().map(|(path, text)| (path, modules_named(&text)));
+    let mut named = files.into_iter().map(|(path, text)| (path, module_paths(&text)));
     let Some((path, modules)) = named.find(|(_, modules)| !modules.is_empty()) else {
         return Finding::none(check, format!("not set up ({how})"));
     };
     // Programs resolve relative names in their own search paths, so only absolute paths are checked.
     match modules.iter().find(|module| module.is_absolute() && !module.is_file()) {
-        Some(missing) => Finding::wrong(
+        Some(missing) => Finding::error(
             check,
             format!("{} refers to {}, which does not exist", path.display(), missing.display()),
             "Correct the path.",
@@ -50,12 +50,12 @@ fn read(path: PathBuf) -> Option<(PathBuf, String)> {
 }
 
 fn p11_kit() -> Finding {
-    let folders = [
+    let directories = [
         home(".config/pkcs11/modules"),
         Some("/etc/pkcs11/modules".into()),
         Some("/usr/share/p11-kit/modules".into()),
     ];
-    let files = folders.into_iter().flatten().flat_map(|folder| texts(&folder)).collect();
+    let files = directories.into_iter().flatten().flat_map(|directory| read_directory(&directory)).collect();
     module_finding(
         "p11-kit",
         files,
@@ -79,14 +79,14 @@ fn openssh() -> Finding {
 }
 
 fn java() -> Finding {
-    let named = std::env::var_os("JAVA_HOME").map(|folder| Path::new(&folder).join("conf/security"));
-    let mut folders: Vec<PathBuf> = named.into_iter().collect();
+    let named = std::env::var_os("JAVA_HOME").map(|directory| Path::new(&directory).join("conf/security"));
+    let mut directories: Vec<PathBuf> = named.into_iter().collect();
     let installed = std::fs::read_dir("/usr/lib/jvm").into_iter().flatten().flatten();
-    folders.extend(installed.map(|entry| entry.path().join("conf/security")));
+    directories.extend(installed.map(|entry| entry.path().join("conf/security")));
     // java.security names a file, and that file names the module.
     let mut files = Vec::new();
-    for folder in folders {
-        let Some((_, text)) = read(folder.join("java.security")) else { continue };
+    for directory in directories {
+        let Some((_, text)) = read(directory.join("java.security")) else { continue };
         let providers = text.lines().filter(|line| line.trim_start().starts_with("security.provider."));
         let configurations =
             providers.filter_map(|line| line.split_once("SunPKCS11")).map(|(_, path)| path.trim());
@@ -100,10 +100,10 @@ fn java() -> Finding {
 }
 
 fn nss() -> Finding {
-    let mut folders: Vec<PathBuf> = home(".pki/nssdb").into_iter().collect();
-    let profiles = home(".mozilla/firefox").and_then(|folder| std::fs::read_dir(folder).ok());
-    folders.extend(profiles.into_iter().flatten().flatten().map(|entry| entry.path()));
-    let files = folders.into_iter().filter_map(|folder| read(folder.join("pkcs11.txt"))).collect();
+    let mut directories: Vec<PathBuf> = home(".pki/nssdb").into_iter().collect();
+    let profiles = home(".mozilla/firefox").and_then(|directory| std::fs::read_dir(directory).ok());
+    directories.extend(profiles.into_iter().flatten().flatten().map(|entry| entry.path()));
+    let files = directories.into_iter().filter_map(|directory| read(directory.join("pkcs11.txt"))).collect();
     module_finding("Firefox, NSS", files, "modutil -add, or Security Devices; examples/nss")
 }
 
@@ -120,9 +120,9 @@ mod tests {
             format!("library=\"{path}\"\nname=Strongroom"),
             format!("    PKCS11Provider {path}"),
         ] {
-            assert_eq!(modules_named(&text), [PathBuf::from(path)], "{text}");
+            assert_eq!(module_paths(&text), [PathBuf::from(path)], "{text}");
         }
-        assert!(modules_named(&format!("# module: {path}")).is_empty());
-        assert!(modules_named("module: /usr/lib/softhsm/libsofthsm2.so").is_empty());
+        assert!(module_paths(&format!("# module: {path}")).is_empty());
+        assert!(module_paths("module: /usr/lib/softhsm/libsofthsm2.so").is_empty());
     }
 }

@@ -8,7 +8,7 @@ use strongroom_token::Token;
 use strongroom_token::store::sync_lock;
 
 /// Checks this host's connection to its cluster, and reports members that run outdated versions.
-pub fn kept_in_step(check: String, token: &Token) -> Vec<Finding> {
+pub fn replication(check: String, token: &Token) -> Vec<Finding> {
     let outdated = outdated_members(format!("{check} versions"), token);
     connection(check, token).into_iter().chain(outdated).collect()
 }
@@ -16,14 +16,14 @@ pub fn kept_in_step(check: String, token: &Token) -> Vec<Finding> {
 fn outdated_members(check: String, token: &Token) -> Option<Finding> {
     let older = versions::outdated(token).ok()?.older;
     let found = format!("too old to enforce all restrictions and locks: {}", older.join(", "));
-    (!older.is_empty()).then(|| Finding::look(check, found, REMEDY))
+    (!older.is_empty()).then(|| Finding::warning(check, found, REMEDY))
 }
 
 fn connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
     let status = "`strongroom cluster status` shows all members.";
-    Some(match sync_lock::condition(token.path()) {
-        _ if token.was_removed().unwrap_or(false) => Finding::look(
+    Some(match sync_lock::read_status(token.path()) {
+        _ if token.was_removed().unwrap_or(false) => Finding::warning(
             check,
             "this host was removed from its cluster, and continues to serve as a standalone host",
             "Disable its agent.",
@@ -31,13 +31,13 @@ fn connection(check: String, token: &Token) -> Option<Finding> {
         Some(now) if now.connected => {
             Finding::ok(check, format!("connected to the cluster through {}", now.endpoint))
         }
-        Some(now) if !now.last_error.is_empty() => Finding::look(
+        Some(now) if !now.last_error.is_empty() => Finding::warning(
             check,
             format!("cut off: {}", now.last_error),
             "See docs/cluster-troubles.md, \"Why a host is cut off\".",
         ),
-        Some(_) => Finding::look(check, "connecting to the cluster", status),
-        None => Finding::look(
+        Some(_) => Finding::warning(check, "connecting to the cluster", status),
+        None => Finding::warning(
             check,
             "no process is currently replicating this host's token",
             "Run `strongroom agent` as a service: `strongroom agent --print-unit`.",
@@ -47,7 +47,7 @@ fn connection(check: String, token: &Token) -> Option<Finding> {
 
 /// Reports warnings that etcd is running out of space.
 pub fn etcd(check: String, token: &Token) -> Option<Finding> {
-    let warnings = sync_lock::condition(token.path())?.etcd_warnings;
+    let warnings = sync_lock::read_status(token.path())?.etcd_warnings;
     let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";
-    (!warnings.is_empty()).then(|| Finding::look(check, warnings.join("; "), next))
+    (!warnings.is_empty()).then(|| Finding::warning(check, warnings.join("; "), next))
 }

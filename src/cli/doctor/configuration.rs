@@ -6,20 +6,20 @@ use crate::system;
 use strongroom_model::config::Config;
 
 pub fn configuration(context: &Context, usable: bool) -> Finding {
-    let path = context.options.config.clone().or_else(Config::place);
+    let path = context.options.config.clone().or_else(Config::default_path);
     let found = match &path {
         Some(path) => path.display().to_string(),
         None => "no file: built-in defaults".into(),
     };
     if !usable {
-        return Finding::wrong(
+        return Finding::error(
             "configuration",
             format!("{found} cannot be used"),
             "Fix the error shown below.",
         );
     }
     match path.as_deref().map(std::fs::metadata) {
-        Some(Ok(file)) if system::others_can_write(&file) => Finding::wrong(
+        Some(Ok(file)) if system::others_can_write(&file) => Finding::error(
             "configuration",
             format!("{found} can be written by others"),
             "chmod go-w: anyone who can write to it controls which token programs see.",

@@ -11,5 +11,5 @@ pub fn unrestricted(check: String, token: &Token) -> Option<Finding> {
     let found =
         format!("may try the password of any user, and so lock any crypto user: {}", names.join(", "));
     let next = "Revoke each (`strongroom serve revoke NAME`), and enroll it again with --users.";
-    (!names.is_empty()).then(|| Finding::look(check, found, next))
+    (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }

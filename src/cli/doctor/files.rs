@@ -1,9 +1,9 @@
 //! Checks the PKCS#11 module and, for each slot, its settings, token file and seal key.
 
-use super::{Finding, certificates, probe, records};
-use crate::closed;
+use super::{Finding, certificates, probe_write, records};
 use crate::context::Context;
 use crate::output::Failure;
+use crate::permission_denied;
 use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -11,18 +11,21 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
-use strongroom_token::policy::defaults::left_out;
-use strongroom_token::store::{forbidden_bits, free_space, real_path};
+use strongroom_token::policy::defaults::skipped_defaults;
+use strongroom_token::store::{forbidden_mode_bits, free_space, real_path};
 use strongroom_token::{SealState, Token};
 
-const MODULE: &str = "libstrongroom.so";
+const MODULE_FILE_NAME: &str = "libstrongroom.so";
 
 /// Returns the candidate paths of the module, most likely first.
-fn module_places() -> Vec<PathBuf> {
-    let mut places: Vec<PathBuf> = std::env::var_os("STRONGROOM").map(PathBuf::from).into_iter().collect();
+fn module_search_paths() -> Vec<PathBuf> {
+    let mut paths: Vec<PathBuf> = std::env::var_os("STRONGROOM").map(PathBuf::from).into_iter().collect();
     if let Some(folder) = std::env::current_exe().ok().as_deref().and_then(Path::parent) {
-        places.push(folder.join(MODULE));
-        places.extend([folder.join("../lib/pkcs11").join(MODULE), folder.join("../lib").join(MODULE)]);
+        paths.push(folder.join(MODULE_FILE_NAME));
+        paths.extend([
+            folder.join("../lib/pkcs11").join(MODULE_FILE_NAME),
+            folder.join("../lib").join(MODULE_FILE_NAME),
+        ]);
     }
     for folder in [
         "/usr/local/lib",
@@ -31,20 +34,23 @@ fn module_places() -> Vec<PathBuf> {
         "/usr/lib/aarch64-linux-gnu",
         "/usr/lib64",
     ] {
-        places.extend([Path::new(folder).join("pkcs11").join(MODULE), Path::new(folder).join(MODULE)]);
+        paths.extend([
+            Path::new(folder).join("pkcs11").join(MODULE_FILE_NAME),
+            Path::new(folder).join(MODULE_FILE_NAME),
+        ]);
     }
-    places
+    paths
 }
 
 pub fn module() -> Finding {
-    match module_places().into_iter().find(|path| path.is_file()) {
+    match module_search_paths().into_iter().find(|path| path.is_file()) {
         Some(path) => {
             let path = real_path(&path).unwrap_or(path);
             Finding::ok("module", path.display().to_string())
         }
-        None => Finding::look(
+        None => Finding::warning(
             "module",
-            format!("no {MODULE} next to this command or in the standard directories"),
+            format!("no {MODULE_FILE_NAME} next to this command or in the standard directories"),
             "Install it, or name it in the variable STRONGROOM.",
         ),
     }
@@ -56,41 +62,41 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
     for slot in context.config()?.slots.clone() {
         let name = |what: &str| format!("slot {}: {what}", slot.id);
         let token = library.token(slot.id)?;
-        findings.extend(loosened(name("rules"), &slot));
+        findings.extend(disabled_rules(name("rules"), &slot));
         findings.extend(mode(name("mode"), &slot));
         findings.extend(defaults(name, &slot));
-        if !token.is_made() {
+        if !token.file_exists() {
             findings.push(Finding::none(
                 name("token"),
                 format!("{} does not exist yet; `strongroom init` creates it", slot.path.display()),
             ));
             continue;
         }
-        if let Some((found, next)) = closed::refused(&slot.path) {
-            findings.push(Finding::wrong(name("token"), found, next));
+        if let Some((found, next)) = permission_denied::diagnose(&slot.path) {
+            findings.push(Finding::error(name("token"), found, next));
             continue;
         }
         findings.extend(disk(name("disk"), &slot.path));
-        findings.push(folder(name("folder"), &slot.path));
-        findings.push(private(name("token file"), &slot.path));
+        findings.push(directory(name("folder"), &slot.path));
+        findings.push(file_permissions(name("token file"), &slot.path));
         findings.extend(one_host(name("file system"), &slot));
-        findings.push(copy(name("copies"), &slot.path));
+        findings.push(copy_advice(name("copies"), &slot.path));
         findings.push(seal(name("seal key"), &slot));
         let opened = state(name("token"), token);
-        let opens = !opened.is_wrong();
+        let opens = !opened.is_error();
         findings.push(opened);
         if opens {
             findings.extend(seals(name("seals"), token));
-            findings.extend(super::reset_policy::allows(name("reset policy"), token));
+            findings.extend(super::reset_policy::describe(name("reset policy"), token));
             if !quick {
                 findings.push(records::records(name("records"), token));
             }
-            findings.extend(records::open_keys(name("keys"), token));
-            findings.extend(super::cluster::kept_in_step(name("cluster"), token));
+            findings.extend(records::key_findings(name("keys"), token));
+            findings.extend(super::cluster::replication(name("cluster"), token));
             findings.extend(super::cluster::etcd(name("etcd"), token));
             findings.extend(records::hidden_from_java(name("Java"), token));
             findings.extend(certificates::expiring(name("certificates"), token, SystemTime::now()));
-            findings.extend(last_try(name("passwords"), token, slot.max_failures));
+            findings.extend(near_lockout(name("passwords"), token, slot.max_failures));
             findings.extend(super::enrolled::unrestricted(name("clients"), token));
             findings.extend(certificates::expiring_clients(name("client expiry"), token, SystemTime::now()));
             findings.push(records::backups(name("backups"), token, SystemTime::now()));
@@ -100,11 +106,11 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
 }
 
 /// Warns about key protection rules that the slot's configuration disables.
-fn loosened(check: String, slot: &SlotConfig) -> Option<Finding> {
+fn disabled_rules(check: String, slot: &SlotConfig) -> Option<Finding> {
     let switches = slot.allow.switches().map(|switch| format!("{} ({})", switch.name(), switch.attack()));
     let found = switches.collect::<Vec<_>>().join("; ");
     let next = "Remove the [slot.allow] settings that no program needs.";
-    (!found.is_empty()).then(|| Finding::look(check, format!("loosened: {found}"), next))
+    (!found.is_empty()).then(|| Finding::warning(check, format!("loosened: {found}"), next))
 }
 
 /// Reports settings that change the slot's behaviour in ways visible to programs.
@@ -122,59 +128,67 @@ fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
 /// Reports the attribute defaults applied to templates, and those omitted because of the key protection rules.
 fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     let Some(token) = slot.defaults else { return Vec::new() };
-    let found = format!("{}: attributes omitted from templates have the same defaults as in {}, except for", token.name(), token.token());
-    let left_out = left_out(token, slot.allow).map(|row| {
+    let found = format!(
+        "{}: attributes omitted from templates have the same defaults as in {}, except for",
+        token.name(),
+        token.product_name()
+    );
+    let left_out = skipped_defaults(token, slot.allow).map(|row| {
         let (attributes, switch) = (row.attributes(token), row.switch.name());
-        Finding::ok(name("left out"), format!("{attributes} of {}: {} (without {switch})", row.of, row.why))
+        Finding::ok(
+            name("left out"),
+            format!("{attributes} of {}: {} (without {switch})", row.applies_to, row.reason),
+        )
     });
     std::iter::once(Finding::ok(name("defaults"), found)).chain(left_out).collect()
 }
 
 fn unreadable(check: String, path: &Path, error: &std::io::Error) -> Finding {
     let found = format!("{}: {error}", path.display());
-    Finding::wrong(check, found, "Restore it, or run this as the user who owns it.")
+    Finding::error(check, found, "Restore it, or run this as the user who owns it.")
 }
 
 /// Checks that only the owner can write to the directory, since any writer could replace the token. A group that shares
 /// the token is allowed to.
-fn folder(check: String, path: &Path) -> Finding {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    match std::fs::metadata(folder) {
-        Err(error) => unreadable(check, folder, &error),
-        Ok(found) if found.mode() & 0o2022 == 0o2020 && shares(path, &found) => {
-            Finding::ok(check, format!("{}, shared by group {}", folder.display(), found.gid()))
+fn directory(check: String, path: &Path) -> Finding {
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    match std::fs::metadata(directory) {
+        Err(error) => unreadable(check, directory, &error),
+        Ok(found) if found.mode() & 0o2022 == 0o2020 && is_group_shared(path, &found) => {
+            Finding::ok(check, format!("{}, shared by group {}", directory.display(), found.gid()))
         }
         // In a sticky directory, users cannot replace each other's files.
-        Ok(found) if found.mode() & 0o022 != 0 && found.mode() & 0o1000 == 0 => Finding::wrong(
+        Ok(found) if found.mode() & 0o022 != 0 && found.mode() & 0o1000 == 0 => Finding::error(
             check,
-            format!("{} can be written by others ({:o})", folder.display(), found.mode() & 0o7777),
-            format!("chmod go-w {}", folder.display()),
+            format!("{} can be written by others ({:o})", directory.display(), found.mode() & 0o7777),
+            format!("chmod go-w {}", directory.display()),
         ),
-        Ok(_) => Finding::ok(check, folder.display().to_string()),
+        Ok(_) => Finding::ok(check, directory.display().to_string()),
     }
 }
 
 /// Reports a full or nearly full disk, which blocks changes and possibly logins.
 fn disk(check: String, token: &Path) -> Option<Finding> {
-    let has_no_room =
+    let is_out_of_space =
         |error: std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
     let left = free_space(token).map_or(u64::MAX, |free| free >> 10);
     // A full disk may still allow creating an empty file, so the probe writes data.
-    let is_full = left < 1024 || probe(token, &[1; 8192]).is_err_and(has_no_room);
+    let is_full = left < 1024 || probe_write(token, &[1; 8192]).is_err_and(is_out_of_space);
     let found =
         if left < 1024 { format!("it is full: {left} KiB are left") } else { "the quota is used up".into() };
     is_full.then(|| {
-        Finding::wrong(check, found, "Free some disk space: no changes can be saved, and logins may fail.")
+        Finding::error(check, found, "Free some disk space: no changes can be saved, and logins may fail.")
     })
 }
 
 /// Returns whether the token is shared with the group of its directory.
-fn shares(token: &Path, folder: &Metadata) -> bool {
+fn is_group_shared(token: &Path, folder: &Metadata) -> bool {
     std::fs::metadata(token).is_ok_and(|file| file.gid() == folder.gid() && file.mode() & 0o020 != 0)
 }
 
 /// Checks that a file is closed to users outside its owner and group.
-fn private(check: String, path: &Path) -> Finding {
+fn file_permissions(check: String, path: &Path) -> Finding {
     match std::fs::metadata(path) {
         Err(error) => unreadable(check, path, &error),
         Ok(file) if file.permissions().mode() & 0o007 != 0 => open_to_others(check, path, &file),
@@ -189,7 +203,7 @@ fn one_host(check: String, slot: &SlotConfig) -> Option<Finding> {
 }
 
 /// Explains which files make up a copy of the token.
-fn copy(check: String, path: &Path) -> Finding {
+fn copy_advice(check: String, path: &Path) -> Finding {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let found = format!(
         "`strongroom backup create` at any time; or, while no program is running, copy {name} together with \
@@ -201,18 +215,18 @@ fn copy(check: String, path: &Path) -> Finding {
 fn open_to_others(check: String, path: &Path, file: &Metadata) -> Finding {
     let mode = file.permissions().mode() & 0o7777;
     let found = format!("{} is accessible to other users ({mode:o})", path.display());
-    Finding::wrong(check, found, format!("chmod o-rwx {}", path.display()))
+    Finding::error(check, found, format!("chmod o-rwx {}", path.display()))
 }
 
 fn seal(check: String, slot: &SlotConfig) -> Finding {
     let (path, forbidden): (_, fn(&Metadata) -> u32) = match &slot.seal {
         SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => {
-            (path, forbidden_bits)
+            (path, forbidden_mode_bits)
         }
-        SealConfig::Credential { name, folder: Some(folder) } => (&folder.join(name), |_| 0o007),
-        SealConfig::Credential { name, folder: None } => {
+        SealConfig::Credential { name, directory: Some(folder) } => (&folder.join(name), |_| 0o007),
+        SealConfig::Credential { name, directory: None } => {
             let found = format!("credential {name}: CREDENTIALS_DIRECTORY is not set");
-            return Finding::wrong(
+            return Finding::error(
                 check,
                 found,
                 format!(
@@ -225,7 +239,7 @@ fn seal(check: String, slot: &SlotConfig) -> Finding {
         }
     };
     match std::fs::File::open(path).and_then(|file| file.metadata()) {
-        Err(error) => Finding::wrong(
+        Err(error) => Finding::error(
             check,
             format!("{}: {error}", path.display()),
             "Without it the token cannot be opened: restore it from your copy, or run this as its owner.",
@@ -233,7 +247,7 @@ fn seal(check: String, slot: &SlotConfig) -> Finding {
         Ok(file) if file.permissions().mode() & forbidden(&file) != 0 => {
             let mode = file.permissions().mode() & 0o7777;
             let found = format!("{} is accessible to other users ({mode:o})", path.display());
-            Finding::wrong(check, found, format!("chmod 600 {}", path.display()))
+            Finding::error(check, found, format!("chmod 600 {}", path.display()))
         }
         Ok(_) => Finding::ok(check, path.display().to_string()),
     }
@@ -248,15 +262,15 @@ fn seals(check: String, token: &Token) -> Option<Finding> {
     };
     if let Some(numbers) = numbers(SealState::Altered) {
         let next = "Run `strongroom seal remove NUMBER`, and find out who modified the token's file.";
-        return Some(Finding::wrong(check, format!("altered: {numbers}"), next));
+        return Some(Finding::error(check, format!("altered: {numbers}"), next));
     }
     let numbers = numbers(SealState::LeftOver)?;
     let next = "Run `strongroom seal rotate` again, or `strongroom seal remove NUMBER`.";
-    Some(Finding::look(check, format!("left over from an interrupted rotation: {numbers}"), next))
+    Some(Finding::warning(check, format!("left over from an interrupted rotation: {numbers}"), next))
 }
 
 /// Warns about users who are one failed attempt from lockout. pkcs11-provider refuses to log them in.
-fn last_try(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
+fn near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
     let users = token.users().unwrap_or_default();
     let near =
         users.iter().filter(|user| !user.locked && user.failures > 0 && user.failures + 1 == max_failures);
@@ -267,7 +281,7 @@ fn last_try(check: String, token: &Token, max_failures: u32) -> Option<Finding> 
     );
     let next = "Log in once with the correct password, for example with `strongroom key list --user NAME`; or have an \
      officer run `strongroom user unlock NAME`.";
-    (!names.is_empty()).then(|| Finding::look(check, found, next))
+    (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
 /// The finding for a token that cannot be opened. The reason is in the library's log, which the command prints last.
@@ -276,7 +290,7 @@ fn unusable(check: String, error: Error) -> Finding {
         Error::DeviceError => error.remedy(),
         _ => "The line below says why.",
     };
-    Finding::wrong(check, format!("it cannot be opened ({})", error.name()), next)
+    Finding::error(check, format!("it cannot be opened ({})", error.name()), next)
 }
 
 fn state(check: String, token: &Token) -> Finding {
@@ -288,7 +302,7 @@ fn state(check: String, token: &Token) -> Finding {
         let found = format!("{} is read-only for this user", info.label);
         let next = "If this user needs to write, grant write access to the file and its directory, or free some space if the \
          disk is full.";
-        return Finding::look(check, found, next);
+        return Finding::warning(check, found, next);
     }
     let users = match token.users() {
         Ok(users) => users,
@@ -298,7 +312,7 @@ fn state(check: String, token: &Token) -> Finding {
     let found = format!("{}, users: {}", info.label, users.len());
     match locked[..] {
         [] => Finding::ok(check, found),
-        _ => Finding::look(
+        _ => Finding::warning(
             check,
             format!("{found}; locked: {}", locked.join(", ")),
             "An officer can unlock a user: `strongroom user unlock NAME`.",

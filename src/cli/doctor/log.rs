@@ -1,6 +1,6 @@
 //! Summarises and explains recent errors in the library's log.
 
-use super::{Finding, probe};
+use super::{Finding, probe_write};
 use crate::context::Context;
 use crate::explain;
 use crate::output::Failure;
@@ -10,12 +10,12 @@ use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 /// How many bytes are read from the end of the log.
-const TAIL: u64 = 256 * 1024;
+const TAIL_BYTES: u64 = 256 * 1024;
 
 fn tail(path: &Path) -> std::io::Result<String> {
     let mut file = std::fs::File::open(path)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(TAIL)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -23,15 +23,15 @@ fn tail(path: &Path) -> std::io::Result<String> {
 
 /// Checks that this user can write the log. A missing log is not created, because it would be owned by the user running
 /// this command.
-fn writable(path: &Path) -> std::io::Result<()> {
+fn check_writable(path: &Path) -> std::io::Result<()> {
     match OpenOptions::new().append(true).open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => probe(path, &[]),
+        Err(error) if error.kind() == ErrorKind::NotFound => probe_write(path, &[]),
         opened => opened.map(drop),
     }
 }
 
 /// Returns one finding per error code in the log, with its count and last reason.
-fn explained(text: &str) -> Vec<Finding> {
+fn summarize_errors(text: &str) -> Vec<Finding> {
     let mut seen: BTreeMap<&str, (usize, &str)> = BTreeMap::new();
     for line in text.lines() {
         // `time level CKR_CODE: reason`
@@ -42,7 +42,7 @@ fn explained(text: &str) -> Vec<Finding> {
     }
     let known = seen.into_iter().filter_map(|(code, found)| Some((explain::find(code)?, found)));
     let finding = |(error, (times, reason)): (strongroom_base::error::Error, (usize, &str))| {
-        Finding::look(
+        Finding::warning(
             format!("log: {}", error.name()),
             format!("{times} times, last: {reason}"),
             error.remedy(),
@@ -58,18 +58,18 @@ pub fn recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
             "not configured; set `log = \"FILE\"` in the configuration to enable it",
         )]);
     };
-    if let Err(error) = writable(Path::new(&path)) {
-        return Ok(vec![Finding::wrong(
+    if let Err(error) = check_writable(Path::new(&path)) {
+        return Ok(vec![Finding::error(
             "log",
             format!("{path}: {error}; its lines go to standard error"),
             "Let this user write it, or name another file as `log` in the configuration.",
         )]);
     }
     let mut findings = match tail(Path::new(&path)) {
-        Ok(text) => explained(&text),
+        Ok(text) => summarize_errors(&text),
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(error) => {
-            return Ok(vec![Finding::look(
+            return Ok(vec![Finding::warning(
                 "log",
                 format!("{path}: {error}"),
                 "Run this as a user who may read it.",
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn errors_are_counted_and_explained() {
-        let findings = explained(
+        let findings = summarize_errors(
             "1.000 WARN CKR_PIN_INCORRECT: user bob\n2.000 INFO hello\n3.000 WARN CKR_PIN_INCORRECT: user eve\n\
              4.0 WARN CKR_NONSENSE: x",
         );

@@ -1,8 +1,8 @@
 //! Checks the token's contents: record integrity, key hygiene, and whether there is a recent, undamaged backup.
 
 use super::Finding;
-use super::certificates::abridged;
-use crate::backup::folder_of;
+use super::certificates::abridge_names;
+use crate::backup::backup_directory;
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use std::time::{Duration, SystemTime};
@@ -14,7 +14,7 @@ use strongroom_token::{Access, Token};
 /// Reads every record of the file, as `strongroom verify` does.
 pub fn records(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
-    let report = token.verify(&mut |done, all| progress.at(done, all));
+    let report = token.verify(&mut |done, all| progress.update(done, all));
     progress.end();
     let next = "`strongroom verify` lists all of them; restore it from a backup.";
     match report {
@@ -24,14 +24,14 @@ pub fn records(check: String, token: &Token) -> Finding {
         ),
         Ok(report) => {
             let first = report.faults.first().cloned().unwrap_or_default();
-            Finding::wrong(check, format!("{} faults; the first: {first}", report.faults.len()), next)
+            Finding::error(check, format!("{} faults; the first: {first}", report.faults.len()), next)
         }
-        Err(error) => Finding::wrong(check, format!("they cannot be read ({})", error.name()), next),
+        Err(error) => Finding::error(check, format!("they cannot be read ({})", error.name()), next),
     }
 }
 
 /// All findings about keys.
-pub fn open_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
+pub fn key_findings(check: String, token: &Token) -> impl Iterator<Item = Finding> {
     let pending = long_pending(format!("{check} in rotation"), token, SystemTime::now());
     usable_without_login(check, token).into_iter().chain(pending)
 }
@@ -48,29 +48,29 @@ fn long_pending(check: String, token: &Token, now: SystemTime) -> Option<Finding
         let name = format!("{} {}", version.label, version.id);
         format!("{} ({}'s, since {since})", name.trim_start(), version.owner)
     });
-    let found = format!("pending for more than a week: {}", abridged(names.collect()));
+    let found = format!("pending for more than a week: {}", abridge_names(names.collect()));
     let next = "The owner's `strongroom key versions ID` names the key. `strongroom key rotate KEY --finish` activates \
                 the version; `strongroom key delete ID` cancels the rotation.";
-    (!pending.is_empty()).then(|| Finding::look(check, found, next))
+    (!pending.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
 /// Keys that anybody can use without a login. pkcs11-tool makes such keys unless --private is given.
 fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
-    let nobody = Access { login: None, write: false, session: 0 };
+    let anonymous = Access { login: None, write: false, session: 0 };
     let of_class =
-        |class| token.find(nobody, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
-    let many: usize = [CKO_SECRET_KEY, CKO_PRIVATE_KEY].into_iter().map(of_class).sum();
+        |class| token.find(anonymous, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
+    let count: usize = [CKO_SECRET_KEY, CKO_PRIVATE_KEY].into_iter().map(of_class).sum();
     let found =
-        format!("secret or private keys that anyone can use without a login (CKA_PRIVATE is false): {many}");
+        format!("secret or private keys that anyone can use without a login (CKA_PRIVATE is false): {count}");
     let next = "`strongroom key info` shows this for each key; recreate the keys that should require a login (pkcs11-tool \
      --private).";
-    (many > 0).then(|| Finding::look(check, found, next))
+    (count > 0).then(|| Finding::warning(check, found, next))
 }
 
 /// Reports private keys that Java does not list. Only tokens in which Java generated keys are checked; those keys have
 /// no public key object.
 pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
-    if token.shows_keys_of_certificates().unwrap_or(true) {
+    if token.meets_public_certificates_profile().unwrap_or(true) {
         return None;
     }
     let hidden = token.keys_without_certificate().unwrap_or_default();
@@ -80,20 +80,24 @@ pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
         ids.join(", ")
     );
     let next = "Their owner can see them with `strongroom key list`; keytool -importcert adds a certificate to a key.";
-    (!ids.is_empty()).then(|| Finding::look(check, found, next))
+    (!ids.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
 /// Checks that the newest backup is intact and as recent as the schedule requires.
 pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
-    let folder = folder_of(token, None);
+    let folder = backup_directory(token, None);
     let (schedule, newest) = match (token.schedule(), token.newest_backup(&folder, now)) {
         (Ok(schedule), Ok(newest)) => (schedule, newest),
         (Err(error), _) | (_, Err(error)) => return unreadable(check, &folder.display().to_string(), error),
     };
-    let ahead = newest.ahead.map(|file| file.path.display().to_string());
+    let ahead = newest.future_dated.map(|file| file.path.display().to_string());
     let Some(newest) = newest.file else {
         if let Some(ahead) = ahead {
-            return Finding::look(check, format!("all are dated in the future, such as {ahead}"), CLOCK);
+            return Finding::warning(
+                check,
+                format!("all are dated in the future, such as {ahead}"),
+                CLOCK_ADVICE,
+            );
         }
         let found = format!("none in {}", folder.display());
         let next = match schedule {
@@ -102,12 +106,12 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
                 "`strongroom backup create` creates one; `strongroom backup schedule` schedules regular backups."
             }
         };
-        return Finding::look(check, found, next);
+        return Finding::warning(check, found, next);
     };
     let made = format!("last backup {}", newest.header.made);
-    let age = newest.header.made_at().and_then(|made| now.duration_since(made).ok()).unwrap_or_default();
+    let age = newest.header.created_at().and_then(|made| now.duration_since(made).ok()).unwrap_or_default();
     if !newest.is_intact() {
-        return Finding::wrong(
+        return Finding::error(
             check,
             format!("{made} is damaged"),
             "Create a new one with `strongroom backup create`.",
@@ -115,7 +119,7 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
     }
     match schedule {
         // Twice the interval: a timer may be late, and a host asleep.
-        Some(schedule) if age > schedule.every() * 2 => Finding::wrong(
+        Some(schedule) if age > schedule.interval() * 2 => Finding::error(
             check,
             format!("every {} hours, and {made}", schedule.every_hours),
             "Check the timer (`systemctl status strongroom-backup.timer`); `strongroom backup create --scheduled` \
@@ -125,7 +129,9 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
             let every = schedule.map(|schedule| format!("every {} hours", schedule.every_hours));
             let found = format!("{}, {made}", every.as_deref().unwrap_or("not scheduled"));
             match ahead {
-                Some(ahead) => Finding::look(check, format!("{found}; of the future: {ahead}"), CLOCK),
+                Some(ahead) => {
+                    Finding::warning(check, format!("{found}; of the future: {ahead}"), CLOCK_ADVICE)
+                }
                 None => Finding::ok(check, found),
             }
         }
@@ -133,10 +139,10 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
 }
 
 /// The remedy for a backup dated in the future.
-const CLOCK: &str = "The clock was wrong when it was created, or is wrong now (`timedatectl`). Such a backup is never removed \
+const CLOCK_ADVICE: &str = "The clock was wrong when it was created, or is wrong now (`timedatectl`). Such a backup is never removed \
  automatically.";
 
 fn unreadable(check: String, folder: &str, error: Error) -> Finding {
     let next = "Run this as the user who creates the backups.";
-    Finding::look(check, format!("{folder} cannot be read ({})", error.name()), next)
+    Finding::warning(check, format!("{folder} cannot be read ({})", error.name()), next)
 }

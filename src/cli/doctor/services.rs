@@ -2,60 +2,65 @@
 
 use super::Finding;
 use crate::certificate::expiry;
-use crate::context::unreached;
+use crate::context::connection_failure;
 use crate::hosts;
 use crate::output::Failure;
 use std::time::SystemTime;
-use strongroom_client::admin::{Session, Unreached};
+use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;
 
 pub fn service(slot: &RemoteSlot) -> Vec<Finding> {
-    if slot.is_at_hosts() { at_hosts(slot) } else { at_socket(slot) }
+    if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) }
 }
 
 /// Warns if this client's enrolment is about to expire. After expiry the hosts reject the client, which is reported as
 /// an error.
 fn expiring_enrolment(slot: &RemoteSlot) -> Option<Finding> {
     let found = expiry::warning(&[expiry::enrolment(slot).ok()??], SystemTime::now())?;
-    Some(Finding::look(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT))
+    Some(Finding::warning(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT))
 }
 
 /// The token's public certificates that have expired or soon will.
 fn expiring_certificates(slot: &RemoteSlot, session: &Session) -> Option<Finding> {
     let now = SystemTime::now();
     let found = expiry::warning(&expiry::list_certificates(session, &[], now).ok()?, now)?;
-    Some(Finding::look(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE))
+    Some(Finding::warning(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE))
 }
 
 /// Checks each host. An unreachable host is only a warning while another responds, because programs fail over.
-fn at_hosts(slot: &RemoteSlot) -> Vec<Finding> {
-    let answers = hosts::ask(slot);
-    let answering =
-        answers.iter().find(|(_, answer)| answer.is_ok()).map(|(address, _)| slot.only_at(address));
-    let one_answers = answering.is_some();
+fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
+    let answers = hosts::probe_all(slot);
+    let answering = answers
+        .iter()
+        .find(|(_, answer)| answer.is_ok())
+        .map(|(address, _)| slot.with_single_address(address));
+    let any_responds = answering.is_some();
     let session = answering.and_then(|host| Session::connect(&host).ok());
     let certificates = session.and_then(|session| expiring_certificates(slot, &session));
-    let finding = |(address, answer): (_, Result<hosts::Answering, Failure>)| {
+    let finding = |(address, answer): (_, Result<hosts::HostHealth, Failure>)| {
         let name = format!("slot {}: {address}", slot.id);
-        match answer.and_then(|host| host.trouble().map_or(Ok(host), Err)).map_err(|why| why.words()) {
+        match answer
+            .and_then(|host| host.problem().map_or(Ok(host), Err))
+            .map_err(|why| why.message_and_advice())
+        {
             Ok(host) => Finding::ok(name, format!("answers in {:.2} ms", host.milliseconds())),
-            Err((found, next)) if one_answers => Finding::look(name, found, next),
-            Err((found, next)) => Finding::wrong(name, found, next),
+            Err((found, next)) if any_responds => Finding::warning(name, found, next),
+            Err((found, next)) => Finding::error(name, found, next),
         }
     };
     answers.into_iter().map(finding).chain(expiring_enrolment(slot)).chain(certificates).collect()
 }
 
-fn at_socket(slot: &RemoteSlot) -> Vec<Finding> {
+fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
     let name = format!("slot {}: service", slot.id);
-    let answers = Finding::ok(&name, format!("answers at {}", slot.place()));
+    let answers = Finding::ok(&name, format!("answers at {}", slot.display_addresses()));
     match Session::connect(slot) {
         Ok(session) => [answers].into_iter().chain(expiring_certificates(slot, &session)).collect(),
         // A service too old for this command still works for programs.
-        Err(Unreached::Older) => vec![answers],
+        Err(ConnectError::UnsupportedProtocol) => vec![answers],
         Err(why) => {
-            let (found, next) = unreached(slot, &why).words();
-            vec![Finding::wrong(name, found, next)]
+            let (found, next) = connection_failure(slot, &why).message_and_advice();
+            vec![Finding::error(name, found, next)]
         }
     }
 }
@@ -63,9 +68,12 @@ fn at_socket(slot: &RemoteSlot) -> Vec<Finding> {
 /// Reports isolation breaches: programs that may connect to this host's service and can also write to its tokens'
 /// files.
 #[cfg(unix)]
-pub fn walls(config: &strongroom_model::config::Config) -> Vec<Finding> {
-    use strongroom_server::walls::{self, Breach};
-    let breaches = walls::breaches(config).into_iter();
-    let found = |breach: &Breach| format!("programs that may connect can write to {}, too", breach.path);
-    breaches.map(|breach| Finding::wrong("service", found(&breach), format!("{}.", breach.mend()))).collect()
+pub fn isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
+    use strongroom_server::isolation::{self, IsolationViolation};
+    let breaches = isolation::find_violations(config).into_iter();
+    let found =
+        |breach: &IsolationViolation| format!("programs that may connect can write to {}, too", breach.path);
+    breaches
+        .map(|breach| Finding::error("service", found(&breach), format!("{}.", breach.remedy())))
+        .collect()
 }

@@ -20,12 +20,12 @@ use strongroom_client::transport::tls::PublicKey;
 use strongroom_crypto::Hash;
 use strongroom_model::config::Address;
 
-const LENGTH: usize = 3;
-const SECRET_CHECKSUM_AT: usize = 13;
+const CHECKSUM_LENGTH: usize = 3;
+const SECRET_CHECKSUM_OFFSET: usize = 13;
 
 /// The result of verifying an invitation's checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ChecksumVerdict {
     Intact,
     /// It has no checksums, or both parts are damaged.
     Unchecked,
@@ -35,44 +35,44 @@ pub enum Verdict {
     OtherAddresses(usize),
 }
 
-fn hash(parts: &[&[u8]]) -> [u8; LENGTH] {
+fn hash(parts: &[&[u8]]) -> [u8; CHECKSUM_LENGTH] {
     let digest = Hash::Sha256.digest(&parts.concat());
     [digest[0], digest[1], digest[2]]
 }
 
-fn address_checksum(hosts: &[Address]) -> [u8; LENGTH] {
+fn address_checksum(hosts: &[Address]) -> [u8; CHECKSUM_LENGTH] {
     let list: Vec<String> = hosts.iter().map(Address::to_string).collect();
     let [first, second, third] = hash(&[b"addresses ", list.join(",").as_bytes()]);
     [(hosts.len().saturating_sub(1) as u8) << 4 | first & 0xf, second, third]
 }
 
-fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; LENGTH] {
-    hash(&[b"secret ", &code[..SECRET_CHECKSUM_AT], &slot.to_be_bytes(), host])
+fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; CHECKSUM_LENGTH] {
+    hash(&[b"secret ", &code[..SECRET_CHECKSUM_OFFSET], &slot.to_be_bytes(), host])
 }
 
 /// Overwrites a part of a random code with the checksums.
 #[cfg(unix)]
 pub fn add(invitation: &mut Invitation) {
-    invitation.code[..LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
+    invitation.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let checksum = secret_checksum(invitation);
-    invitation.code[SECRET_CHECKSUM_AT..].copy_from_slice(&checksum);
+    invitation.code[SECRET_CHECKSUM_OFFSET..].copy_from_slice(&checksum);
 }
 
 /// Whether the address checksum and the secret checksum are valid.
 fn validity(invitation: &Invitation) -> (bool, bool) {
     (
-        invitation.code[..LENGTH] == address_checksum(&invitation.hosts),
-        invitation.code[SECRET_CHECKSUM_AT..] == secret_checksum(invitation),
+        invitation.code[..CHECKSUM_LENGTH] == address_checksum(&invitation.hosts),
+        invitation.code[SECRET_CHECKSUM_OFFSET..] == secret_checksum(invitation),
     )
 }
 
-pub fn verify(invitation: &Invitation) -> Verdict {
+pub fn verify(invitation: &Invitation) -> ChecksumVerdict {
     match validity(invitation) {
-        (true, true) => Verdict::Intact,
-        (true, false) => Verdict::Mistyped,
-        (false, true) => Verdict::OtherAddresses(usize::from(invitation.code[0] >> 4) + 1),
-        (false, false) if has_typo_in_both_parts(invitation) => Verdict::Mistyped,
-        (false, false) => Verdict::Unchecked,
+        (true, true) => ChecksumVerdict::Intact,
+        (true, false) => ChecksumVerdict::Mistyped,
+        (false, true) => ChecksumVerdict::OtherAddresses(usize::from(invitation.code[0] >> 4) + 1),
+        (false, false) if has_typo_in_both_parts(invitation) => ChecksumVerdict::Mistyped,
+        (false, false) => ChecksumVerdict::Unchecked,
     }
 }
 
@@ -80,9 +80,9 @@ pub fn verify(invitation: &Invitation) -> Verdict {
 /// at a border between the parts.
 fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     let mut corrected = invitation.clone();
-    corrected.code[..LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
+    corrected.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let line = invitation.to_string();
-    let after_checksum = line.len() - super::pasted::SECRET_CHARACTERS + LENGTH * 8 / 6;
+    let after_checksum = line.len() - super::pasted::SECRET_CHARACTERS + CHECKSUM_LENGTH * 8 / 6;
     let borders = line.find('/').into_iter().flat_map(|slash| [slash, slash + 1]).chain([after_checksum]);
     let exchanged = borders.filter_map(|border| {
         let mut characters: Vec<char> = line.chars().collect();
@@ -96,9 +96,9 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
 #[cfg(unix)]
 pub fn trust_line(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
-    format!("keys:{}:{}", of_keys(keys), encoded.join(","))
+    format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))
 }
 
-pub fn of_keys(keys: &[PublicKey]) -> String {
+pub fn keys_checksum(keys: &[PublicKey]) -> String {
     hash(&[b"keys ", &keys.concat()]).iter().map(|byte| format!("{byte:02x}")).collect()
 }

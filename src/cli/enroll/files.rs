@@ -3,15 +3,15 @@
 //! An invitation is single-use, so [`EnrolmentPlan::prepare`] does everything that can fail before it is redeemed.
 //! Existing keys are never lost.
 
-use crate::draft::Draft;
-use crate::output::{Failure, tell};
+use crate::output::{Failure, print_stderr};
+use crate::output_file::PendingFile;
 use crate::system::ADMINISTRATOR;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use strongroom_client::transport::enrolment::Invitation;
-use strongroom_client::transport::identity::Identity;
+use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_model::config::{Config, RemoteSlot, read_small};
 use tempfile::NamedTempFile;
 
@@ -19,7 +19,7 @@ use tempfile::NamedTempFile;
 const RESERVED_BYTES: usize = 8 << 10;
 
 /// An enrolment that is ready to be written. Dropping it leaves the files as they were.
-pub struct Plan {
+pub struct EnrolmentPlan {
     file: PathBuf,
     pub slot: RemoteSlot,
     key: NamedTempFile,
@@ -32,7 +32,7 @@ enum Change {
         /// The configuration's present content.
         before: Vec<u8>,
         /// A configuration without slots means one local slot, which must then be written out.
-        keeps_usual_slot: bool,
+        keeps_default_slot: bool,
         /// A validated copy of the new configuration, which also reserves disk space for the change.
         trial: NamedTempFile,
     },
@@ -41,13 +41,13 @@ enum Change {
 }
 
 /// The files that an enrolment has written.
-pub struct Written {
+pub struct WrittenFiles {
     pub key: PathBuf,
     /// The path of the slot's previous key.
     pub previous_key: Option<PathBuf>,
 }
 
-pub fn unwritten(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
@@ -57,48 +57,54 @@ pub fn unwritten(path: &Path) -> impl Fn(io::Error) -> Failure {
     }
 }
 
-impl Plan {
+impl EnrolmentPlan {
     /// `wanted`: the slot's number on this machine, if the user chose one.
-    pub fn prepare(file: &Path, wanted: Option<u64>, invitation: &Invitation) -> Result<Plan, Failure> {
-        std::fs::create_dir_all(folder_of(file)).map_err(unwritten(file))?;
-        let _lock = lock(folder_of(file));
-        let exists = file.try_exists().map_err(unwritten(file))?;
-        let config = if exists { Config::read(file) } else { Config::usual() }.map_err(|_| {
+    pub fn prepare(
+        file: &Path,
+        wanted: Option<u64>,
+        invitation: &Invitation,
+    ) -> Result<EnrolmentPlan, Failure> {
+        std::fs::create_dir_all(parent_directory(file)).map_err(write_error(file))?;
+        let _lock = lock(parent_directory(file));
+        let exists = file.try_exists().map_err(write_error(file))?;
+        let config = if exists { Config::read(file) } else { Config::with_defaults() }.map_err(|_| {
             Failure::new("The configuration cannot be used.")
                 .next("correct it, or name another with --config.")
         })?;
         let is_same = |slot: &&RemoteSlot| {
             let has_host = invitation.hosts.iter().any(|host| slot.service.contains(host));
-            has_host && slot.theirs == invitation.slot && wanted.is_none_or(|id| id == slot.id)
+            has_host && slot.service_slot == invitation.slot && wanted.is_none_or(|id| id == slot.id)
         };
         let (slot, change) = match config.remote.iter().find(is_same) {
             Some(slot @ RemoteSlot { identity: Some(path), .. }) => (slot.clone(), replace_key(path)?),
             _ => add_slot(file, &config, wanted, invitation)?,
         };
         let path = slot.identity.as_deref().unwrap_or(file);
-        let key = temporary(path, &[b'\n'; RESERVED_BYTES]).map_err(unwritten(path))?;
-        Ok(Plan { file: file.to_owned(), slot, key, change, _lock })
+        let key = temporary(path, &[b'\n'; RESERVED_BYTES]).map_err(write_error(path))?;
+        Ok(EnrolmentPlan { file: file.to_owned(), slot, key, change, _lock })
     }
 
-    pub fn write(self, identity: &Identity) -> Result<Written, Failure> {
-        let Plan { file, mut slot, mut key, change, _lock } = self;
+    pub fn write(self, identity: &ClientIdentity) -> Result<WrittenFiles, Failure> {
+        let EnrolmentPlan { file, mut slot, mut key, change, _lock } = self;
         match change {
             Change::ReplaceKey { path, backup } => {
                 // Free the reserved disk space.
                 drop(key);
                 let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
-                let previous_key = backup.map(|backup| keep_as_new(backup, key_names(&path, &stem)));
-                let previous_key = previous_key.transpose().map_err(unwritten(&path))?;
+                let previous_key =
+                    backup.map(|backup| persist_under_free_name(backup, key_names(&path, &stem)));
+                let previous_key = previous_key.transpose().map_err(write_error(&path))?;
                 write_key(&path, identity)?;
-                Ok(Written { key: path, previous_key })
+                Ok(WrittenFiles { key: path, previous_key })
             }
-            Change::AddSlot { before, keeps_usual_slot, trial } => {
+            Change::AddSlot { before, keeps_default_slot, trial } => {
                 let planned = slot.identity.take().unwrap_or_default();
-                overwrite(key.as_file_mut(), identity.text().as_bytes()).map_err(unwritten(&planned))?;
+                overwrite(key.as_file_mut(), identity.pem().as_bytes()).map_err(write_error(&planned))?;
                 let stem = planned.file_stem().unwrap_or_default().to_string_lossy();
-                let key = keep_as_new(key, key_names(&file, &stem)).map_err(unwritten(&planned))?;
+                let key =
+                    persist_under_free_name(key, key_names(&file, &stem)).map_err(write_error(&planned))?;
                 slot.identity = Some(key.clone());
-                let addition = slot_text(&slot, keeps_usual_slot);
+                let addition = slot_text(&slot, keeps_default_slot);
                 drop(trial);
                 append(&file, &encoded_like(&before, &addition)).map_err(|error| {
                     Failure::new(format!(
@@ -107,7 +113,7 @@ impl Plan {
                     ))
                     .next(format!("add these lines to it:\n{addition}"))
                 })?;
-                Ok(Written { key, previous_key: None })
+                Ok(WrittenFiles { key, previous_key: None })
             }
         }
     }
@@ -123,7 +129,7 @@ fn lock(folder: &Path) -> Option<File> {
     };
     let file = file.ok()?;
     if let Err(TryLockError::WouldBlock) = file.try_lock() {
-        tell(format_args!("Waiting for another enrolment in {}.\n", folder.display()));
+        print_stderr(format_args!("Waiting for another enrolment in {}.\n", folder.display()));
         file.lock().ok()?;
     }
     Some(file)
@@ -132,7 +138,7 @@ fn lock(folder: &Path) -> Option<File> {
 fn replace_key(path: &Path) -> Result<Change, Failure> {
     let backup = match OpenOptions::new().write(true).open(path).and_then(|_| read_small(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        read => Some(read.and_then(|key| temporary(path, &key)).map_err(unwritten(path))?),
+        read => Some(read.and_then(|key| temporary(path, &key)).map_err(write_error(path))?),
     };
     Ok(Change::ReplaceKey { path: path.to_owned(), backup })
 }
@@ -143,10 +149,10 @@ fn add_slot(
     wanted: Option<u64>,
     invitation: &Invitation,
 ) -> Result<(RemoteSlot, Change), Failure> {
-    let keeps_usual_slot =
-        cfg!(unix) && config.has_usual_slot && config.slots.iter().any(|slot| slot.path.exists());
+    let keeps_default_slot =
+        cfg!(unix) && config.has_default_slot && config.slots.iter().any(|slot| slot.path.exists());
     let local =
-        config.slots.iter().filter(|_| keeps_usual_slot || !config.has_usual_slot).map(|slot| slot.id);
+        config.slots.iter().filter(|_| keeps_default_slot || !config.has_default_slot).map(|slot| slot.id);
     let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
     let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
     if used.contains(&id) || id > i32::MAX as u64 {
@@ -165,19 +171,20 @@ fn add_slot(
         service: invitation.hosts.clone(),
         account: None,
         identity,
-        theirs: invitation.slot,
+        service_slot: invitation.slot,
     };
     let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {
         // A symbolic link may point to another directory.
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let target = std::fs::read_link(file).map_or(file.to_owned(), |link| folder_of(file).join(link));
+            let target =
+                std::fs::read_link(file).map_or(file.to_owned(), |link| parent_directory(file).join(link));
             temporary(&target, &[]).map(|_| Vec::new())
         }
         read => read,
     };
-    let before = before.map_err(unwritten(file))?;
-    let after = [&before[..], &encoded_like(&before, &slot_text(&slot, keeps_usual_slot))].concat();
-    let trial = temporary(file, &after).map_err(unwritten(file))?;
+    let before = before.map_err(write_error(file))?;
+    let after = [&before[..], &encoded_like(&before, &slot_text(&slot, keeps_default_slot))].concat();
+    let trial = temporary(file, &after).map_err(write_error(file))?;
     if Config::read(trial.path()).is_err() {
         return Err(Failure::new(format!(
             "{} would be invalid with another [[slot]] at its end.",
@@ -185,18 +192,20 @@ fn add_slot(
         ))
         .next("write each of its slots as [[slot]], or name another configuration with --config."));
     }
-    Ok((slot, Change::AddSlot { before, keeps_usual_slot, trial }))
+    Ok((slot, Change::AddSlot { before, keeps_default_slot, trial }))
 }
 
 /// Yields `STEM.pem`, `STEM-2.pem` and so on, in the directory of `beside`.
 fn key_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
     let numbered = (2..u32::MAX).map(move |number| format!("{stem}-{number}.pem"));
-    std::iter::once(format!("{stem}.pem")).chain(numbered).map(move |name| folder_of(beside).join(name))
+    std::iter::once(format!("{stem}.pem"))
+        .chain(numbered)
+        .map(move |name| parent_directory(beside).join(name))
 }
 
 /// Creates an owner-only temporary file with this content in the directory of `beside`.
 fn temporary(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
-    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(folder_of(beside))?;
+    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
     overwrite(file.as_file_mut(), content).map(|()| file)
 }
 
@@ -208,7 +217,10 @@ fn overwrite(file: &mut File, content: &[u8]) -> io::Result<()> {
 }
 
 /// Renames a file to the first of these names that is free, atomically and without overwriting.
-fn keep_as_new(mut file: NamedTempFile, names: impl Iterator<Item = PathBuf>) -> io::Result<PathBuf> {
+fn persist_under_free_name(
+    mut file: NamedTempFile,
+    names: impl Iterator<Item = PathBuf>,
+) -> io::Result<PathBuf> {
     for name in names {
         match file.persist_noclobber(&name) {
             Ok(_) => return Ok(name),
@@ -224,17 +236,17 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes).and_then(|()| file.sync_all())
 }
 
-fn slot_text(slot: &RemoteSlot, keeps_usual_slot: bool) -> String {
+fn slot_text(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
     let listed: Vec<String> = slot.service.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
     let name = slot.identity.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
-    let mut text = if keeps_usual_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
+    let mut text = if keeps_default_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
     text += &format!(
         "\n[[slot]]\nid = {}\nservice = [{}]\nservice_identity = {name:?}\n",
         slot.id,
         listed.join(", ")
     );
-    if slot.theirs != 0 {
-        text += &format!("service_slot = {}\n", slot.theirs);
+    if slot.service_slot != 0 {
+        text += &format!("service_slot = {}\n", slot.service_slot);
     }
     text
 }
@@ -250,7 +262,7 @@ fn encoded_like(content: &[u8], text: &str) -> Vec<u8> {
 }
 
 /// Replaces a key file, which keeps its owner and permissions.
-pub fn write_key(path: &Path, identity: &Identity) -> Result<(), Failure> {
-    let mut draft = Draft::new(path).map_err(unwritten(path))?;
-    draft.write_all(identity.text().as_bytes()).and_then(|()| draft.keep()).map_err(unwritten(path))
+pub fn write_key(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
+    let mut draft = PendingFile::new(path).map_err(write_error(path))?;
+    draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(write_error(path))
 }

@@ -3,8 +3,8 @@
 //! Every character that no line contains separates words: blanks, line ends, quotes, mail's `>`, and the continuation characters
 //! of shells. A line is a run of whole words, joined again.
 
-use super::checksum::{self, Verdict};
-use crate::output::{Failure, tell};
+use super::checksum::{self, ChecksumVerdict};
+use crate::output::{Failure, print_stderr};
 use crate::system::END_OF_INPUT;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -12,7 +12,7 @@ use std::io::{IsTerminal, Read};
 use std::net::SocketAddr;
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::tls::PublicKey;
-use strongroom_model::config::{Address, MOST_HOSTS};
+use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// The lengths in base64 of an invitation's code with its host's key, and of a key alone.
 pub const SECRET_CHARACTERS: usize = 64;
@@ -20,7 +20,7 @@ const KEY_CHARACTERS: usize = 43;
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
 /// The maximum length of an address list. A DNS name has up to 253 characters.
-const MAX_ADDRESS_LIST_BYTES: usize = MOST_HOSTS * 260;
+const MAX_ADDRESS_LIST_BYTES: usize = MAX_HOSTS * 260;
 /// Bounds the search in text that is full of short words.
 const MAX_WORDS_IN_ADDRESS_LIST: usize = 512;
 
@@ -30,7 +30,7 @@ pub fn text(arguments: &[String]) -> Result<String, Failure> {
         return Ok(arguments.join(" "));
     }
     if std::io::stdin().is_terminal() {
-        tell(format_args!("Paste the line, then press Enter and {END_OF_INPUT}.\n"));
+        print_stderr(format_args!("Paste the line, then press Enter and {END_OF_INPUT}.\n"));
     }
     let mut bytes = Vec::new();
     let read = std::io::stdin().take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);
@@ -103,7 +103,7 @@ impl Words {
     }
 
     /// Returns the candidate invitations that end with this tail, shortest first, each with the text before it.
-    fn readings(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
+    fn candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
         let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
         let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
         let reading = |first: usize| {
@@ -125,44 +125,51 @@ fn is_address(text: &str) -> bool {
 }
 
 /// An enrolment line that was found.
-pub struct Line {
+pub struct EnrolmentLine {
     pub invitation: Invitation,
-    pub verdict: Verdict,
+    pub verdict: ChecksumVerdict,
     /// Whether no checksum confirms where the line begins, so that its first address may have lost or gained a word.
     pub has_uncertain_start: bool,
 }
 
 /// Chooses among the candidate parses of one line. Returns `None` if there is none, or part of the address list is
 /// malformed.
-fn choose(mut readings: Vec<(&str, Invitation)>) -> Option<Line> {
-    let checked = readings.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
-    let mut exact = checked.filter(|(_, verdict)| matches!(verdict, Verdict::Intact | Verdict::Mistyped));
+fn choose(mut candidates: Vec<(&str, Invitation)>) -> Option<EnrolmentLine> {
+    let checked = candidates.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
+    let mut exact =
+        checked.filter(|(_, verdict)| matches!(verdict, ChecksumVerdict::Intact | ChecksumVerdict::Mistyped));
     if let Some((invitation, verdict)) = exact.next() {
-        return Some(Line { invitation: invitation.clone(), verdict, has_uncertain_start: false });
+        return Some(EnrolmentLine { invitation: invitation.clone(), verdict, has_uncertain_start: false });
     }
     let first_host = |invitation: &Invitation| invitation.hosts[0].to_string();
-    readings.retain(|(before, invitation)| before.is_empty() || is_address(&first_host(invitation)));
-    let count = readings.iter().map(|(_, invitation)| invitation.hosts.len()).max()?;
-    readings.retain(|(_, invitation)| invitation.hosts.len() == count);
+    candidates.retain(|(before, invitation)| before.is_empty() || is_address(&first_host(invitation)));
+    let count = candidates.iter().map(|(_, invitation)| invitation.hosts.len()).max()?;
+    candidates.retain(|(_, invitation)| invitation.hosts.len() == count);
     let is_numeric = |invitation: &Invitation| first_host(invitation).parse::<SocketAddr>().is_ok();
-    let after_command = readings.iter().find(|(before, _)| before.ends_with("enroll"));
+    let after_command = candidates.iter().find(|(before, _)| before.ends_with("enroll"));
     let (before, invitation) = after_command
-        .or_else(|| readings.iter().find(|(before, invitation)| before.is_empty() && is_numeric(invitation)))
-        .or_else(|| readings.iter().find(|(_, invitation)| is_numeric(invitation)))
-        .or(readings.first())?;
+        .or_else(|| {
+            candidates.iter().find(|(before, invitation)| before.is_empty() && is_numeric(invitation))
+        })
+        .or_else(|| candidates.iter().find(|(_, invitation)| is_numeric(invitation)))
+        .or(candidates.first())?;
     let lost_host = before.strip_suffix(',').and_then(|list| list.rsplit_once(':'));
     if lost_host.is_some_and(|(_, port)| port.len() <= 6 && port.contains(|c: char| c.is_ascii_digit())) {
         return None;
     }
-    let has_uncertain_start = after_command.is_none() && readings.len() > 1;
-    Some(Line { invitation: invitation.clone(), verdict: checksum::verify(invitation), has_uncertain_start })
+    let has_uncertain_start = after_command.is_none() && candidates.len() > 1;
+    Some(EnrolmentLine {
+        invitation: invitation.clone(),
+        verdict: checksum::verify(invitation),
+        has_uncertain_start,
+    })
 }
 
-pub fn invitation(text: &str) -> Result<Line, Failure> {
+pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
     let words = Words::of(text);
     let tails = words.joined.match_indices('/').filter_map(|(start, _)| Some((start, words.tail_at(start)?)));
-    let mut lines: Vec<Line> =
-        tails.filter_map(|(start, tail)| choose(words.readings(start, tail))).collect();
+    let mut lines: Vec<EnrolmentLine> =
+        tails.filter_map(|(start, tail)| choose(words.candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
         if host_keys(text).is_ok() {
             return Err(
@@ -178,7 +185,7 @@ pub fn invitation(text: &str) -> Result<Line, Failure> {
         return Err(Failure::usage("This text has several enrolment lines.")
             .next("pass only the one for this machine."));
     }
-    if last.verdict == Verdict::Mistyped {
+    if last.verdict == ChecksumVerdict::Mistyped {
         return Err(damaged("serve enroll"));
     }
     Ok(last)
@@ -195,8 +202,9 @@ fn damaged(command: &str) -> Failure {
 pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
     let words = Words::of(text);
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
-    let mut failure = Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
-        .next("copy all of it.");
+    let mut failure =
+        Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
+            .next("copy all of it.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match keys_at(&words, start + prefix.len()) {
             Ok(keys) => found.extend(keys),
@@ -226,7 +234,7 @@ fn keys_at(words: &Words, mut position: usize) -> Result<Option<Vec<PublicKey>>,
         position += KEY_CHARACTERS;
         let rest = &words.joined[position..];
         match checksum {
-            Some(checksum) if checksum == checksum::of_keys(&keys) => return Ok(Some(keys)),
+            Some(checksum) if checksum == checksum::keys_checksum(&keys) => return Ok(Some(keys)),
             // Without a checksum, the list ends where no further key follows.
             None if !rest.starts_with(',') && !is_key_word(words, position) => return Ok(Some(keys)),
             _ => position += usize::from(rest.starts_with(',')),

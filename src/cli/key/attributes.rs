@@ -2,13 +2,13 @@
 
 pub use strongroom_model::object::Assignment;
 
-use super::find::{CLASSES, called, find_one, tell_namesakes};
+use super::find::{CLASSES, find_by_name, find_one, warn_duplicate_label};
 use super::names;
-use super::versions::Only;
+use super::versions::VersionScope;
 use crate::Run;
 use crate::context::{Context, LoggedIn};
-use crate::mechanism::{key_type, named as mechanism};
-use crate::output::{Answer, Failure, Outcome, notice};
+use crate::mechanism::{find_mechanism as mechanism, key_type};
+use crate::output::{CommandResult, Failure, Output, notice};
 use crate::parameters::hex;
 use cryptoki_sys::*;
 use serde_json::json;
@@ -19,10 +19,10 @@ use strongroom_crypto::{Curve, der};
 use strongroom_model::Id;
 use strongroom_model::mechanism::all;
 use strongroom_model::object::attribute::{
-    AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH, KNOWN,
+    AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH, KNOWN_ATTRIBUTES,
 };
-use strongroom_model::object::restrictions::is_one;
-use strongroom_model::object::{Shape, Value};
+use strongroom_model::object::restrictions::is_restriction;
+use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::Role;
 
 /// The DER tag (X.680 §8.6).
@@ -42,7 +42,7 @@ pub struct SetAttribute {
     #[arg(long, value_parser = class)]
     class: Option<u64>,
     #[command(flatten)]
-    only: Only,
+    only: VersionScope,
 }
 
 /// Parses a key class: `private`, `secret-key` and so on.
@@ -53,7 +53,7 @@ pub fn class(text: &str) -> Result<u64, String> {
 }
 
 /// The attribute with this name: `label`, `wrap-with-trusted`, `CKA_END_DATE`, or a field of `key info`.
-fn named(name: &str) -> Result<(AttributeType, Shape), String> {
+fn attribute_by_name(name: &str) -> Result<(AttributeType, AttributeShape), String> {
     let plain = name.to_ascii_uppercase().replace(['-', ' '], "_");
     let plain = match plain.trim_start_matches("CKA_") {
         "KEY_ID" => "ID",
@@ -61,7 +61,7 @@ fn named(name: &str) -> Result<(AttributeType, Shape), String> {
         "OWNER" => "STRONGROOM_OWNER",
         plain => plain,
     };
-    let found = KNOWN.iter().find(|(_, known, _)| known.trim_start_matches("CKA_") == plain);
+    let found = KNOWN_ATTRIBUTES.iter().find(|(_, known, _)| known.trim_start_matches("CKA_") == plain);
     found.map(|(kind, _, shape)| (*kind, *shape)).ok_or_else(|| format!("there is no attribute {name}"))
 }
 
@@ -96,23 +96,27 @@ fn number(kind: AttributeType, text: &str) -> Option<u64> {
 
 /// Parses an attribute's name and textual value.
 pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
-    let (kind, shape) = named(name)?;
+    let (kind, shape) = attribute_by_name(name)?;
     let wrong = |wanted: &str| format!("{name} must be {wanted}, not {text:?}");
     let value = match shape {
-        Shape::Bool => flag(text).map(Value::Bool).ok_or_else(|| wrong("true or false"))?,
-        Shape::Ulong => number(kind, text).map(Value::Ulong).ok_or_else(|| wrong("a number or its name"))?,
-        Shape::Date => date(text).ok_or_else(|| wrong("a date such as 2030-12-31"))?,
-        Shape::Bytes => match text.strip_prefix("0x") {
+        AttributeShape::Bool => flag(text).map(Value::Bool).ok_or_else(|| wrong("true or false"))?,
+        AttributeShape::Ulong => {
+            number(kind, text).map(Value::Ulong).ok_or_else(|| wrong("a number or its name"))?
+        }
+        AttributeShape::Date => date(text).ok_or_else(|| wrong("a date such as 2030-12-31"))?,
+        AttributeShape::Bytes => match text.strip_prefix("0x") {
             Some(digits) => Value::Bytes(hex(digits).map_err(|_| wrong("text, or hex after 0x"))?.0),
             None => Value::Bytes(text.as_bytes().to_vec()),
         },
-        Shape::Mechanisms => {
+        AttributeShape::Mechanisms => {
             let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
             let found = words.map(|word| Some(mechanism(word).ok()?.id));
             Value::Mechanisms(found.collect::<Option<_>>().ok_or_else(|| wrong("mechanisms, with commas"))?)
         }
-        Shape::Secret => return Err(format!("{name} is key material: import it with `strongroom key import`")),
-        Shape::Template => return Err(format!("{name} is a template, which only programs can set")),
+        AttributeShape::Secret => {
+            return Err(format!("{name} is key material: import it with `strongroom key import`"));
+        }
+        AttributeShape::Template => return Err(format!("{name} is a template, which only programs can set")),
     };
     Ok((kind, value))
 }
@@ -125,7 +129,9 @@ fn pair(text: &str) -> Result<Assignment, String> {
 /// `NAME=VALUE` for a new key. Refuses token=false: a session key would be gone when the command ends.
 pub fn assignment(text: &str) -> Result<Assignment, String> {
     match pair(text)? {
-        (CKA_TOKEN, Value::Bool(false)) => Err("a session key would be destroyed when the command exits".into()),
+        (CKA_TOKEN, Value::Bool(false)) => {
+            Err("a session key would be destroyed when the command exits".into())
+        }
         assignment => Ok(assignment),
     }
 }
@@ -135,7 +141,8 @@ pub fn filter(text: &str) -> Result<Assignment, String> {
     match text.strip_prefix("key-reference=") {
         Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
         None => {
-            let term = text.strip_prefix("attr.").ok_or("a filter must be attr.NAME=VALUE or key-reference=ID")?;
+            let term =
+                text.strip_prefix("attr.").ok_or("a filter must be attr.NAME=VALUE or key-reference=ID")?;
             pair(term).or_else(|error| curve_term(term).ok_or(error))
         }
     }
@@ -144,7 +151,7 @@ pub fn filter(text: &str) -> Result<Assignment, String> {
 /// The filter `curve=NAME` or `key-type=NAME`, for a curve as `key info` names it.
 fn curve_term(term: &str) -> Option<Assignment> {
     let (name, value) = term.split_once('=')?;
-    let names_curve = name == "curve" || named(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
+    let names_curve = name == "curve" || attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
     // CKA_EC_PARAMS may hold a curve's name as a PrintableString, so the library knows these names.
     let curve = Curve::from_params(&der::element(PRINTABLE_STRING, &[value.as_bytes()]));
     curve.filter(|_| names_curve).map(|curve| (CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())))
@@ -178,7 +185,7 @@ pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<A
 }
 
 /// Formats a value for display.
-pub fn shown(value: &Value) -> String {
+pub fn format_value(value: &Value) -> String {
     match value {
         Value::Bool(flag) => flag.to_string(),
         Value::Ulong(number) => number.to_string(),
@@ -197,7 +204,7 @@ pub fn shown(value: &Value) -> String {
 }
 
 impl Run for SetAttribute {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let wanted = parse(&self.name, &self.value).map_err(|text| Failure::usage(format!("{text}.")))?;
         if !self.value.starts_with("0x") && bare_hex(&wanted).is_some() {
             let value = &self.value;
@@ -209,10 +216,10 @@ impl Run for SetAttribute {
         let officers = wanted.0 == CKA_TRUSTED;
         let LoggedIn { session, user, .. } = context.log_in(officers.then_some(Role::Officer))?;
         if let (Role::Officer, Some(id), (CKA_TRUSTED, Value::Bool(trusted))) =
-            (user.role, Id::named(self.key.as_bytes()), &wanted)
-            && called(&session, &self.key, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?.is_empty()
+            (user.role, Id::parse(self.key.as_bytes()), &wanted)
+            && find_by_name(&session, &self.key, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?.is_empty()
         {
-            return self.trust_unseen(&session, id, *trusted);
+            return self.set_trust_by_id(&session, id, *trusted);
         }
         let classes = match (self.class, user.role) {
             (Some(class), _) => vec![class],
@@ -221,31 +228,34 @@ impl Run for SetAttribute {
         };
         let key = find_one(&session, &self.key, &classes)?;
         let for_all =
-            is_one(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
-        let meant = for_all.then(|| self.only.of(&session, key)).transpose()?;
+            is_restriction(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
+        let selection = for_all.then(|| self.only.select(&session, key)).transpose()?;
         session.modify(key, vec![wanted]).map_err(|error| match error {
             Error::ActionProhibited => {
                 Failure::new(format!("{} may not be changed by {}.", self.key, user.name))
                     .next("`strongroom key info` shows its owner, and whether it is modifiable.")
             }
-            Error::AttributeReadOnly => {
-                Failure::new(format!("{} of {} was not changed.", self.name, self.key))
-                    .because("it is read-only, can change in one direction only, or can be set only by an officer")
-                    .next("`strongroom key info` shows its current value; a new key can be created with a different \
-                     one.")
-            }
+            Error::AttributeReadOnly => Failure::new(format!(
+                "{} of {} was not changed.",
+                self.name, self.key
+            ))
+            .because("it is read-only, can change in one direction only, or can be set only by an officer")
+            .next(
+                "`strongroom key info` shows its current value; a new key can be created with a different \
+                     one.",
+            ),
             other => other.into(),
         })?;
         let (name, value) = (&self.name, &self.value);
-        if named(name).is_ok_and(|(kind, _)| kind == CKA_LABEL) {
-            tell_namesakes(&session, value)?;
+        if attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_LABEL) {
+            warn_duplicate_label(&session, value)?;
         }
-        let answer = Answer::done(
+        let answer = Output::message(
             format!("{name} of {} is {value} now.", self.key),
             json!({ "key": self.key, "name": name, "value": value }),
         );
-        Ok(match meant {
-            Some(meant) => meant.with_versions(answer),
+        Ok(match selection {
+            Some(selection) => selection.with_versions(answer),
             None => answer,
         })
     }
@@ -253,7 +263,7 @@ impl Run for SetAttribute {
 
 impl SetAttribute {
     /// Sets `CKA_TRUSTED` on a secret key that the officer cannot see, and therefore names by its ID.
-    fn trust_unseen(&self, session: &Session, id: Id, trusted: bool) -> Outcome {
+    fn set_trust_by_id(&self, session: &Session, id: Id, trusted: bool) -> CommandResult {
         session.trust(id, trusted).map_err(|error| match error {
             Error::ArgumentsBad => Failure::new(format!("There is no secret key {}.", self.key))
                 .next("its owner can see the id with `strongroom key info`."),
@@ -263,7 +273,7 @@ impl SetAttribute {
             true => "is now trusted, provided that it was generated in this token and was never extractable",
             false => "is no longer trusted",
         };
-        Ok(Answer::done(
+        Ok(Output::message(
             format!("{} {what}.", self.key),
             json!({ "key": self.key, "name": self.name, "value": self.value }),
         ))
@@ -275,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_attributes() {
+    fn assignments_and_filters_are_parsed() {
         assert_eq!(assignment("extractable=false"), Ok((CKA_EXTRACTABLE, Value::Bool(false))));
         assert_eq!(assignment("CKA_LABEL=a=b"), Ok((CKA_LABEL, Value::Bytes(b"a=b".to_vec()))));
         assert_eq!(assignment("id=0x0aff"), Ok((CKA_ID, Value::Bytes(vec![10, 255]))));

@@ -1,12 +1,12 @@
 //! `key create`: generates a key from just a label and a type.
 
 use super::algorithm::HMAC_BYTES;
-use super::find::{ambiguous, called};
-use super::generate::{CurveName, Halves, MlDsaSet, MlKemSet, Pair, Secret, Symmetric};
-use super::list::described;
+use super::find::{ambiguous_name_error, find_by_name};
+use super::generate::{CurveName, KeyPairOptions, MlDsaSet, MlKemSet, Pair, SecretKeyOptions, Symmetric};
+use super::list::describe_key;
 use super::names::argument;
 use crate::context::{Context, LoggedIn};
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use crate::parameters::{Bytes, hex};
 use crate::{Run, ask};
 use clap::ValueEnum;
@@ -38,7 +38,7 @@ pub struct Create {
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum KeyAlgorithm {
     /// The modulus size in bits.
     Rsa(u64),
     Curve(CurveName),
@@ -58,7 +58,7 @@ enum Kind {
 struct KeyType {
     /// The type name, normalised by [`canonical`].
     name: String,
-    kind: Kind,
+    kind: KeyAlgorithm,
 }
 
 /// Normalises the different spellings of a key type, such as `P-256`, `p256` and `EC:secp256r1`.
@@ -80,39 +80,39 @@ fn canonical(text: &str) -> String {
     .to_owned()
 }
 
-fn kind(name: &str) -> Option<Kind> {
+fn kind(name: &str) -> Option<KeyAlgorithm> {
     let bits = |prefix| name.strip_prefix(prefix)?.parse::<u64>().ok();
     if let Some(bits) = bits("rsa") {
-        return (2048..=8192).contains(&bits).then_some(Kind::Rsa(bits));
+        return (2048..=8192).contains(&bits).then_some(KeyAlgorithm::Rsa(bits));
     }
     if let Some(bits) = bits("genericsecret") {
-        return bits.is_multiple_of(8).then_some(Kind::GenericSecret(bits / 8));
+        return bits.is_multiple_of(8).then_some(KeyAlgorithm::GenericSecret(bits / 8));
     }
     if let Some(wanted) = name.strip_prefix("slhdsa") {
         return slh_dsa::Set::ALL
             .into_iter()
             .find(|set| canonical(slh_dsa_name(*set)) == wanted)
-            .map(Kind::SlhDsa);
+            .map(KeyAlgorithm::SlhDsa);
     }
     Some(match name {
-        "ed25519" => Kind::Ed25519,
-        "ed448" => Kind::Ed448,
-        "mldsa44" => Kind::MlDsa(MlDsaSet::MlDsa44),
-        "mldsa65" => Kind::MlDsa(MlDsaSet::MlDsa65),
-        "mldsa87" => Kind::MlDsa(MlDsaSet::MlDsa87),
-        "mlkem512" => Kind::MlKem(MlKemSet::MlKem512),
-        "mlkem768" => Kind::MlKem(MlKemSet::MlKem768),
-        "mlkem1024" => Kind::MlKem(MlKemSet::MlKem1024),
-        "aes256" => Kind::Aes(32),
-        "aes192" => Kind::Aes(24),
-        "aes128" => Kind::Aes(16),
-        "hmac" => Kind::GenericSecret(HMAC_BYTES),
+        "ed25519" => KeyAlgorithm::Ed25519,
+        "ed448" => KeyAlgorithm::Ed448,
+        "mldsa44" => KeyAlgorithm::MlDsa(MlDsaSet::MlDsa44),
+        "mldsa65" => KeyAlgorithm::MlDsa(MlDsaSet::MlDsa65),
+        "mldsa87" => KeyAlgorithm::MlDsa(MlDsaSet::MlDsa87),
+        "mlkem512" => KeyAlgorithm::MlKem(MlKemSet::MlKem512),
+        "mlkem768" => KeyAlgorithm::MlKem(MlKemSet::MlKem768),
+        "mlkem1024" => KeyAlgorithm::MlKem(MlKemSet::MlKem1024),
+        "aes256" => KeyAlgorithm::Aes(32),
+        "aes192" => KeyAlgorithm::Aes(24),
+        "aes128" => KeyAlgorithm::Aes(16),
+        "hmac" => KeyAlgorithm::GenericSecret(HMAC_BYTES),
         _ => {
             let is_named = |curve: &&CurveName| {
                 let value = curve.to_possible_value();
                 value.is_some_and(|value| value.get_name_and_aliases().any(|alias| canonical(alias) == name))
             };
-            Kind::Curve(*CurveName::value_variants().iter().find(is_named)?)
+            KeyAlgorithm::Curve(*CurveName::value_variants().iter().find(is_named)?)
         }
     })
 }
@@ -128,12 +128,12 @@ fn key_type(text: &str) -> Result<KeyType, &'static str> {
 impl Create {
     /// Implements --skip-existing: returns the output if the key exists. Fails if the existing key differs from the
     /// requested one, for example in type or owner.
-    fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
+    fn check_existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let (LoggedIn { session, user, .. }, label) = (context.log_in(Some(Role::User))?, &self.label);
-        let key = match called(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
+        let key = match find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
             [] => return Ok(None),
-            [key] => described(&session, key)?,
-            ref keys => return Err(ambiguous(&session, "keys", label, keys)),
+            [key] => describe_key(&session, key)?,
+            ref keys => return Err(ambiguous_name_error(&session, "keys", label, keys)),
         };
         let other_id = self.id.as_ref().is_some_and(|Bytes(id)| key.key_id != Some(format::hex(id)));
         let difference = if key.owner != user.name {
@@ -148,7 +148,7 @@ impl Create {
             format!("it is not shared with {name}")
         } else {
             let data = json!({ "label": label, "id": key.id, "skipped": true });
-            return Ok(Some(Answer::done(format!("{label} exists already; no key was created."), data)));
+            return Ok(Some(Output::message(format!("{label} exists already; no key was created."), data)));
         };
         Err(Failure::new(format!("A key {label} already exists, but {difference}; no key was created."))
             .next("choose another label, or give the options that describe that key."))
@@ -156,12 +156,12 @@ impl Create {
 
     /// Asks for confirmation if the label is in use, because a duplicate label is ambiguous and rarely intended.
     /// Without a terminal, a warning is printed after the key is generated instead.
-    fn ask_about_namesakes(&self, context: &mut Context) -> Result<(), Failure> {
-        if !ask::is_somebody_there() {
+    fn confirm_duplicate_label(&self, context: &mut Context) -> Result<(), Failure> {
+        if !ask::is_interactive() {
             return Ok(());
         }
         let (session, label) = (context.user_session()?, &self.label);
-        if called(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?.is_empty() {
+        if find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?.is_empty() {
             return Ok(());
         }
         let question = format!(
@@ -169,7 +169,7 @@ impl Create {
              key with the same name? [yes/no] ",
             argument(label)
         );
-        match ask::agrees(question) {
+        match ask::confirm(question) {
             true => Ok(()),
             false => Err(Failure::new("No key was created.")),
         }
@@ -177,26 +177,34 @@ impl Create {
 }
 
 impl Run for Create {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if !self.skip_existing {
-            self.ask_about_namesakes(context)?;
-        } else if let Some(answer) = self.existing(context)? {
+            self.confirm_duplicate_label(context)?;
+        } else if let Some(answer) = self.check_existing(context)? {
             return Ok(answer);
         }
-        let halves = || Halves::called(&self.label, self.id.clone(), &self.share_with);
-        let secret = || Secret::called(&self.label, self.id.clone(), &self.share_with);
+        let halves = || KeyPairOptions::with_label(&self.label, self.id.clone(), &self.share_with);
+        let secret = || SecretKeyOptions::with_label(&self.label, self.id.clone(), &self.share_with);
         match self.kind.kind {
-            Kind::Rsa(modulus_size_bits) => {
+            KeyAlgorithm::Rsa(modulus_size_bits) => {
                 Pair::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }.run(context)
             }
-            Kind::Curve(curve) => Pair::Ec { curve, halves: halves() }.run(context),
-            Kind::Ed25519 => Pair::Ed25519 { halves: halves() }.run(context),
-            Kind::Ed448 => Pair::Ed448 { halves: halves() }.run(context),
-            Kind::MlDsa(parameter_set) => Pair::MlDsa { parameter_set, halves: halves() }.run(context),
-            Kind::MlKem(parameter_set) => Pair::MlKem { parameter_set, halves: halves() }.run(context),
-            Kind::Aes(key_length_bytes) => Symmetric::Aes { key_length_bytes, secret: secret() }.run(context),
-            Kind::SlhDsa(parameter_set) => Pair::SlhDsa { parameter_set, halves: halves() }.run(context),
-            Kind::GenericSecret(key_length_bytes) => {
+            KeyAlgorithm::Curve(curve) => Pair::Ec { curve, halves: halves() }.run(context),
+            KeyAlgorithm::Ed25519 => Pair::Ed25519 { halves: halves() }.run(context),
+            KeyAlgorithm::Ed448 => Pair::Ed448 { halves: halves() }.run(context),
+            KeyAlgorithm::MlDsa(parameter_set) => {
+                Pair::MlDsa { parameter_set, halves: halves() }.run(context)
+            }
+            KeyAlgorithm::MlKem(parameter_set) => {
+                Pair::MlKem { parameter_set, halves: halves() }.run(context)
+            }
+            KeyAlgorithm::Aes(key_length_bytes) => {
+                Symmetric::Aes { key_length_bytes, secret: secret() }.run(context)
+            }
+            KeyAlgorithm::SlhDsa(parameter_set) => {
+                Pair::SlhDsa { parameter_set, halves: halves() }.run(context)
+            }
+            KeyAlgorithm::GenericSecret(key_length_bytes) => {
                 Symmetric::GenericSecret { key_length_bytes, secret: secret() }.run(context)
             }
         }

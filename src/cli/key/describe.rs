@@ -1,12 +1,12 @@
 //! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
 use super::attributes;
-use super::find::{ambiguous, called};
-use super::list::{Row, described};
-use super::result::written;
+use super::find::{ambiguous_name_error, find_by_name};
+use super::list::{Row, describe_key};
+use super::result::write_public;
 use crate::context::Context;
-use crate::mechanism::key_types;
-use crate::output::{Answer, Failure, Outcome};
+use crate::mechanism::key_type_names;
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -33,7 +33,7 @@ const USES: [(&str, AttributeType); 9] = [
 ];
 
 #[derive(Serialize)]
-pub struct Info {
+pub struct KeyDetails {
     #[serde(flatten)]
     row: Row,
     key_type: String,
@@ -62,7 +62,7 @@ pub struct Info {
 }
 
 /// Builds a `pkcs11:` URI that identifies a key by token, label, id and class.
-fn uri(seen: &Seen<'_>) -> Result<String, Failure> {
+fn uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
     let escaped = |bytes: &[u8]| {
         bytes.iter().fold(String::new(), |text, byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
@@ -72,16 +72,16 @@ fn uri(seen: &Seen<'_>) -> Result<String, Failure> {
         })
     };
     // Every byte of the id is escaped, as the RFC advises.
-    let id: String = seen.bytes(CKA_ID).iter().map(|byte| format!("%{byte:02X}")).collect();
-    let kind = match seen.number(CKA_CLASS) {
+    let id: String = reader.bytes(CKA_ID).iter().map(|byte| format!("%{byte:02X}")).collect();
+    let kind = match reader.number(CKA_CLASS) {
         Some(CKO_PRIVATE_KEY) => "private",
         Some(CKO_PUBLIC_KEY) => "public",
         _ => "secret-key",
     };
     let parts = [
-        ("token", escaped(seen.session.info()?.label.as_bytes())),
+        ("token", escaped(reader.session.info()?.label.as_bytes())),
         ("id", id),
-        ("object", escaped(&seen.bytes(CKA_LABEL))),
+        ("object", escaped(&reader.bytes(CKA_LABEL))),
         ("type", kind.to_owned()),
     ];
     let parts = parts.iter().filter(|(_, value)| !value.is_empty());
@@ -92,12 +92,12 @@ fn uri(seen: &Seen<'_>) -> Result<String, Failure> {
 }
 
 /// Reads the attributes of one key.
-pub struct Seen<'a> {
+pub struct AttributeReader<'a> {
     pub session: &'a Session,
     pub key: Handle,
 }
 
-impl Seen<'_> {
+impl AttributeReader<'_> {
     fn value(&self, kind: AttributeType) -> Option<Value> {
         self.session.attributes(self.key, [kind]).ok()?.into_iter().next()?.ok()
     }
@@ -120,8 +120,8 @@ impl Seen<'_> {
         self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
     }
 
-    fn shown(&self, kind: AttributeType) -> String {
-        self.value(kind).map_or_else(String::new, |value| attributes::shown(&value))
+    fn formatted(&self, kind: AttributeType) -> String {
+        self.value(kind).map_or_else(String::new, |value| attributes::format_value(&value))
     }
 
     fn curve(&self) -> Option<Curve> {
@@ -133,7 +133,7 @@ impl Seen<'_> {
         let params = self.bytes(CKA_EC_PARAMS);
         let is_larger = Edwards::from_params(&params) == Some(Edwards::Ed448)
             || Montgomery::from_params(&params) == Some(Montgomery::X448);
-        let mut words = key_types(number);
+        let mut words = key_type_names(number);
         let word = if is_larger { words.next_back() } else { words.next() };
         word.map_or_else(|| format!("{number:#x}"), str::to_owned)
     }
@@ -150,43 +150,43 @@ impl Seen<'_> {
     }
 }
 
-pub fn info(session: &Session, key: Handle) -> Outcome {
-    let seen = Seen { session, key };
-    Ok(Answer::record(Info {
-        row: Row { kind: "", key_id: None, ..described(session, key)? },
-        key_type: seen.key_type(),
-        size: seen.size(),
-        curve: seen.curve().map(curve_name),
-        key_id: seen.shown(CKA_ID),
+pub fn info(session: &Session, key: Handle) -> CommandResult {
+    let reader = AttributeReader { session, key };
+    Ok(Output::record(KeyDetails {
+        row: Row { kind: "", key_id: None, ..describe_key(session, key)? },
+        key_type: reader.key_type(),
+        size: reader.size(),
+        curve: reader.curve().map(curve_name),
+        key_id: reader.formatted(CKA_ID),
         uses: USES
             .into_iter()
-            .filter(|(_, kind)| seen.flag(*kind) == Some(true))
+            .filter(|(_, kind)| reader.flag(*kind) == Some(true))
             .map(|(word, _)| word)
             .collect(),
-        private: seen.flag(CKA_PRIVATE),
-        sensitive: seen.flag(CKA_SENSITIVE),
-        always_sensitive: seen.flag(CKA_ALWAYS_SENSITIVE),
-        extractable: seen.flag(CKA_EXTRACTABLE),
-        never_extractable: seen.flag(CKA_NEVER_EXTRACTABLE),
-        wrap_with_trusted: seen.flag(CKA_WRAP_WITH_TRUSTED),
-        trusted: seen.flag(CKA_TRUSTED),
-        local: seen.flag(CKA_LOCAL),
-        modifiable: seen.flag(CKA_MODIFIABLE),
-        destroyable: seen.flag(CKA_DESTROYABLE),
-        start_date: seen.shown(CKA_START_DATE),
-        end_date: seen.shown(CKA_END_DATE),
-        allowed_mechanisms: seen.shown(CKA_ALLOWED_MECHANISMS),
-        check_value: seen.shown(CKA_CHECK_VALUE),
-        uri: uri(&seen)?,
+        private: reader.flag(CKA_PRIVATE),
+        sensitive: reader.flag(CKA_SENSITIVE),
+        always_sensitive: reader.flag(CKA_ALWAYS_SENSITIVE),
+        extractable: reader.flag(CKA_EXTRACTABLE),
+        never_extractable: reader.flag(CKA_NEVER_EXTRACTABLE),
+        wrap_with_trusted: reader.flag(CKA_WRAP_WITH_TRUSTED),
+        trusted: reader.flag(CKA_TRUSTED),
+        local: reader.flag(CKA_LOCAL),
+        modifiable: reader.flag(CKA_MODIFIABLE),
+        destroyable: reader.flag(CKA_DESTROYABLE),
+        start_date: reader.formatted(CKA_START_DATE),
+        end_date: reader.formatted(CKA_END_DATE),
+        allowed_mechanisms: reader.formatted(CKA_ALLOWED_MECHANISMS),
+        check_value: reader.formatted(CKA_CHECK_VALUE),
+        uri: uri(&reader)?,
     }))
 }
 
 /// Returns the SubjectPublicKeyInfo of the only key pair with this name. It is enough that the public or the private
 /// key exists.
-pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
+pub fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
-    for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
-        let info = Seen { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
+    for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
+        let info = AttributeReader { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
         if !info.is_empty() && !found.contains(&info) {
             found.push(info);
             keys.push(key);
@@ -196,15 +196,15 @@ pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
         [one] => Ok(std::mem::take(one)),
         [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
             .next("`strongroom key list` shows the available keys.")),
-        _ => Err(ambiguous(session, "key pairs", name, &keys)),
+        _ => Err(ambiguous_name_error(session, "key pairs", name, &keys)),
     }
 }
 
 /// Writes the public key as PEM to a file or to standard output.
-pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> Outcome {
-    let (_, info) = context.find(|session| public_info(session, name))?;
+pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> CommandResult {
+    let (_, info) = context.find(|session| find_public_key_info(session, name))?;
     let text = pem::encode("PUBLIC KEY", info);
-    written(
+    write_public(
         "public key",
         path,
         text.into_bytes(),

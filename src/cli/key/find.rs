@@ -33,13 +33,13 @@ fn name_as_id(name: &str) -> Option<Vec<u8>> {
 }
 
 /// Finds the only private or secret key with this label or id.
-pub fn the_one(session: &Session, key: &str) -> Result<Handle, Failure> {
+pub fn find_private_or_secret(session: &Session, key: &str) -> Result<Handle, Failure> {
     find_one(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
 /// Finds the keys of these classes with this label or unique id. Falls back to display names (`key/names.rs`), and then
 /// to CKA_ID.
-pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
         for class in classes {
@@ -48,10 +48,10 @@ pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Hand
         }
     }
     if found.is_empty() {
-        found = names::unlabelled(session, name, classes)?;
+        found = names::find_unlabelled(session, name, classes)?;
     }
     if found.is_empty() {
-        found = names::padded(session, name, classes)?;
+        found = names::find_by_printed_label(session, name, classes)?;
     }
     if let Some(id) = name_as_id(name).filter(|_| found.is_empty()) {
         for class in classes {
@@ -64,7 +64,7 @@ pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Hand
 }
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
-pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
+pub fn ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
     let mut failure = Failure::new(format!("{} {what} are called {name}.", keys.len()));
     let mut class = CKO_SECRET_KEY;
     for key in keys.iter().take(MAX_LISTED_IDS) {
@@ -75,28 +75,28 @@ pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> 
             class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
         }
     }
-    let (delete, rename, public_half) = match class {
+    let (delete, rename, public_key_advice) = match class {
         CKO_PRIVATE_KEY => (" --with-public", "", ", and its public key likewise with --class public"),
         CKO_PUBLIC_KEY => (" --class public", " --class public", ""),
         _ => ("", "", ""),
     };
     failure.next(format!(
         "name one by its id; `strongroom key list` shows all. To free the name, delete one with `strongroom key delete \
-         ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name label --value NEW`{public_half}."
+         ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name label --value NEW`{public_key_advice}."
     ))
 }
 
 /// Finds the only key of these classes with this label or id.
 pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
-    let found = called(session, key, classes)?;
+    let found = find_by_name(session, key, classes)?;
     let words: Vec<_> =
         CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
     match found[..] {
         [one] => Ok(one),
         [] => {
-            let half =
-                !classes.contains(&CKO_PUBLIC_KEY) && !called(session, key, &[CKO_PUBLIC_KEY])?.is_empty();
-            let next = match half {
+            let has_public_key = !classes.contains(&CKO_PUBLIC_KEY)
+                && !find_by_name(session, key, &[CKO_PUBLIC_KEY])?.is_empty();
+            let next = match has_public_key {
                 true => {
                     "the public key with this name is a separate object: `key info` and `key delete` take --class \
                      public."
@@ -106,24 +106,24 @@ pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle,
             Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
                 .next(next))
         }
-        _ => Err(ambiguous(session, "keys", key, &found)),
+        _ => Err(ambiguous_name_error(session, "keys", key, &found)),
     }
 }
 
 /// Warns if several keys have this label. PKCS#11 allows duplicates, so this is not an error, but a program that
 /// searches by label may get any of them.
-pub fn tell_namesakes(session: &Session, label: &str) -> Result<(), Failure> {
+pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failure> {
     for (classes, word) in [(&[CKO_PRIVATE_KEY, CKO_SECRET_KEY][..], ""), (&[CKO_PUBLIC_KEY], "public ")] {
-        let mut many = 0;
+        let mut count = 0;
         for class in classes {
             let terms = vec![text(CKA_LABEL, label), (CKA_CLASS, Value::Ulong(*class))];
-            many += session.find(terms)?.len();
+            count += session.find(terms)?.len();
         }
-        if many > 1 {
+        if count > 1 {
             // Java shows no public keys.
             let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
             notice(format!(
-                "{many} {word}keys are called {label} now; programs that search by label may use any of \
+                "{count} {word}keys are called {label} now; programs that search by label may use any of \
                  them{java}. `strongroom key list` shows their ids."
             ));
         }

@@ -2,11 +2,11 @@
 //! The keys are stored in the token's file. The token's rules decide every attribute that the user does not give.
 
 use super::attributes::{Assignment, assignment};
-use super::find::tell_namesakes;
+use super::find::warn_duplicate_label;
 use crate::Run;
 use crate::context::Context;
-use crate::mechanism::named;
-use crate::output::{Answer, Failure, Outcome};
+use crate::mechanism::find_mechanism;
+use crate::output::{CommandResult, Failure, Output};
 use crate::parameters::{Bytes, hex};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cryptoki_sys::*;
@@ -29,7 +29,7 @@ pub enum Symmetric {
         #[arg(long, value_name = "BYTES")]
         key_length_bytes: u64,
         #[command(flatten)]
-        secret: Secret,
+        secret: SecretKeyOptions,
     },
     /// A secret for MACs and derivation.
     GenericSecret {
@@ -37,12 +37,12 @@ pub enum Symmetric {
         #[arg(long, value_name = "BYTES")]
         key_length_bytes: u64,
         #[command(flatten)]
-        secret: Secret,
+        secret: SecretKeyOptions,
     },
 }
 
 #[derive(clap::Args)]
-pub struct Secret {
+pub struct SecretKeyOptions {
     /// The key's label.
     #[arg(long)]
     label: String,
@@ -57,10 +57,10 @@ pub struct Secret {
     share_with: Vec<String>,
 }
 
-impl Secret {
+impl SecretKeyOptions {
     /// Returns options with this label. The token's defaults apply to all other attributes.
-    pub fn called(label: &str, id: Option<Bytes>, share_with: &[String]) -> Secret {
-        Secret { label: label.into(), id, attributes: Vec::new(), share_with: share_with.into() }
+    pub fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> SecretKeyOptions {
+        SecretKeyOptions { label: label.into(), id, attributes: Vec::new(), share_with: share_with.into() }
     }
 }
 
@@ -75,7 +75,7 @@ pub enum Pair {
         #[arg(long, value_name = "NUMBER", default_value_t = 65537)]
         public_exponent: u32,
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
     /// An elliptic-curve key pair, for ECDSA and ECDH; x25519 and x448 are for ECDH only.
     Ec {
@@ -83,17 +83,17 @@ pub enum Pair {
         #[arg(long, value_enum, ignore_case = true)]
         curve: CurveName,
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
     /// An Ed25519 key pair.
     Ed25519 {
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
     /// An Ed448 key pair.
     Ed448 {
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
     /// An ML-DSA key pair.
     MlDsa {
@@ -101,7 +101,7 @@ pub enum Pair {
         #[arg(long, value_enum, ignore_case = true)]
         parameter_set: MlDsaSet,
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
     /// An SLH-DSA key pair (hash-based). The s sets are slow with small signatures, the f sets fast with large ones.
     SlhDsa {
@@ -109,7 +109,7 @@ pub enum Pair {
         #[arg(long, value_parser = slh_dsa_sets(), ignore_case = true)]
         parameter_set: slh_dsa::Set,
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
     /// An ML-KEM key pair.
     MlKem {
@@ -117,7 +117,7 @@ pub enum Pair {
         #[arg(long, value_enum, ignore_case = true)]
         parameter_set: MlKemSet,
         #[command(flatten)]
-        halves: Halves,
+        halves: KeyPairOptions,
     },
 }
 
@@ -198,7 +198,7 @@ pub enum MlKemSet {
 }
 
 #[derive(clap::Args)]
-pub struct Halves {
+pub struct KeyPairOptions {
     /// The public key's label.
     #[arg(long)]
     public_label: String,
@@ -219,10 +219,10 @@ pub struct Halves {
     share_with: Vec<String>,
 }
 
-impl Halves {
+impl KeyPairOptions {
     /// Returns options with this label for both keys. The token's defaults apply to all other attributes.
-    pub fn called(label: &str, id: Option<Bytes>, share_with: &[String]) -> Halves {
-        Halves {
+    pub fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> KeyPairOptions {
+        KeyPairOptions {
             public_label: label.into(),
             private_label: label.into(),
             id,
@@ -234,19 +234,19 @@ impl Halves {
 }
 
 /// Builds the template for a token object. Attributes from the user override those in `base`.
-pub fn template(base: Vec<Assignment>, said: &[Assignment], share_with: &[String]) -> Template {
+pub fn template(base: Vec<Assignment>, overrides: &[Assignment], share_with: &[String]) -> Template {
     let mut template = base;
     template.push((CKA_TOKEN, Value::Bool(true)));
     if !share_with.is_empty() {
         template.push(text(CKA_STRONGROOM_SHARED_WITH, &share_with.join("\n")));
     }
-    template.retain(|(kind, _)| said.iter().all(|(other, _)| other != kind));
-    template.extend(said.iter().cloned());
+    template.retain(|(kind, _)| overrides.iter().all(|(other, _)| other != kind));
+    template.extend(overrides.iter().cloned());
     template
 }
 
 /// Adds advice to the key generation errors that the user can fix.
-fn refused(error: Error) -> Failure {
+fn generation_failure(error: Error) -> Failure {
     match error {
         Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .next("AES: 16, 24 or 32 bytes; RSA: 2048 to 8192 bits in steps of 128; a secret: up to 64 KiB."),
@@ -271,20 +271,28 @@ fn unique_id(session: &Session, key: Handle) -> Result<String, Failure> {
     }
 }
 
-fn symmetric(context: &mut Context, mechanism: &str, length: u64, secret: &Secret) -> Outcome {
+fn generate_symmetric(
+    context: &mut Context,
+    mechanism: &str,
+    length: u64,
+    secret: &SecretKeyOptions,
+) -> CommandResult {
     let session = context.user_session()?;
     let mut base = vec![text(CKA_LABEL, &secret.label), (CKA_VALUE_LEN, Value::Ulong(length))];
     base.extend(secret.id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id))));
     let template = template(base, &secret.attributes, &secret.share_with);
-    let made = session.generate_key(named(mechanism)?, template);
-    let id = unique_id(&session, made.map_err(refused)?)?;
+    let generated = session.generate_key(find_mechanism(mechanism)?, template);
+    let id = unique_id(&session, generated.map_err(generation_failure)?)?;
     let label = &secret.label;
-    tell_namesakes(&session, label)?;
-    Ok(Answer::done(format!("{label} is made ({} bits).", length * 8), json!({ "label": label, "id": id })))
+    warn_duplicate_label(&session, label)?;
+    Ok(Output::message(
+        format!("{label} is made ({} bits).", length * 8),
+        json!({ "label": label, "id": id }),
+    ))
 }
 
 /// Generates a key pair, and returns the CKA_UNIQUE_ID of the public and of the private key.
-pub fn pair(
+pub fn generate_pair(
     context: &mut Context,
     mechanism: &str,
     public: Template,
@@ -296,32 +304,37 @@ pub fn pair(
     };
     let labels = BTreeSet::from([label(&public), label(&private)]);
     let session = context.user_session()?;
-    let made = session.generate_key_pair(named(mechanism)?, public, private);
-    let (public, private) = made.map_err(refused)?;
-    labels.iter().try_for_each(|label| tell_namesakes(&session, label))?;
+    let generated = session.generate_key_pair(find_mechanism(mechanism)?, public, private);
+    let (public, private) = generated.map_err(generation_failure)?;
+    labels.iter().try_for_each(|label| warn_duplicate_label(&session, label))?;
     Ok((unique_id(&session, public)?, unique_id(&session, private)?))
 }
 
 /// Generates a random CKA_ID, to be shared by both keys of a pair.
-pub fn fresh_id() -> Result<Value, Failure> {
+pub fn random_id() -> Result<Value, Failure> {
     let mut id = vec![0; 20];
     random::fill(&mut id)?;
     Ok(Value::Bytes(id))
 }
 
-fn asymmetric(context: &mut Context, mechanism: &str, kind: Vec<Assignment>, halves: &Halves) -> Outcome {
+fn generate_asymmetric(
+    context: &mut Context,
+    mechanism: &str,
+    kind: Vec<Assignment>,
+    halves: &KeyPairOptions,
+) -> CommandResult {
     let id = match &halves.id {
         Some(Bytes(id)) => Value::Bytes(id.clone()),
-        None => fresh_id()?,
+        None => random_id()?,
     };
     let mut public = vec![text(CKA_LABEL, &halves.public_label), (CKA_ID, id.clone())];
     public.extend(kind);
     let private = vec![text(CKA_LABEL, &halves.private_label), (CKA_ID, id)];
     let public = template(public, &halves.public_attributes, &[]);
     let private = template(private, &halves.private_attributes, &halves.share_with);
-    let (public, private) = pair(context, mechanism, public, private)?;
+    let (public, private) = generate_pair(context, mechanism, public, private)?;
     let (public_label, private_label) = (&halves.public_label, &halves.private_label);
-    Ok(Answer::done(
+    Ok(Output::message(
         format!("{private_label} (private) and {public_label} (public) are made."),
         json!({
             "public": { "label": public_label, "id": public },
@@ -330,26 +343,26 @@ fn asymmetric(context: &mut Context, mechanism: &str, kind: Vec<Assignment>, hal
     ))
 }
 
-fn edwards(context: &mut Context, curve: Edwards, halves: &Halves) -> Outcome {
+fn generate_edwards(context: &mut Context, curve: Edwards, halves: &KeyPairOptions) -> CommandResult {
     let kind = vec![(CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec()))];
-    asymmetric(context, "ec-edwards-key-pair-gen", kind, halves)
+    generate_asymmetric(context, "ec-edwards-key-pair-gen", kind, halves)
 }
 
 impl Run for Symmetric {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Symmetric::Aes { key_length_bytes, secret } => {
-                symmetric(context, "aes-key-gen", *key_length_bytes, secret)
+                generate_symmetric(context, "aes-key-gen", *key_length_bytes, secret)
             }
             Symmetric::GenericSecret { key_length_bytes, secret } => {
-                symmetric(context, "generic-secret-key-gen", *key_length_bytes, secret)
+                generate_symmetric(context, "generic-secret-key-gen", *key_length_bytes, secret)
             }
         }
     }
 }
 
 impl Run for Pair {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Pair::Rsa { modulus_size_bits, public_exponent, halves } => {
                 let exponent = public_exponent.to_be_bytes();
@@ -358,15 +371,15 @@ impl Run for Pair {
                     (CKA_MODULUS_BITS, Value::Ulong(*modulus_size_bits)),
                     (CKA_PUBLIC_EXPONENT, Value::Bytes(exponent[zeros..].to_vec())),
                 ];
-                asymmetric(context, "rsa-pkcs-key-pair-gen", kind, halves)
+                generate_asymmetric(context, "rsa-pkcs-key-pair-gen", kind, halves)
             }
             Pair::Ec { curve, halves } => {
                 let (mechanism, params) = curve.generator();
                 let kind = vec![(CKA_EC_PARAMS, Value::Bytes(params.to_vec()))];
-                asymmetric(context, mechanism, kind, halves)
+                generate_asymmetric(context, mechanism, kind, halves)
             }
-            Pair::Ed25519 { halves } => edwards(context, Edwards::Ed25519, halves),
-            Pair::Ed448 { halves } => edwards(context, Edwards::Ed448, halves),
+            Pair::Ed25519 { halves } => generate_edwards(context, Edwards::Ed25519, halves),
+            Pair::Ed448 { halves } => generate_edwards(context, Edwards::Ed448, halves),
             Pair::MlDsa { parameter_set, halves } => {
                 let set = match parameter_set {
                     MlDsaSet::MlDsa44 => CKP_ML_DSA_44,
@@ -374,11 +387,11 @@ impl Run for Pair {
                     MlDsaSet::MlDsa87 => CKP_ML_DSA_87,
                 };
                 let kind = vec![(CKA_PARAMETER_SET, Value::Ulong(set))];
-                asymmetric(context, "ml-dsa-key-pair-gen", kind, halves)
+                generate_asymmetric(context, "ml-dsa-key-pair-gen", kind, halves)
             }
             Pair::SlhDsa { parameter_set, halves } => {
                 let set = Value::Ulong(mechanism::slh_dsa::number(*parameter_set));
-                asymmetric(context, "slh-dsa-key-pair-gen", vec![(CKA_PARAMETER_SET, set)], halves)
+                generate_asymmetric(context, "slh-dsa-key-pair-gen", vec![(CKA_PARAMETER_SET, set)], halves)
             }
             Pair::MlKem { parameter_set, halves } => {
                 let set = match parameter_set {
@@ -387,7 +400,7 @@ impl Run for Pair {
                     MlKemSet::MlKem1024 => CKP_ML_KEM_1024,
                 };
                 let kind = vec![(CKA_PARAMETER_SET, Value::Ulong(set))];
-                asymmetric(context, "ml-kem-key-pair-gen", kind, halves)
+                generate_asymmetric(context, "ml-kem-key-pair-gen", kind, halves)
             }
         }
     }

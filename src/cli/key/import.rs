@@ -5,19 +5,19 @@
 pub mod options;
 #[cfg(unix)]
 mod pkcs11;
-pub mod place;
+pub mod plan;
 mod transport;
 pub mod wrapped;
 
 use super::find;
-use super::method::{Hashes, Method};
+use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, KeyPassword};
-use crate::output::{Answer, Failure, Outcome, notice};
+use crate::output::{CommandResult, Failure, Output, notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
-use place::{Placed, Placing, Refused};
+use plan::{ImportError, ImportOptions, ImportResult};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,8 @@ use strongroom_base::format::hex;
 use strongroom_base::problem::Problem;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::read;
-use strongroom_keyfile::read::{Item, Kind};
-use wrapped::{KeyTypeClass, Wrapped};
+use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
+use wrapped::{KeyTypeClass, WrappedKeyImport};
 
 /// Bring in keys that were made elsewhere: `key import FILE` finds out what the file is.
 ///
@@ -47,7 +47,7 @@ pub struct Import {
     #[command(flatten)]
     password: KeyPassword,
     #[command(flatten)]
-    placing: Placing,
+    placing: ImportOptions,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -63,7 +63,7 @@ pub enum Command {
         #[command(flatten)]
         password: KeyPassword,
         #[command(flatten)]
-        placing: Placing,
+        placing: ImportOptions,
     },
     /// Keys with their certificates of PKCS#12 files.
     #[command(override_usage = "strongroom key import pkcs12 <FILE>... [OPTIONS]")]
@@ -74,7 +74,7 @@ pub enum Command {
         #[command(flatten)]
         password: KeyPassword,
         #[command(flatten)]
-        placing: Placing,
+        placing: ImportOptions,
     },
     /// Keys and certificates of another token, such as SoftHSM2's, by its PKCS#11 library.
     #[command(override_usage = "strongroom key import pkcs11 <MODULE> [OPTIONS]")]
@@ -96,7 +96,7 @@ pub enum Command {
         #[arg(long, value_enum)]
         encoding: Option<Encoding>,
         #[command(flatten)]
-        placing: Placing,
+        placing: ImportOptions,
     },
     /// A key that was wrapped with the public key of a transport key pair (CKM_RSA_AES_KEY_WRAP).
     #[command(
@@ -112,12 +112,12 @@ pub enum Command {
         #[arg(long, value_enum, value_name = "CLASS")]
         key_type_class: KeyTypeClass,
         #[command(flatten)]
-        hashes: Hashes,
+        hashes: OaepHashes,
         /// Delete the transport key afterwards.
         #[arg(long)]
         delete_transport: bool,
         #[command(flatten)]
-        placing: Placing,
+        placing: ImportOptions,
     },
 }
 
@@ -148,13 +148,13 @@ struct Row {
 }
 
 impl Row {
-    fn of(source: &str, placed: Placed, is_dry_run: bool) -> Row {
+    fn of(source: &str, placed: ImportResult, is_dry_run: bool) -> Row {
         let imported = if is_dry_run { WOULD_BE_IMPORTED } else { IMPORTED };
         Row {
             source: source.into(),
             outcome: if placed.present { "there already" } else { imported },
             label: placed.label,
-            objects: placed.made,
+            objects: placed.created,
             key_id: hex(&placed.id),
             dates: placed.dates,
             finished: placed.finished.iter().map(|rotation| json!(rotation)).collect(),
@@ -177,7 +177,7 @@ impl Row {
 }
 
 /// Expands each directory to its files with these extensions, sorted by name.
-fn walked(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failure> {
+fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     for path in paths {
         if !path.is_dir() {
@@ -210,7 +210,7 @@ fn walked(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failur
 }
 
 /// Whether this error would also stop every further import.
-fn hopeless(error: Error) -> bool {
+fn is_fatal(error: Error) -> bool {
     matches!(
         error,
         Error::DeviceMemory
@@ -226,25 +226,25 @@ pub fn files(
     context: &mut Context,
     paths: &[PathBuf],
     extensions: &[&str],
-    placing: &Placing,
-    mut read: impl FnMut(&Path) -> Result<Vec<Item>, Problem>,
-) -> Outcome {
-    let paths = walked(paths, extensions)?;
+    placing: &ImportOptions,
+    mut read: impl FnMut(&Path) -> Result<Vec<KeyFileItem>, Problem>,
+) -> CommandResult {
+    let paths = expand_directories(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
-    each(context, "file", &files, placing, false, |path, session| {
-        place::place(session, placing, &read(path).map_err(Failure::from)?, &read::stem(path))
+    import_each(context, "file", &files, placing, false, |path, session| {
+        plan::import_items(session, placing, &read(path).map_err(Failure::from)?, &read::stem(path))
     })
 }
 
 /// Imports each named source independently, and reports the result for each. `noun` is what messages call a source.
-fn each<T>(
+fn import_each<T>(
     context: &mut Context,
     noun: &str,
     sources: &[(String, T)],
-    placing: &Placing,
+    placing: &ImportOptions,
     is_dry_run: bool,
-    mut import: impl FnMut(&T, &Session) -> Result<Placed, Refused>,
-) -> Outcome {
+    mut import: impl FnMut(&T, &Session) -> Result<ImportResult, ImportError>,
+) -> CommandResult {
     if sources.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
         return Err(Failure::usage(format!("--label and --id are for one {noun}.")));
     }
@@ -253,78 +253,90 @@ fn each<T>(
         return match import(source, &session) {
             Ok(placed) => {
                 let rows = vec![Row::of(name, placed, is_dry_run)];
-                tell_namesakes(&session, &rows)?;
-                Ok(answer(noun, rows))
+                warn_duplicate_labels(&session, &rows)?;
+                Ok(output(noun, rows))
             }
-            Err(Refused::Source(failure) | Refused::NotExtractable(failure)) => Err(failure.about(name)),
-            Err(Refused::Token(error)) => Err(error.into()),
+            Err(ImportError::Source(failure) | ImportError::NotExtractable(failure)) => {
+                Err(failure.about(name))
+            }
+            Err(ImportError::Token(error)) => Err(error.into()),
         };
     }
     let mut progress = Progress::new(format!("{noun}s"));
     let (mut rows, mut reasons, mut stopped) = (Vec::new(), Vec::new(), false);
-    for (done, (name, source)) in sources.iter().enumerate() {
+    for (index, (name, source)) in sources.iter().enumerate() {
         let mut failed = |outcome, failure: Failure| {
-            reasons.push(failure.about(name).in_a_line());
+            reasons.push(failure.about(name).to_single_line());
             Row { source: name.clone(), outcome, ..Row::default() }
         };
         rows.push(match stopped {
             true => Row { source: name.clone(), outcome: "not tried", ..Row::default() },
             false => match import(source, &session) {
                 Ok(placed) => Row::of(name, placed, is_dry_run),
-                Err(Refused::Source(failure)) => failed("failed", failure),
-                Err(Refused::NotExtractable(failure)) => failed(NOT_EXTRACTABLE, failure),
-                Err(Refused::Token(error)) => {
-                    stopped = hopeless(error);
+                Err(ImportError::Source(failure)) => failed("failed", failure),
+                Err(ImportError::NotExtractable(failure)) => failed(NOT_EXTRACTABLE, failure),
+                Err(ImportError::Token(error)) => {
+                    stopped = is_fatal(error);
                     failed("failed", error.into())
                 }
             },
         });
-        progress.at(done as u64 + 1, sources.len() as u64);
+        progress.update(index as u64 + 1, sources.len() as u64);
     }
     progress.end();
-    tell_namesakes(&session, &rows)?;
+    warn_duplicate_labels(&session, &rows)?;
     summary(noun, rows, &reasons, placing, is_dry_run)
 }
 
-fn answer(noun: &str, rows: Vec<Row>) -> Answer {
+fn output(noun: &str, rows: Vec<Row>) -> Output {
     // Print the notes only now: the error for a failed file would include all earlier notices as its causes.
     rows.iter().flat_map(|row| row.notes.clone()).for_each(notice);
     let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
     let with_dates = rows.iter().any(|row| row.dates.is_some());
     let rows = rows.into_iter().map(|row| row.json_row(noun, with_dates)).collect();
-    let answer = Answer::rows(&format!("{noun}s"), rows);
-    if finished.is_empty() { answer } else { answer.with("finished_rotations", finished.into()) }
+    let output = Output::rows(&format!("{noun}s"), rows);
+    if finished.is_empty() { output } else { output.with("finished_rotations", finished.into()) }
 }
 
 /// Warns about labels that are now duplicated. Call it after the failed imports have been reported.
-fn tell_namesakes(session: &Session, rows: &[Row]) -> Result<(), Failure> {
+fn warn_duplicate_labels(session: &Session, rows: &[Row]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
         rows.iter().filter(|row| row.outcome == IMPORTED).map(|row| &row.label).collect();
-    labels.into_iter().try_for_each(|label| find::tell_namesakes(session, label))
+    labels.into_iter().try_for_each(|label| find::warn_duplicate_label(session, label))
 }
 
-fn summary(noun: &str, rows: Vec<Row>, reasons: &[String], placing: &Placing, is_dry_run: bool) -> Outcome {
+fn summary(
+    noun: &str,
+    rows: Vec<Row>,
+    reasons: &[String],
+    placing: &ImportOptions,
+    is_dry_run: bool,
+) -> CommandResult {
     let all = rows.len();
-    let mendable = rows.iter().filter(|row| matches!(row.outcome, "failed" | "not tried")).count();
-    let failed = mendable + rows.iter().filter(|row| row.outcome == NOT_EXTRACTABLE).count();
-    let answer = answer(noun, rows);
+    let fixable = rows.iter().filter(|row| matches!(row.outcome, "failed" | "not tried")).count();
+    let failed = fixable + rows.iter().filter(|row| row.outcome == NOT_EXTRACTABLE).count();
+    let output = output(noun, rows);
     if failed == 0 {
-        return Ok(answer);
+        return Ok(output);
     }
     let next = match failed == all {
-        _ if mendable == 0 => "keep using these keys in the source token until they are imported or replaced by new keys.",
+        _ if fixable == 0 => {
+            "keep using these keys in the source token until they are imported or replaced by new keys."
+        }
         _ if is_dry_run => "fix the errors, and run it without --dry-run.",
         true => "fix the errors, and run it again.",
-        false if placing.skip_existing => "the others are in the token; fix the failed ones, and run it again.",
+        false if placing.skip_existing => {
+            "the others are in the token; fix the failed ones, and run it again."
+        }
         false => "the others are in the token; fix the failed ones, and run it again with --skip-existing.",
     };
     let verb = if is_dry_run { "would not be" } else { "were not" };
     let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);
-    Err(reasons.iter().fold(failure, Failure::because).showing(answer))
+    Err(reasons.iter().fold(failure, Failure::because).with_output(output))
 }
 
 impl Run for Import {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let Import { files: paths, password, placing, command } = self;
         if let Some(command) = command {
             return match paths.is_empty() {
@@ -339,7 +351,7 @@ impl Run for Import {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Pem { files: paths, password, placing } => {
                 let mut passwords = password.reader();
@@ -348,7 +360,9 @@ impl Run for Command {
             }
             Command::Pkcs12 { files: paths, password, placing } => {
                 let mut passwords = password.reader();
-                files(context, paths, &["p12", "pfx"], placing, |path| read::container(path, &mut passwords))
+                files(context, paths, &["p12", "pfx"], placing, |path| {
+                    read::pkcs12_file(path, &mut passwords)
+                })
             }
             #[cfg(unix)]
             Command::Pkcs11(other) => other.run(context),
@@ -359,24 +373,25 @@ impl Run for Command {
                 };
                 files(context, paths, &["bin", "key", "hex"], placing, |path| {
                     let value = read::secret(path, encoding.map(Into::into))?;
-                    Ok(vec![Item { kind: Kind::Secret(number, value), name: None }])
+                    Ok(vec![KeyFileItem { kind: KeyFileContent::Secret(number, value), name: None }])
                 })
             }
             Command::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
                 let blob = read::file(file)?;
                 let session = context.user_session()?;
-                let unwrapping = transport::usable(&session, transport)?;
+                let unwrapping = transport::find_unexpired(&session, transport)?;
                 if *delete_transport {
-                    transport::must_be_one(&session, unwrapping, transport)?;
+                    transport::require_transport_key(&session, unwrapping, transport)?;
                 }
-                let (method, kind) = (Method::RsaAes, *key_type_class);
+                let (method, kind) = (WrapMethod::RsaAes, *key_type_class);
                 let name = transport;
-                let wrapped = Wrapped { method, kind, hashes, unwrapping, name, blob: &blob, placing };
-                let answer = wrapped.import(&session, &read::stem(file))?;
+                let wrapped =
+                    WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing };
+                let output = wrapped.import(&session, &read::stem(file))?;
                 if *delete_transport {
                     transport::delete(&session, unwrapping)?;
                 }
-                Ok(answer)
+                Ok(output)
             }
         }
     }

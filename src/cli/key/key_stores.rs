@@ -6,7 +6,7 @@ use crate::output::Failure;
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
-use strongroom_model::key_store::{KEY, STORE, Settings};
+use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION};
 use strongroom_model::object::attribute::{
     CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES,
 };
@@ -15,7 +15,7 @@ use strongroom_model::token::Handle;
 
 /// Rejects a key with which KMS signs its requests. Such a key must be changed with `rotate-credentials`, so that KMS
 /// can be given the new one.
-pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Failure> {
+pub fn reject_kms_credentials(session: &Session, key: Handle) -> Result<(), Failure> {
     match store_of_credentials(session, key)? {
         None => Ok(()),
         Some(store) => Err(Failure::new(format!(
@@ -31,11 +31,15 @@ fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>
     let label = state::text(session, key, CKA_LABEL)?;
     let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
     let Some((store, access_key_id)) = parts else { return Ok(None) };
-    let wanted =
-        vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, STORE), text(CKA_LABEL, store)];
+    let wanted = vec![
+        (CKA_CLASS, Value::Ulong(CKO_DATA)),
+        text(CKA_APPLICATION, STORE_APPLICATION),
+        text(CKA_LABEL, store),
+    ];
     for object in own(session, wanted)? {
         let settings = serde_json::from_str(&state::text(session, object, CKA_VALUE)?);
-        if settings.is_ok_and(|settings: Settings| settings.credentials.iter().any(|id| id == access_key_id))
+        if settings
+            .is_ok_and(|settings: KeyStoreSettings| settings.credentials.iter().any(|id| id == access_key_id))
         {
             return Ok(Some(store.to_owned()));
         }
@@ -44,11 +48,14 @@ fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>
 }
 
 /// Whether AWS KMS uses a key: it is in the list of one of the user's key stores.
-pub fn lists(session: &Session, key: Handle) -> Result<bool, Failure> {
+pub fn is_used_by_kms(session: &Session, key: Handle) -> Result<bool, Failure> {
     let series = state::text(session, key, CKA_STRONGROOM_SERIES)?;
     let first = if series.is_empty() { state::text(session, key, CKA_UNIQUE_ID)? } else { series };
-    let entry =
-        vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, KEY), text(CKA_VALUE, &first)];
+    let entry = vec![
+        (CKA_CLASS, Value::Ulong(CKO_DATA)),
+        text(CKA_APPLICATION, KEY_APPLICATION),
+        text(CKA_VALUE, &first),
+    ];
     Ok(!own(session, entry)?.is_empty())
 }
 
@@ -58,8 +65,8 @@ fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
     let mut own = Vec::new();
     for object in session.find(template)? {
         let is_own = match session.is_own(object) {
-            Err(Error::FunctionNotSupported) => seems_own(session, object)?,
-            answer => answer?,
+            Err(Error::FunctionNotSupported) => is_own_by_attributes(session, object)?,
+            result => result?,
         };
         own.extend(is_own.then_some(object));
     }
@@ -68,7 +75,7 @@ fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
 
 /// Infers from the attributes whether the user created an object, for older services. If the service does not record
 /// the previous owner, a transferred object counts as the user's own.
-fn seems_own(session: &Session, object: Handle) -> Result<bool, Failure> {
+fn is_own_by_attributes(session: &Session, object: Handle) -> Result<bool, Failure> {
     let user = session.logged_in()?.map(|user| user.name);
     let giver = state::text(session, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
     Ok(state::read(session, object, CKA_PRIVATE)? == Value::Bool(true)

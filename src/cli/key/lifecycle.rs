@@ -1,14 +1,14 @@
 //! Key lifecycle commands: versions, validity dates, suspension and deletion.
 
 use super::attributes;
-use super::find::{find_one, the_one};
+use super::find::{find_one, find_private_or_secret};
 use super::names::argument;
-use super::refusal::refused_to;
+use super::refusal::key_change_error_for;
 use super::rotate::Rotate;
-use super::state::{IN_USE, PENDING, read, shown, state, text};
-use super::versions::{Meant, Only};
+use super::state::{IN_USE, PENDING, format_date, read, state, text};
+use super::versions::{SelectedVersions, VersionScope};
 use crate::ask;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -43,14 +43,14 @@ pub enum Command {
         /// The key's label or its id.
         key: String,
         #[command(flatten)]
-        only: Only,
+        only: VersionScope,
     },
     /// End the suspension of a key of yours.
     Resume {
         /// The key's label or its id.
         key: String,
         #[command(flatten)]
-        only: Only,
+        only: VersionScope,
     },
     /// Set the first and the last day (UTC) on which a key of yours may be used, with all its versions.
     ///
@@ -68,7 +68,7 @@ pub enum Command {
         #[arg(long)]
         with_public: bool,
         #[command(flatten)]
-        only: Only,
+        only: VersionScope,
     },
     /// Permanently delete a key of yours, with all its versions, from the token file and from every process.
     Delete {
@@ -84,7 +84,7 @@ pub enum Command {
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        only: Only,
+        only: VersionScope,
     },
 }
 
@@ -102,7 +102,7 @@ fn date(text: &str) -> Result<Date, String> {
 }
 
 impl Command {
-    pub fn run(&self, session: &Session) -> Outcome {
+    pub fn run(&self, session: &Session) -> CommandResult {
         match self {
             Command::Rotate(rotate) => rotate.run(session),
             Command::Versions { key } => versions(session, key),
@@ -116,9 +116,9 @@ impl Command {
             Command::Delete { key, class, with_public, yes, only } => {
                 let found = match class {
                     Some(class) => find_one(session, key, &[*class])?,
-                    None => the_one(session, key)?,
+                    None => find_private_or_secret(session, key)?,
                 };
-                delete(session, key, &only.of(session, found)?, *with_public, *yes)
+                delete(session, key, &only.select(session, found)?, *with_public, *yes)
             }
         }
     }
@@ -145,27 +145,27 @@ impl Version {
     }
 }
 
-fn versions(session: &Session, key: &str) -> Outcome {
-    let rows = version_rows(session, the_one(session, key)?)?;
-    Ok(Answer::rows("versions", rows))
+fn versions(session: &Session, key: &str) -> CommandResult {
+    let rows = version_rows(session, find_private_or_secret(session, key)?)?;
+    Ok(Output::rows("versions", rows))
 }
 
 /// Returns all versions of a key, oldest first.
 fn version_rows(session: &Session, key: Handle) -> Result<Vec<Version>, Failure> {
-    let (mut rows, mut in_place) = (Vec::new(), false);
+    let (mut rows, mut has_active) = (Vec::new(), false);
     for version in session.versions(key)? {
         let number = read(session, version, CKA_STRONGROOM_VERSION)?;
         // If an earlier version is still active, this one is pending.
-        let waits = in_place;
+        let is_pending = has_active;
         let is_retired = read(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
-        in_place |= !is_retired;
+        has_active |= !is_retired;
         rows.push(Version {
             handle: version,
             is_retired,
             version: if let Value::Ulong(number) = number { number } else { 0 },
             label: text(session, version, CKA_LABEL)?,
             state: match state(session, version)? {
-                IN_USE if waits => PENDING,
+                IN_USE if is_pending => PENDING,
                 other => other,
             },
             made_at: text(session, version, CKA_STRONGROOM_MADE_AT)?,
@@ -175,27 +175,30 @@ fn version_rows(session: &Session, key: Handle) -> Result<Vec<Version>, Failure>
     Ok(rows)
 }
 
-fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome {
-    let found = the_one(session, key)?;
-    let meant = only.of(session, found)?;
+fn suspend(session: &Session, key: &str, suspended: bool, only: VersionScope) -> CommandResult {
+    let found = find_private_or_secret(session, key)?;
+    let selected = only.select(session, found)?;
     let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
-    session.modify(found, change).map_err(|error| refused_to(session, found, error, key))?;
+    session.modify(found, change).map_err(|error| key_change_error_for(session, found, error, key))?;
     let sentence = match suspended {
         true => {
-            format!("{key} is suspended: it cannot be used until you run `strongroom key resume {}`.", argument(key))
+            format!(
+                "{key} is suspended: it cannot be used until you run `strongroom key resume {}`.",
+                argument(key)
+            )
         }
         false => format!("{key} can be used again."),
     };
-    Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "suspended": suspended }))))
+    Ok(selected.with_versions(Output::message(sentence, json!({ "key": key, "suspended": suspended }))))
 }
 
 /// Returns the user's public keys that belong to these keys.
-fn public_halves(session: &Session, keys: &[Handle]) -> Result<Vec<Handle>, Failure> {
-    let mut halves = Vec::new();
+fn public_keys_of(session: &Session, keys: &[Handle]) -> Result<Vec<Handle>, Failure> {
+    let mut public_keys = Vec::new();
     for key in keys {
-        halves.extend(session.public_halves(*key)?);
+        public_keys.extend(session.public_keys_of(*key)?);
     }
-    Ok(halves)
+    Ok(public_keys)
 }
 
 fn set_validity(
@@ -203,13 +206,13 @@ fn set_validity(
     key: &str,
     dates: &[(AttributeType, Date)],
     with_public: bool,
-    only: Only,
-) -> Outcome {
-    let found = the_one(session, key)?;
-    let meant = only.of(session, found)?;
-    let halves = if with_public { public_halves(session, &meant.keys)? } else { Vec::new() };
+    only: VersionScope,
+) -> CommandResult {
+    let found = find_private_or_secret(session, key)?;
+    let selected = only.select(session, found)?;
+    let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
-    for one in [found].iter().chain(&halves) {
+    for one in [found].iter().chain(&public_keys) {
         session.modify(*one, changes.clone()).map_err(|error| match error {
             Error::TemplateInconsistent => {
                 Failure::new("Nothing was changed: the start date is after the end date.")
@@ -219,12 +222,12 @@ fn set_validity(
                 Failure::new(format!("Nothing was changed: a newer version has replaced {key}."))
                     .because("Its end date can only be moved earlier.")
             }
-            other => refused_to(session, found, other, key),
+            other => key_change_error_for(session, found, other, key),
         })?;
     }
     let date = |kind| -> Result<String, Failure> {
         Ok(if let Value::Date(Some(date)) = read(session, found, kind)? {
-            shown(&date)
+            format_date(&date)
         } else {
             String::new()
         })
@@ -236,55 +239,67 @@ fn set_validity(
         ("", until) => format!("{key} may be used until {until}."),
         (from, until) => format!("{key} may be used from {from} until {until}."),
     };
-    Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "from": from, "until": until }))))
+    Ok(selected.with_versions(Output::message(sentence, json!({ "key": key, "from": from, "until": until }))))
 }
 
 /// Asks for confirmation at the terminal. Scripts pass --yes instead.
 fn confirm(what: &str) -> Result<(), Failure> {
-    if !ask::is_somebody_there() {
-        return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.").next("give --yes."));
+    if !ask::is_interactive() {
+        return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.")
+            .next("give --yes."));
     }
-    let question = format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");
-    match &*ask::answer(question) {
+    let question =
+        format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");
+    match &*ask::prompt_line(question) {
         "yes" => Ok(()),
         _ => Err(Failure::new("Nothing was deleted.")),
     }
 }
 
-fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: bool) -> Outcome {
-    let halves = if with_public { public_halves(session, &meant.keys)? } else { Vec::new() };
+fn delete(
+    session: &Session,
+    key: &str,
+    selected: &SelectedVersions,
+    with_public: bool,
+    yes: bool,
+) -> CommandResult {
+    let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
     if !yes {
-        confirm(&meant.named(key))?;
+        confirm(&selected.display_names(key))?;
     }
-    let (destroyed, left): (Vec<_>, Vec<_>) =
-        version_rows(session, meant.keys[0])?.into_iter().partition(|row| meant.keys.contains(&row.handle));
-    let is_public = read(session, meant.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
-    let keys = [&meant.keys[..], &halves].concat();
-    session.destroy(&*keys).map_err(|error| refused_to(session, meant.keys[0], error, key))?;
-    let public = match halves.len() {
+    let (destroyed, remaining): (Vec<_>, Vec<_>) = version_rows(session, selected.keys[0])?
+        .into_iter()
+        .partition(|row| selected.keys.contains(&row.handle));
+    let is_public = read(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
+    let keys = [&selected.keys[..], &public_keys].concat();
+    session.destroy(&*keys).map_err(|error| key_change_error_for(session, selected.keys[0], error, key))?;
+    let public = match public_keys.len() {
         0 => String::new(),
         1 => ", and its public key".to_owned(),
         more => format!(", and its {more} public keys"),
     };
     let data = json!({ "key": key, "objects": keys.len(), "destroyed": destroyed });
-    let mut answer = meant.with_labels(Answer::done(format!("{key} is deleted{public}."), data));
-    if !left.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
+    let mut answer = selected.with_labels(Output::message(format!("{key} is deleted{public}."), data));
+    if !remaining.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
         for Version { version, label, id, .. } in &destroyed {
-            answer = answer.and(format!("Destroyed version {version}: {} ({id}).", printable(label)));
+            answer = answer.append_line(format!("Destroyed version {version}: {} ({id}).", printable(label)));
         }
     }
-    if !left.is_empty() {
-        let names: Vec<_> = left.iter().map(Version::name).collect();
-        answer =
-            answer.and(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
+    if !remaining.is_empty() {
+        let names: Vec<_> = remaining.iter().map(Version::name).collect();
+        answer = answer
+            .append_line(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
     }
-    Ok(after_active_version(&destroyed, &left).filter(|_| !is_public).into_iter().fold(answer, Answer::and))
+    Ok(after_active_version(&destroyed, &remaining)
+        .filter(|_| !is_public)
+        .into_iter()
+        .fold(answer, Output::append_line))
 }
 
 /// Describes the state of a key after only its active version was deleted.
-fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<String> {
+fn after_active_version(destroyed: &[Version], remaining: &[Version]) -> Option<String> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
-    match left.iter().find(|row| !row.is_retired) {
+    match remaining.iter().find(|row| !row.is_retired) {
         Some(active) if active.version <= deleted.version => None,
         Some(pending) => Some(format!(
             "The pending version is active now, but keeps its label {} and its CKA_ID. Deleting it without \
@@ -293,7 +308,7 @@ fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<Strin
         )),
         None => Some(format!(
             "The key has no active version now. `strongroom key rotate {}` creates one.",
-            argument(left.last()?.name())
+            argument(remaining.last()?.name())
         )),
     }
 }

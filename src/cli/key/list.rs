@@ -1,10 +1,10 @@
 //! `key list`, and the row by which other commands describe a key.
 
 use super::find::{CLASSES, id_as_name};
-use super::state::{IN_USE, PENDING, STATE, day, state_of};
+use super::state::{IN_USE, PENDING, STATE_ATTRIBUTES, date_in_days, state_of};
 use super::{algorithm, attributes, names};
-use crate::mechanism::key_types;
-use crate::output::{self, Answer, Failure, Outcome};
+use crate::mechanism::key_type_names;
+use crate::output::{self, CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED,
     CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
 };
-use strongroom_model::token::{Answers, Handle};
+use strongroom_model::token::{AttributeResults, Handle};
 
 #[derive(Clone, Serialize)]
 pub struct Row {
@@ -41,16 +41,16 @@ pub struct Row {
 }
 
 /// The attributes from which a [`Row`] is built. The state attributes begin at [`STATE_INDEX`], and CKA_ID comes last.
-const DESCRIBED: [AttributeType; 18] = [
+const ROW_ATTRIBUTES: [AttributeType; 18] = [
     CKA_LABEL,
     CKA_CLASS,
     CKA_STRONGROOM_OWNER,
     CKA_STRONGROOM_SHARED_WITH,
     CKA_UNIQUE_ID,
-    STATE[0],
-    STATE[1],
-    STATE[2],
-    STATE[3],
+    STATE_ATTRIBUTES[0],
+    STATE_ATTRIBUTES[1],
+    STATE_ATTRIBUTES[2],
+    STATE_ATTRIBUTES[3],
     CKA_KEY_TYPE,
     CKA_STRONGROOM_GIVEN_BY,
     CKA_STRONGROOM_SERIES,
@@ -61,13 +61,13 @@ const DESCRIBED: [AttributeType; 18] = [
     CKA_VALUE_LEN,
     CKA_ID,
 ];
-const STATES: usize = 5;
-const KEY_TYPE: usize = STATES + STATE.len();
-const GIVEN_BY: usize = KEY_TYPE + 1;
+const STATE_INDEX: usize = 5;
+const KEY_TYPE_INDEX: usize = STATE_INDEX + STATE_ATTRIBUTES.len();
+const GIVEN_BY_INDEX: usize = KEY_TYPE_INDEX + 1;
 
 /// Looks up the value of one of the [`ROW_ATTRIBUTES`].
 fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
-    values.get(DESCRIBED.iter().position(|described| *described == kind)?)?.as_ref().ok()
+    values.get(ROW_ATTRIBUTES.iter().position(|describe_key| *describe_key == kind)?)?.as_ref().ok()
 }
 
 /// The series and the number of a version that is not retired.
@@ -85,7 +85,11 @@ struct ActiveVersions(HashMap<Vec<u8>, u64>);
 impl ActiveVersions {
     /// Computes the active versions of these keys. If `is_complete`, `keys` contains all their versions, so no lookup
     /// is needed.
-    fn of(session: &Session, keys: &[Answers], is_complete: bool) -> Result<ActiveVersions, Failure> {
+    fn of(
+        session: &Session,
+        keys: &[AttributeResults],
+        is_complete: bool,
+    ) -> Result<ActiveVersions, Failure> {
         let mut active = ActiveVersions::default();
         let later_versions =
             keys.iter().filter_map(|key| live_version(key)).filter(|(_, number)| *number > 1);
@@ -96,7 +100,7 @@ impl ActiveVersions {
                 // A first version from a backup that was made before its rotation is in no series.
                 for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
                     active.lower(
-                        &session.list([(kind, Value::Bytes(series.clone()))], DESCRIBED, usize::MAX)?.0,
+                        &session.list([(kind, Value::Bytes(series.clone()))], ROW_ATTRIBUTES, usize::MAX)?.0,
                     );
                 }
             }
@@ -104,7 +108,7 @@ impl ActiveVersions {
         Ok(active)
     }
 
-    fn lower(&mut self, keys: &[Answers]) {
+    fn lower(&mut self, keys: &[AttributeResults]) {
         for (series, number) in keys.iter().filter_map(|key| live_version(key)) {
             if let Some(active) = self.0.get_mut(series) {
                 *active = number.min(*active);
@@ -118,11 +122,12 @@ impl ActiveVersions {
     }
 }
 
-pub fn described(session: &Session, key: Handle) -> Result<Row, Failure> {
-    let values = session.attributes(key, DESCRIBED)?;
-    let mut row = row(&values, day(0), &ActiveVersions::of(session, std::slice::from_ref(&values), false)?);
+pub fn describe_key(session: &Session, key: Handle) -> Result<Row, Failure> {
+    let values = session.attributes(key, ROW_ATTRIBUTES)?;
+    let mut row =
+        row(&values, date_in_days(0), &ActiveVersions::of(session, std::slice::from_ref(&values), false)?);
     if row.label.is_empty() {
-        row.label = names::of_unlabelled(session, key)?;
+        row.label = names::display_name(session, key)?;
     }
     Ok(row)
 }
@@ -133,8 +138,8 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
         _ => String::new(),
     };
     let class = CLASSES.iter().find(|(_, class)| values.get(1) == Some(&Ok(Value::Ulong(*class))));
-    let kind = match values.get(KEY_TYPE) {
-        Some(Ok(Value::Ulong(number))) => key_types(*number).next().unwrap_or("other"),
+    let kind = match values.get(KEY_TYPE_INDEX) {
+        Some(Ok(Value::Ulong(number))) => key_type_names(*number).next().unwrap_or("other"),
         _ => "other",
     };
     Row {
@@ -144,10 +149,10 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
         algorithm: algorithm::name(|attribute| value(values, attribute)).unwrap_or_else(|| kind.into()),
         key_id: Some(hex(value(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
         owner: text(2),
-        given_by: Some(text(GIVEN_BY)).filter(|giver| !giver.is_empty()),
+        given_by: Some(text(GIVEN_BY_INDEX)).filter(|giver| !giver.is_empty()),
         shared_with: text(3).lines().map(str::to_owned).collect(),
         id: text(4),
-        state: match state_of(values.get(STATES..).unwrap_or_default(), today) {
+        state: match state_of(values.get(STATE_INDEX..).unwrap_or_default(), today) {
             IN_USE if active.is_pending(values) => PENDING,
             state => state,
         },
@@ -162,7 +167,7 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
     }
     let is_private = |row: &Row| row.class == CLASSES[0].0;
     let java_made_some = rows.iter().any(|(row, _)| is_private(row) && row.label.is_empty());
-    let certificates = names::Certificates::of(session)?;
+    let certificates = names::CertificateLabels::of(session)?;
     let mut hidden = Vec::new();
     for (row, id) in rows {
         if row.label.is_empty() {
@@ -183,7 +188,7 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
 }
 
 /// The maximum number of objects listed at a terminal. A pipe and `--json` get all of them.
-const PAGE: usize = 10_000;
+const MAX_TERMINAL_ROWS: usize = 10_000;
 
 /// Lists the keys. `search` is a substring of the label.
 pub fn list(
@@ -191,16 +196,16 @@ pub fn list(
     filter: &[attributes::Assignment],
     search: Option<&str>,
     is_for_terminal: bool,
-) -> Outcome {
+) -> CommandResult {
     let filter = &attributes::resolve_printed(session, filter)?[..];
-    let most = if is_for_terminal && search.is_none() { PAGE } else { usize::MAX };
-    let today = day(0);
-    let (found, more) = session.list(filter, DESCRIBED, most)?;
+    let limit = if is_for_terminal && search.is_none() { MAX_TERMINAL_ROWS } else { usize::MAX };
+    let today = date_in_days(0);
+    let (found, more) = session.list(filter, ROW_ATTRIBUTES, limit)?;
     if more > 0 {
         output::notice(format!(
-            "Only {most} of {} objects were examined. `strongroom key list | less` shows all keys, and \
+            "Only {limit} of {} objects were examined. `strongroom key list | less` shows all keys, and \
              `strongroom key list TEXT` those with TEXT in their label.",
-            most + more
+            limit + more
         ));
     }
     let id = |values: &[Result<Value, Error>]| match values.last() {
@@ -219,29 +224,29 @@ pub fn list(
             row.given_by.get_or_insert_default();
         }
     }
-    let place = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
-    rows.sort_by(|(a, _), (b, _)| (place(a), &a.label, &a.id).cmp(&(place(b), &b.label, &b.id)));
+    let class_order = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
+    rows.sort_by(|(a, _), (b, _)| (class_order(a), &a.label, &a.id).cmp(&(class_order(b), &b.label, &b.id)));
     // Released scripts pick ids out of this output with `grep -oE '[0-9a-f-]{36}'`, which would also match a CKA_ID.
     let for_scripts = rows.iter().map(|(row, _)| Row { key_id: None, ..row.clone() }).collect();
     if !is_for_terminal {
-        return Ok(Answer::rows("keys", for_scripts));
+        return Ok(Output::rows("keys", for_scripts));
     }
     let table = rows.into_iter().map(|(row, id)| Row { key_id: Some(id_as_name(&id)), ..row }).collect();
-    Ok(Answer::rows_for_people("keys", for_scripts, condensed(table)))
+    Ok(Output::rows_with_table("keys", for_scripts, merge_pairs(table)))
 }
 
 /// The table for a terminal: one row for each key pair, and the algorithm without the type. Scripts count and match the rows
 /// of the full table, so a pipe keeps getting that.
-fn condensed(rows: Vec<Row>) -> Vec<Row> {
+fn merge_pairs(rows: Vec<Row>) -> Vec<Row> {
     let (private, public) = (CLASSES[0].0, CLASSES[2].0);
     // A private and a public key are merged into one row only if all these fields match.
-    let mut halves: HashMap<_, Vec<usize>> = HashMap::new();
+    let mut groups: HashMap<_, Vec<usize>> = HashMap::new();
     for (index, row) in rows.iter().enumerate() {
         let shared = (&row.label, &row.key_id, &row.algorithm, &row.owner, row.state);
-        halves.entry(shared).or_default().push(index);
+        groups.entry(shared).or_default().push(index);
     }
     let mut classes: Vec<_> = rows.iter().map(|row| Some(row.class)).collect();
-    for indexes in halves.into_values() {
+    for indexes in groups.into_values() {
         if let [first, second] = indexes[..]
             && (rows[first].class, rows[second].class) == (private, public)
         {

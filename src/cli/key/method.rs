@@ -1,7 +1,7 @@
 //! Key wrapping methods, named as in the CloudHSM CLI.
 
 use super::names::argument;
-use crate::mechanism::named;
+use crate::mechanism::find_mechanism;
 use crate::output::Failure;
 use crate::parameters::hash;
 use strongroom_base::error::Error;
@@ -9,7 +9,7 @@ use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Method {
+pub enum WrapMethod {
     /// RSA-OAEP of an AES key that wraps the key: keys of any size.
     RsaAes,
     /// RSA-OAEP: secret keys, which are short.
@@ -22,29 +22,29 @@ pub enum Method {
     AesNoPad,
 }
 
-impl Method {
-    pub fn row(self) -> Result<&'static Mechanism, Failure> {
-        named(match self {
-            Method::RsaAes => "rsa-aes-key-wrap",
-            Method::RsaOaep => "rsa-pkcs-oaep",
-            Method::AesZeroPad => "aes-key-wrap-kwp",
-            Method::AesNoPad => "aes-key-wrap",
+impl WrapMethod {
+    pub fn mechanism(self) -> Result<&'static Mechanism, Failure> {
+        find_mechanism(match self {
+            WrapMethod::RsaAes => "rsa-aes-key-wrap",
+            WrapMethod::RsaOaep => "rsa-pkcs-oaep",
+            WrapMethod::AesZeroPad => "aes-key-wrap-kwp",
+            WrapMethod::AesNoPad => "aes-key-wrap",
         })
     }
 
     pub fn params(self, hash: Hash, mgf: Option<Hash>) -> Params {
         let (mgf, label) = (mgf.unwrap_or(hash), Vec::new());
         match self {
-            Method::RsaAes => Params::RsaAes { key_bits: 256, hash, mgf, label },
-            Method::RsaOaep => Params::Oaep { hash, mgf, label },
-            Method::AesZeroPad | Method::AesNoPad => Params::None,
+            WrapMethod::RsaAes => Params::RsaAes { key_bits: 256, hash, mgf, label },
+            WrapMethod::RsaOaep => Params::Oaep { hash, mgf, label },
+            WrapMethod::AesZeroPad | WrapMethod::AesNoPad => Params::None,
         }
     }
 }
 
 /// The hashes of OAEP.
 #[derive(clap::Args)]
-pub struct Hashes {
+pub struct OaepHashes {
     /// RSA: the hash of OAEP.
     #[arg(long, alias = "hash-function", value_name = "NAME", default_value = "sha256", value_parser = hash)]
     pub hash: Hash,
@@ -54,11 +54,11 @@ pub struct Hashes {
 }
 
 /// Builds the error for a key whose attributes forbid the operation. It names the attribute responsible.
-pub fn not_allowed(error: Error, key: &str, other: &str, work: &str) -> Failure {
+pub fn not_allowed(error: Error, key: &str, other: &str, operation: &str) -> Failure {
     let code = error.name();
     match error {
         Error::KeyFunctionNotPermitted => Failure::new(format!(
-            "{key} may not {work}: its {work} attribute is false, it has a data usage such as encrypt, or it is \
+            "{key} may not {operation}: its {operation} attribute is false, it has a data usage such as encrypt, or it is \
              not currently usable. ({code})"
         ))
         .next(format!(

@@ -20,9 +20,9 @@ fn bytes(session: &Session, object: Handle, kind: AttributeType) -> Vec<u8> {
     }
 }
 
-fn certificates(session: &Session, beside: (u64, &[u8])) -> Result<Vec<Handle>, Failure> {
+fn certificates(session: &Session, attribute: (u64, &[u8])) -> Result<Vec<Handle>, Failure> {
     let template: Template =
-        vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (beside.0, Value::Bytes(beside.1.to_vec()))];
+        vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (attribute.0, Value::Bytes(attribute.1.to_vec()))];
     Ok(session.find(template)?)
 }
 
@@ -33,7 +33,7 @@ fn printable(id: &[u8]) -> Option<&str> {
 
 /// Returns the display name of an unlabelled key: the label of a certificate with the same CKA_ID, else the CKA_ID if
 /// it is text, else an empty string.
-pub fn of_unlabelled(session: &Session, key: Handle) -> Result<String, Failure> {
+pub fn display_name(session: &Session, key: Handle) -> Result<String, Failure> {
     let id = bytes(session, key, CKA_ID);
     if id.is_empty() {
         return Ok(String::new());
@@ -48,7 +48,7 @@ pub fn of_unlabelled(session: &Session, key: Handle) -> Result<String, Failure> 
 }
 
 /// The keys without a label that have this name: the label of their certificate, else their own CKA_ID.
-pub fn unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+pub fn find_unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut ids = Vec::new();
     for certificate in certificates(session, (CKA_LABEL, name.as_bytes()))? {
         ids.push(bytes(session, certificate, CKA_ID));
@@ -57,13 +57,17 @@ pub fn unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<
     ids.dedup();
     let mut found = Vec::new();
     for id in ids {
-        found.extend(of_id(session, id, classes)?);
+        found.extend(find_unlabelled_by_id(session, id, classes)?);
     }
-    if found.is_empty() { of_id(session, name.as_bytes().to_vec(), classes) } else { Ok(found) }
+    if found.is_empty() {
+        find_unlabelled_by_id(session, name.as_bytes().to_vec(), classes)
+    } else {
+        Ok(found)
+    }
 }
 
 /// The keys with this CKA_ID that have no label.
-fn of_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+fn find_unlabelled_by_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes.iter().filter(|_| !id.is_empty()) {
         let template = vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))];
@@ -101,7 +105,7 @@ pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Resu
 }
 
 /// The keys with one of the [`labels_printed_as`] this name.
-pub fn padded(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+pub fn find_by_printed_label(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes {
         let of_class = (CKA_CLASS, Value::Ulong(*class));
@@ -113,10 +117,10 @@ pub fn padded(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Hand
 }
 
 /// The labels of all certificates that the user sees, by CKA_ID: read once for a whole list of keys.
-pub struct Certificates(HashMap<Vec<u8>, String>);
+pub struct CertificateLabels(HashMap<Vec<u8>, String>);
 
-impl Certificates {
-    pub fn of(session: &Session) -> Result<Certificates, Failure> {
+impl CertificateLabels {
+    pub fn of(session: &Session) -> Result<CertificateLabels, Failure> {
         let mut labels = HashMap::new();
         let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
         for values in session.list(template, [CKA_ID, CKA_LABEL], usize::MAX)?.0 {
@@ -129,7 +133,7 @@ impl Certificates {
                 *known = String::from_utf8_lossy(label).into_owned();
             }
         }
-        Ok(Certificates(labels))
+        Ok(CertificateLabels(labels))
     }
 
     /// Whether there is a certificate with this CKA_ID. Java shows a private key only then.

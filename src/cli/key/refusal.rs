@@ -8,7 +8,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::token::Handle;
 
-pub fn refused(error: Error, key: &str) -> Failure {
+pub fn key_change_error(error: Error, key: &str) -> Failure {
     match error {
         Error::ActionProhibited => {
             Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
@@ -22,7 +22,7 @@ pub fn refused(error: Error, key: &str) -> Failure {
 
 /// Like [`key_change_error`], for a key that was found. Also covers keys whose attributes forbid the change even to the
 /// owner.
-pub fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
+pub fn key_change_error_for(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
     let owner = state::text(session, found, CKA_STRONGROOM_OWNER).ok();
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
     match error {
@@ -30,6 +30,6 @@ pub fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> 
             Failure::new(format!("{key} itself forbids that, even for its owner; nothing was changed."))
                 .next(format!("`strongroom key info {}` shows what it allows.", argument(key)))
         }
-        other => refused(other, key),
+        other => key_change_error(other, key),
     }
 }

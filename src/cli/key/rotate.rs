@@ -4,14 +4,14 @@
 //! which may be in a file outside the token. So by default the old version stays active and the new one is pending. In
 //! the JSON, `key` is the new version and `old` the previous one.
 
-use super::find::the_one;
+use super::find::find_private_or_secret;
 use super::key_stores;
-use super::list::described;
+use super::list::describe_key;
 use super::names::argument;
-use super::refusal::refused;
-use super::state::{day, read, shown, text, text_bytes};
+use super::refusal::key_change_error;
+use super::state::{date_in_days, format_date, read, text, text_bytes};
 use crate::ask;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -19,8 +19,8 @@ use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
-use strongroom_model::object::version::name_before;
-use strongroom_model::token::{Handle, Rotated};
+use strongroom_model::object::version::strip_version_suffix;
+use strongroom_model::token::{Handle, RotatedKey};
 
 #[derive(clap::Args)]
 pub struct Rotate {
@@ -41,10 +41,10 @@ pub struct Rotate {
 }
 
 impl Rotate {
-    pub fn run(&self, session: &Session) -> Outcome {
-        let found = the_one(session, &self.key)?;
-        key_stores::must_not_be_credentials(session, found)?;
-        if is(session, found, CKA_STRONGROOM_RETIRED)? {
+    pub fn run(&self, session: &Session) -> CommandResult {
+        let found = find_private_or_secret(session, &self.key)?;
+        key_stores::reject_kms_credentials(session, found)?;
+        if has_flag(session, found, CKA_STRONGROOM_RETIRED)? {
             return self.rotate_retired(session, found);
         }
         if let Some(before) = session.predecessor(found)? {
@@ -54,8 +54,8 @@ impl Rotate {
             ))
             .next(format!("`strongroom key rotate {} --finish` activates it.", argument(&before))));
         }
-        let waiting = session.successor(found)?;
-        let rotate: fn(&Session, Handle) -> Result<Rotated, Error> = match waiting {
+        let pending_version = session.successor(found)?;
+        let rotate: fn(&Session, Handle) -> Result<RotatedKey, Error> = match pending_version {
             _ if self.retire_now => Session::rotate,
             None if self.finish => {
                 return Err(Failure::new(format!(
@@ -66,19 +66,19 @@ impl Rotate {
             }
             Some(_) if self.finish => Session::finish_rotation,
             Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
-                return Err(self.already_pending(&described(session, next)?.label));
+                return Err(self.already_pending(&describe_key(session, next)?.label));
             }
             // It stays pending even if the token has a certificate for it, because any user can create one.
             Some(_) => Session::prepare_rotation,
-            None if self.keeps_its_place(session, found)? => Session::prepare_rotation,
+            None if self.needs_pending_version(session, found)? => Session::prepare_rotation,
             None => rotate_routinely,
         };
         let rotated = rotate(session, found).map_err(|error| self.failure(error))?;
-        rotation_answer(session, found, &rotated, true)
+        rotation_output(session, found, &rotated, true)
     }
 
     /// The newest retired version can be rotated if the active one was deleted. The token refuses any other.
-    fn rotate_retired(&self, session: &Session, retired: Handle) -> Outcome {
+    fn rotate_retired(&self, session: &Session, retired: Handle) -> CommandResult {
         let rotated = match self {
             Rotate { finish: true, .. } => Err(Error::ActionProhibited),
             Rotate { retire_now: true, .. } => session.rotate(retired),
@@ -86,7 +86,7 @@ impl Rotate {
         };
         let key = &self.key;
         match rotated {
-            Ok(rotated) => rotation_answer(session, retired, &rotated, false),
+            Ok(rotated) => rotation_output(session, retired, &rotated, false),
             Err(Error::ActionProhibited) => {
                 Err(Failure::new(format!("{key} is a retired version; nothing was changed.")).next(format!(
                     "rotate the active version, or the newest one if none is active: `strongroom key versions {}`.", argument(key)
@@ -108,18 +108,18 @@ impl Rotate {
 
     /// Returns whether the new version must start as pending. For a signing key without a certificate in the token,
     /// asks the user at the terminal.
-    fn keeps_its_place(&self, session: &Session, key: Handle) -> Result<bool, Failure> {
+    fn needs_pending_version(&self, session: &Session, key: Handle) -> Result<bool, Failure> {
         if read(session, key, CKA_CLASS)? != Value::Ulong(CKO_PRIVATE_KEY) {
             // The AWS KMS proxy decrypts with the version that encrypted, so its keys can be rotated at once.
-            return Ok(!key_stores::lists(session, key)?);
+            return Ok(!key_stores::is_used_by_kms(session, key)?);
         }
-        let is_unknown = is(session, key, CKA_SIGN)? && !session.is_certified(key)?;
-        Ok(!is_unknown || !ask::is_somebody_there() || self.asked()?)
+        let is_unknown = has_flag(session, key, CKA_SIGN)? && !session.is_certified(key)?;
+        Ok(!is_unknown || !ask::is_interactive() || self.ask_if_public_key_is_known()?)
     }
 
-    fn asked(&self) -> Result<bool, Failure> {
+    fn ask_if_public_key_is_known(&self) -> Result<bool, Failure> {
         let key = &self.key;
-        let answer = ask::answer(format_args!(
+        let answer = ask::prompt_line(format_args!(
             "Does {key} have a certificate outside the token, or does anyone else rely on its public key?\nIf so, \
              {key} keeps signing until you confirm that the new public key has been distributed. [yes/no] "
         ));
@@ -132,28 +132,28 @@ impl Rotate {
 
     fn failure(&self, error: Error) -> Failure {
         match error {
-            Error::KeySizeRange => {
-                Failure::new("Nothing was changed: keys of this size can still be used, but no longer generated.")
-                    .next("generate a longer key with another label, and migrate your programs to it.")
-            }
-            other => refused(other, &self.key),
+            Error::KeySizeRange => Failure::new(
+                "Nothing was changed: keys of this size can still be used, but no longer generated.",
+            )
+            .next("generate a longer key with another label, and migrate your programs to it."),
+            other => key_change_error(other, &self.key),
         }
     }
 }
 
-fn rotate_routinely(session: &Session, key: Handle) -> Result<Rotated, Error> {
+fn rotate_routinely(session: &Session, key: Handle) -> Result<RotatedKey, Error> {
     match session.rotate_routinely(key) {
         Err(Error::FunctionNotSupported) => session.rotate(key),
         result => result,
     }
 }
 
-fn is(session: &Session, key: Handle, kind: u64) -> Result<bool, Failure> {
+fn has_flag(session: &Session, key: Handle, kind: u64) -> Result<bool, Failure> {
     Ok(read(session, key, kind)? == Value::Bool(true))
 }
 
 /// Returns whether a retired version can still sign, encrypt, wrap or encapsulate, for programs that have it open.
-fn is_relieved(session: &Session, key: Handle) -> Result<bool, Failure> {
+fn is_in_grace_period(session: &Session, key: Handle) -> Result<bool, Failure> {
     let uses = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
     Ok(session.attributes(key, uses)?.contains(&Ok(Value::Bool(true))))
 }
@@ -167,7 +167,7 @@ fn id_locations(
 ) -> String {
     let has = |id: &[u8]| if id.is_empty() { "no CKA_ID".to_owned() } else { format!("CKA_ID {}", hex(id)) };
     let locations = format!("{label} has {}, and {old} has {}.", has(id), has(old_id));
-    let has_moved = name_before(old_id) == Some(id);
+    let has_moved = strip_version_suffix(old_id) == Some(id);
     match has_moved {
         _ if is_pair || old_id.is_empty() => locations,
         true => locations + " The key's CKA_ID now finds the new version, which does not decrypt older data.",
@@ -182,10 +182,15 @@ fn id_locations(
 }
 
 /// Builds the output of a rotation. `was_active` is false if `before` was already retired.
-fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_active: bool) -> Outcome {
-    let (label, old) = (described(session, rotated.key)?.label, described(session, before)?.label);
+fn rotation_output(
+    session: &Session,
+    before: Handle,
+    rotated: &RotatedKey,
+    was_active: bool,
+) -> CommandResult {
+    let (label, old) = (describe_key(session, rotated.key)?.label, describe_key(session, before)?.label);
     let version = rotated.version;
-    let waits = !is(session, before, CKA_STRONGROOM_RETIRED)?;
+    let waits = !has_flag(session, before, CKA_STRONGROOM_RETIRED)?;
     let is_pair = read(session, before, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY);
     let finish = format!("`strongroom key rotate {} --finish`", argument(&old));
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
@@ -202,8 +207,10 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
         }
         false => {
             let last = match read(session, before, CKA_END_DATE)? {
-                Value::Date(Some(last)) if last >= day(0) && is_relieved(session, before)? => {
-                    format!("works until the end of {} (UTC): restart what still uses it", shown(&last))
+                Value::Date(Some(last))
+                    if last >= date_in_days(0) && is_in_grace_period(session, before)? =>
+                {
+                    format!("works until the end of {} (UTC): restart what still uses it", format_date(&last))
                 }
                 _ => "no longer signs, encrypts or wraps".to_owned(),
             };
@@ -213,7 +220,7 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
     let id = text(session, rotated.key, CKA_UNIQUE_ID)?;
     let (key_id, old_key_id) =
         (text_bytes(session, rotated.key, CKA_ID)?, text_bytes(session, before, CKA_ID)?);
-    let mut answer = Answer::done(
+    let mut answer = Output::message(
         sentence,
         json!({
             "key": label, "version": version, "id": id, "old": old, "waits": waits,
@@ -221,20 +228,23 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
         }),
     );
     if !waits {
-        answer = answer.and(id_locations((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
+        answer =
+            answer.append_line(id_locations((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
     }
-    if is(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
-        answer = answer
-            .and(format!("It is suspended, as the key was: `strongroom key resume {}`.", argument(&label)));
+    if has_flag(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
+        answer = answer.append_line(format!(
+            "It is suspended, as the key was: `strongroom key resume {}`.",
+            argument(&label)
+        ));
     }
     if let (Value::Date(Some(last)), Value::Date(None)) =
         (read(session, before, CKA_END_DATE)?, read(session, rotated.key, CKA_END_DATE)?)
-        && last < day(0)
+        && last < date_in_days(0)
     {
-        answer = answer.and("The old version has expired; the new one has no end date.");
+        answer = answer.append_line("The old version has expired; the new one has no end date.");
     }
-    if is(session, before, CKA_TRUSTED).unwrap_or(false) {
-        answer = answer.and(format!(
+    if has_flag(session, before, CKA_TRUSTED).unwrap_or(false) {
+        answer = answer.append_line(format!(
             "It is not trusted yet: it cannot wrap keys that require a trusted wrapping key until an officer runs \
              `strongroom key set-attribute {id} --name trusted --value true`."
         ));

@@ -1,6 +1,6 @@
 //! Reads a key's attributes, and derives its current lifecycle state from them.
 
-pub use strongroom_model::key_state::{IN_USE, PENDING, STATE, day, state_of};
+pub use strongroom_model::key_state::{IN_USE, PENDING, STATE_ATTRIBUTES, date_in_days, state_of};
 
 use super::names::argument;
 use crate::output::Failure;
@@ -29,7 +29,7 @@ pub fn suspension_advice(key: &str) -> String {
 }
 
 pub fn state(session: &Session, key: Handle) -> Result<&'static str, Failure> {
-    Ok(state_of(&session.attributes(key, STATE)?, day(0)))
+    Ok(state_of(&session.attributes(key, STATE_ATTRIBUTES)?, date_in_days(0)))
 }
 
 pub fn text_bytes(session: &Session, key: Handle, kind: AttributeType) -> Result<Vec<u8>, Failure> {
@@ -37,7 +37,7 @@ pub fn text_bytes(session: &Session, key: Handle, kind: AttributeType) -> Result
 }
 
 /// Formats a date as YYYY-MM-DD.
-pub fn shown(date: &[u8; 8]) -> String {
+pub fn format_date(date: &[u8; 8]) -> String {
     let text = String::from_utf8_lossy(date);
     format!("{}-{}-{}", &text[..4], &text[4..6], &text[6..])
 }

@@ -2,16 +2,16 @@
 //! customer. The customer wraps their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import
 //! wrapped` imports the result.
 
-use super::generate::{fresh_id, pair, template};
-use super::method::{Hashes, Method};
+use super::generate::{generate_pair, random_id, template};
+use super::method::{OaepHashes, WrapMethod};
 use super::names::argument;
 use super::result::write_wrapped_key;
-use super::state::day;
+use super::state::date_in_days;
 use super::{attributes, describe};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, KeyPassword};
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_keyfile::read::{self, Item, Kind};
+use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Value, text};
 
@@ -62,32 +62,33 @@ pub struct WrapFor {
     #[command(flatten)]
     password: KeyPassword,
     #[command(flatten)]
-    hashes: Hashes,
+    hashes: OaepHashes,
     /// The file to write [default: standard output].
     #[arg(long = "out", alias = "path", value_name = "FILE")]
     path: Option<PathBuf>,
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let (label, bits, days) = match self {
             Command::Create { label, modulus_size_bits, days } => (label, *modulus_size_bits, *days),
             Command::Export { transport, path } => {
                 return describe::export(context, transport, path.as_deref());
             }
         };
-        let (id, last) = (fresh_id()?, day(days));
+        let (id, last) = (random_id()?, date_in_days(days));
         let not = |kinds: &[u64]| kinds.iter().map(|kind| (*kind, Value::Bool(false))).collect::<Vec<_>>();
-        let dates = [(CKA_START_DATE, Value::Date(Some(day(0)))), (CKA_END_DATE, Value::Date(Some(last)))];
+        let dates =
+            [(CKA_START_DATE, Value::Date(Some(date_in_days(0)))), (CKA_END_DATE, Value::Date(Some(last)))];
         let both = [vec![text(CKA_LABEL, label), (CKA_ID, id)], dates.to_vec()].concat();
         let mut public = [both.clone(), not(&[CKA_ENCRYPT, CKA_VERIFY, CKA_VERIFY_RECOVER])].concat();
         public.extend([(CKA_WRAP, Value::Bool(true)), (CKA_MODULUS_BITS, Value::Ulong(bits))]);
         let mut private = [both, not(&[CKA_DECRYPT, CKA_SIGN, CKA_EXTRACTABLE])].concat();
         private.push((CKA_UNWRAP, Value::Bool(true)));
         let (public, private) = (template(public, &[], &[]), template(private, &[], &[]));
-        let (_, id) = pair(context, "rsa-pkcs-key-pair-gen", public, private)?;
-        let last = attributes::shown(&Value::Date(Some(last)));
-        Ok(Answer::done(
+        let (_, id) = generate_pair(context, "rsa-pkcs-key-pair-gen", public, private)?;
+        let last = attributes::format_value(&Value::Date(Some(last)));
+        Ok(Output::message(
             format!(
                 "Created {label}; it is valid through {last} (UTC).\nNext: run `strongroom key transport export \
                  {}`, and have the sender wrap the key with it.",
@@ -103,7 +104,7 @@ impl WrapFor {
     fn transport(&self) -> Result<Arc<Key>, Failure> {
         let path = self.transport.display();
         let found = read::keys(&self.transport, &mut self.password.reader())?;
-        let [Item { kind: Kind::Public(info), .. }] = &found[..] else {
+        let [KeyFileItem { kind: KeyFileContent::Public(info), .. }] = &found[..] else {
             return Err(Failure::new(format!("{path}: expected exactly one public key."))
                 .next("`strongroom key transport export` writes the right file."));
         };
@@ -130,7 +131,7 @@ impl WrapFor {
         }
         let found = read::keys(&self.key, &mut self.password.reader())?;
         let mut private = found.into_iter().filter_map(|item| match item.kind {
-            Kind::Private(key) => Some(key),
+            KeyFileContent::Private(key) => Some(key),
             _ => None,
         });
         match (private.next(), private.next()) {
@@ -142,10 +143,11 @@ impl WrapFor {
 }
 
 impl Run for WrapFor {
-    fn run(&self, _: &mut Context) -> Outcome {
+    fn run(&self, _: &mut Context) -> CommandResult {
         let (transport, payload) = (self.transport()?, self.payload()?);
-        let wrap = Method::RsaAes.row()?.wrap.ok_or_else(|| Failure::new("It cannot be wrapped."))?;
-        let params = Method::RsaAes.params(self.hashes.hash, self.hashes.mgf);
+        let wrap =
+            WrapMethod::RsaAes.mechanism()?.wrap.ok_or_else(|| Failure::new("It cannot be wrapped."))?;
+        let params = WrapMethod::RsaAes.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = wrap(&transport, params, &payload)?.to_vec();
         write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))
     }

@@ -4,7 +4,7 @@
 //! applies to that version alone.
 
 use super::state::text;
-use crate::output::{Answer, Failure};
+use crate::output::{Failure, Output};
 use cryptoki_sys::CKA_LABEL;
 use serde_json::Value;
 use strongroom_base::error::Error;
@@ -12,63 +12,65 @@ use strongroom_client::admin::Session;
 use strongroom_model::token::Handle;
 
 #[derive(Clone, Copy, clap::Args)]
-pub struct Only {
+pub struct VersionScope {
     /// Only this version of the key, and none of the others.
     #[arg(long)]
     only: bool,
 }
 
 /// The versions to which a command applies, including the named one.
-pub struct Meant {
+pub struct SelectedVersions {
     pub keys: Vec<Handle>,
     labels: Vec<String>,
     /// The labels of the versions that are not selected.
-    left: Vec<String>,
+    unselected: Vec<String>,
 }
 
 /// Returns `otherwise` if the service is too old for the call. Such a service always changes a single version.
-fn unless_older<T>(answer: Result<T, Error>, otherwise: T) -> Result<T, Error> {
-    match answer {
+fn or_if_unsupported<T>(result: Result<T, Error>, otherwise: T) -> Result<T, Error> {
+    match result {
         Err(Error::FunctionNotSupported) => Ok(otherwise),
         other => other,
     }
 }
 
-impl Only {
-    pub fn of(self, session: &Session, key: Handle) -> Result<Meant, Failure> {
+impl VersionScope {
+    pub fn select(self, session: &Session, key: Handle) -> Result<SelectedVersions, Failure> {
         if self.only {
-            unless_older(session.change_one_version(), ())?;
+            or_if_unsupported(session.change_one_version(), ())?;
         }
-        let keys = unless_older(session.meant_versions(key), vec![key])?;
-        let (mut labels, mut left) = (vec![text(session, key, CKA_LABEL)?], Vec::new());
+        let keys = or_if_unsupported(session.affected_versions(key), vec![key])?;
+        let (mut labels, mut unselected) = (vec![text(session, key, CKA_LABEL)?], Vec::new());
         for version in session.versions(key)? {
             if version != key {
                 let label = text(session, version, CKA_LABEL)?;
-                if keys.contains(&version) { &mut labels } else { &mut left }.push(label);
+                if keys.contains(&version) { &mut labels } else { &mut unselected }.push(label);
             }
         }
-        Ok(Meant { keys, labels, left })
+        Ok(SelectedVersions { keys, labels, unselected })
     }
 }
 
-impl Meant {
+impl SelectedVersions {
     /// Joins the name that the user typed and the labels of the other selected versions.
-    pub fn named(&self, key: &str) -> String {
+    pub fn display_names(&self, key: &str) -> String {
         [&[key.to_owned()], &self.labels[1..]].concat().join(", ")
     }
 
     /// Adds the labels of the selected versions to the JSON output.
-    pub fn with_labels(&self, answer: Answer) -> Answer {
+    pub fn with_labels(&self, answer: Output) -> Output {
         answer.with("versions", self.labels.iter().cloned().map(Value::String).collect())
     }
 
     /// Adds to the output how the other versions are affected.
-    pub fn with_versions(&self, answer: Answer) -> Answer {
+    pub fn with_versions(&self, answer: Output) -> Output {
         let answer = self.with_labels(answer);
-        match (&self.labels[1..], &self.left[..]) {
+        match (&self.labels[1..], &self.unselected[..]) {
             ([], []) => answer,
-            ([], left) => answer.and(format!("Its other versions stay as they are: {}.", left.join(", "))),
-            (others, _) => answer.and(format!("The same applies to {}.", others.join(", "))),
+            ([], unselected) => {
+                answer.append_line(format!("Its other versions stay as they are: {}.", unselected.join(", ")))
+            }
+            (others, _) => answer.append_line(format!("The same applies to {}.", others.join(", "))),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
 use super::find::find_one;
-use super::import::place::Placing;
-use super::import::wrapped::{KeyTypeClass, Wrapped};
-use super::method::{Hashes, Method, not_allowed};
+use super::import::plan::ImportOptions;
+use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
+use super::method::{OaepHashes, WrapMethod, not_allowed};
 use super::result::write_wrapped_key;
 use super::state::read;
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Failure, Outcome};
+use crate::output::{CommandResult, Failure};
 use cryptoki_sys::*;
 use serde_json::json;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 pub struct Wrap {
     /// How the key is wrapped.
     #[arg(value_enum)]
-    method: Method,
+    method: WrapMethod,
     /// The key to be wrapped, by its label or id; it must be yours and extractable.
     #[arg(long, value_name = "KEY")]
     payload: String,
@@ -29,7 +29,7 @@ pub struct Wrap {
     #[arg(long, value_name = "KEY")]
     wrapping: String,
     #[command(flatten)]
-    hashes: Hashes,
+    hashes: OaepHashes,
     /// Where the wrapped key goes [default: standard output].
     #[arg(long = "out", alias = "path", value_name = "FILE")]
     path: Option<PathBuf>,
@@ -39,7 +39,7 @@ pub struct Wrap {
 pub struct Unwrap {
     /// How the key is wrapped.
     #[arg(value_enum)]
-    method: Method,
+    method: WrapMethod,
     /// The key that unwraps; its unwrap attribute is true.
     #[arg(long, value_name = "KEY")]
     unwrapping: String,
@@ -50,16 +50,16 @@ pub struct Unwrap {
     #[arg(long, value_enum, value_name = "CLASS")]
     key_type_class: KeyTypeClass,
     #[command(flatten)]
-    hashes: Hashes,
+    hashes: OaepHashes,
     #[command(flatten)]
-    placing: Placing,
+    placing: ImportOptions,
 }
 
 impl Run for Wrap {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         // Fails before the key leaves the token and the audit log records it.
         if let Some(path) = self.path.as_deref().filter(|path| path.exists()) {
-            return Err(crate::draft::unwritable(path, &std::io::ErrorKind::AlreadyExists.into()));
+            return Err(crate::output_file::write_failure(path, &std::io::ErrorKind::AlreadyExists.into()));
         }
         let session = context.user_session()?;
         let key = find_one(&session, &self.payload, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
@@ -72,7 +72,7 @@ impl Run for Wrap {
         }
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = session
-            .wrap_key(self.method.row()?, params, wrapping, key)
+            .wrap_key(self.method.mechanism()?, params, wrapping, key)
             .map_err(|error| not_allowed(error, &self.wrapping, &self.payload, "wrap"))?;
         write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| {
             let wrapped = hex(wrapped);
@@ -82,13 +82,14 @@ impl Run for Wrap {
 }
 
 impl Run for Unwrap {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let blob = read::file(&self.path)?;
         let session = context.user_session()?;
         let unwrapping = find_one(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
         let label = read::stem(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
         let name = &self.unwrapping;
-        Wrapped { method, kind, hashes, unwrapping, name, blob: &blob, placing }.import(&session, &label)
+        WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing }
+            .import(&session, &label)
     }
 }

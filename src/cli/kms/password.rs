@@ -4,30 +4,30 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use strongroom_base::problem::Problem;
 use strongroom_crypto::Secret;
-use strongroom_xks::accounts::PasswordSource;
+use strongroom_xks::accounts::LoginPasswordSource;
 
 /// Where a user's password comes from.
-pub enum Password {
+pub enum ProxyPassword {
     Known(Secret),
     File(PathBuf),
     /// A systemd credential: a file that only this process can read.
     Credential(PathBuf),
 }
 
-impl PasswordSource for Password {
+impl LoginPasswordSource for ProxyPassword {
     /// Reads the password. Fails if others can read its file, too.
     fn read(&self) -> Result<Secret, Problem> {
         match self {
-            Password::Known(password) => Ok(password.clone()),
-            Password::Credential(path) => Ok(crate::identity::of_file(path)?),
-            Password::File(path) => {
+            ProxyPassword::Known(password) => Ok(password.clone()),
+            ProxyPassword::Credential(path) => Ok(crate::identity::password_from_file(path)?),
+            ProxyPassword::File(path) => {
                 let mode = std::fs::metadata(path).map_or(0, |file| file.permissions().mode());
                 if mode & 0o077 != 0 {
-                    let place = path.display();
-                    return Err(Problem::new(format!("Others can read the password in {place}."))
-                        .next(format!("chmod 600 {place}")));
+                    let display_path = path.display();
+                    return Err(Problem::new(format!("Others can read the password in {display_path}."))
+                        .next(format!("chmod 600 {display_path}")));
                 }
-                Ok(crate::identity::of_file(path)?)
+                Ok(crate::identity::password_from_file(path)?)
             }
         }
     }
@@ -35,9 +35,9 @@ impl PasswordSource for Password {
     /// Returns advice on how to give the service a new password.
     fn remedy(&self) -> String {
         match self {
-            Password::Known(_) => "Restart this service with the new one".into(),
-            Password::File(path) => format!("Write the new one into {}", path.display()),
-            Password::Credential(path) => {
+            ProxyPassword::Known(_) => "Restart this service with the new one".into(),
+            ProxyPassword::File(path) => format!("Write the new one into {}", path.display()),
+            ProxyPassword::Credential(path) => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 format!(
                     "Recreate the systemd credential {name} (`systemd-creds encrypt`), and restart this service"

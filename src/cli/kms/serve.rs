@@ -2,25 +2,25 @@
 
 use super::unit;
 use crate::context::Context;
-use crate::kms::password::Password;
-use crate::output::{self, Answer, Failure, Outcome};
-use crate::service::metrics;
-use crate::service::{TypedOptions, UnitCommand, misconfigured};
+use crate::kms::password::ProxyPassword;
+use crate::output::{self, CommandResult, Failure, Output};
+use crate::systemd::metrics;
+use crate::systemd::{TypedOptions, UnitCommand, misconfigured};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::Error;
-use strongroom_model::config::{KmsAllowed, KmsConfig, SlotConfig, parse_listen_address, variable};
-use strongroom_server::newcomers::Newcomers;
-use strongroom_server::supervision::{STAYS_DOWN, bind_failure};
+use strongroom_model::config::{KmsAccessRule, KmsConfig, SlotConfig, parse_listen_address, variable};
+use strongroom_server::pending_connections::PendingConnections;
+use strongroom_server::supervision::{EXIT_NO_RESTART, bind_failure};
 use strongroom_server::{undumpable, usable_memory};
 use strongroom_token::cluster::sync::cluster_sync;
-use strongroom_token::session::application::Host;
-use strongroom_xks::accounts::Account;
-use strongroom_xks::http::{CONNECTIONS, NEWCOMER_COST, Proxy};
-use strongroom_xks::journal::Journal;
-use strongroom_xks::tls::Tls;
+use strongroom_token::session::application::ApplicationHost;
+use strongroom_xks::access_log::AccessLog;
+use strongroom_xks::accounts::XksAccount;
+use strongroom_xks::http::{MAX_CONNECTIONS, PENDING_CONNECTION_MEMORY, XksProxy};
+use strongroom_xks::tls::ReloadingTlsAcceptor;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
@@ -77,15 +77,15 @@ impl Serve {
         Ok(config)
     }
 
-    pub fn run(&self, context: &mut Context) -> Outcome {
+    pub fn run(&self, context: &mut Context) -> CommandResult {
         let config = self.config(context).map_err(misconfigured)?;
         if self.print_unit {
             let command = UnitCommand::repeat(context, &["kms", "serve"], &self.typed)?;
-            return Ok(Answer::text(unit::text(context, &config, &command)?));
+            return Ok(Output::text(unit::text(context, &config, &command)?));
         }
-        undumpable::begin()?;
+        undumpable::protect_memory()?;
         let memory = usable_memory(context.config()?.service.memory_mib);
-        let tls = Tls::new(&config)?;
+        let tls = ReloadingTlsAcceptor::new(&config)?;
         // The slot's `defaults` apply to PKCS#11 programs, not to the proxy.
         let slot = SlotConfig { defaults: None, ..context.slot().map_err(misconfigured)? };
         if config.users.is_empty() {
@@ -93,17 +93,22 @@ impl Serve {
             context.ready_token()?;
         }
         // Without [[kms.user]] this logs in, and retries with a wrong password would lock the user.
-        let people = people(context, &config).map_err(misconfigured)?;
+        let proxy_users = proxy_users(context, &config).map_err(misconfigured)?;
         // From here on, each user is a separate PKCS#11 application.
         context.close();
-        output::log_at_once();
-        let accounts = logged_in(&slot, people, &config.allowed)?;
+        output::start_service_log();
+        let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
         if slot.syncs_in_background() {
             cluster_sync().start(&slot);
         }
-        let journal = Journal::new(output::print, output::service_log::is_within_limit);
-        let proxy = Arc::new(Proxy::new(accounts, tls, Newcomers::within(memory, NEWCOMER_COST), journal));
-        self.metrics.serve(config.metrics, proxy.numbers.clone())?;
+        let journal = AccessLog::new(output::print, output::service_log::is_within_limit);
+        let proxy = Arc::new(XksProxy::new(
+            accounts,
+            tls,
+            PendingConnections::within(memory, PENDING_CONNECTION_MEMORY),
+            journal,
+        ));
+        self.metrics.serve(config.metrics, proxy.metrics.clone())?;
         let served = serve(proxy, config.address);
         cluster_sync().stop();
         served
@@ -111,17 +116,19 @@ impl Serve {
 }
 
 /// The users whose key stores are served, and where their passwords come from.
-fn people(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String, Password)>, Failure> {
+fn proxy_users(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String, ProxyPassword)>, Failure> {
     if config.users.is_empty() {
         let person = context.crypto_user()?;
-        let password = context.options.identity.clone().present_password(&person)?;
-        return Ok(vec![(person.login.name.clone(), Password::Known(password))]);
+        let password = context.options.identity.clone().current_password(&person)?;
+        return Ok(vec![(person.login.name.clone(), ProxyPassword::Known(password))]);
     }
-    let folder = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
+    let directory = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     let user = |user: &strongroom_model::config::KmsUser| {
-        let password = match (&user.password_file, &folder) {
-            (Some(path), _) => Password::File(path.clone()),
-            (None, Some(folder)) => Password::Credential(folder.join(unit::credential(&user.name))),
+        let password = match (&user.password_file, &directory) {
+            (Some(path), _) => ProxyPassword::File(path.clone()),
+            (None, Some(directory)) => {
+                ProxyPassword::Credential(directory.join(unit::credential(&user.name)))
+            }
             (None, None) => {
                 let name = &user.name;
                 return Err(Failure::new(format!("There is no password for {name}.")).next(format!(
@@ -135,23 +142,23 @@ fn people(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String, Pass
     config.users.iter().map(user).collect()
 }
 
-fn logged_in(
+fn log_in_accounts(
     slot: &SlotConfig,
-    people: Vec<(String, Password)>,
-    allowed: &[KmsAllowed],
-) -> Result<Vec<Account>, Failure> {
+    proxy_users: Vec<(String, ProxyPassword)>,
+    allowed: &[KmsAccessRule],
+) -> Result<Vec<XksAccount>, Failure> {
     // Leaked, because threads use it until the process exits.
-    let host: &'static Host = Box::leak(Box::new(Host::new(vec![slot.clone()])?));
-    undumpable::release_removed_logs(host.tokens());
+    let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(vec![slot.clone()])?));
+    undumpable::spawn_deleted_wal_watcher(host.tokens());
     let mut accounts = Vec::new();
-    for (user, password) in people {
-        let account = Account::new(host, slot.id, (user, Box::new(password)), allowed.to_vec())?;
+    for (user, password) in proxy_users {
+        let account = XksAccount::new(host, slot.id, (user, Box::new(password)), allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
             let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
             let failure = failure.next(error.remedy());
             // Retrying would lock the user out.
-            if error == Error::PinIncorrect { failure.code(STAYS_DOWN) } else { failure }
+            if error == Error::PinIncorrect { failure.code(EXIT_NO_RESTART) } else { failure }
         })?;
         accounts.push(account);
     }
@@ -162,7 +169,7 @@ fn runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-fn serve(proxy: Arc<Proxy>, address: SocketAddr) -> Outcome {
+fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let failed = |error: std::io::Error| {
         let failure = Failure::new(format!("Cannot listen for KMS requests at {address}: {error}.")).next(
             "name another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the unit file has.",
@@ -170,30 +177,31 @@ fn serve(proxy: Arc<Proxy>, address: SocketAddr) -> Outcome {
         Failure::from(bind_failure(failure.into(), &error))
     };
     let listener = TcpListener::bind(address).map_err(failed)?;
-    let place = listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
+    let local_address =
+        listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // One thread per CPU, each with its own connections, so that no thread has to wake another.
     for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
         let (runtime, listener) = (runtime().map_err(failed)?, listener.try_clone().map_err(failed)?);
-        let (proxy, room) = (Arc::clone(&proxy), Arc::clone(&room));
-        std::thread::spawn(move || runtime.block_on(proxy.listen(listener, room)));
+        let (proxy, permits) = (Arc::clone(&proxy), Arc::clone(&permits));
+        std::thread::spawn(move || runtime.block_on(proxy.listen(listener, permits)));
     }
     let writer = Arc::clone(&proxy);
-    std::thread::spawn(move || writer.journal.keep_writing());
+    std::thread::spawn(move || writer.access_log.run_flush_loop());
     let ended = runtime().map_err(failed)?.block_on(async {
         let (mut terminated, mut interrupted) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let _ = writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{place}");
+        let _ = writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{local_address}");
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         tokio::select! {
             _ = terminated.recv() => {}
             _ = interrupted.recv() => {}
         }
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-        proxy.finish().await;
+        proxy.shut_down().await;
         Ok(())
     });
-    proxy.journal.write();
-    proxy.accounts.iter().for_each(Account::close);
-    ended.map(|()| Answer::silence()).map_err(failed)
+    proxy.access_log.flush();
+    proxy.accounts.iter().for_each(XksAccount::close);
+    ended.map(|()| Output::silent()).map_err(failed)
 }

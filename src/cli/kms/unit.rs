@@ -2,9 +2,9 @@
 
 use crate::context::Context;
 use crate::output::{Failure, notice};
-use crate::service::{
-    AFTER_NETWORK, UnitCommand, WALLS, begin, exec_start, hidden_folders, quoted, restart_exceptions,
-    seal_credentials, user_of_server,
+use crate::systemd::{
+    AFTER_NETWORK, HARDENING, UnitCommand, common_unit_lines, exec_start, hidden_directories, quoted,
+    restart_exceptions, seal_credentials, server_user_line,
 };
 use strongroom_model::config::{KmsConfig, SealConfig};
 
@@ -15,22 +15,26 @@ pub fn credential(user: &str) -> String {
 
 pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) -> Result<String, Failure> {
     let slot = context.slot()?;
-    let owner = user_of_server(&slot.path)?;
+    let owner = server_user_line(&slot.path)?;
     warn_of_missing_settings(context, config);
     let token = std::path::absolute(&slot.path).unwrap_or_else(|_| slot.path.clone());
-    let folder = token.parent().map(|folder| quoted(&format!("-{}", folder.display()))).unwrap_or_default();
+    let directory =
+        token.parent().map(|directory| quoted(&format!("-{}", directory.display()))).unwrap_or_default();
     let mut credentials = seal_credentials(std::slice::from_ref(&slot));
     for user in config.users.iter().filter(|user| user.password_file.is_none()) {
         let name = credential(&user.name);
-        SealConfig::credential(&name).map_err(|why| {
-            Failure::new(format!("systemd cannot pass the password of {} to the service: {why}.", user.name))
-                .next("name a password_file in [[kms.user]].")
+        SealConfig::credential(&name).map_err(|reason| {
+            Failure::new(format!(
+                "systemd cannot pass the password of {} to the service: {reason}.",
+                user.name
+            ))
+            .next("name a password_file in [[kms.user]].")
         })?;
         let word = shlex::try_quote(&name).unwrap_or_default();
         credentials += &format!("# systemd-creds encrypt --name={word} - /etc/credstore.encrypted/{word}\n");
         credentials += &format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%"));
     }
-    let hidden = hidden_folders(context, command)?;
+    let hidden = hidden_directories(context, command)?;
     Ok(format!(
         "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\n{AFTER_NETWORK}{}\n\
          [Service]\nType=notify\n{owner}ExecStart={}\n{credentials}\
@@ -39,10 +43,10 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
          # Port 443 without root.\n\
          AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
          UMask=0077\nLimitNOFILE=100000\n\
-         ProtectSystem=strict\nReadWritePaths={folder}\n{hidden}\
-         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\nRestrictSUIDSGID=yes\n{WALLS}\n\
+         ProtectSystem=strict\nReadWritePaths={directory}\n{hidden}\
+         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\nRestrictSUIDSGID=yes\n{HARDENING}\n\
          [Install]\nWantedBy=multi-user.target\n",
-        begin(context)?,
+        common_unit_lines(context)?,
         exec_start(command.words()),
         restart_exceptions(),
     ))

@@ -4,7 +4,7 @@
 //! same terminal session. It exits when the time is up, when the session leader exits, or on `strongroom logout`.
 //! Nothing is written to a file: it listens on an abstract socket, which disappears with it.
 
-use crate::identity::Held;
+use crate::identity::TerminalLogin;
 use crate::output::Failure;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
@@ -22,17 +22,17 @@ use strongroom_base::format::hex;
 use strongroom_crypto::{Hash, Secret};
 
 /// The read timeout on both ends of the socket.
-const PATIENCE: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait while the listen backlog is full. The real cache process never has a full backlog for long.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The request byte for fetching the login.
-const GIVE: u8 = b'?';
-const END: u8 = b'x';
+const GET_LOGIN: u8 = b'?';
+const END_LOGIN: u8 = b'x';
 
 /// A terminal session, identified by its leader's PID and start time. The start time guards against PID reuse.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Session {
+struct TerminalSession {
     leader: u32,
     started: u64,
 }
@@ -44,28 +44,28 @@ fn stat(process: u32) -> Option<Vec<u64>> {
     Some(fields.map(|field| field.parse().unwrap_or_default()).collect())
 }
 
-impl Session {
+impl TerminalSession {
     /// Returns the session of a process, or `None` if the session leader has exited.
-    fn of(process: u32) -> Option<Session> {
+    fn of(process: u32) -> Option<TerminalSession> {
         let leader = u32::try_from(*stat(process)?.get(2)?).ok().filter(|leader| *leader > 0)?;
-        Some(Session { leader, started: *stat(leader)?.get(18)? })
+        Some(TerminalSession { leader, started: *stat(leader)?.get(18)? })
     }
 
-    fn own() -> Option<Session> {
-        Session::of(std::process::id())
+    fn own() -> Option<TerminalSession> {
+        TerminalSession::of(std::process::id())
     }
 
     /// Checks that the socket's peer is a process of this account and this session.
-    fn has(self, stream: &UnixStream) -> bool {
+    fn contains_peer(self, stream: &UnixStream) -> bool {
         socket_peercred(stream).is_ok_and(|other| {
             let process = other.pid.as_raw_nonzero().get().unsigned_abs();
-            other.uid == geteuid() && Session::of(process) == Some(self)
+            other.uid == geteuid() && TerminalSession::of(process) == Some(self)
         })
     }
 
     /// Returns the socket address of the cached login for a token.
     fn address(self, token: &str) -> io::Result<SocketAddr> {
-        let (account, Session { leader, started }) = (geteuid().as_raw(), self);
+        let (account, TerminalSession { leader, started }) = (geteuid().as_raw(), self);
         let token = hex(&Hash::Sha256.digest(token.as_bytes())[..16]);
         SocketAddr::from_abstract_name(format!("strongroom-login-{account}-{leader}-{started}-{token}"))
     }
@@ -81,30 +81,30 @@ fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
 }
 
 /// Connects to the process that caches the login for a token, if there is one.
-fn holder(token: &str) -> Option<UnixStream> {
-    let session = Session::own()?;
+fn connect_to_cache(token: &str) -> Option<UnixStream> {
+    let session = TerminalSession::own()?;
     let stream = connect_briefly(&session.address(token).ok()?).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
-    session.has(&stream).then_some(stream)
+    stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
+    session.contains_peer(&stream).then_some(stream)
 }
 
 /// Fetches this terminal's cached login for a token.
-pub fn held(token: &str) -> Option<Held> {
-    let mut stream = holder(token)?;
-    stream.write_all(&[GIVE]).ok()?;
-    let answer = received(stream).ok()?;
-    let end = answer.iter().position(|byte| *byte == b'\n')?;
-    let name = String::from_utf8(answer[..end].to_vec()).ok()?;
-    Some(Held { name, password: Secret::from(&answer[end + 1..]) })
+pub fn cached_login(token: &str) -> Option<TerminalLogin> {
+    let mut stream = connect_to_cache(token)?;
+    stream.write_all(&[GET_LOGIN]).ok()?;
+    let response = read_secret(stream).ok()?;
+    let end = response.iter().position(|byte| *byte == b'\n')?;
+    let name = String::from_utf8(response[..end].to_vec()).ok()?;
+    Some(TerminalLogin { name, password: Secret::from(&response[end + 1..]) })
 }
 
 /// Reads to the end, into guarded memory only.
-fn received(mut from: impl Read) -> io::Result<Secret> {
+fn read_secret(mut from: impl Read) -> io::Result<Secret> {
     let (mut all, mut length) = (Secret::zeroed(4096), 0);
     loop {
         match from.read(&mut all[length..])? {
             0 => break,
-            many => length += many,
+            count => length += count,
         }
     }
     all.truncate(length);
@@ -113,17 +113,17 @@ fn received(mut from: impl Read) -> io::Result<Secret> {
 
 /// Ends the login that this terminal has for a token. Returns whether there was one.
 pub fn end(token: &str) -> bool {
-    let Some(mut stream) = holder(token) else { return false };
+    let Some(mut stream) = connect_to_cache(token) else { return false };
     // The peer closes the connection only after it has released the socket name.
-    stream.write_all(&[END]).and_then(|()| received(stream)).is_ok()
+    stream.write_all(&[END_LOGIN]).and_then(|()| read_secret(stream)).is_ok()
 }
 
 /// Starts the process that holds a login for this terminal.
-pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
+pub fn hold(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
     let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
-    if Session::own().is_none() {
-        let why = "The login cannot be kept for this terminal: its session leader has exited, or is outside this container.";
-        return Err(Failure::new(why).next(instead));
+    if TerminalSession::own().is_none() {
+        let reason = "The login cannot be kept for this terminal: its session leader has exited, or is outside this container.";
+        return Err(Failure::new(reason).next(instead));
     }
     end(token);
     let text = Secret::from([login.name.as_bytes(), b"\n", &login.password].concat());
@@ -146,13 +146,13 @@ pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
         child.stdout.take().map_or(Ok(()), |mut output| output.read_exact(&mut [0]))
     };
     started().map_err(|error: io::Error| {
-        let why = match error.kind() {
+        let reason = match error.kind() {
             io::ErrorKind::UnexpectedEof => {
                 "its socket cannot be created; another process may have taken the name".into()
             }
             _ => error.to_string(),
         };
-        Failure::new(format!("The login cannot be kept for this terminal: {why}.")).next(instead)
+        Failure::new(format!("The login cannot be kept for this terminal: {reason}.")).next(instead)
     })
 }
 
@@ -162,26 +162,26 @@ pub fn serve(token: &str, time: Duration) -> io::Result<()> {
     // Other programs of this account can neither trace this process nor read its memory.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     // Bypass `Stdin`, whose buffer would keep a copy of the password.
-    let login = received(File::from(io::stdin().as_fd().try_clone_to_owned()?))?;
-    let session = Session::own().ok_or(io::ErrorKind::NotFound)?;
+    let login = read_secret(File::from(io::stdin().as_fd().try_clone_to_owned()?))?;
+    let session = TerminalSession::own().ok_or(io::ErrorKind::NotFound)?;
     let listener = UnixListener::bind_addr(&session.address(token)?)?;
     io::stdout().write_all(b"+")?;
     io::stdout().flush()?;
     let second = Timespec { tv_sec: 1, tv_nsec: 0 };
     // Check both clocks: the monotonic one stops during suspend, and the wall clock can be set back.
-    while begun.elapsed() < time && SystemTime::now() < until && Session::own() == Some(session) {
+    while begun.elapsed() < time && SystemTime::now() < until && TerminalSession::own() == Some(session) {
         if poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&second))? == 0 {
             continue;
         }
         let (mut stream, _) = listener.accept()?;
-        if !session.has(&stream) || stream.set_read_timeout(Some(PATIENCE)).is_err() {
+        if !session.contains_peer(&stream) || stream.set_read_timeout(Some(READ_TIMEOUT)).is_err() {
             continue;
         }
-        let mut asked = [0];
-        match stream.read_exact(&mut asked).map(|()| asked[0]) {
+        let mut request = [0];
+        match stream.read_exact(&mut request).map(|()| request[0]) {
             // A write error only means that the client has gone.
-            Ok(GIVE) => drop(stream.write_all(&login)),
-            Ok(END) => {
+            Ok(GET_LOGIN) => drop(stream.write_all(&login)),
+            Ok(END_LOGIN) => {
                 drop(listener);
                 break;
             }

@@ -1,28 +1,28 @@
 //! `strongroom cluster remove|rotate`: removes a host, or renews the cluster's keys. A removed host cannot read
 //! what is written afterwards.
 
-use super::{engine, no_member, stopped};
+use super::{etcd_config, not_a_member_error, replication_failure};
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome, moment};
+use crate::output::{CommandResult, Failure, Output, format_timestamp};
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_replication::status::Observer;
-use strongroom_replication::{Stop, epochs};
+use strongroom_replication::status::ClusterObserver;
+use strongroom_replication::{ReplicationError, epochs};
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::Standing;
+use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// The id and name of the member with this name or id. If its removal was interrupted, a member that is no longer
 /// listed is found, too.
-fn named(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
+fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
     let is_wanted = |(id, name): &(Id, String)| name == wanted || id.to_string() == wanted;
     let members = token.members()?.into_iter().map(|member| (member.id, member.name));
     let found: Vec<(Id, String)> = members.filter(is_wanted).collect();
     match <[(Id, String); 1]>::try_from(found) {
         Ok([member]) => Ok(member),
         Err(none) if none.is_empty() => {
-            let removed = token.removed_last()?.filter(is_wanted);
+            let removed = token.last_removed_member()?.filter(is_wanted);
             removed.ok_or_else(|| {
                 Failure::new(format!("No member is called {wanted}."))
                     .next("`strongroom cluster list` shows the members.")
@@ -33,40 +33,41 @@ fn named(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
     }
 }
 
-fn begun(result: Result<u32, Stop>, what: &str) -> Result<u32, Failure> {
+fn epoch_or_failure(result: Result<u32, ReplicationError>, what: &str) -> Result<u32, Failure> {
     result.map_err(|stop| match stop {
-        Stop::Host(error @ Error::ActionProhibited) => no_member(error),
-        other => stopped(what, other),
+        ReplicationError::Local(error @ Error::ActionProhibited) => not_a_member_error(error),
+        other => replication_failure(what, other),
     })
 }
 
 /// Reports changes that a member may not have replicated, from its published status: when it was last seen, and how
 /// many records it had not sent. Returns `None` if the other members have everything.
-fn left_behind(token: &Token, engine: &ClusterConfig, member: Id) -> Option<(String, u64)> {
-    let overview = Observer::new(token, engine).and_then(|mut observer| observer.look()).ok()?;
+fn unreplicated_changes(token: &Token, engine: &ClusterConfig, member: Id) -> Option<(String, u64)> {
+    let overview = ClusterObserver::new(token, engine).and_then(|mut observer| observer.overview()).ok()?;
     let row = overview.members.into_iter().find(|row| row.member.id == member)?;
-    let (said, heard) = (row.status?, row.seen.map_or(0, |seen| seen.heard));
-    let last_seen = if heard > 0 { moment(heard) } else { said.time };
-    (row.standing == Some(Standing::Silent) || said.pending > 0).then_some((last_seen, said.pending))
+    let (status, heard) = (row.status?, row.seen.map_or(0, |seen| seen.heard));
+    let last_seen = if heard > 0 { format_timestamp(heard) } else { status.time };
+    (row.standing == Some(MemberSyncState::Silent) || status.pending > 0)
+        .then_some((last_seen, status.pending))
 }
 
-pub fn remove(context: &mut Context, name: &str) -> Outcome {
-    let engine = engine(context)?;
+pub fn remove(context: &mut Context, name: &str) -> CommandResult {
+    let engine = etcd_config(context)?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    let own = token.member_id()?.ok_or_else(|| no_member(Error::ActionProhibited))?;
-    let (member, name) = named(token, name)?;
+    let own = token.member_id()?.ok_or_else(|| not_a_member_error(Error::ActionProhibited))?;
+    let (member, name) = find_member(token, name)?;
     if member == own {
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("let an officer on another member remove it."));
     }
-    let left_behind = left_behind(token, &engine, member);
-    let begun_now = epochs::rotate(token, &engine, officer.access(), Some(member));
+    let unreplicated_changes = unreplicated_changes(token, &engine, member);
+    let result = epochs::rotate(token, &engine, officer.access(), Some(member));
     let what = format!(
         "{name} may already be removed, but the new epoch did not begin: repeat this command, or run `strongroom \
          cluster rotate`, to begin it."
     );
-    let epoch = begun(begun_now, &what)?;
+    let epoch = epoch_or_failure(result, &what)?;
     // As a member, the host could let others in, and add a recovery key of its own to the scheduled backups.
     let members: Vec<_> = token.members()?.into_iter().map(|member| member.name).collect();
     let recipients = token.schedule()?.map_or_else(Vec::new, |schedule| schedule.recipients);
@@ -74,7 +75,7 @@ pub fn remove(context: &mut Context, name: &str) -> Outcome {
         [] => String::new(),
         keys => format!("\nScheduled backups are encrypted for: {}.", keys.join(", ")),
     };
-    let lost = left_behind.as_ref().map_or_else(String::new, |(last_seen, unsent)| {
+    let lost = unreplicated_changes.as_ref().map_or_else(String::new, |(last_seen, unsent)| {
         let unsent = if *unsent > 0 { format!(", nor {unsent} earlier records") } else { String::new() };
         format!(
             "\nNo other member has the changes made on {name} after {last_seen}{unsent}. To keep them, create a \
@@ -90,21 +91,23 @@ pub fn remove(context: &mut Context, name: &str) -> Outcome {
     );
     let data = json!({
         "name": name, "peer": member.to_string(), "epoch": epoch, "members": members, "backup_recipients": recipients,
-        "last_seen": left_behind.as_ref().map(|(last_seen, _)| last_seen),
-        "unsent_records": left_behind.as_ref().map(|(_, unsent)| unsent),
+        "last_seen": unreplicated_changes.as_ref().map(|(last_seen, _)| last_seen),
+        "unsent_records": unreplicated_changes.as_ref().map(|(_, unsent)| unsent),
     });
-    Ok(Answer::done(sentence, data))
+    Ok(Output::message(sentence, data))
 }
 
-pub fn rotate(context: &mut Context) -> Outcome {
-    let engine = engine(context)?;
+pub fn rotate(context: &mut Context) -> CommandResult {
+    let engine = etcd_config(context)?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    let epoch =
-        begun(epochs::rotate(token, &engine, officer.access(), None), "The new epoch did not begin.")?;
+    let epoch = epoch_or_failure(
+        epochs::rotate(token, &engine, officer.access(), None),
+        "The new epoch did not begin.",
+    )?;
     let sentence = format!(
         "Epoch {epoch} begins. The agents re-encrypt everything; `strongroom cluster status` shows their \
          progress."
     );
-    Ok(Answer::done(sentence, json!({ "epoch": epoch })))
+    Ok(Output::message(sentence, json!({ "epoch": epoch })))
 }

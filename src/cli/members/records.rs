@@ -1,17 +1,17 @@
 //! `strongroom cluster verify` and `cluster resync`: compare this host with etcd, record by record.
 
-use super::{engine, no_member, stopped};
+use super::{etcd_config, not_a_member_error, replication_failure};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_replication::Stop;
-use strongroom_replication::compare::{Difference, Finding, Unread, compare, resync};
-use strongroom_replication::status::{Observer, Overview};
-use strongroom_token::store::sync_lock::Standing;
+use strongroom_replication::ReplicationError;
+use strongroom_replication::compare::{ComparisonFinding, RecordDifference, ResyncError, compare, resync};
+use strongroom_replication::status::{ClusterObserver, ClusterOverview};
+use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// Compare this host's records with etcd's, and the digests.
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub struct Verify {}
 pub struct Resync {}
 
 #[derive(Serialize)]
-struct Found {
+struct FindingRow {
     record: String,
     kind: String,
     difference: &'static str,
@@ -39,22 +39,22 @@ struct Digest {
     same_digest: Option<bool>,
 }
 
-fn found(finding: Finding) -> Found {
+fn finding_row(finding: ComparisonFinding) -> FindingRow {
     let (difference, why) = match finding.difference {
-        Difference::MissingHere => ("missing here", String::new()),
-        Difference::MissingInEtcd => ("missing in etcd", String::new()),
-        Difference::NewerHere => ("newer here", String::new()),
-        Difference::NewerInEtcd => ("newer in etcd", String::new()),
-        Difference::NotTheSame => ("different", String::new()),
-        Difference::Refused(why) => ("refused", why),
-        Difference::Damaged(why) => ("damaged here", why),
+        RecordDifference::MissingLocally => ("missing here", String::new()),
+        RecordDifference::MissingInEtcd => ("missing in etcd", String::new()),
+        RecordDifference::NewerLocally => ("newer here", String::new()),
+        RecordDifference::NewerInEtcd => ("newer in etcd", String::new()),
+        RecordDifference::Conflicting => ("different", String::new()),
+        RecordDifference::Refused(why) => ("refused", why),
+        RecordDifference::Damaged(why) => ("damaged here", why),
     };
-    Found {
+    FindingRow {
         record: finding.record,
         kind: finding.kind.map(|kind| format!("{kind:?}").to_lowercase()).unwrap_or_default(),
         difference,
-        version_here: finding.here,
-        version_in_etcd: finding.in_etcd,
+        version_here: finding.local_version,
+        version_in_etcd: finding.etcd_version,
         pending: finding.pending,
         why,
     }
@@ -62,16 +62,16 @@ fn found(finding: Finding) -> Found {
 
 /// Returns each member's digest, and whether it matches this host's. The match is `None` if the member is behind or has
 /// not reported.
-fn digests(overview: &Overview) -> Vec<Digest> {
-    let row = |row: &strongroom_replication::status::Row| {
-        let here = &overview.here.digest;
+fn digests(overview: &ClusterOverview) -> Vec<Digest> {
+    let row = |row: &strongroom_replication::status::MemberOverview| {
+        let here = &overview.local.digest;
         let digest = match row.this_host {
             true => here.clone(),
-            false => row.status.as_ref().map(|said| said.digest.clone()).unwrap_or_default(),
+            false => row.status.as_ref().map(|status| status.digest.clone()).unwrap_or_default(),
         };
         let same_digest = match row.standing {
             _ if digest == *here => Some(true),
-            Some(Standing::Differs) => Some(false),
+            Some(MemberSyncState::Differs) => Some(false),
             _ => None,
         };
         Digest { name: row.member.name.clone(), digest, same_digest }
@@ -80,18 +80,19 @@ fn digests(overview: &Overview) -> Vec<Digest> {
 }
 
 impl Run for Verify {
-    fn run(&self, context: &mut Context) -> Outcome {
-        let engine = engine(context)?;
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let engine = etcd_config(context)?;
         let token = context.ready_token()?;
         let mut progress = Progress::new("records");
-        let compared = compare(token, &engine, &mut |done, all| progress.at(done, all));
+        let compared = compare(token, &engine, &mut |done, all| progress.update(done, all));
         progress.end();
-        let compared = compared.map_err(no_member)?;
-        let compared = compared.map_err(|stop| stopped("The records could not be compared.", stop))?;
-        let overview = Observer::new(token, &engine)?.look().map_err(no_member)?;
+        let compared = compared.map_err(not_a_member_error)?;
+        let compared =
+            compared.map_err(|stop| replication_failure("The records could not be compared.", stop))?;
+        let overview = ClusterObserver::new(token, &engine)?.overview().map_err(not_a_member_error)?;
         let digests = digests(&overview);
         let (records, revision) = (compared.compared, compared.revision);
-        let findings: Vec<Found> = compared.findings.into_iter().map(found).collect();
+        let findings: Vec<FindingRow> = compared.findings.into_iter().map(finding_row).collect();
         let named = |wanted: Option<bool>| -> Vec<String> {
             let those = digests.iter().filter(|row| row.same_digest == wanted);
             those.map(|row| row.name.clone()).collect()
@@ -109,7 +110,7 @@ impl Run for Verify {
             "records": records, "revision": revision, "findings": findings, "members": digests
         });
         if findings.is_empty() && other.is_empty() {
-            return Ok(Answer::done(sentence, data));
+            return Ok(Output::message(sentence, data));
         }
         let next = match findings.iter().all(|one| one.difference == "refused") && !findings.is_empty() {
             true => {
@@ -122,9 +123,10 @@ impl Run for Verify {
                  on the others."
             }
         };
-        let shown = Answer::rows_for_people("findings", Vec::<()>::new(), findings).for_people();
-        let failure = Failure::new("This host, etcd and the members do not hold the same data.").because(sentence);
-        Err(failure.next(next).showing(Answer::bytes(shown, data)))
+        let shown = Output::rows_with_table("findings", Vec::<()>::new(), findings).render_text();
+        let failure =
+            Failure::new("This host, etcd and the members do not hold the same data.").because(sentence);
+        Err(failure.next(next).with_output(Output::bytes(shown, data)))
     }
 }
 
@@ -133,33 +135,37 @@ fn list(names: &[String]) -> String {
 }
 
 impl Run for Resync {
-    fn run(&self, context: &mut Context) -> Outcome {
-        let engine = engine(context)?;
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let engine = etcd_config(context)?;
         let token = context.ready_token()?;
         let mut progress = Progress::new("records");
-        let done = resync(token, &engine, &mut |done, all| progress.at(done, all));
+        let done = resync(token, &engine, &mut |done, all| progress.update(done, all));
         progress.end();
         let done = done.map_err(|unread| match unread {
-            Unread::Stop(Stop::Host(error @ Error::ActionProhibited)) => no_member(error),
-            Unread::Stop(stop) => stopped("Not everything was read.", stop),
-            Unread::Later(why) => Failure::new("The agent will read everything again when etcd is back.")
-                .because(why)
-                .next("nothing; `strongroom cluster status` shows when etcd is reachable again."),
+            ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {
+                not_a_member_error(error)
+            }
+            ResyncError::Stop(stop) => replication_failure("Not everything was read.", stop),
+            ResyncError::Postponed(why) => {
+                Failure::new("The agent will read everything again when etcd is back.")
+                    .because(why)
+                    .next("nothing; `strongroom cluster status` shows when etcd is reachable again.")
+            }
         })?;
         let by = if done.by_agent { "whoever keeps this host in step" } else { "this command" };
         let mut sentence = format!("Everything was read again, by {by}.");
-        if let (Some(taken), Some(sent)) = (done.taken, done.sent) {
+        if let (Some(taken), Some(sent)) = (done.received, done.sent) {
             sentence += &format!(" Taken: {taken} records. Sent: {sent}.");
         }
         let data = json!({
-            "by_agent": done.by_agent, "taken": done.taken, "sent": done.sent, "pending": done.pending
+            "by_agent": done.by_agent, "taken": done.received, "sent": done.sent, "pending": done.pending
         });
         if done.pending > 0 {
             sentence += &format!(" etcd still lacks {} records.", done.pending);
             return Err(Failure::new(sentence)
                 .next("`strongroom cluster status` shows the reason as this host's last error.")
-                .showing(Answer::bytes(Vec::new(), data)));
+                .with_output(Output::bytes(Vec::new(), data)));
         }
-        Ok(Answer::done(sentence, data))
+        Ok(Output::message(sentence, data))
     }
 }

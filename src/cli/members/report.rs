@@ -1,22 +1,22 @@
 //! Builds the report of `cluster status`: a row for each member, as a table and as JSON, and a list of problems.
 
 use super::versions::REMEDY;
-use crate::output::{Answer, moment};
+use crate::output::{Output, format_timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
-use strongroom_replication::status::{Overview, Row};
+use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
-use strongroom_token::store::sync_lock::{Condition, Standing};
+use strongroom_token::store::sync_lock::{MemberSyncState, ReplicationStatus};
 
 /// How many seconds a possibly transient condition must last before monitoring is alerted.
-const BEHIND: u64 = 60;
-const DIFFERS: u64 = 30;
+const BEHIND_ALERT_SECONDS: u64 = 60;
+const DIVERGED_ALERT_SECONDS: u64 = 30;
 
 /// A member's status in the JSON output.
 #[derive(Serialize)]
-struct Shown {
+struct MemberJson {
     name: String,
     here: bool,
     state: String,
@@ -49,7 +49,7 @@ struct Shown {
 
 /// A member's status in the table.
 #[derive(Serialize)]
-struct Line {
+struct MemberTableRow {
     name: String,
     state: String,
     revision: i64,
@@ -64,31 +64,31 @@ struct Line {
 }
 
 /// The state of the cluster, for the table and the JSON output.
-pub struct Report {
-    rows: Vec<Shown>,
+pub struct ClusterReport {
+    rows: Vec<MemberJson>,
     pub data: Value,
-    head: String,
-    problems: Vec<(Level, String)>,
+    header: String,
+    problems: Vec<(AlertLevel, String)>,
     /// Lines below the table: signs that this host is at fault, and warnings about etcd.
-    below: Vec<String>,
+    footer: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum AlertLevel {
     Warning = 1,
     Critical = 2,
 }
 
-pub fn report(overview: &Overview) -> Report {
+pub fn report(overview: &ClusterOverview) -> ClusterReport {
     let now = seconds_now();
-    let rows: Vec<Shown> = overview.members.iter().map(|row| shown(overview, row, now)).collect();
+    let rows: Vec<MemberJson> = overview.members.iter().map(|row| member_json(overview, row, now)).collect();
     let problems = problems(overview, now);
     let level = match problems.iter().map(|(level, _)| *level).max() {
         None => "ok",
-        Some(Level::Warning) => "warning",
-        Some(Level::Critical) => "critical",
+        Some(AlertLevel::Warning) => "warning",
+        Some(AlertLevel::Critical) => "critical",
     };
-    let kept_by = overview.agent.as_ref().map(keeper);
+    let kept_by = overview.agent.as_ref().map(describe_agent);
     let data = json!({
         "state": level,
         "problems": problems.iter().map(|(_, what)| what).collect::<Vec<_>>(),
@@ -96,21 +96,21 @@ pub fn report(overview: &Overview) -> Report {
         "connected": overview.agent.as_ref().is_some_and(|agent| agent.connected),
         "endpoint": overview.agent.as_ref().map(|agent| &agent.endpoint),
         "reading": overview.agent.as_ref().and_then(|agent| agent.reading),
-        "etcd_revision": overview.engine.as_ref().map(|(revision, _)| revision),
+        "etcd_revision": overview.etcd_revision.as_ref().map(|(revision, _)| revision),
         "newest_revision": overview.newest,
         "unreachable": overview.unreachable,
         "members": rows,
         "outdated_members": outdated(&rows),
     });
-    let suspects = [older_copy(overview), odd_one_out(overview)].into_iter().flatten();
+    let suspects = [stale_file_warning(overview), minority_digest_warning(overview)].into_iter().flatten();
     let outdated = outdated_warning(&rows).map(|warning| format!("{warning}. {REMEDY}"));
-    let below = suspects.chain(etcd_warnings(overview)).chain(outdated).collect();
-    Report { head: head(overview, kept_by), rows, data, problems, below }
+    let footer = suspects.chain(etcd_warnings(overview)).chain(outdated).collect();
+    ClusterReport { header: header(overview, kept_by), rows, data, problems, footer }
 }
 
-impl Report {
+impl ClusterReport {
     /// The level of the worst problem.
-    pub fn level(&self) -> Option<Level> {
+    pub fn level(&self) -> Option<AlertLevel> {
         self.problems.iter().map(|(level, _)| *level).max()
     }
 
@@ -140,7 +140,7 @@ impl Report {
         // It does not raise the level: a rolling update must not trigger alerts.
         let outdated = outdated_warning(&self.rows).map(|warning| format!("; {warning}")).unwrap_or_default();
         let here = self.rows.iter().find(|row| row.here);
-        let number = |of: fn(&Shown) -> u64| here.map(of).unwrap_or_default();
+        let number = |of: fn(&MemberJson) -> u64| here.map(of).unwrap_or_default();
         let lag = here.and_then(|row| row.lag).map(|lag| format!(" lag={lag}")).unwrap_or_default();
         format!(
             "{word} - {why}{outdated} | members={} in_step={in_step}{lag} outbox={} refused={}c",
@@ -150,59 +150,60 @@ impl Report {
         )
     }
 
-    pub fn answer(self) -> Answer {
-        let lines: Vec<Line> = self.rows.iter().map(line).collect();
-        let mut text = self.head + &String::from_utf8_lossy(&Answer::rows("members", lines).for_people());
+    pub fn into_output(self) -> Output {
+        let lines: Vec<MemberTableRow> = self.rows.iter().map(line).collect();
+        let mut text = self.header + &String::from_utf8_lossy(&Output::rows("members", lines).render_text());
         let errors = self.rows.iter().filter(|row| !row.last_error.is_empty());
         let errors = errors.map(|row| format!("{}: {}", row.name, row.last_error));
         let here = self.rows.iter().find(|row| row.here).map(|row| row.policy.as_str()).unwrap_or_default();
         let policies = self.rows.iter().filter(|row| !row.same_policy);
-        let policies =
-            policies.map(|row| format!("{}: its rules ({}) differ from this host's ({here})", row.name, row.policy));
-        for line in self.below.into_iter().chain(errors).chain(policies) {
+        let policies = policies
+            .map(|row| format!("{}: its rules ({}) differ from this host's ({here})", row.name, row.policy));
+        for line in self.footer.into_iter().chain(errors).chain(policies) {
             text += &format!("{}\n", printable(&line));
         }
-        Answer::done(text, self.data)
+        Output::message(text, self.data)
     }
 }
 
-fn shown(overview: &Overview, row: &Row, now: u64) -> Shown {
-    let said = if row.this_host { overview.here.clone() } else { row.status.clone().unwrap_or_default() };
+fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> MemberJson {
+    let published =
+        if row.this_host { overview.local.clone() } else { row.status.clone().unwrap_or_default() };
     let heard = row.seen.as_ref().map(|seen| seen.heard).filter(|heard| *heard > 0);
     let lag = overview.unreachable.is_none() && (row.this_host || row.status.is_some());
-    let lag = lag.then(|| (overview.newest - said.revision).max(0));
+    let lag = lag.then(|| (overview.newest - published.revision).max(0));
     let in_step = row.seen.as_ref().map(|seen| seen.in_step).filter(|at| *at > 0);
     let lag_seconds = match row.standing {
-        Some(Standing::InStep) => Some(0),
+        Some(MemberSyncState::InStep) => Some(0),
         _ => in_step.map(|at| now.saturating_sub(at)),
     };
     let last_error = match (&overview.agent, row.this_host) {
-        (_, false) => said.last_error.clone(),
+        (_, false) => published.last_error.clone(),
         (Some(agent), true) => agent.last_error.clone(),
         (None, true) => "nobody keeps this host in step: start `strongroom agent`".into(),
     };
     // This host's agent may be older than this command, so its published status counts.
     let build =
-        if row.this_host && overview.agent.is_none() { Some(&overview.here) } else { row.status.as_ref() };
-    Shown {
+        if row.this_host && overview.agent.is_none() { Some(&overview.local) } else { row.status.as_ref() };
+    MemberJson {
         name: row.member.name.clone(),
         here: row.this_host,
         state: state(overview, row),
-        last_seen: heard.map_or(said.time.clone(), moment),
-        revision: said.revision,
+        last_seen: heard.map_or(published.time.clone(), format_timestamp),
+        revision: published.revision,
         lag,
         lag_seconds,
-        records: said.records,
-        same_digest: said.digest == overview.here.digest,
-        digest: said.digest,
-        pending: said.pending,
-        epoch: said.epoch,
-        to_seal_anew: said.stale,
-        refused: said.refused,
+        records: published.records,
+        same_digest: published.digest == overview.local.digest,
+        digest: published.digest,
+        pending: published.pending,
+        epoch: published.epoch,
+        to_seal_anew: published.stale,
+        refused: published.refused,
         last_error,
         same_policy: has_same_policy(overview, row),
-        policy: said.policy,
-        audit_entries: said.audit_entries,
+        policy: published.policy,
+        audit_entries: published.audit_entries,
         id: row.member.id.to_string(),
         version: build.map(|status| status.version.clone()).filter(|version| !version.is_empty()),
         feature_level: build.map(|status| status.feature_level),
@@ -210,69 +211,74 @@ fn shown(overview: &Overview, row: &Row, now: u64) -> Shown {
 }
 
 /// The names of the members that enforce less than this build.
-fn outdated(rows: &[Shown]) -> Vec<&str> {
+fn outdated(rows: &[MemberJson]) -> Vec<&str> {
     let older = rows.iter().filter(|row| row.feature_level.is_some_and(|level| level < FEATURE_LEVEL));
     older.map(|row| row.name.as_str()).collect()
 }
 
-fn outdated_warning(rows: &[Shown]) -> Option<String> {
+fn outdated_warning(rows: &[MemberJson]) -> Option<String> {
     let names = outdated(rows);
     (!names.is_empty()).then(|| format!("too old to enforce all restrictions: {}", names.join(", ")))
 }
 
 /// A member that reports no settings does not count as different.
-fn has_same_policy(overview: &Overview, row: &Row) -> bool {
-    let said = row.status.as_ref().map(|said| said.policy.as_str()).unwrap_or_default();
-    row.this_host || said.is_empty() || said == overview.here.policy
+fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
+    let published = row.status.as_ref().map(|published| published.policy.as_str()).unwrap_or_default();
+    row.this_host || published.is_empty() || published == overview.local.policy
 }
 
 /// A member's state in a word or two.
-fn state(overview: &Overview, row: &Row) -> String {
+fn state(overview: &ClusterOverview, row: &MemberOverview) -> String {
     if row.this_host {
         match &overview.agent {
             None => return "not kept in step".into(),
-            Some(Condition { reading: Some((done, all)), .. }) => return format!("reads {done} of {all}"),
+            Some(ReplicationStatus { reading: Some((done, all)), .. }) => {
+                return format!("reads {done} of {all}");
+            }
             Some(agent) if !agent.connected => return "cut off".into(),
             Some(_) => {}
         }
     }
     let word = match row.standing {
         None => "not known",
-        Some(Standing::InStep) => "in step",
-        Some(Standing::Behind) => "behind",
-        Some(Standing::Differs) => "differs",
-        Some(Standing::Silent) => "silent",
-        Some(Standing::Unheard) => "never heard of",
+        Some(MemberSyncState::InStep) => "in step",
+        Some(MemberSyncState::Behind) => "behind",
+        Some(MemberSyncState::Differs) => "differs",
+        Some(MemberSyncState::Silent) => "silent",
+        Some(MemberSyncState::Unheard) => "never heard of",
     };
     word.into()
 }
 
-fn older_copy(overview: &Overview) -> Option<String> {
+fn stale_file_warning(overview: &ClusterOverview) -> Option<String> {
     let what = "this host's file is an older copy: its audit log lacks entries that this host reported to the others; its \
      agent catches up from that point";
     overview.is_older_copy.then(|| what.to_owned())
 }
 
-fn etcd_warnings(overview: &Overview) -> impl Iterator<Item = String> {
+fn etcd_warnings(overview: &ClusterOverview) -> impl Iterator<Item = String> {
     overview.agent.iter().flat_map(|agent| agent.etcd_warnings.iter().cloned())
 }
 
 /// If more members agree with each other than with this host, this host is probably the one at fault.
-fn odd_one_out(overview: &Overview) -> Option<String> {
-    let digest = |row: &&Row| row.status.as_ref().map(|said| said.digest.clone());
+fn minority_digest_warning(overview: &ClusterOverview) -> Option<String> {
+    let digest = |row: &&MemberOverview| row.status.as_ref().map(|published| published.digest.clone());
     let others = overview.members.iter().filter(|row| !row.this_host);
-    let (differ, rest): (Vec<&Row>, Vec<&Row>) =
-        others.partition(|row| row.standing == Some(Standing::Differs));
+    let (differ, rest): (Vec<&MemberOverview>, Vec<&MemberOverview>) =
+        others.partition(|row| row.standing == Some(MemberSyncState::Differs));
     let agree = differ.windows(2).all(|two| digest(&two[0]) == digest(&two[1]));
-    let with_this_host = 1 + rest.iter().filter(|row| row.standing == Some(Standing::InStep)).count();
+    let with_this_host = 1 + rest.iter().filter(|row| row.standing == Some(MemberSyncState::InStep)).count();
     let names: Vec<&str> = differ.iter().map(|row| row.member.name.as_str()).collect();
     (agree && differ.len() > with_this_host).then(|| {
-        format!("this host's digest differs from that of {}, which agree with each other", names.join(" and "))
+        format!(
+            "this host's digest differs from that of {}, which agree with each other",
+            names.join(" and ")
+        )
     })
 }
 
 /// Returns for how many seconds a member has been in its current state, as observed by the local replication process.
-fn lasts(row: &Row, now: u64) -> u64 {
+fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
     match &row.seen {
         // Without such a process the duration is unknown. Treat it as long enough to alert.
         None => u64::MAX,
@@ -283,64 +289,72 @@ fn lasts(row: &Row, now: u64) -> u64 {
 }
 
 /// Returns the problems that have lasted too long to be transient.
-fn problems(overview: &Overview, now: u64) -> Vec<(Level, String)> {
+fn problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
     let mut found = Vec::new();
     match &overview.agent {
-        None => found.push((Level::Critical, "nobody keeps this host in step".into())),
+        None => found.push((AlertLevel::Critical, "nobody keeps this host in step".into())),
         // An error that persists during a resync means that the other members reject this host's writes.
         Some(agent) if !agent.connected && (agent.reading.is_none() || !agent.last_error.is_empty()) => {
-            found.push((Level::Critical, format!("this host is cut off: {}", agent.last_error)));
+            found.push((AlertLevel::Critical, format!("this host is cut off: {}", agent.last_error)));
         }
         Some(_) => {}
     }
     if let (Some(why), Some(true)) =
         (&overview.unreachable, overview.agent.as_ref().map(|agent| agent.connected))
     {
-        found.push((Level::Critical, why.clone()));
+        found.push((AlertLevel::Critical, why.clone()));
     }
     found.extend(
-        older_copy(overview).into_iter().chain(etcd_warnings(overview)).map(|what| (Level::Warning, what)),
+        stale_file_warning(overview)
+            .into_iter()
+            .chain(etcd_warnings(overview))
+            .map(|what| (AlertLevel::Warning, what)),
     );
-    let mut odd_one_out = odd_one_out(overview);
-    let is_odd = odd_one_out.is_some();
+    let mut minority_digest_warning = minority_digest_warning(overview);
+    let is_odd = minority_digest_warning.is_some();
     for row in overview.members.iter().filter(|row| !row.this_host) {
         let ago = |at: u64| now.saturating_sub(at);
-        let lasts = lasts(row, now);
+        let seconds_in_state = seconds_in_state(row, now);
         // Alternating between `behind` and `differs` resets the timer, so use the time since the member was last in
         // sync.
-        let apart = row.seen.as_ref().filter(|seen| seen.in_step > 0);
-        let apart = apart.map_or(lasts, |seen| ago(seen.in_step).max(lasts));
+        let out_of_sync = row.seen.as_ref().filter(|seen| seen.in_step > 0);
+        let out_of_sync =
+            out_of_sync.map_or(seconds_in_state, |seen| ago(seen.in_step).max(seconds_in_state));
         let name = &row.member.name;
         match row.standing {
-            Some(Standing::Differs) if lasts >= DIFFERS && is_odd => {
-                found.extend(odd_one_out.take().map(|what| (Level::Critical, what)));
+            Some(MemberSyncState::Differs) if seconds_in_state >= DIVERGED_ALERT_SECONDS && is_odd => {
+                found.extend(minority_digest_warning.take().map(|what| (AlertLevel::Critical, what)));
             }
-            Some(Standing::Differs) if lasts >= DIFFERS => {
-                found.push((Level::Critical, format!("the digest of {name} differs")));
+            Some(MemberSyncState::Differs) if seconds_in_state >= DIVERGED_ALERT_SECONDS => {
+                found.push((AlertLevel::Critical, format!("the digest of {name} differs")));
             }
-            Some(Standing::Behind | Standing::Differs) if apart >= BEHIND => {
-                found.push((Level::Warning, format!("{name} is behind")));
+            Some(MemberSyncState::Behind | MemberSyncState::Differs)
+                if out_of_sync >= BEHIND_ALERT_SECONDS =>
+            {
+                found.push((AlertLevel::Warning, format!("{name} is behind")));
             }
-            Some(Standing::Silent) => found.push((Level::Warning, format!("{name} is silent"))),
-            Some(Standing::Unheard) => found.push((Level::Warning, format!("{name} has never been seen"))),
+            Some(MemberSyncState::Silent) => found.push((AlertLevel::Warning, format!("{name} is silent"))),
+            Some(MemberSyncState::Unheard) => {
+                found.push((AlertLevel::Warning, format!("{name} has never been seen")))
+            }
             _ => {}
         }
         if !has_same_policy(overview, row) {
-            found.push((Level::Warning, format!("{name} has different rules from this host")));
+            found.push((AlertLevel::Warning, format!("{name} has different rules from this host")));
         }
     }
     found
 }
 
-fn line(row: &Shown) -> Line {
+fn line(row: &MemberJson) -> MemberTableRow {
     let lag = match (row.lag, row.lag_seconds) {
         (None, _) => String::new(),
-        (Some(lag), Some(seconds)) if seconds > 0 => format!("{lag} ({})", lasting(seconds)),
+        (Some(lag), Some(seconds)) if seconds > 0 => format!("{lag} ({})", format_seconds(seconds)),
         (Some(lag), _) => lag.to_string(),
     };
     let seen = humantime::parse_rfc3339(&row.last_seen).ok();
     let seen = seen.map(|at| SystemTime::now().duration_since(at).unwrap_or_default().as_secs());
-    Line {
+    MemberTableRow {
         name: row.name.clone(),
         state: row.state.clone(),
         revision: row.revision,
@@ -360,7 +374,7 @@ fn line(row: &Shown) -> Line {
         refused: row.refused,
         last_seen: match (row.here, seen) {
             (true, _) => "here".into(),
-            (false, Some(ago)) => format!("{} ago", lasting(ago)),
+            (false, Some(ago)) => format!("{} ago", format_seconds(ago)),
             (false, None) => "never".into(),
         },
         version: match (&row.version, row.feature_level) {
@@ -371,28 +385,31 @@ fn line(row: &Shown) -> Line {
     }
 }
 
-fn lasting(seconds: u64) -> String {
+fn format_seconds(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(seconds)).to_string()
 }
 
 /// The lines above the table.
-fn head(overview: &Overview, kept_by: Option<String>) -> String {
+fn header(overview: &ClusterOverview, kept_by: Option<String>) -> String {
     let who = match (kept_by, &overview.agent) {
         (Some(who), Some(agent)) if agent.connected => format!("{who}, connected to {}", agent.endpoint),
         (Some(who), _) => format!("{who}, cut off"),
         (None, _) => "nobody".into(),
     };
-    let etcd = match (&overview.engine, &overview.unreachable) {
+    let etcd = match (&overview.etcd_revision, &overview.unreachable) {
         (Some((revision, endpoint)), _) => format!("revision {revision}, read from {endpoint}"),
         (None, why) => {
-            format!("the latest status of the other members is unknown: {}", why.as_deref().unwrap_or_default())
+            format!(
+                "the latest status of the other members is unknown: {}",
+                why.as_deref().unwrap_or_default()
+            )
         }
     };
     format!("This host is kept in step by: {who}\netcd: {etcd}\n\n")
 }
 
 /// Describes the process that replicates this host: its program name and PID.
-fn keeper(agent: &Condition) -> String {
+fn describe_agent(agent: &ReplicationStatus) -> String {
     let words = std::fs::read(format!("/proc/{}/cmdline", agent.pid)).unwrap_or_default();
     let mut words = words.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned());
     let program = words.next().unwrap_or_default();
@@ -410,39 +427,39 @@ mod tests {
     use super::*;
     use strongroom_model::Id;
     use strongroom_token::Member;
-    use strongroom_token::store::sync_lock::SeenMember;
+    use strongroom_token::store::sync_lock::MemberSyncStatus;
 
     #[test]
-    fn a_new_standing_does_not_last_as_long_as_the_one_before() {
-        let (id, standing) = (String::new(), Standing::InStep);
-        let seen = SeenMember { id, heard: 1_000, in_step: 1_000, standing, since: 10 };
-        let row = |standing| Row {
-            member: Member { id: Id::NONE, name: "b".into(), signs: [0; 32], receives: [0; 32] },
+    fn state_change_resets_duration() {
+        let (id, standing) = (String::new(), MemberSyncState::InStep);
+        let seen = MemberSyncStatus { id, heard: 1_000, in_step: 1_000, standing, since: 10 };
+        let row = |standing| MemberOverview {
+            member: Member { id: Id::NONE, name: "b".into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,
             status: None,
             standing: Some(standing),
             seen: Some(seen.clone()),
         };
-        assert_eq!(lasts(&row(Standing::InStep), 1_000), 990);
-        assert_eq!(lasts(&row(Standing::Differs), 1_000), 0);
+        assert_eq!(seconds_in_state(&row(MemberSyncState::InStep), 1_000), 990);
+        assert_eq!(seconds_in_state(&row(MemberSyncState::Differs), 1_000), 0);
     }
 
     #[test]
-    fn an_older_member_is_named_without_an_alert() {
-        let row = |name: &str, feature_level| Row {
-            member: Member { id: Id::NONE, name: name.into(), signs: [0; 32], receives: [0; 32] },
+    fn outdated_member_is_reported_without_alert() {
+        let row = |name: &str, feature_level| MemberOverview {
+            member: Member { id: Id::NONE, name: name.into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,
             status: Some(strongroom_replication::HostStatus { feature_level, ..<_>::default() }),
-            standing: Some(Standing::InStep),
+            standing: Some(MemberSyncState::InStep),
             seen: None,
         };
-        let report = report(&Overview {
-            agent: Some(Condition { connected: true, ..<_>::default() }),
-            here: <_>::default(),
+        let report = report(&ClusterOverview {
+            agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
+            local: <_>::default(),
             is_older_copy: false,
             unreachable: None,
             newest: 0,
-            engine: None,
+            etcd_revision: None,
             members: vec![row("old", 0), row("new", FEATURE_LEVEL)],
         });
         assert!(
@@ -454,16 +471,17 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_the_others_refuse_is_cut_off_while_it_reads_too() {
+    fn rejected_host_is_reported_as_partitioned_during_resync() {
         let problems = |last_error: &str| {
-            let agent = Condition { last_error: last_error.into(), reading: Some((0, 5)), ..<_>::default() };
-            let overview = Overview {
+            let agent =
+                ReplicationStatus { last_error: last_error.into(), reading: Some((0, 5)), ..<_>::default() };
+            let overview = ClusterOverview {
                 agent: Some(agent),
-                here: <_>::default(),
+                local: <_>::default(),
                 is_older_copy: false,
                 unreachable: None,
                 newest: 0,
-                engine: None,
+                etcd_revision: None,
                 members: Vec::new(),
             };
             problems(&overview, 1_000).len()

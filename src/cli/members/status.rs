@@ -2,19 +2,19 @@
 //! prints one line and sets the exit code.
 
 use super::report::report;
-use super::{engine, no_member};
+use super::{etcd_config, not_a_member_error};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{self, Answer, Failure, Outcome};
+use crate::output::{self, CommandResult, Failure, Output};
 use serde_json::Value;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
-use strongroom_replication::status::{Observer, Overview};
-use strongroom_token::store::sync_lock::Standing;
+use strongroom_replication::status::{ClusterObserver, ClusterOverview};
+use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// How long a single check waits for lagging members. Each reports its state once a second.
-const SETTLES: Duration = Duration::from_millis(1_500);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(clap::Args)]
 pub struct Status {
@@ -29,42 +29,42 @@ pub struct Status {
 }
 
 impl Run for Status {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if self.check {
             return check(context);
         }
-        let engine = engine(context)?;
+        let engine = etcd_config(context)?;
         let token = context.ready_token()?;
-        let mut observer = Observer::new(token, &engine)?;
+        let mut observer = ClusterObserver::new(token, &engine)?;
         let Some(seconds) = self.watch else {
-            return Ok(report(&settled_overview(&mut observer).map_err(no_member)?).answer());
+            return Ok(report(&settled_overview(&mut observer).map_err(not_a_member_error)?).into_output());
         };
         let (mut last, pause) = (Value::Null, Duration::from_secs(seconds.into()));
         loop {
-            let report = report(&observer.look().map_err(no_member)?);
+            let report = report(&observer.overview().map_err(not_a_member_error)?);
             let is_written = if context.options.json {
                 let now = report.without_time();
                 std::mem::replace(&mut last, now) == last || output::show_line(&report.data)
             } else {
-                draw(&report.answer().for_people())
+                draw(&report.into_output().render_text())
             };
             if !is_written {
-                return Ok(Answer::silence());
+                return Ok(Output::silent());
             }
             std::thread::sleep(pause);
         }
     }
 }
 
-fn settled_overview(observer: &mut Observer<'_>) -> Result<Overview, Error> {
+fn settled_overview(observer: &mut ClusterObserver<'_>) -> Result<ClusterOverview, Error> {
     let begun = Instant::now();
     loop {
-        let overview = observer.look()?;
-        let behind = overview.members.iter().any(|row| row.standing == Some(Standing::Behind));
-        if !behind || begun.elapsed() >= SETTLES {
+        let overview = observer.overview()?;
+        let behind = overview.members.iter().any(|row| row.standing == Some(MemberSyncState::Behind));
+        if !behind || begun.elapsed() >= SETTLE_TIMEOUT {
             return Ok(overview);
         }
-        std::thread::sleep(SETTLES / 8);
+        std::thread::sleep(SETTLE_TIMEOUT / 8);
     }
 }
 
@@ -75,21 +75,22 @@ fn draw(text: &[u8]) -> bool {
     output::print(&parts.concat())
 }
 
-fn check(context: &mut Context) -> Outcome {
+fn check(context: &mut Context) -> CommandResult {
     let json = context.options.json;
     let unknown = |failure: Failure| match json {
         true => failure.code(3),
         false => {
-            let line = format!("UNKNOWN - {}", failure.in_a_line());
-            failure.code(3).shown_as(Answer::text(line))
+            let line = format!("UNKNOWN - {}", failure.to_single_line());
+            failure.code(3).shown_as(Output::text(line))
         }
     };
-    let engine = engine(context).map_err(unknown)?;
+    let engine = etcd_config(context).map_err(unknown)?;
     let token = context.ready_token().map_err(unknown)?;
-    let looked = Observer::new(token, &engine).and_then(|mut observer| settled_overview(&mut observer));
-    let report = report(&looked.map_err(|error| unknown(no_member(error)))?);
+    let overview =
+        ClusterObserver::new(token, &engine).and_then(|mut observer| settled_overview(&mut observer));
+    let report = report(&overview.map_err(|error| unknown(not_a_member_error(error)))?);
     let (line, level) = (report.line(), report.level());
-    let answer = Answer::done(line.clone(), report.data);
+    let answer = Output::message(line.clone(), report.data);
     match level {
         None => Ok(answer),
         Some(level) => {

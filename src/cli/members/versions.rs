@@ -1,10 +1,10 @@
 //! Warns of cluster members that are too old to enforce a restriction. Never waits for etcd.
 
 use crate::context::Context;
-use crate::output::{Answer, notice};
+use crate::output::{Output, notice};
 use serde_json::json;
 use strongroom_base::error::quietly;
-use strongroom_replication::versions::{Outdated, outdated};
+use strongroom_replication::versions::{OutdatedMembers, outdated};
 
 const RETIRED_VERSIONS: &str = "a key's retired versions may stay usable there";
 const LOGINS: &str = "programs that are logged in there may stay logged in";
@@ -23,11 +23,13 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
 pub const REMEDY: &str = "Update Strongroom there, and restart its agent, services and programs.";
 
 /// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
-pub fn warn_after(command: &str, context: &mut Context, mut answer: Answer) -> Answer {
+pub fn warn_after(command: &str, context: &mut Context, mut answer: Output) -> Output {
     let Some((_, risk)) = RESTRICTING_COMMANDS.iter().find(|(name, _)| *name == command) else {
         return answer;
     };
-    let Some(Outdated { older, unknown }) = quietly(|| outdated_members(context)) else { return answer };
+    let Some(OutdatedMembers { older, unknown }) = quietly(|| outdated_members(context)) else {
+        return answer;
+    };
     if !older.is_empty() {
         notice(format!("Members too old to enforce this: {}; {risk}. {REMEDY}", older.join(", ")));
         answer = answer.with("outdated_members", json!(older));
@@ -42,7 +44,7 @@ pub fn warn_after(command: &str, context: &mut Context, mut answer: Answer) -> A
 }
 
 /// `None` unless the slot's token is on this host, in a cluster, and readable.
-fn outdated_members(context: &mut Context) -> Option<Outdated> {
+fn outdated_members(context: &mut Context) -> Option<OutdatedMembers> {
     context.slot().ok()?.cluster?;
     outdated(context.ready_token().ok()?).ok()
 }

@@ -3,22 +3,22 @@
 //! Callers who have no PIN can cause lines here. So every line is escaped and bounded in length, and repeated lines are
 //! rate-limited. Each client has its own limits, so that it cannot suppress the lines of others, or the service's own.
 
-use super::tell;
+use super::print_stderr;
 use crate::system::goes_to_journal;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
-use strongroom_base::format::writable;
+use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::text::log_message;
-use strongroom_token::audit::Process;
+use strongroom_token::audit::AuditProcess;
 
 /// How many lines of one kind are written in each [`WINDOW`].
 const MAX_LINES_PER_WINDOW: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
-/// How many kinds of lines have their own limit at a time. Further ones share that of [`OTHER`].
+/// How many kinds of lines have their own limit at a time. Further ones share that of [`OVERFLOW_KIND`].
 const MAX_KINDS: usize = 256;
-const OTHER: &str = "other messages";
+const OVERFLOW_KIND: &str = "other messages";
 
 type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
 
@@ -29,27 +29,30 @@ static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
 static SUPPRESSED: Condvar = Condvar::new();
 
 /// Switches to service logging: lines are printed immediately, and include the info level.
-pub fn log_at_once() {
-    log_at_once_with(|record| record.args().to_string());
+pub fn start_service_log() {
+    start_service_log_with(|record| record.args().to_string());
 }
 
 /// Like [`start_service_log`], with `format` producing the text of each line.
-pub fn log_at_once_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
+pub fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
     if FORMATTER.set(Box::new(format)).is_ok() {
         // Without this thread, the counts are reported when the service ends.
-        let _ = std::thread::Builder::new().name("log".into()).stack_size(256 << 10).spawn(keep_reporting);
+        let _ = std::thread::Builder::new()
+            .name("log".into())
+            .stack_size(256 << 10)
+            .spawn(report_suppressed_loop);
     }
     log::set_max_level(log::LevelFilter::Info);
 }
 
 /// Prints a service's line on standard error. It begins with the time, unless the service manager adds one.
-pub fn say(line: &str) {
+pub fn log_line(line: &str) {
     let line = log_message(line);
     match goes_to_journal() {
-        true => tell(format_args!("{line}\n")),
+        true => print_stderr(format_args!("{line}\n")),
         false => {
-            let now = humantime::format_rfc3339_seconds(writable(SystemTime::now()));
-            tell(format_args!("{now} {line}\n"));
+            let now = humantime::format_rfc3339_seconds(clamp_to_printable_time(SystemTime::now()));
+            print_stderr(format_args!("{now} {line}\n"));
         }
     }
 }
@@ -67,8 +70,8 @@ pub fn is_within_limit(kind: &str) -> bool {
 /// Writes or suppresses a record. Returns false if this process is not a service.
 pub(super) fn write(record: &log::Record<'_>) -> bool {
     let Some(format) = FORMATTER.get() else { return false };
-    if is_within_limit(&kind_of(record)) {
-        say(&format!("strongroom: {}", format(record)));
+    if is_within_limit(&rate_limit_key(record)) {
+        log_line(&format!("strongroom: {}", format(record)));
     }
     true
 }
@@ -82,11 +85,11 @@ pub(super) fn report_suppressed() {
         let line = format(
             &record.level(log::Level::Warn).args(format_args!("suppressed {count} lines: {kind}")).build(),
         );
-        say(&format!("strongroom: {line}"));
+        log_line(&format!("strongroom: {line}"));
     }
 }
 
-fn keep_reporting() {
+fn report_suppressed_loop() {
     loop {
         SUPPRESSED.wait_while(&mut LIMITER.lock(), |limiter| !limiter.has_suppressed());
         std::thread::sleep(WINDOW);
@@ -96,15 +99,15 @@ fn keep_reporting() {
 
 /// Returns the rate-limit key of a record: its PKCS#11 error or source location, and the client. The caller controls no
 /// part of the key, so a new process or program name does not get a new limit.
-fn kind_of(record: &log::Record<'_>) -> String {
+fn rate_limit_key(record: &log::Record<'_>) -> String {
     let text = record.args().to_string();
     let what = match text.split_once(": ") {
         Some((error, _)) if record.target() == "strongroom_base::error" => error.to_owned(),
         _ => format!("messages of {}:{}", record.target(), record.line().unwrap_or(0)),
     };
-    match Process::client() {
-        Some(Process { client: Some(client), .. }) => format!("{what}, caused by client {client}"),
-        Some(Process { account: Some(account), .. }) => format!("{what}, caused by account {account}"),
+    match AuditProcess::client() {
+        Some(AuditProcess { client: Some(client), .. }) => format!("{what}, caused by client {client}"),
+        Some(AuditProcess { account: Some(account), .. }) => format!("{what}, caused by account {account}"),
         _ => what,
     }
 }
@@ -124,7 +127,7 @@ impl RateLimiter {
         if self.0.len() >= MAX_KINDS && !self.0.contains_key(kind) {
             self.0.retain(|_, window| window.suppressed > 0 || now - window.start < WINDOW);
             if self.0.len() >= MAX_KINDS {
-                kind = OTHER;
+                kind = OVERFLOW_KIND;
             }
         }
         let window =

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::enroll::{address, check_host_list, checksum};
 use crate::members::name_or_host;
-use crate::output::{Answer, Failure, Outcome, moment, notice};
+use crate::output::{CommandResult, Failure, Output, format_timestamp, notice};
 use serde::Serialize;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -31,21 +31,21 @@ pub struct Enroll {
 }
 
 fn valid(text: &str) -> Result<Duration, String> {
-    const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
+    const MAX_VALIDITY: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if time <= LONGEST { Ok(time) } else { Err("the maximum is 100 years".into()) }
+    if time <= MAX_VALIDITY { Ok(time) } else { Err("the maximum is 100 years".into()) }
 }
 
 impl Enroll {
-    pub fn run(&self, context: &mut Context) -> Outcome {
+    pub fn run(&self, context: &mut Context) -> CommandResult {
         let (token, name) = (context.ready_token()?, &self.name);
         let hosts = match &self.hosts[..] {
-            [] => usual_hosts(token, context.config()?.service.listen)?,
-            given => given.to_vec(),
+            [] => default_hosts(token, context.config()?.service.listen)?,
+            explicit => explicit.to_vec(),
         };
         check_host_list(&hosts)?;
         let officer = context.officer(false)?;
-        let host = token.appliance()?.ok_or(Error::TokenNotRecognized)?.public;
+        let host = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.public;
         let mut invitation = Invitation { hosts, slot: token.config().id, code: Default::default(), host };
         random::fill(&mut invitation.code)?;
         checksum::add(&mut invitation);
@@ -71,12 +71,12 @@ impl Enroll {
             "Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
              who has it:\nstrongroom enroll {quoted}"
         );
-        Ok(Answer::done(sentence, json!({ "client": name, "line": line })))
+        Ok(Output::message(sentence, json!({ "client": name, "line": line })))
     }
 }
 
 /// Returns the default host list: this host, then the other cluster members by name.
-fn usual_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
+fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
     let listen = listen.ok_or_else(|| {
         Failure::new("The service of this configuration does not listen for other machines.").next(
             "write listen = \"0.0.0.0:9466\" into [service] and restart it, or name the hosts with --hosts.",
@@ -107,7 +107,7 @@ struct Row {
     until: String,
 }
 
-pub fn list(context: &mut Context) -> Outcome {
+pub fn list(context: &mut Context) -> CommandResult {
     let token = context.ready_token()?;
     let row = |client: Client| {
         let state = match (client.invited_until, client.has_expired()) {
@@ -117,7 +117,7 @@ pub fn list(context: &mut Context) -> Outcome {
         };
         let (users, until) =
             (token.users_of(&client)?.join(" "), client.invited_until.or(client.valid_until));
-        Ok(Row { name: client.name, state, users, until: until.map(moment).unwrap_or_default() })
+        Ok(Row { name: client.name, state, users, until: until.map(format_timestamp).unwrap_or_default() })
     };
     let mut rows = token.clients()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
     rows.sort_by(|one, other| one.name.cmp(&other.name));
@@ -126,10 +126,10 @@ pub fn list(context: &mut Context) -> Outcome {
         false => row.clone(),
     };
     let shown = rows.iter().map(for_people).collect();
-    Ok(Answer::rows_for_people("clients", rows, shown))
+    Ok(Output::rows_with_table("clients", rows, shown))
 }
 
-pub fn revoke(context: &mut Context, name: &str) -> Outcome {
+pub fn revoke(context: &mut Context, name: &str) -> CommandResult {
     let token = context.ready_token()?;
     let officer = context.officer(false)?;
     token.revoke(officer.access(), name).map_err(|error| match error {
@@ -138,7 +138,8 @@ pub fn revoke(context: &mut Context, name: &str) -> Outcome {
         }
         other => other.into(),
     })?;
-    let sentence =
-        format!("Revoked client {name}. Each host closes its connections as soon as the revocation reaches it.");
-    Ok(Answer::done(sentence, json!({ "client": name })))
+    let sentence = format!(
+        "Revoked client {name}. Each host closes its connections as soon as the revocation reaches it."
+    );
+    Ok(Output::message(sentence, json!({ "client": name })))
 }

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::enroll::checksum::trust_line;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
 
@@ -15,7 +15,7 @@ pub struct HostKey {
 }
 
 impl HostKey {
-    pub fn run(&self, context: &mut Context) -> Outcome {
+    pub fn run(&self, context: &mut Context) -> CommandResult {
         let token = context.ready_token()?;
         if self.renew {
             let officer = context.officer(false)?;
@@ -29,7 +29,7 @@ impl HostKey {
                 other => other.into(),
             })?;
         }
-        let fingerprint = token.appliance()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
+        let fingerprint = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
         let line = trust_line(&strongroom_token::admin::hosts_of(token)?.keys);
         let mut clients: Vec<String> = token.clients()?.into_iter().map(|client| client.name).collect();
         clients.sort();
@@ -45,7 +45,7 @@ impl HostKey {
                  current hosts:"
             ),
         };
-        Ok(Answer::done(
+        Ok(Output::message(
             format!("{introduction}\nstrongroom enroll --trust {line}"),
             json!({ "fingerprint": fingerprint, "renewed": self.renew, "clients": clients, "line": line }),
         ))

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::hosts;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use strongroom_client::protocol::LOG_OUT;
-use strongroom_client::transport::alive::{self, STATUS};
+use strongroom_client::transport::health::{self, STATUS_REQUEST_BYTE};
 use strongroom_client::transport::stream::Stream;
 use strongroom_model::config::Address;
 use strongroom_server::account;
@@ -43,11 +43,11 @@ pub struct Logout {
 }
 
 impl Logout {
-    pub fn run(&self, context: &mut Context) -> Outcome {
-        let socket = place(&self.socket, context)?;
-        let question = [&[LOG_OUT], self.name.as_bytes()].concat();
-        let answer = asked(&socket, &question).map_err(|error| unanswered(&socket, error))?;
-        let count: u64 = answer.parse().map_err(|_| match &*answer {
+    pub fn run(&self, context: &mut Context) -> CommandResult {
+        let socket = socket_path(&self.socket, context)?;
+        let request = [&[LOG_OUT], self.name.as_bytes()].concat();
+        let response = send_request(&socket, &request).map_err(|error| no_response_error(&socket, error))?;
+        let count: u64 = response.parse().map_err(|_| match &*response {
             "" => Failure::new("This service did not accept the logout request.")
                 .next("run this as root or the service's account; if the service was updated, restart it."),
             code => Failure::new(format!(
@@ -61,17 +61,19 @@ impl Logout {
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
         let sentence = match count {
-            0 if is_unknown(context, name) => format!("There is no user {name}, so nobody was logged out."),
+            0 if is_unknown_user(context, name) => {
+                format!("There is no user {name}, so nobody was logged out.")
+            }
             0 => format!("{name} is logged out of all programs. None of them was connected to this service."),
             1 => format!("The login of {name} ended in 1 program.\n{next}"),
             _ => format!("The logins of {name} ended in {count} programs.\n{next}"),
         };
-        Ok(Answer::done(sentence, json!({ "username": name, "logins": count })))
+        Ok(Output::message(sentence, json!({ "username": name, "logins": count })))
     }
 }
 
 /// Whether the configuration's tokens can be read here, and none has this user.
-fn is_unknown(context: &mut Context, name: &str) -> bool {
+fn is_unknown_user(context: &mut Context, name: &str) -> bool {
     let (Ok(library), Ok(config)) = (context.library(), context.config()) else { return false };
     let lacks = |id| library.token(id).and_then(|token| token.user(name)).is_ok_and(|user| user.is_none());
     !config.slots.is_empty() && config.slots.iter().all(|slot| lacks(slot.id))
@@ -79,30 +81,29 @@ fn is_unknown(context: &mut Context, name: &str) -> bool {
 
 /// Returns the service's socket path: the explicit one, else the one that clients with this configuration use, else the
 /// one that a service with it listens on.
-fn place(given: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
+fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
     let config = context.config()?;
     let remote =
         config.remote.first().filter(|_| config.slots.is_empty()).and_then(|slot| match &slot.service[..] {
             [Address::Unix(socket)] => Some(socket),
             _ => None,
         });
-    Ok(given.as_ref().or(remote).unwrap_or(&config.service.socket).clone())
+    Ok(explicit.as_ref().or(remote).unwrap_or(&config.service.socket).clone())
 }
 
-fn unanswered(socket: &Path, error: std::io::Error) -> Failure {
-    Failure::new(format!("No service answers at {}: {}.", socket.display(), alive::named(error)))
+fn no_response_error(socket: &Path, error: std::io::Error) -> Failure {
+    Failure::new(format!("No service answers at {}: {}.", socket.display(), health::clarify_timeout(error)))
         .next("`strongroom serve` starts it; --socket names another socket.")
 }
 
 impl Status {
-    pub fn run(&self, context: &mut Context) -> Outcome {
-        if let Some(slot) = context.remote_slot()?.filter(|slot| slot.is_at_hosts() && self.socket.is_none())
-        {
+    pub fn run(&self, context: &mut Context) -> CommandResult {
+        if let Some(slot) = context.remote_slot()?.filter(|slot| slot.uses_tls() && self.socket.is_none()) {
             return hosts::status(&slot);
         }
-        let socket = place(&self.socket, context)?;
-        let clients = clients(&socket).map_err(|error| unanswered(&socket, error))?;
-        Ok(Answer::rows("clients", clients))
+        let socket = socket_path(&self.socket, context)?;
+        let clients = clients(&socket).map_err(|error| no_response_error(&socket, error))?;
+        Ok(Output::rows("clients", clients))
     }
 }
 
@@ -123,15 +124,16 @@ pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
         let users = parts.next().unwrap_or_default().to_owned();
         Some(Client { since, account, process, program, calls, users })
     };
-    Ok(asked(socket, &[STATUS])?.lines().filter_map(client).collect())
+    Ok(send_request(socket, &[STATUS_REQUEST_BYTE])?.lines().filter_map(client).collect())
 }
 
-fn asked(socket: &Path, question: &[u8]) -> std::io::Result<String> {
-    let mut stream = Stream::plain(strongroom_client::transport::socket::open(socket, alive::ANSWER)?);
-    stream.limit(Some(alive::ANSWER))?;
-    stream.write_all(question)?;
+fn send_request(socket: &Path, request: &[u8]) -> std::io::Result<String> {
+    let mut stream =
+        Stream::plain(strongroom_client::transport::socket::open(socket, health::HEALTH_CHECK_TIMEOUT)?);
+    stream.set_time_limit(Some(health::HEALTH_CHECK_TIMEOUT))?;
+    stream.write_all(request)?;
     stream.socket().shutdown(Shutdown::Write)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }

@@ -2,9 +2,9 @@
 
 use crate::context::Context;
 use crate::output::Failure;
-use crate::service::{
-    AFTER_NETWORK, UnitCommand, WALLS, begin, check_path, exec_start, folders, has_privileged_port,
-    hidden_folders, restart_exceptions, seal_credentials, user, user_of_server,
+use crate::systemd::{
+    AFTER_NETWORK, HARDENING, UnitCommand, check_path, common_unit_lines, exec_start, has_privileged_port,
+    hidden_directories, restart_exceptions, seal_credentials, server_user_line, token_directories, user_line,
 };
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
@@ -34,7 +34,7 @@ impl Unit {
 
 fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
     let path = listen_stream(&service.socket)?;
-    let owner = user(&context.slot()?.path)?;
+    let owner = user_line(&context.slot()?.path)?;
     // The service's account owns the socket, so that it can query who is connected.
     let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
     Ok(format!(
@@ -46,8 +46,8 @@ fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Fail
 
 /// The value of `ListenStream=`. It must be an absolute path, and systemd does not remove quotes from it.
 fn listen_stream(socket: &Path) -> Result<String, Failure> {
-    let unusable = |why: &dyn std::fmt::Display| {
-        Failure::new(format!("A unit cannot have the socket {}: {why}.", socket.display()))
+    let unusable = |reason: &dyn std::fmt::Display| {
+        Failure::new(format!("A unit cannot have the socket {}: {reason}.", socket.display()))
             .next("name another one with --socket, or with `socket` in [service].")
     };
     let path = std::path::absolute(socket).map_err(|error| unusable(&error))?;
@@ -65,7 +65,7 @@ fn listen_stream(socket: &Path) -> Result<String, Failure> {
 /// Builds the service unit. The service may write to its tokens' directories and talk to local programs. It gets
 /// network access only for etcd, metrics or remote clients.
 fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Result<String, Failure> {
-    let owner = user_of_server(&context.slot()?.path)?;
+    let owner = server_user_line(&context.slot()?.path)?;
     let ServiceConfig { listen, metrics, .. } = config.service;
     let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());
     // Socket activation does not cover remote clients, so start at boot.
@@ -88,13 +88,13 @@ fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Res
          UMask=0077\nLimitNOFILE=100000\n\
          # Nothing but its tokens, and the socket.\n\
          ProtectSystem=strict\nReadWritePaths={}\n{}{network}\n\
-         {capabilities}\nRestrictSUIDSGID=yes\n{WALLS}\n\
+         {capabilities}\nRestrictSUIDSGID=yes\n{HARDENING}\n\
          [Install]\n{at_boot}Also=strongroom-serve.socket\n",
-        begin(context)?,
+        common_unit_lines(context)?,
         exec_start(command.words()),
         seal_credentials(&config.slots),
         restart_exceptions(),
-        folders(context, "-")?,
-        hidden_folders(context, command)?,
+        token_directories(context, "-")?,
+        hidden_directories(context, command)?,
     ))
 }

@@ -2,7 +2,7 @@
 //! token through the directory's setgid bit, and a rotated seal because it keeps its mode.
 
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use std::fs::{self, Permissions};
 use std::io::Result;
@@ -12,14 +12,14 @@ use std::process::Command;
 use strongroom_token::store::real_path;
 
 /// The id of a group, given by its name or number.
-fn number(group: &str) -> Option<u32> {
+fn group_id(group: &str) -> Option<u32> {
     let found = Command::new("getent").args(["group", group]).output().ok()?;
     String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
 }
 
 /// Sets a file's owner, group and mode. Never follows a symbolic link, because root may run this in a directory that
 /// others can write to.
-fn give(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
+fn set_ownership(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     // The group changes first: the old group never gets the new mode.
@@ -28,21 +28,21 @@ fn give(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
 }
 
 /// Shares a directory with the group, along with the files in it that `is_ours` accepts.
-fn give_folder(folder: &Path, group: u32, is_ours: impl Fn(&str) -> bool) -> Result<()> {
-    give(folder, None, group, 0o2770)?;
-    for entry in fs::read_dir(folder)? {
+fn share_directory(directory: &Path, group: u32, is_ours: impl Fn(&str) -> bool) -> Result<()> {
+    set_ownership(directory, None, group, 0o2770)?;
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_file() && entry.file_name().to_str().is_some_and(&is_ours) {
-            give(&entry.path(), None, group, 0o660)?;
+            set_ownership(&entry.path(), None, group, 0o660)?;
         }
     }
     Ok(())
 }
 
 /// Returns the nearest ancestor directory that other users cannot enter.
-fn closed_above(folder: &Path) -> Option<PathBuf> {
-    let is_closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| found.mode() & 0o001 == 0);
-    folder
+fn inaccessible_ancestor(directory: &Path) -> Option<PathBuf> {
+    let is_closed = |directory: &&Path| fs::metadata(directory).is_ok_and(|found| found.mode() & 0o001 == 0);
+    directory
         .ancestors()
         .skip(1)
         .filter(|above| !above.as_os_str().is_empty())
@@ -50,49 +50,49 @@ fn closed_above(folder: &Path) -> Option<PathBuf> {
         .map(Path::to_owned)
 }
 
-pub fn share(context: &mut Context, group: &str) -> Outcome {
+pub fn share(context: &mut Context, group: &str) -> CommandResult {
     let token = context.present_token()?;
     let seal = context.slot()?.seal.file().map(Path::to_owned);
-    let gid = number(group).ok_or_else(|| {
+    let gid = group_id(group).ok_or_else(|| {
         Failure::new(format!("There is no group {group} on this host."))
             .next(format!("`groupadd {group}` makes it."))
     })?;
     let file =
         real_path(token.path()).map_err(|e| Failure::new(format!("{}: {e}.", token.path().display())))?;
-    let folder = file.parent().unwrap_or(Path::new("/"));
+    let directory = file.parent().unwrap_or(Path::new("/"));
     let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let is_ours =
         |name: &str| name.starts_with(&stem) && !name.ends_with(".seal") && !name.ends_with(".toml");
-    let others = || fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let stranger = others().find(|name| {
+    let others = || fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let unrelated = others().find(|name| {
         let name = name.to_string_lossy();
         !name.starts_with(&stem)
             && !name.starts_with("token")
             && name != "backups"
             && !name.ends_with(".toml")
     });
-    if let Some(stranger) = stranger {
+    if let Some(unrelated) = unrelated {
         return Err(Failure::new(format!(
             "{} contains other files, such as {}; nothing was changed.",
-            folder.display(),
-            stranger.to_string_lossy()
+            directory.display(),
+            unrelated.to_string_lossy()
         ))
         .next("give the token its own directory: the group will be able to write there."));
     }
-    if let Some(closed) = closed_above(folder) {
+    if let Some(closed) = inaccessible_ancestor(directory) {
         return Err(Failure::new(format!("Other users cannot traverse {}; nothing was changed.", closed.display()))
             .next("move the token to a directory that they can reach, such as /var/lib/strongroom, and set it as `path` \
              for all of them."));
     }
-    let given = (|| {
+    let result = (|| {
         // Begins with the step that only root can do, so that nothing has changed if it fails.
-        seal.iter().try_for_each(|seal| give(&real_path(seal)?, Some(0), gid, 0o640))?;
-        give_folder(folder, gid, is_ours)?;
-        let backups = folder.join("backups");
-        if backups.is_dir() { give_folder(&backups, gid, |_| true) } else { Ok(()) }
+        seal.iter().try_for_each(|seal| set_ownership(&real_path(seal)?, Some(0), gid, 0o640))?;
+        share_directory(directory, gid, is_ours)?;
+        let backups = directory.join("backups");
+        if backups.is_dir() { share_directory(&backups, gid, |_| true) } else { Ok(()) }
     })();
-    given.map_err(|e| {
-        Failure::new(format!("{}: {e}.", folder.display()))
+    result.map_err(|e| {
+        Failure::new(format!("{}: {e}.", directory.display()))
             .next("run this as root: root will own the seal key.")
     })?;
     let sentence = format!(
@@ -100,5 +100,5 @@ pub fn share(context: &mut Context, group: &str) -> Outcome {
          of them, and have them log in again; use one configuration for all, /etc/strongroom/config.toml.",
         file.display()
     );
-    Ok(Answer::done(sentence, json!({ "group": group, "file": file, "seal": seal })))
+    Ok(Output::message(sentence, json!({ "group": group, "file": file, "seal": seal })))
 }

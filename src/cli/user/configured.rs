@@ -7,45 +7,46 @@ use strongroom_model::config::Config;
 use strongroom_token::UserInfo;
 
 /// Returns the settings that refer to this user for a slot, named as in the configuration file.
-fn places(config: &Config, slot: u64, name: &str) -> Vec<String> {
-    let mut places = Vec::new();
+fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
+    let mut references = Vec::new();
     for slot in config.slots.iter().filter(|one| one.id == slot) {
         for (option, default) in
             [("default_user", &slot.default_user), ("default_officer", &slot.default_officer)]
         {
             if default == name {
-                places.push(option.to_owned());
+                references.push(option.to_owned());
             }
         }
     }
     for client in &config.service.clients {
         if client.users.iter().any(|user| user == name) {
-            places.push(format!("users in [[service.client]] of the account {}", client.account));
+            references.push(format!("users in [[service.client]] of the account {}", client.account));
         }
     }
     if config.kms.users.iter().any(|user| user.name == name) {
-        places.push("name in [[kms.user]]".into());
+        references.push("name in [[kms.user]]".into());
     }
-    places
+    references
 }
 
 /// Returns the settings that still refer to a renamed or deleted user, and a warning line about them, which is empty if
 /// there are none.
-pub fn left_in_configuration(
+pub fn stale_references(
     context: &mut Context,
     former: Option<UserInfo>,
 ) -> Result<(Vec<String>, String), Failure> {
     let (slot, name) = (context.slot_id(), former.map_or_else(String::new, |user| user.name));
-    let places = places(context.config()?, slot, &name);
-    let is_default = places.iter().any(|place| place.starts_with("default_"));
-    let until_then = if is_default { " Until then, logins with a PIN that has no user name fail." } else { "" };
-    let sentence = match places[..] {
+    let references = references(context.config()?, slot, &name);
+    let is_default = references.iter().any(|reference| reference.starts_with("default_"));
+    let until_then =
+        if is_default { " Until then, logins with a PIN that has no user name fail." } else { "" };
+    let sentence = match references[..] {
         [] => String::new(),
         _ => format!(
             "\nThe configuration still says {name}, and would let in a new user of that name: {}. Correct it, and restart \
              what reads it.{until_then}",
-            places.join("; ")
+            references.join("; ")
         ),
     };
-    Ok((places, sentence))
+    Ok((references, sentence))
 }

@@ -5,7 +5,7 @@ use crate::ask;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::serve::status;
-use strongroom_token::store::users_of;
+use strongroom_token::store::other_processes_using;
 
 /// The name of this command, which is also that of the service.
 const SERVICE: &str = "strongroom";
@@ -18,7 +18,7 @@ pub fn programs(context: &mut Context) -> Vec<String> {
         let name = std::fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
         (name.trim_end().to_owned(), process)
     };
-    let mut all: Vec<_> = users_of(token.path()).into_iter().map(named).collect();
+    let mut all: Vec<_> = other_processes_using(token.path()).into_iter().map(named).collect();
     if all.iter().any(|(name, _)| name == SERVICE) {
         let clients = status::clients(&config.service.socket).unwrap_or_default();
         let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
@@ -32,10 +32,10 @@ pub fn programs(context: &mut Context) -> Vec<String> {
 
 /// Asks for confirmation at the terminal. Without a terminal, it proceeds.
 pub fn confirm(name: &str, programs: &[String]) -> Result<(), Failure> {
-    if programs.is_empty() || !ask::is_somebody_there() {
+    if programs.is_empty() || !ask::is_interactive() {
         return Ok(());
     }
-    let agrees = ask::agrees(format_args!(
+    let agrees = ask::confirm(format_args!(
         "An officer set the current password of {name}, so changing it also replaces the user's account keys. It \
          logs {name} out of all running programs, which have to be restarted.\nThese use the token now: \
          {}.\nChange the password? [yes/no] ",
@@ -43,6 +43,8 @@ pub fn confirm(name: &str, programs: &[String]) -> Result<(), Failure> {
     ));
     match agrees {
         true => Ok(()),
-        false => Err(Failure::new(format!("The password of {name} is the same as before; nothing was changed."))),
+        false => {
+            Err(Failure::new(format!("The password of {name} is the same as before; nothing was changed.")))
+        }
     }
 }

@@ -5,12 +5,14 @@
 //! because older clients do not send it.
 
 use super::{Connection, Session};
-use strongroom_base::codec::{Fault, Field, Fields, Read};
+use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields};
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::{Answers, Handle, Hosts, Info, Page, Role, Rotated, Rules, User};
+use strongroom_model::token::{
+    AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
+};
 use strongroom_model::{Id, Purpose};
 
 macro_rules! calls {
@@ -26,7 +28,7 @@ macro_rules! calls {
 
         impl Calls for Connection {
             $(fn $name(&self, $($argument: $kind),*) -> Result<$result> {
-                self.ask($wire, &[$(($field, &$argument as &dyn Field)),*])
+                self.request($wire, &[$(($field, &$argument as &dyn Field)),*])
             })*
         }
 
@@ -38,14 +40,14 @@ macro_rules! calls {
         }
 
         /// Runs the call with this wire name for a client. Fails if the name or an argument is unknown or malformed.
-        pub fn dispatch(token: &impl Calls, name: &str, arguments: &mut Fields<'_>) -> Read<Result<Box<dyn Field>>> {
+        pub fn dispatch(token: &impl Calls, name: &str, arguments: &mut Fields<'_>) -> DecodeResult<Result<Box<dyn Field>>> {
             match name {
                 $($wire => {
                     $(let $argument = arguments.take($field)?;)*
                     arguments.end()?;
                     Ok(token.$name($($argument),*).map(|result| Box::new(result) as Box<dyn Field>))
                 })*
-                _ => Err(Fault::Unknown(name.to_owned())),
+                _ => Err(DecodeError::Unknown(name.to_owned())),
             }
         }
     };
@@ -53,23 +55,23 @@ macro_rules! calls {
 
 calls! {
     /// The token information that C_GetTokenInfo reports. Also works on an uninitialised token.
-    fn info as "info"() -> Info;
+    fn info as "info"() -> TokenDetails;
 
     /// The parts of the slot's configuration that the CLI needs.
-    fn rules as "rules"() -> Rules;
+    fn rules as "rules"() -> SlotSettings;
 
     /// This host and the other hosts of the token's cluster.
-    fn hosts as "hosts"() -> Hosts;
+    fn hosts as "hosts"() -> HostsInfo;
 
     /// Looks up a user by name. Also returns `None` if this client is not allowed to log in as that user.
     fn user as "user"(name as "name": String) -> Option<User>;
 
     /// The user to log in as when none is specified: the slot's default user or officer, or the only one with this
     /// role. `None` if this client is not allowed to log in as any user with this role.
-    fn usual_user as "usual_user"(role as "role": Role) -> Option<String>;
+    fn default_user as "usual_user"(role as "role": Role) -> Option<String>;
 
     /// Whether this client may log in as a user with this role other than `name`.
-    fn has_others as "has_others"(name as "name": String, role as "role": Role) -> bool;
+    fn has_other_users as "has_others"(name as "name": String, role as "role": Role) -> bool;
 
     fn logged_in as "logged_in"() -> Option<User>;
 
@@ -85,10 +87,10 @@ calls! {
     fn find as "find"(template as "template": Template) -> Vec<Handle>;
 
     /// Reads attributes of an object. Returns one result per attribute type, in the order of `kinds`.
-    fn attributes as "attributes"(object as "object": Handle, kinds as "kinds": Vec<AttributeType>) -> Answers;
+    fn attributes as "attributes"(object as "object": Handle, kinds as "kinds": Vec<AttributeType>) -> AttributeResults;
 
     /// Returns one page of the results of [`Session::list`].
-    fn page as "page"(template as "template": Template, kinds as "kinds": Vec<AttributeType>, after as "after": Id, most as "most": usize) -> Page;
+    fn page as "page"(template as "template": Template, kinds as "kinds": Vec<AttributeType>, after as "after": Id, most as "most": usize) -> ObjectPage;
 
     fn modify as "modify"(object as "object": Handle, changes as "changes": Template) -> ();
 
@@ -123,12 +125,12 @@ calls! {
     /// Marks a secret key as trusted or untrusted. The key is identified by its ID, because only its user can see it.
     fn trust as "trust"(key as "key": Id, trusted as "trusted": bool) -> ();
 
-    fn public_halves as "public_halves"(key as "key": Handle) -> Vec<Handle>;
+    fn public_keys_of as "public_halves"(key as "key": Handle) -> Vec<Handle>;
 
     fn versions as "versions"(key as "key": Handle) -> Vec<Handle>;
 
     /// Returns the key versions that a change to `key` applies to, including `key` itself.
-    fn meant_versions as "meant_versions"(key as "key": Handle) -> Vec<Handle>;
+    fn affected_versions as "meant_versions"(key as "key": Handle) -> Vec<Handle>;
 
     /// Makes later changes in this session apply only to the specified key version.
     fn change_one_version as "change_one_version"() -> ();
@@ -143,14 +145,14 @@ calls! {
     /// valid. Older services lack this call.
     fn checks_certificate_dates as "checks_certificate_dates"() -> ();
 
-    fn rotate as "rotate"(key as "key": Handle) -> Rotated;
+    fn rotate as "rotate"(key as "key": Handle) -> RotatedKey;
 
     /// As `rotate`, for a key that is not suspected to be compromised. Older services lack this call.
-    fn rotate_routinely as "rotate_routinely"(key as "key": Handle) -> Rotated;
+    fn rotate_routinely as "rotate_routinely"(key as "key": Handle) -> RotatedKey;
 
-    fn prepare_rotation as "prepare_rotation"(key as "key": Handle) -> Rotated;
+    fn prepare_rotation as "prepare_rotation"(key as "key": Handle) -> RotatedKey;
 
-    fn finish_rotation as "finish_rotation"(key as "key": Handle) -> Rotated;
+    fn finish_rotation as "finish_rotation"(key as "key": Handle) -> RotatedKey;
 
     /// Starts an operation; `key` is `None` for a digest. Returns the IV if the token generated one for an encryption.
     fn start as "start"(

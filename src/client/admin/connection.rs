@@ -1,161 +1,184 @@
 //! The client's connection for the administration protocol. It carries one session, and sends one request at a time.
 
-use super::{FIRST, frame};
-use crate::transport::alive;
-use crate::transport::dial::{self, Dialer, Target, Times};
-use crate::transport::incoming::Incoming;
-use crate::transport::resolver::Need;
+use super::{ADMIN_PROTOCOL_BYTE, frame};
+use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
+use crate::transport::health;
+use crate::transport::incoming::ReceiveBuffer;
+use crate::transport::resolver::LookupUrgency;
 use crate::transport::stream::Stream;
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, Read, Write};
-use strongroom_base::RoomFor;
-use strongroom_base::codec::{Fault, Field, Fields, Limits, Read as Outcome, Reader, Writer};
+use strongroom_base::AllocationCheck;
+use strongroom_base::codec::{
+    DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
+};
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::{Address, RemoteSlot};
 
 /// The reason why a session could not be opened at a service.
 #[derive(Debug)]
-pub enum Unreached {
+pub enum ConnectError {
     /// Connecting failed with this error from [`Dialer::dial`].
     NoService(io::Error),
     /// The service closed the connection immediately: this account is not allowed, or there are too many connections.
-    TurnedAway,
+    ConnectionRejected,
     /// The service is too old to support the administration protocol.
-    Older,
+    UnsupportedProtocol,
     /// The service has no such slot.
     Refused(Error),
 }
 
-impl From<io::Error> for Unreached {
-    fn from(error: io::Error) -> Unreached {
+impl From<io::Error> for ConnectError {
+    fn from(error: io::Error) -> ConnectError {
         let hung_up = [ErrorKind::UnexpectedEof, ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
         if hung_up.contains(&error.kind()) {
-            Unreached::TurnedAway
+            ConnectError::ConnectionRejected
         } else {
-            Unreached::NoService(alive::named(error))
+            ConnectError::NoService(health::clarify_timeout(error))
         }
     }
 }
 
 pub struct Connection {
-    place: Address,
+    address: Address,
     stream: RefCell<Stream>,
-    incoming: RefCell<Incoming>,
-    room_for: RoomFor,
+    incoming: RefCell<ReceiveBuffer>,
+    room_for: AllocationCheck,
     /// The maximum request length, in bytes.
-    most: usize,
-    is_over: Cell<bool>,
+    max_request_length: usize,
+    is_closed: Cell<bool>,
 }
 
 impl Connection {
     /// Connects to the first reachable service of a slot. Every command tries the services in the same order, so it
     /// sees the previous command's changes. If all fail, returns the error of the first service.
-    pub fn open(slot: &RemoteSlot, room_for: RoomFor) -> std::result::Result<Connection, Unreached> {
+    pub fn open(
+        slot: &RemoteSlot,
+        room_for: AllocationCheck,
+    ) -> std::result::Result<Connection, ConnectError> {
         let (dialer, mut failure) = (Dialer::new(slot.clone()), None);
         for address in &slot.service {
-            let opened = Connection::greet(&dialer, address, room_for).and_then(|connection| {
-                let most = connection.ask("open", &[("slot", &slot.theirs)]).map_err(Unreached::Refused)?;
-                Ok(Connection { most, ..connection })
+            let opened = Connection::handshake(&dialer, address, room_for).and_then(|connection| {
+                let max_request_length = connection
+                    .request("open", &[("slot", &slot.service_slot)])
+                    .map_err(ConnectError::Refused)?;
+                Ok(Connection { max_request_length, ..connection })
             });
             match opened {
                 Ok(connection) => return Ok(connection),
-                Err(why) => drop(failure.get_or_insert(why)),
+                Err(reason) => drop(failure.get_or_insert(reason)),
             }
         }
-        Err(failure.unwrap_or(Unreached::TurnedAway))
+        Err(failure.unwrap_or(ConnectError::ConnectionRejected))
     }
 
-    pub(crate) fn greet(
+    pub(crate) fn handshake(
         dialer: &Dialer,
         address: &Address,
-        room_for: RoomFor,
-    ) -> std::result::Result<Connection, Unreached> {
-        let times = match address {
-            Address::Unix(_) => Times::of_socket(alive::START),
-            Address::Tls(_) => Times::ONE_OF_SEVERAL,
+        room_for: AllocationCheck,
+    ) -> std::result::Result<Connection, ConnectError> {
+        let timeouts = match address {
+            Address::Unix(_) => ConnectionTimeouts::for_socket(health::SERVICE_START_TIMEOUT),
+            Address::Tls(_) => ConnectionTimeouts::WITH_FAILOVER,
         };
-        let mut stream = dialer.dial_and_greet(address, Target::Any(Need::Urgent), times, |dialed| {
-            let (mut stream, mut first) = (dialed.map_err(Unreached::NoService)?, [FIRST]);
-            stream.write_all(&first)?;
-            stream.read_exact(&mut first)?;
-            if first == [FIRST] { Ok(stream) } else { Err(Unreached::Older) }
-        })?;
-        dial::greeted(&mut stream, address)?;
+        let mut stream = dialer.dial_and_handshake(
+            address,
+            AddressChoice::Any(LookupUrgency::Urgent),
+            timeouts,
+            |dialed| {
+                let (mut stream, mut first) =
+                    (dialed.map_err(ConnectError::NoService)?, [ADMIN_PROTOCOL_BYTE]);
+                stream.write_all(&first)?;
+                stream.read_exact(&mut first)?;
+                if first == [ADMIN_PROTOCOL_BYTE] {
+                    Ok(stream)
+                } else {
+                    Err(ConnectError::UnsupportedProtocol)
+                }
+            },
+        )?;
+        dial::finish_handshake(&mut stream, address)?;
         // Failover is not possible after the handshake, so use the long response timeout.
-        stream.allow(alive::ANSWER);
+        stream.set_health_check_timeout(health::HEALTH_CHECK_TIMEOUT);
         Ok(Connection {
-            place: address.clone(),
+            address: address.clone(),
             stream: RefCell::new(stream),
-            incoming: RefCell::new(Incoming::new(room_for)),
+            incoming: RefCell::new(ReceiveBuffer::new(room_for)),
             room_for,
-            most: frame::LONGEST,
-            is_over: Cell::new(false),
+            max_request_length: frame::MAX_MESSAGE_LENGTH,
+            is_closed: Cell::new(false),
         })
     }
 
     /// The maximum request length, in bytes.
-    pub fn most(&self) -> usize {
-        self.most
+    pub fn max_request_length(&self) -> usize {
+        self.max_request_length
     }
 
     /// Shortens the response timeout, for callers that can fail over to another host.
-    pub fn is_one_of_several(&self) {
-        self.stream.borrow_mut().allow(Times::ONE_OF_SEVERAL.answer);
+    pub fn use_failover_timeout(&self) {
+        self.stream.borrow_mut().set_health_check_timeout(ConnectionTimeouts::WITH_FAILOVER.health_check);
     }
 
     /// Whether the connection, and with it the session, was lost.
-    pub fn is_over(&self) -> bool {
-        self.is_over.get()
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.get()
     }
 
     /// Sends a request and reads its response.
-    pub fn ask<T: Field>(&self, name: &str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
+    pub fn request<T: Field>(&self, name: &str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
         let name = name.to_owned();
         let call: (&str, &dyn Field) = ("call", &name);
-        let mut request = Writer::after(frame::begin());
+        let mut request = Writer::with_prefix(frame::begin());
         request.fields(&[&[call], arguments].concat());
-        let request = frame::end(request.finish()).filter(|request| request.len() <= self.most);
+        let request = frame::end(request.finish()).filter(|request| request.len() <= self.max_request_length);
         let Some(request) = request else {
-            let most = self.most >> 20;
-            let why = format!("the service at {} accepts at most {most} MiB per request (request_mib)", self.place);
-            return Err(Error::DataLenRange.because(why));
+            let max_request_length = self.max_request_length >> 20;
+            let reason = format!(
+                "the service at {} accepts at most {max_request_length} MiB per request (request_mib)",
+                self.address
+            );
+            return Err(Error::DataLenRange.because(reason));
         };
         let mut incoming = self.incoming.borrow_mut();
-        let answer = self.exchange(&mut incoming, &request).map_err(|error| {
-            self.is_over.set(true);
-            Error::DeviceRemoved.because(format_args!("the connection to the service at {} was lost: {error}", self.place))
+        let response = self.exchange(&mut incoming, &request).map_err(|error| {
+            self.is_closed.set(true);
+            Error::DeviceRemoved
+                .because(format_args!("the connection to the service at {} was lost: {error}", self.address))
         })?;
-        let answer = answer.map(|answer| read(answer, self.room_for));
-        incoming.forget();
-        answer?.unwrap_or_else(|fault| Err(self.misunderstood(&fault)))
+        let response = response.map(|response| decode_response(response, self.room_for));
+        incoming.wipe_consumed();
+        response?.unwrap_or_else(|fault| Err(self.protocol_error(&fault)))
     }
 
-    fn exchange<'a>(&self, incoming: &'a mut Incoming, request: &[u8]) -> io::Result<Result<&'a [u8]>> {
+    fn exchange<'a>(&self, incoming: &'a mut ReceiveBuffer, request: &[u8]) -> io::Result<Result<&'a [u8]>> {
         let mut stream = self.stream.borrow_mut();
         stream.write_all(request)?;
-        incoming.message(&mut *stream, frame::LONGEST)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        incoming
+            .message(&mut *stream, frame::MAX_MESSAGE_LENGTH)?
+            .ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 
-    fn misunderstood(&self, fault: &Fault) -> Error {
-        let place = &self.place;
+    fn protocol_error(&self, fault: &DecodeError) -> Error {
+        let address = &self.address;
         match fault {
-            Fault::Unknown(name) => Error::FunctionNotSupported.because(format_args!(
-                "the service at {place} is older than this command, and does not know {name:?}"
+            DecodeError::Unknown(name) => Error::FunctionNotSupported.because(format_args!(
+                "the service at {address} is older than this command, and does not know {name:?}"
             )),
-            Fault::TooLarge => Error::HostMemory,
-            Fault::Nonsense => Error::GeneralError.because(format_args!(
-                "this command does not understand the service at {place}: they are of different versions"
+            DecodeError::TooLarge => Error::HostMemory,
+            DecodeError::Malformed => Error::GeneralError.because(format_args!(
+                "this command does not understand the service at {address}: they are of different versions"
             )),
         }
     }
 }
 
 /// Decodes a response into its value, or into its error. The service's reasons for an error are recorded.
-fn read<T: Field>(answer: &[u8], room_for: RoomFor) -> Outcome<Result<T>> {
-    let limits = Limits::new(usize::MAX, room_for);
-    let mut fields = Fields::read(&mut Reader::new(answer, &limits))?;
+fn decode_response<T: Field>(response: &[u8], room_for: AllocationCheck) -> Outcome<Result<T>> {
+    let limits = DecodeLimits::new(usize::MAX, room_for);
+    let mut fields = Fields::read(&mut Reader::new(response, &limits))?;
     if let Some(name) = fields.take::<Option<String>>("unknown")? {
-        return Err(Fault::Unknown(name));
+        return Err(DecodeError::Unknown(name));
     }
     if let Some(error) = fields.take::<Option<Error>>("error")? {
         let reasons: Option<Reasons> = fields.take("reasons")?;

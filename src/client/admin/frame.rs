@@ -2,19 +2,19 @@
 //! frames.
 
 /// The maximum message length, in bytes.
-pub const LONGEST: usize = u32::MAX as usize;
+pub const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;
 
 /// The size of the length prefix, in bytes.
-const HEAD: usize = 4;
+const PREFIX_LENGTH: usize = 4;
 
 /// Starts a frame: returns a buffer with a placeholder for the length prefix.
 pub fn begin() -> Vec<u8> {
-    vec![0; HEAD]
+    vec![0; PREFIX_LENGTH]
 }
 
 /// Fills in the length prefix of a complete message. Returns `None` if the message is too long.
 pub fn end(mut message: Vec<u8>) -> Option<Vec<u8>> {
-    let length = u32::try_from(message.len() - HEAD).ok()?;
-    message[..HEAD].copy_from_slice(&length.to_le_bytes());
+    let length = u32::try_from(message.len() - PREFIX_LENGTH).ok()?;
+    message[..PREFIX_LENGTH].copy_from_slice(&length.to_le_bytes());
     Some(message)
 }

@@ -3,7 +3,7 @@
 //! Callers use a [`Session`], and need not know whether its token is in this process or at a service. A service runs each request
 //! with the rights of the client's own application. No request names a file of the service's host.
 //!
-//! A connection begins with the byte [`FIRST`] from each side. Requests and responses follow, each prefixed by its length. They
+//! A connection begins with the byte [`ADMIN_PROTOCOL_BYTE`] from each side. Requests and responses follow, each prefixed by its length. They
 //! are CBOR (RFC 8949) with named fields, so client and service may have different versions: an unknown name is reported.
 
 mod calls;
@@ -12,9 +12,9 @@ pub mod frame;
 mod session;
 
 pub use calls::{Calls, dispatch};
-pub use connection::{Connection, Unreached};
+pub use connection::{ConnectError, Connection};
 pub use session::{Backend, Session};
 
 /// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version
 /// number instead, and the PKCS#11 library sends `protocol::VERSION`.
-pub const FIRST: u8 = 0x82;
+pub const ADMIN_PROTOCOL_BYTE: u8 = 0x82;

@@ -1,12 +1,12 @@
 //! A session for typed calls, whether the token is in this process or at a service.
 
-use super::{Calls, Connection, Unreached};
+use super::{Calls, ConnectError, Connection};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::Answers;
+use strongroom_model::token::AttributeResults;
 
 /// Executes the calls of a [`Session`]: an in-process token, or a connection to a service.
 pub trait Backend: Calls + Send {
@@ -21,7 +21,7 @@ pub trait Backend: Calls + Send {
     }
 
     /// Whether the connection was lost, and the session with it.
-    fn is_over(&self) -> bool {
+    fn is_closed(&self) -> bool {
         false
     }
 }
@@ -29,11 +29,11 @@ pub trait Backend: Calls + Send {
 impl Backend for Connection {
     fn max_data_length(&self) -> usize {
         // The output may be longer than the input, and has to fit into a response.
-        self.most() / 2
+        self.max_request_length() / 2
     }
 
-    fn is_over(&self) -> bool {
-        Connection::is_over(self)
+    fn is_closed(&self) -> bool {
+        Connection::is_closed(self)
     }
 }
 
@@ -48,8 +48,8 @@ impl Session {
     }
 
     /// Opens a session on a slot at a service.
-    pub fn connect(slot: &RemoteSlot) -> std::result::Result<Session, Unreached> {
-        Connection::open(slot, heap::room_for).map(Session::new)
+    pub fn connect(slot: &RemoteSlot) -> std::result::Result<Session, ConnectError> {
+        Connection::open(slot, heap::check_allocation).map(Session::new)
     }
 
     /// The PKCS#11 session handle. Fails unless the token is in this process.
@@ -58,15 +58,15 @@ impl Session {
     }
 
     /// The maximum length in bytes of one part of an operation's data.
-    pub fn part(&self) -> usize {
+    pub fn max_part_length(&self) -> usize {
         /// Limits the CLI's memory use when it processes large files.
         const MAX_PART_LENGTH: usize = 4 << 20;
         MAX_PART_LENGTH.min(self.backend.max_data_length())
     }
 
     /// Whether the connection was lost, and the session with it.
-    pub fn is_over(&self) -> bool {
-        self.backend.is_over()
+    pub fn is_closed(&self) -> bool {
+        self.backend.is_closed()
     }
 
     /// Reads attributes of up to `limit` matching token objects, in no particular order. Also returns an upper bound on
@@ -75,16 +75,16 @@ impl Session {
         &self,
         template: impl Into<Template>,
         kinds: impl Into<Vec<AttributeType>>,
-        most: usize,
-    ) -> Result<(Vec<Answers>, usize)> {
+        limit: usize,
+    ) -> Result<(Vec<AttributeResults>, usize)> {
         let (template, kinds) = (template.into(), kinds.into());
-        let (mut rows, mut left, mut after) = (Vec::new(), most, Id::NONE);
+        let (mut rows, mut left, mut after) = (Vec::new(), limit, Id::NONE);
         loop {
             let page = self.page(&*template, &*kinds, after, left)?;
             rows.extend(page.rows);
-            (left, after) = (left - page.looked.min(left), page.last);
-            if page.more == 0 || left == 0 || page.looked == 0 {
-                return Ok((rows, page.more));
+            (left, after) = (left - page.scanned.min(left), page.last);
+            if page.remaining == 0 || left == 0 || page.scanned == 0 {
+                return Ok((rows, page.remaining));
             }
         }
     }

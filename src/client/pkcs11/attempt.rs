@@ -3,26 +3,26 @@
 //! The round trip has, in this order: cancellations of stale operations, the replay of the call's operation, the call itself,
 //! and its follow-up request.
 
-use crate::pkcs11::connection::{Manner, Missed};
+use crate::pkcs11::connection::{CallError, CallOptions};
 use crate::pkcs11::function::{Class, Function, Retry};
-use crate::pkcs11::hosts::To;
-use crate::pkcs11::objects::Reported;
-use crate::pkcs11::operations::Outcome;
-use crate::pkcs11::recovery::Attempt;
+use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::objects::ReportedObject;
+use crate::pkcs11::operations::CallResponse;
+use crate::pkcs11::recovery::AttemptResult;
 use crate::pkcs11::replay::{Replay, cancellations};
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::routing::Route;
-use crate::pkcs11::slot::{Call, Deliver, Slot};
+use crate::pkcs11::slot::{Call, OutputCallback, Slot};
 use crate::protocol::Writer;
 use cryptoki_sys::*;
 use std::cmp::Ordering;
-use strongroom_base::RoomFor;
+use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
 /// The state of one round trip: the requests that precede the call, and the responses received so far.
-struct Exchange {
-    room_for: RoomFor,
+struct RoundTrip {
+    room_for: AllocationCheck,
     cancellations: usize,
     replay: Replay,
     /// The slot's generation before anything was sent.
@@ -33,12 +33,12 @@ struct Exchange {
     status: Option<OperationStatus>,
     /// The call's response without its trailer, if the journal may need it.
     body: Vec<u8>,
-    objects: Vec<Reported>,
+    objects: Vec<ReportedObject>,
 }
 
-impl Exchange {
-    fn new(room_for: RoomFor) -> Exchange {
-        Exchange {
+impl RoundTrip {
+    fn new(room_for: AllocationCheck) -> RoundTrip {
+        RoundTrip {
             room_for,
             cancellations: 0,
             replay: Replay::default(),
@@ -57,7 +57,7 @@ impl Exchange {
         &mut self,
         message: Result<&[u8]>,
         (call, request): (&mut Call<'_>, &[u8]),
-        deliver: Deliver<'_>,
+        deliver: OutputCallback<'_>,
     ) -> Result<()> {
         self.received += 1;
         let Some(index) = self.received.checked_sub(self.cancellations + 1) else { return Ok(()) };
@@ -65,7 +65,7 @@ impl Exchange {
             (Ordering::Less, Ok(message)) => self.replay.check(index, &Response::parse(message)?)?,
             (Ordering::Less, Err(error)) => self.replay.fail(self.replay.expected[index].0, error.code()),
             (Ordering::Equal, Ok(message)) => {
-                self.receive_own(&Response::parse(message)?, (call, request), deliver)?
+                self.receive_call_response(&Response::parse(message)?, (call, request), deliver)?
             }
             (Ordering::Equal, Err(error)) => self.code = error.code(),
             (Ordering::Greater, message) => call.follow_up_response = message?.to_vec(),
@@ -73,11 +73,11 @@ impl Exchange {
         Ok(())
     }
 
-    fn receive_own(
+    fn receive_call_response(
         &mut self,
         response: &Response<'_>,
         (call, request): (&Call<'_>, &[u8]),
-        deliver: Deliver<'_>,
+        deliver: OutputCallback<'_>,
     ) -> Result<()> {
         /// If the response is longer than this, its request is too long to be journaled anyway.
         const MAX_JOURNALED_RESPONSE: usize = 128 << 10;
@@ -93,7 +93,7 @@ impl Exchange {
             self.body = response.body.to_vec();
         }
         if response.code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
-            self.objects = Reported::all(call, request, response, self.room_for);
+            self.objects = ReportedObject::from_response(call, request, response, self.room_for);
         }
         Ok(())
     }
@@ -101,14 +101,19 @@ impl Exchange {
 
 impl Slot {
     /// Sends a call to one host, without retrying.
-    pub(crate) fn attempt(&self, call: &mut Call<'_>, route: Route, deliver: Deliver<'_>) -> Attempt<CK_RV> {
-        let _busy = self.hosts.busy(route.host);
-        let mut exchange = Exchange::new(self.room_for);
+    pub(crate) fn attempt(
+        &self,
+        call: &mut Call<'_>,
+        route: Route,
+        deliver: OutputCallback<'_>,
+    ) -> AttemptResult<CK_RV> {
+        let _busy = self.hosts.track_call(route.host);
+        let mut exchange = RoundTrip::new(self.room_for);
         let mut messages = Writer::default();
-        messages.reserve(call.request.content(), self.room_for)?;
+        messages.reserve(call.request.input_length(), self.room_for)?;
         let (to, first_argument) = match call.session {
             Some(number) => self.prepare_session(call, (number, route), &mut exchange, &mut messages)?,
-            None => (To::Host(route.host), self.config.theirs),
+            None => (Destination::Host(route.host), self.config.service_slot),
         };
         let machine = self.hosts.machine(route.host);
         call.request.was_sent_elsewhere = call.interrupted.iter().any(|other| *other != machine);
@@ -116,30 +121,30 @@ impl Slot {
         call.request.write(&mut messages);
         let own = start..messages.written().len();
         call.follow_up.iter().for_each(|request| request.write(&mut messages));
-        messages.address(first_argument);
+        messages.set_first_argument(first_argument);
         let count = exchange.cancellations + exchange.replay.expected.len() + 1 + call.follow_up.iter().len();
-        let manner = Manner {
+        let options = CallOptions {
             // An unsent request is always safe to retry, so check that the connection is still open before sending.
-            once: match call.retry() {
+            at_most_once: match call.retry() {
                 Retry::Always => false,
-                Retry::WithSameKey => self.config.is_at_hosts(),
+                Retry::WithSameKey => self.config.uses_tls(),
                 Retry::UnlessGone | Retry::OnceElsewhere | Retry::Never => true,
             },
             keeps_login: call.follow_up.as_ref().is_some_and(|next| next.name == Function::KeepLogin.name()),
-            ..Manner::default()
+            ..CallOptions::default()
         };
         let own = &messages.written()[own];
-        let answered = self.hosts.call(to, manner, (messages.written(), count), |message| {
+        let result = self.hosts.call(to, options, (messages.written(), count), |message| {
             exchange.receive(message, (call, own), deliver)
         });
-        if let Err(Missed::Cut(_)) = answered {
+        if let Err(CallError::OutcomeUnknown(_)) = result {
             call.interrupted.push(machine);
         }
-        let answered = answered?;
-        call.application = answered.application;
+        let result = result?;
+        call.application = result.application;
         let code = exchange.replay.error_for(call).unwrap_or(exchange.code);
-        self.apply(call, route.host, (exchange, own), answered.changed);
-        if call.function == Function::C_DestroyObject && code == CKR_OK && call.names_session_object {
+        self.apply(call, route.host, (exchange, own), result.write_token);
+        if call.function == Function::C_DestroyObject && code == CKR_OK && call.uses_session_object {
             self.forget_object(call.request.words[1], call.application);
         }
         if matches!(code, CKR_OBJECT_HANDLE_INVALID | CKR_KEY_HANDLE_INVALID) && route.needs_objects {
@@ -158,13 +163,13 @@ impl Slot {
         &self,
         call: &Call<'_>,
         (number, route): (u64, Route),
-        exchange: &mut Exchange,
+        exchange: &mut RoundTrip,
         messages: &mut Writer,
-    ) -> Attempt<(To, u64)> {
+    ) -> AttemptResult<(Destination, u64)> {
         let remote =
-            self.prepare(number, route.host, route.needs_objects).map_err(|missed| match missed {
+            self.prepare_host(number, route.host, route.needs_objects).map_err(|missed| match missed {
                 // Only the preparation was interrupted. The call itself has not been sent.
-                Missed::Cut(error) => Missed::Absent(error),
+                CallError::OutcomeUnknown(error) => CallError::Unreachable(error),
                 missed => missed,
             })?;
         let mut state = locked(&self.state);
@@ -185,7 +190,9 @@ impl Slot {
         if call.is_exclusive() {
             let present =
                 session.remote(route.host).filter(|present| present.application == remote.application);
-            for request in cancellations(std::mem::take(&mut present.ok_or(Missed::Ended)?.stale)) {
+            for request in
+                cancellations(std::mem::take(&mut present.ok_or(CallError::ApplicationEnded)?.stale))
+            {
                 request.write(messages);
                 exchange.cancellations += 1;
             }
@@ -193,7 +200,7 @@ impl Slot {
         if call.affects_operations {
             exchange.replay = session.operations.replay_for(call, messages);
         }
-        Ok((To::Application(remote.application), remote.handle))
+        Ok((Destination::Application(remote.application), remote.handle))
     }
 
     /// Updates the client's state after a round trip. `write_token` identifies what the call changed in the token, if
@@ -202,14 +209,14 @@ impl Slot {
         &self,
         call: &mut Call<'_>,
         host: usize,
-        (exchange, message): (Exchange, &[u8]),
-        changed: Vec<u8>,
+        (exchange, message): (RoundTrip, &[u8]),
+        write_token: Vec<u8>,
     ) {
-        let Exchange { replay, generation, code, has_trailer, status, body, objects, .. } = exchange;
+        let RoundTrip { replay, generation, code, has_trailer, status, body, objects, .. } = exchange;
         let mut state = locked(&self.state);
         state.postpone_login_check();
-        if !changed.is_empty() {
-            state.changes.add(call.application, changed);
+        if !write_token.is_empty() {
+            state.changes.add(call.application, write_token);
         }
         if code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
             state.store_objects(call, objects, has_trailer);
@@ -223,13 +230,13 @@ impl Slot {
             && code == CKR_OK
             && call.request.words[1] & CKF_FIND_OBJECTS != 0
         {
-            session.found = None;
+            session.search_results = None;
         }
         session.move_to(host);
         let stale = session.operations.update(
             call,
             &replay,
-            &Outcome { code, message, body: &body, status, generation },
+            &CallResponse { code, message, body: &body, status, generation },
         );
         session.cancel_at_host(stale);
         // Another thread may have detected in the meantime that the application has ended.

@@ -3,13 +3,13 @@
 //! All connections belong to one PKCS#11 application at the service, so all threads share sessions and logins. A call
 //! uses one connection exclusively. If the service accepts no more connections, calls wait for a free one.
 
-use crate::pkcs11::outage::{Breaker, MAX_WAIT};
-use crate::protocol::{self, Application, CHANGED, MOST_MARKS, VERSION};
-use crate::transport::alive;
-use crate::transport::dial::{self, Dialer, Target, Times};
-use crate::transport::incoming::Incoming;
+use crate::pkcs11::outage::{CircuitBreaker, MAX_OUTAGE_WAIT};
+use crate::protocol::{self, ApplicationCredential, CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH, VERSION};
+use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
+use crate::transport::health;
+use crate::transport::incoming::ReceiveBuffer;
 use crate::transport::polling::is_ready;
-use crate::transport::resolver::{self, Need};
+use crate::transport::resolver::{self, LookupUrgency};
 use crate::transport::stream::Stream;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
@@ -18,55 +18,55 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use strongroom_base::RoomFor;
-use strongroom_base::descriptors::Entry;
+use strongroom_base::AllocationCheck;
+use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
-use strongroom_model::config::{Address, MOST_HOSTS};
+use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// The maximum response length, in bytes.
-const LONGEST: usize = u32::MAX as usize;
+const MAX_RESPONSE_LENGTH: usize = u32::MAX as usize;
 
 /// A short timeout, for waiting on a service that may be down.
-const A_MOMENT: Duration = Duration::from_secs(1);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connect timeout for a host where the program has no state yet, if failover to another host is possible.
-const FIRST_LOOK: Duration = Duration::from_millis(300);
+const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a new connection may take after a long outage, once the service has passed a health probe.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After an additional connection fails, the pool does not grow for this multiple of the time lost, within the bounds
 /// below.
-const GROWTH_BACKOFF: u32 = 60;
+const GROWTH_BACKOFF_FACTOR: u32 = 60;
 const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
 const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// Returns the index, among the slot's hosts, of the host that has this application.
 pub fn host_of(application: u64) -> usize {
-    application as usize % MOST_HOSTS
+    application as usize % MAX_HOSTS
 }
 
-pub struct Service {
+pub struct ConnectionPool {
     dialer: Arc<Dialer>,
-    breaker: Breaker,
+    breaker: CircuitBreaker,
     /// Its index among the slot's hosts.
     host: usize,
     address: Address,
-    room_for: RoomFor,
-    state: Mutex<State>,
+    room_for: AllocationCheck,
+    state: Mutex<PoolState>,
     /// Signalled when a connection is free, an attempt to connect is over, or the application has ended.
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// The number of the latest application. It is never 0, and is unique across hosts (see [`host_of`]). The service
     /// discards an application when the service exits or the application's last connection closes.
     number: u64,
-    application: Option<Application>,
+    application: Option<ApplicationCredential>,
     /// Connections that are not in use.
-    idle: Vec<Line>,
+    idle: Vec<PooledConnection>,
     /// The number of the application's connections that are in use.
     in_use: usize,
     /// The network address of the application's host, if it is remote.
@@ -78,70 +78,70 @@ struct State {
     /// After an additional connection has failed, the pool does not grow until this time.
     no_growth_until: Option<Instant>,
     /// Whether a warning that the service is unreachable has been logged.
-    was_told: bool,
+    has_logged_failure: bool,
     /// The number of failed attempts to reach the service.
     failures: u64,
     /// The login generation. It is incremented whenever a login ends.
-    logins: u64,
+    login_generation: u64,
 }
 
 /// The reason why a remote call got no response.
 #[derive(Debug)]
-pub enum Missed {
+pub enum CallError {
     /// The application had already ended at the service. The call was not executed.
-    Ended,
+    ApplicationEnded,
     /// The service is unreachable. Nothing was sent.
-    Absent(Error),
+    Unreachable(Error),
     /// The connection failed after the request was sent, so the service may have executed it.
-    Cut(Error),
+    OutcomeUnknown(Error),
     /// The call failed on the client's side, and must not be retried.
     Refused(Error),
 }
 
-impl From<Error> for Missed {
-    fn from(error: Error) -> Missed {
-        Missed::Refused(error)
+impl From<Error> for CallError {
+    fn from(error: Error) -> CallError {
+        CallError::Refused(error)
     }
 }
 
 /// Per-call options that affect the choice of a connection and its timeouts.
 #[derive(Clone, Copy, Default)]
-pub struct Manner {
+pub struct CallOptions {
     /// The call must not be executed twice, so check before sending that the service has not closed the connection.
-    pub once: bool,
+    pub at_most_once: bool,
     /// The call makes a login resumable. A service on a Unix socket keeps it until this connection closes.
     pub keeps_login: bool,
     /// Another host is available for failover.
-    pub has_other: bool,
+    pub can_fail_over: bool,
 }
 
 /// The result of a successful round trip.
-pub struct Answered {
+pub struct CallOutcome {
     pub application: u64,
     /// The write token for what the calls changed, or empty if the host sent none.
-    pub changed: Vec<u8>,
+    pub write_token: Vec<u8>,
 }
 
 /// A pooled connection. If the program has closed its file descriptor, and perhaps reused the number, the descriptor is
 /// not touched again.
-struct Line {
-    entry: Entry,
+struct PooledConnection {
+    entry: DescriptorRegistration,
     stream: Stream,
-    incoming: Incoming,
+    incoming: ReceiveBuffer,
     /// The generation (see `PoolState::login_generation`) of the resumable login that this connection keeps alive.
-    keeps: Option<u64>,
+    login_generation: Option<u64>,
     /// A [`ConnectionPool::query`] timed out. Its response is still outstanding and must be discarded.
     has_abandoned_response: bool,
 }
 
-impl Line {
+impl PooledConnection {
     fn is_open(&self) -> bool {
-        self.entry.is_still(self.stream.socket())
+        self.entry.is_same_file(self.stream.socket())
     }
 
     /// Checks without blocking that the service has not closed the connection. The service never sends unsolicited
     /// data.
-    fn is_answered(&self) -> bool {
+    fn is_peer_connected(&self) -> bool {
         let came = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
         matches!(came, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
     }
@@ -151,51 +151,54 @@ impl Line {
         &mut self,
         message: &[u8],
         timeout: Duration,
-        take: impl FnMut(Result<&[u8]>) -> Result<()>,
+        on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<()> {
-        let arrives =
-            |line: &Line, wait| is_ready(line.stream.socket(), PollFlags::IN, Some(Instant::now() + wait));
+        let arrives = |connection: &PooledConnection, wait| {
+            is_ready(connection.stream.socket(), PollFlags::IN, Some(Instant::now() + wait))
+        };
         if self.has_abandoned_response {
             if !arrives(self, Duration::ZERO)? {
                 return Ok(());
             }
-            self.answers(0, |_| Ok(()))?;
+            self.read_responses(0, |_| Ok(()))?;
         }
         self.stream.write_all(message)?;
         self.has_abandoned_response = !arrives(self, timeout)?;
-        if self.has_abandoned_response { Ok(()) } else { self.answers(1, take).map(drop) }
+        if self.has_abandoned_response { Ok(()) } else { self.read_responses(1, on_response).map(drop) }
     }
 
     /// Reads `count` responses and passes each to `on_response`. Returns the write token that came with them.
-    fn answers(
+    fn read_responses(
         &mut self,
         count: usize,
-        mut take: impl FnMut(Result<&[u8]>) -> Result<()>,
+        mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<Vec<u8>> {
         if std::mem::take(&mut self.has_abandoned_response) {
             self.incoming
-                .message(&mut self.stream, LONGEST)?
+                .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)
                 .map(drop)?;
         }
-        let (mut changed, mut left) = (Vec::new(), count);
+        let (mut write_token, mut left) = (Vec::new(), count);
         while left > 0 {
-            let answer =
-                self.incoming.message(&mut self.stream, LONGEST)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            match answer.ok().and_then(|answer| answer.strip_prefix(&CHANGED)) {
-                Some(marks) if marks.len() <= MOST_MARKS => changed = marks.to_vec(),
+            let response = self
+                .incoming
+                .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
+            match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
+                Some(marks) if marks.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = marks.to_vec(),
                 _ => {
-                    take(answer).map_err(|error| io::Error::other(error.name()))?;
+                    on_response(response).map_err(|error| io::Error::other(error.name()))?;
                     left -= 1;
                 }
             }
         }
-        self.incoming.forget();
-        Ok(changed)
+        self.incoming.wipe_consumed();
+        Ok(write_token)
     }
 }
 
-impl Drop for Line {
+impl Drop for PooledConnection {
     fn drop(&mut self) {
         if !self.is_open() {
             // Leak a reference to the socket, so that a descriptor that is no longer ours is never closed.
@@ -204,9 +207,9 @@ impl Drop for Line {
     }
 }
 
-impl State {
+impl PoolState {
     /// Ends the application. Returns its idle connections.
-    fn end(&mut self) -> Vec<Line> {
+    fn end(&mut self) -> Vec<PooledConnection> {
         (self.application, self.peer, self.in_use, self.no_growth_until) = (None, None, 0, None);
         std::mem::take(&mut self.idle)
     }
@@ -220,11 +223,11 @@ impl State {
     }
 
     /// Takes an idle connection, but leaves `reserved` connections for threads that have waited longer.
-    fn take_idle(&mut self, manner: Manner, reserved: usize) -> Option<Line> {
+    fn take_idle(&mut self, options: CallOptions, reserved: usize) -> Option<PooledConnection> {
         while self.idle.len() > reserved {
-            let line = self.idle.pop()?;
-            if line.is_open() && (!manner.once || line.is_answered()) {
-                return Some(line);
+            let connection = self.idle.pop()?;
+            if connection.is_open() && (!options.at_most_once || connection.is_peer_connected()) {
+                return Some(connection);
             }
         }
         None
@@ -233,29 +236,29 @@ impl State {
 
 /// Counts a connection as in use until it is dropped, even by a panic.
 struct Lease<'a> {
-    service: &'a Service,
+    service: &'a ConnectionPool,
     /// The number of the application.
     number: u64,
 }
 
 impl Lease<'_> {
     /// Returns the connection to the pool. For `keeps_login`, see [`CallOptions`].
-    fn give_back(self, mut line: Line, keeps_login: bool) {
+    fn release(self, mut connection: PooledConnection, keeps_login: bool) {
         let mut state = locked(&self.service.state);
         if state.is_current(self.number) {
             if keeps_login {
-                line.keeps = Some(state.logins);
-                line.entry.leave_to_children();
+                connection.login_generation = Some(state.login_generation);
+                connection.entry.keep_open_in_children();
             }
-            if line.keeps.is_none_or(|login| login == state.logins) {
-                state.idle.push(line);
+            if connection.login_generation.is_none_or(|login| login == state.login_generation) {
+                state.idle.push(connection);
             }
         }
         self.end(&mut state);
         std::mem::forget(self);
     }
 
-    fn end(&self, state: &mut State) {
+    fn end(&self, state: &mut PoolState) {
         if state.is_current(self.number) {
             state.in_use -= 1;
         }
@@ -273,25 +276,30 @@ impl Drop for Lease<'_> {
 }
 
 /// Clears `PoolState::is_connecting` when it is dropped, even by a panic.
-struct Connecting<'a>(&'a Service);
+struct ConnectingGuard<'a>(&'a ConnectionPool);
 
-impl Drop for Connecting<'_> {
+impl Drop for ConnectingGuard<'_> {
     fn drop(&mut self) {
         locked(&self.0.state).is_connecting = false;
         self.0.changed.notify_all();
     }
 }
 
-impl Service {
+impl ConnectionPool {
     /// Creates the pool for the slot's service with index `host`.
-    pub fn new(dialer: &Arc<Dialer>, breaker: &Breaker, host: usize, room_for: RoomFor) -> Service {
-        Service {
+    pub fn new(
+        dialer: &Arc<Dialer>,
+        breaker: &CircuitBreaker,
+        host: usize,
+        room_for: AllocationCheck,
+    ) -> ConnectionPool {
+        ConnectionPool {
             dialer: Arc::clone(dialer),
             breaker: breaker.clone(),
             host,
             address: dialer.slot.service[host].clone(),
             room_for,
-            state: Mutex::new(State { number: host as u64, ..State::default() }),
+            state: Mutex::new(PoolState { number: host as u64, ..PoolState::default() }),
             changed: Condvar::new(),
         }
     }
@@ -302,71 +310,77 @@ impl Service {
 
     /// Whether the service is reached without a network.
     pub fn is_local(&self) -> bool {
-        self.address.host().is_none_or(|host| resolver::cached(host).iter().all(|one| one.ip().is_loopback()))
+        self.address
+            .host()
+            .is_none_or(|host| resolver::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
     }
 
     /// Reports to the circuit breaker that the service has been unresponsive since `since`.
     fn report_failure(&self, since: Instant) {
-        self.breaker.failed(self.host, since, self.is_local());
+        self.breaker.record_failure(self.host, since, self.is_local());
     }
 
     /// Checks whether the service is reachable.
-    pub fn is_there(&self, manner: Manner) -> bool {
-        let (is_known, was_told) = {
+    pub fn is_reachable(&self, options: CallOptions) -> bool {
+        let (is_known, has_logged_failure) = {
             let mut state = locked(&self.state);
-            state.idle.retain(|line| line.is_open() && line.is_answered());
-            (state.has_connection(), state.was_told)
+            state.idle.retain(|connection| connection.is_open() && connection.is_peer_connected());
+            (state.has_connection(), state.has_logged_failure)
         };
         if is_known {
             return true;
         }
         if let Address::Tls(_) = self.address {
             // Only a full handshake shows whether the host accepts this client.
-            return self.call(None, manner, (&[], 0), |_| Ok(())).is_ok();
+            return self.call(None, options, (&[], 0), |_| Ok(())).is_ok();
         }
-        let (place, begun) = (&self.address, Instant::now());
-        let Err(error) = self.dialer.dial(place, Target::Any(Need::Urgent), self.times(false, manner)) else {
-            self.breaker.accepted();
+        let (place, start) = (&self.address, Instant::now());
+        let Err(error) =
+            self.dialer.dial(place, AddressChoice::Any(LookupUrgency::Urgent), self.timeouts(false, options))
+        else {
+            self.breaker.record_accepted_connection();
             return true;
         };
         // Log here: a program that first checks for tokens never makes a call that would log the failure.
         match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {place} is not trusted: {error}"),
-            _ if was_told => {}
+            _ if has_logged_failure => {}
             _ => log::warn!("no service answers at {place}: {error}"),
         }
-        self.report_failure(begun);
-        locked(&self.state).was_told = true;
+        self.report_failure(start);
+        locked(&self.state).has_logged_failure = true;
         false
     }
 
     /// Returns the timeouts for a remote host, which are shorter if failover is possible.
-    fn times_of_host(&self, manner: Manner) -> Times {
-        match manner.has_other {
-            true => Times::ONE_OF_SEVERAL,
-            false if self.dialer.slot.service.len() > 1 => Times::LAST,
-            false => Times::ONLY,
+    fn host_timeouts(&self, options: CallOptions) -> ConnectionTimeouts {
+        match options.can_fail_over {
+            true => ConnectionTimeouts::WITH_FAILOVER,
+            false if self.dialer.slot.service.len() > 1 => ConnectionTimeouts::LAST_HOST,
+            false => ConnectionTimeouts::SINGLE_HOST,
         }
     }
 
     /// Returns the timeouts for a new connection. During an outage they are capped at the time for which calls still
     /// wait.
-    fn times(&self, has_application: bool, manner: Manner) -> Times {
-        let times = match &self.address {
-            Address::Tls(_) if manner.has_other && !has_application => {
-                Times { connect: FIRST_LOOK, ..Times::ONE_OF_SEVERAL }
+    fn timeouts(&self, has_application: bool, options: CallOptions) -> ConnectionTimeouts {
+        let timeouts = match &self.address {
+            Address::Tls(_) if options.can_fail_over && !has_application => {
+                ConnectionTimeouts { connect: INITIAL_CONNECT_TIMEOUT, ..ConnectionTimeouts::WITH_FAILOVER }
             }
-            Address::Tls(_) => self.times_of_host(manner),
-            Address::Unix(_) => {
-                Times::of_socket(if self.breaker.has_answered() { MAX_WAIT } else { alive::START })
-            }
+            Address::Tls(_) => self.host_timeouts(options),
+            Address::Unix(_) => ConnectionTimeouts::for_socket(if self.breaker.has_responded() {
+                MAX_OUTAGE_WAIT
+            } else {
+                health::SERVICE_START_TIMEOUT
+            }),
         };
         // If a socket was missing and now accepts, systemd may be starting its service.
         let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
         match self.breaker.time_left() {
-            Some(left) if self.breaker.has_answered() => times.within(left.max(A_MOMENT)),
-            None if self.breaker.is_open() && !may_be_starting => times.within(RECOVERY_TIMEOUT),
-            _ => times,
+            Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_TIMEOUT)),
+            None if self.breaker.is_open() && !may_be_starting => timeouts.capped_at(RECOVERY_TIMEOUT),
+            _ => timeouts,
         }
     }
 
@@ -376,7 +390,7 @@ impl Service {
     }
 
     /// The number of the current application, if there is one.
-    pub fn present(&self) -> Option<u64> {
+    pub fn current_application(&self) -> Option<u64> {
         let state = locked(&self.state);
         state.application.map(|_| state.number)
     }
@@ -386,38 +400,38 @@ impl Service {
     pub fn call(
         &self,
         application: Option<u64>,
-        manner: Manner,
+        options: CallOptions,
         (messages, count): (&[u8], usize),
-        take: impl FnMut(Result<&[u8]>) -> Result<()>,
-    ) -> std::result::Result<Answered, Missed> {
-        let (lease, mut line) = self.line(application, manner)?;
+        on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
+    ) -> std::result::Result<CallOutcome, CallError> {
+        let (lease, mut connection) = self.connection(application, options)?;
         let number = lease.number;
         let is_socket = matches!(self.address, Address::Unix(_));
         if !is_socket {
-            line.stream.allow(self.times_of_host(manner).answer);
+            connection.stream.set_health_check_timeout(self.host_timeouts(options).health_check);
         }
-        if line.stream.write_all(messages).is_err() {
+        if connection.stream.write_all(messages).is_err() {
             // The service closed the connection, or stopped reading, before it received the whole request.
-            self.lose(number);
-            if let Some(since) = line.stream.silent_since() {
+            self.mark_lost(number);
+            if let Some(since) = connection.stream.silent_since() {
                 self.report_failure(since);
             }
-            return Err(Missed::Ended);
+            return Err(CallError::ApplicationEnded);
         }
-        let changed = line.answers(count, take).map_err(|error| {
-            self.lose(number);
-            let lost =
-                Error::DeviceRemoved.because(format!("the connection to the service at {} was lost: {error}", self.address));
+        let write_token = connection.read_responses(count, on_response).map_err(|error| {
+            self.mark_lost(number);
+            let lost = Error::DeviceRemoved
+                .because(format!("the connection to the service at {} was lost: {error}", self.address));
             // A retry would get the same malformed response.
             if error.kind() == io::ErrorKind::Other {
-                return Missed::Refused(lost);
+                return CallError::Refused(lost);
             }
-            self.report_failure(line.stream.silent_since().unwrap_or_else(Instant::now));
-            Missed::Cut(lost)
+            self.report_failure(connection.stream.silent_since().unwrap_or_else(Instant::now));
+            CallError::OutcomeUnknown(lost)
         })?;
-        self.breaker.succeeded();
-        lease.give_back(line, manner.keeps_login && is_socket);
-        Ok(Answered { application: number, changed })
+        self.breaker.record_success();
+        lease.release(connection, options.keeps_login && is_socket);
+        Ok(CallOutcome { application: number, write_token })
     }
 
     /// Sends a read-only request in this application, if a connection is idle. If the service does not respond within
@@ -427,24 +441,24 @@ impl Service {
         number: u64,
         message: &[u8],
         timeout: Duration,
-        take: impl FnMut(Result<&[u8]>) -> Result<()>,
+        on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) {
         let mut state = locked(&self.state);
         if !state.is_current(number) {
             return;
         }
         let reserved = state.waiting;
-        let Some(mut line) = state.take_idle(Manner::default(), reserved) else { return };
+        let Some(mut connection) = state.take_idle(CallOptions::default(), reserved) else { return };
         let lease = self.lease(&mut state);
         drop(state);
-        match line.query(message, timeout, take) {
-            Ok(()) => lease.give_back(line, false),
-            Err(_) => self.lose(number),
+        match connection.query(message, timeout, on_response) {
+            Ok(()) => lease.release(connection, false),
+            Err(_) => self.mark_lost(number),
         }
     }
 
     /// Marks an application, and with it its sessions, as lost.
-    pub fn lose(&self, number: u64) {
+    pub fn mark_lost(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
             state.end();
@@ -454,66 +468,80 @@ impl Service {
 
     /// Ends the application. Sends `final_request` on the connection that keeps the resumable login, without waiting
     /// for a response.
-    pub fn forget(&self, last_words: &[u8]) {
-        let lines = locked(&self.state).end();
+    pub fn end_application(&self, final_request: &[u8]) {
+        let connections = locked(&self.state).end();
         self.changed.notify_all();
-        for line in lines.iter().filter(|line| line.keeps.is_some() && line.is_open()) {
-            let _ = send(line.stream.socket(), last_words, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+        for connection in connections
+            .iter()
+            .filter(|connection| connection.login_generation.is_some() && connection.is_open())
+        {
+            let _ =
+                send(connection.stream.socket(), final_request, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
         }
     }
 
     /// Closes the connections that kept a resumable login alive, after that login has ended.
     pub fn forget_login(&self) {
         let mut state = locked(&self.state);
-        state.logins += 1;
+        state.login_generation += 1;
         let idle = std::mem::take(&mut state.idle);
-        let (mut kept, others): (Vec<_>, _) = idle.into_iter().partition(|line| line.keeps.is_some());
+        let (mut kept, others): (Vec<_>, _) =
+            idle.into_iter().partition(|connection| connection.login_generation.is_some());
         state.idle = others;
         // Closing the last connection would end the application and its sessions, so open a replacement first.
         let Some(application) = state.application.filter(|_| state.idle.is_empty()) else { return };
         let Some(mut last) = kept.pop() else { return };
         let lease = self.lease(&mut state);
         drop(state);
-        last.keeps = None;
-        match self.connect(application, Target::Any(Need::Urgent), Times::of_socket(A_MOMENT)) {
-            Ok((same, line)) if same == application => lease.give_back(line, false),
+        last.login_generation = None;
+        match self.connect(
+            application,
+            AddressChoice::Any(LookupUrgency::Urgent),
+            ConnectionTimeouts::for_socket(SHORT_TIMEOUT),
+        ) {
+            Ok((same, connection)) if same == application => lease.release(connection, false),
             Ok(_) => {}
             // The service accepts no further connection.
-            Err(_) => lease.give_back(last, false),
+            Err(_) => lease.release(last, false),
         }
     }
 
-    fn lease(&self, state: &mut State) -> Lease<'_> {
+    fn lease(&self, state: &mut PoolState) -> Lease<'_> {
         state.in_use += 1;
         Lease { service: self, number: state.number }
     }
 
     /// Acquires a connection for one call, in the application `wanted` or else in the current one.
-    fn line(&self, wanted: Option<u64>, manner: Manner) -> std::result::Result<(Lease<'_>, Line), Missed> {
+    fn connection(
+        &self,
+        wanted: Option<u64>,
+        options: CallOptions,
+    ) -> std::result::Result<(Lease<'_>, PooledConnection), CallError> {
         let mut state = locked(&self.state);
         let (failures, mut reserved) = (state.failures, state.waiting);
         loop {
             if wanted.is_some_and(|number| !state.is_current(number)) {
-                return Err(Missed::Ended);
+                return Err(CallError::ApplicationEnded);
             }
-            if let Some(line) = state.take_idle(manner, reserved) {
-                return Ok((self.lease(&mut state), line));
+            if let Some(connection) = state.take_idle(options, reserved) {
+                return Ok((self.lease(&mut state), connection));
             }
             if state.failures != failures && state.application.is_none() {
-                return Err(Missed::Absent(Error::TokenNotPresent));
+                return Err(CallError::Unreachable(Error::TokenNotPresent));
             }
             let is_full =
                 state.has_connection() && state.no_growth_until.is_some_and(|at| Instant::now() < at);
             if state.is_connecting || is_full {
                 state.waiting += 1;
-                state = self.changed.wait_timeout(state, A_MOMENT).unwrap_or_else(PoisonError::into_inner).0;
+                state =
+                    self.changed.wait_timeout(state, SHORT_TIMEOUT).unwrap_or_else(PoisonError::into_inner).0;
                 state.waiting -= 1;
             } else {
-                match self.add_line(state, manner)? {
-                    Some((lease, line)) if wanted.is_none_or(|number| number == lease.number) => {
-                        return Ok((lease, line));
+                match self.add_connection(state, options)? {
+                    Some((lease, connection)) if wanted.is_none_or(|number| number == lease.number) => {
+                        return Ok((lease, connection));
                     }
-                    Some((lease, line)) => lease.give_back(line, false),
+                    Some((lease, connection)) => lease.release(connection, false),
                     None => {}
                 }
                 state = locked(&self.state);
@@ -524,40 +552,43 @@ impl Service {
 
     /// Opens one more connection, without holding the lock. Returns `None` if that fails but the application has other
     /// connections.
-    fn add_line(
+    fn add_connection(
         &self,
-        mut state: MutexGuard<'_, State>,
-        manner: Manner,
-    ) -> std::result::Result<Option<(Lease<'_>, Line)>, Missed> {
+        mut state: MutexGuard<'_, PoolState>,
+        options: CallOptions,
+    ) -> std::result::Result<Option<(Lease<'_>, PooledConnection)>, CallError> {
         let (known, peer, is_additional) = (state.application, state.peer, state.has_connection());
         state.is_connecting = true;
         drop(state);
-        let (_connecting, begun) = (Connecting(self), Instant::now());
-        let need = if manner.has_other { Need::Optional } else { Need::Urgent };
-        let mut times = self.times(known.is_some(), manner);
+        let (_connecting, start) = (ConnectingGuard(self), Instant::now());
+        let need = if options.can_fail_over { LookupUrgency::Optional } else { LookupUrgency::Urgent };
+        let mut timeouts = self.timeouts(known.is_some(), options);
         if is_additional && peer.is_some() {
-            times.connect = times.connect.min(Times::ONE_OF_SEVERAL.connect);
+            timeouts.connect = timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect);
         }
-        let connected =
-            self.connect(known.unwrap_or([0; 24]), peer.map_or(Target::Any(need), Target::Pinned), times);
+        let connected = self.connect(
+            known.unwrap_or([0; 24]),
+            peer.map_or(AddressChoice::Any(need), AddressChoice::Pinned),
+            timeouts,
+        );
         let mut state = locked(&self.state);
         let (address, error) = match connected {
-            Ok((application, line)) => {
+            Ok((application, connection)) => {
                 if state.application != Some(application) {
                     state.end();
-                    (state.application, state.peer) = (Some(application), line.stream.peer());
-                    state.number += MOST_HOSTS as u64;
+                    (state.application, state.peer) = (Some(application), connection.stream.peer());
+                    state.number += MAX_HOSTS as u64;
                 }
                 let lease = self.lease(&mut state);
                 drop(state);
-                self.breaker.succeeded();
-                return Ok(Some((lease, line)));
+                self.breaker.record_success();
+                return Ok(Some((lease, connection)));
             }
-            Err(error) => (&self.address, alive::named(error)),
+            Err(error) => (&self.address, health::clarify_timeout(error)),
         };
         // If the service has ended, the other connections will show it.
         if state.has_connection() {
-            let pause = (begun.elapsed() * GROWTH_BACKOFF).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
+            let pause = (start.elapsed() * GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
             state.no_growth_until = Some(Instant::now() + pause);
             drop(state);
             log::warn!("no additional connection to {address}, so calls wait for a free one: {error}");
@@ -566,32 +597,47 @@ impl Service {
         state.end();
         state.failures += 1;
         drop(state);
-        self.report_failure(begun);
-        let why =
-            self.dialer.key_problem().unwrap_or_else(|| format!("no service answers at {address}: {error}"));
-        Err(Missed::Absent(Error::TokenNotPresent.because(why)))
+        self.report_failure(start);
+        let reason = self
+            .dialer
+            .identity_error()
+            .unwrap_or_else(|| format!("no service answers at {address}: {error}"));
+        Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
     }
 
     /// Opens a connection that joins this application. The service creates a new application if it does not know this
     /// one.
     fn connect(
         &self,
-        application: Application,
-        target: Target,
-        times: Times,
-    ) -> io::Result<(Application, Line)> {
-        self.dialer.dial_and_greet(&self.address, target, times, |stream| self.greet(application, stream?))
+        application: ApplicationCredential,
+        target: AddressChoice,
+        timeouts: ConnectionTimeouts,
+    ) -> io::Result<(ApplicationCredential, PooledConnection)> {
+        self.dialer.dial_and_handshake(&self.address, target, timeouts, |stream| {
+            self.handshake(application, stream?)
+        })
     }
 
-    fn greet(&self, application: Application, stream: Stream) -> io::Result<(Application, Line)> {
-        let (entry, incoming) = (Entry::of(stream.socket())?, Incoming::new(self.room_for));
-        let mut line = Line { entry, stream, incoming, keeps: None, has_abandoned_response: false };
-        line.stream.write_all(&[&[VERSION][..], &application].concat())?;
-        let (mut version, mut answer) = ([0], [0; 24]);
-        line.stream.read_exact(&mut version)?;
-        protocol::check(version[0]).map_err(io::Error::other)?;
-        line.stream.read_exact(&mut answer)?;
-        dial::greeted(&mut line.stream, &self.address)?;
-        Ok((answer, line))
+    fn handshake(
+        &self,
+        application: ApplicationCredential,
+        stream: Stream,
+    ) -> io::Result<(ApplicationCredential, PooledConnection)> {
+        let (entry, incoming) =
+            (DescriptorRegistration::register(stream.socket())?, ReceiveBuffer::new(self.room_for));
+        let mut connection = PooledConnection {
+            entry,
+            stream,
+            incoming,
+            login_generation: None,
+            has_abandoned_response: false,
+        };
+        connection.stream.write_all(&[&[VERSION][..], &application].concat())?;
+        let (mut version, mut response) = ([0], [0; 24]);
+        connection.stream.read_exact(&mut version)?;
+        protocol::check_version(version[0]).map_err(io::Error::other)?;
+        connection.stream.read_exact(&mut response)?;
+        dial::finish_handshake(&mut connection.stream, &self.address)?;
+        Ok((response, connection))
     }
 }

@@ -7,8 +7,8 @@ use strongroom_base::descriptors;
 
 pub struct ForkGuard {
     _descriptors: MutexGuard<'static, Vec<descriptors::Descriptor>>,
-    _names: MutexGuard<'static, Vec<resolver::Name>>,
-    _outages: MutexGuard<'static, Vec<outage::Record>>,
+    _names: MutexGuard<'static, Vec<resolver::DnsCacheEntry>>,
+    _outages: MutexGuard<'static, Vec<outage::BreakerRecord>>,
 }
 
 pub fn guard() -> ForkGuard {

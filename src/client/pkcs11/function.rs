@@ -89,7 +89,7 @@ macro_rules! functions {
             }
 
             /// Looks up a function by its wire name.
-            pub fn named(name: &str) -> Option<Function> {
+            pub fn from_name(name: &str) -> Option<Function> {
                 match name {
                     $($(wire_name!($function $($name)?) => Some(Function::$function),)*)*
                     _ => None,
@@ -176,7 +176,7 @@ functions! {
 
 impl Function {
     /// Splits a dual-function call into its cipher update and the update of the operation that processes the plaintext.
-    pub const fn halves(self) -> Option<[Function; 2]> {
+    pub const fn dual_function_parts(self) -> Option<[Function; 2]> {
         use Function::*;
         match self {
             C_DigestEncryptUpdate => Some([C_EncryptUpdate, C_DigestUpdate]),
@@ -218,15 +218,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_104_functions_and_the_own_requests_are_found_by_name() {
+    fn all_functions_are_found_by_wire_name() {
         assert_eq!(Function::ALL.iter().filter(|function| function.name().starts_with("C_")).count(), 104);
-        assert!(Function::ALL.iter().all(|function| Function::named(function.name()) == Some(*function)));
-        assert_eq!(Function::named("log in again"), Some(Function::RestoreLogin));
-        assert_eq!(Function::named("RestoreLogin"), None);
+        assert!(Function::ALL.iter().all(|function| Function::from_name(function.name()) == Some(*function)));
+        assert_eq!(Function::from_name("log in again"), Some(Function::RestoreLogin));
+        assert_eq!(Function::from_name("RestoreLogin"), None);
     }
 
     #[test]
-    fn the_manual_has_the_same_retry_table() {
+    fn retry_table_matches_the_manual() {
         let page = include_str!("../../../docs/protocol.md");
         for retry in [Retry::WithSameKey, Retry::UnlessGone, Retry::OnceElsewhere, Retry::Never] {
             let start = format!("| `{retry:?}` |");

@@ -4,45 +4,45 @@
 //! After that, the next call that would use it runs a health check first. During a long outage of all hosts, the
 //! circuit breaker in `outage` decides which call probes them.
 
-use crate::pkcs11::connection::{Answered, Manner, Missed, Service, host_of};
-use crate::pkcs11::outage::{Admission, Breaker, HostSet};
-use crate::transport::alive::{self, PROBE_TIMEOUT};
+use crate::pkcs11::connection::{CallError, CallOptions, CallOutcome, ConnectionPool, host_of};
+use crate::pkcs11::outage::{Admission, CircuitBreaker, HostSet};
 use crate::transport::dial::Dialer;
-use crate::transport::resolver::{self, Need};
+use crate::transport::health::{self, PROBE_TIMEOUT};
+use crate::transport::resolver::{self, LookupUrgency};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use strongroom_base::RoomFor;
+use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, RemoteSlot};
 
 /// A failed host is skipped for this multiple of the time that it cost a call, within the bounds below.
-const REST: u32 = 60;
-const SHORTEST_REST: Duration = Duration::from_secs(1);
-const LONGEST_REST: Duration = Duration::from_secs(60);
+const BACKOFF_FACTOR: u32 = 60;
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-pub struct Hosts {
+pub struct LoadBalancer {
     dialer: Arc<Dialer>,
-    breaker: Breaker,
+    breaker: CircuitBreaker,
     all: Vec<Host>,
-    room_for: RoomFor,
+    room_for: AllocationCheck,
     /// A random offset that forked children inherit. Together with the process ID it selects the preferred host, so
     /// that a server's worker processes are spread round-robin over the hosts.
-    chance: usize,
-    first: usize,
+    random_offset: usize,
+    preferred_index: usize,
 }
 
 struct Host {
-    service: Service,
+    service: ConnectionPool,
     /// The number of this process's calls that are in flight at this host.
-    busy: AtomicUsize,
-    rest: Mutex<Option<Rest>>,
+    in_flight: AtomicUsize,
+    backoff: Mutex<Option<HostBackoff>>,
 }
 
 #[derive(Clone, Copy)]
-struct Rest {
+struct HostBackoff {
     since: Instant,
     time: Duration,
 }
@@ -51,16 +51,16 @@ pub type Machine = (usize, Option<std::net::SocketAddr>);
 
 /// The destination of a request.
 #[derive(Clone, Copy)]
-pub enum To {
+pub enum Destination {
     /// The current application of the host with this index, or a new one if there is none.
     Host(usize),
     Application(u64),
 }
 
 /// Counts a call as in flight at a host until it is dropped.
-pub struct Busy<'a>(&'a AtomicUsize);
+pub struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Busy<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -70,27 +70,38 @@ fn random() -> u64 {
     RandomState::new().hash_one(std::process::id())
 }
 
-impl Hosts {
-    pub fn new(slot: RemoteSlot, room_for: RoomFor) -> Hosts {
+impl LoadBalancer {
+    pub fn new(slot: RemoteSlot, room_for: AllocationCheck) -> LoadBalancer {
         resolver::prefetch(slot.service.iter().filter_map(Address::host));
-        let breaker = Breaker::of(&slot);
-        Hosts::of(Arc::new(Dialer::new(slot)), breaker, room_for, random() as u16 as usize)
+        let breaker = CircuitBreaker::for_slot(&slot);
+        LoadBalancer::with_dialer(Arc::new(Dialer::new(slot)), breaker, room_for, random() as u16 as usize)
     }
 
     /// The same hosts for a forked child, without connections.
-    pub fn for_child(&self) -> Hosts {
-        Hosts::of(Arc::clone(&self.dialer), self.breaker.clone(), self.room_for, self.chance)
+    pub fn for_child(&self) -> LoadBalancer {
+        LoadBalancer::with_dialer(
+            Arc::clone(&self.dialer),
+            self.breaker.clone(),
+            self.room_for,
+            self.random_offset,
+        )
     }
 
-    fn of(dialer: Arc<Dialer>, breaker: Breaker, room_for: RoomFor, chance: usize) -> Hosts {
+    fn with_dialer(
+        dialer: Arc<Dialer>,
+        breaker: CircuitBreaker,
+        room_for: AllocationCheck,
+        random_offset: usize,
+    ) -> LoadBalancer {
         let count = dialer.slot.service.len();
-        let host = |place| Host {
-            service: Service::new(&dialer, &breaker, place, room_for),
-            busy: AtomicUsize::new(0),
-            rest: Mutex::new(None),
+        let host = |index| Host {
+            service: ConnectionPool::new(&dialer, &breaker, index, room_for),
+            in_flight: AtomicUsize::new(0),
+            backoff: Mutex::new(None),
         };
-        let (all, first) = ((0..count).map(host).collect(), (chance + std::process::id() as usize) % count);
-        Hosts { dialer, breaker, all, room_for, chance, first }
+        let (all, preferred_index) =
+            ((0..count).map(host).collect(), (random_offset + std::process::id() as usize) % count);
+        LoadBalancer { dialer, breaker, all, room_for, random_offset, preferred_index }
     }
 
     pub fn count(&self) -> usize {
@@ -98,17 +109,17 @@ impl Hosts {
     }
 
     /// The indices of all hosts, in this process's order of preference.
-    pub fn in_order(&self) -> impl Iterator<Item = usize> + use<> {
-        (self.first..self.count()).chain(0..self.first)
+    pub fn in_preference_order(&self) -> impl Iterator<Item = usize> + use<> {
+        (self.preferred_index..self.count()).chain(0..self.preferred_index)
     }
 
-    pub fn services(&self) -> impl Iterator<Item = &Service> {
+    pub fn services(&self) -> impl Iterator<Item = &ConnectionPool> {
         self.all.iter().map(|host| &host.service)
     }
 
     /// Whether a service of this slot has answered this process or one of its ancestors, even before a C_Finalize.
-    pub fn was_there(&self) -> bool {
-        self.breaker.has_answered()
+    pub fn has_ever_responded(&self) -> bool {
+        self.breaker.has_responded()
     }
 
     /// Whether C_GetSlotInfo and C_GetSlotList report the token: it is present for as long as calls wait for its service.
@@ -117,31 +128,31 @@ impl Hosts {
     /// program that initializes during one must see the token as absent, or NSS disables the slot for good.
     pub fn is_present(&self) -> bool {
         // Programs ask often, and an unreachable host would delay them each time.
-        self.dialer.slot.is_at_hosts() && self.is_expected()
-            || self.is_there()
-            || self.is_expected() && !self.breaker.has_failed_for_long()
+        self.dialer.slot.uses_tls() && self.should_wait_for_service()
+            || self.is_any_reachable()
+            || self.should_wait_for_service() && !self.breaker.has_failed_for_long()
     }
 
     /// Whether calls should wait for a service: one has answered before, and the circuit breaker is closed.
-    pub fn is_expected(&self) -> bool {
-        self.was_there() && !self.breaker.is_open()
+    pub fn should_wait_for_service(&self) -> bool {
+        self.has_ever_responded() && !self.breaker.is_open()
     }
 
     /// Checks whether any of the services is reachable.
-    pub fn is_there(&self) -> bool {
+    pub fn is_any_reachable(&self) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred();
-            let is_there = self.is_admitted(host)
-                && self.all[host].service.is_there(self.manner(host, Manner::default()));
-            self.note(host, is_there);
-            is_there
+            let is_any_reachable = self.is_admitted(host)
+                && self.all[host].service.is_reachable(self.options(host, CallOptions::default()));
+            self.record_health(host, is_any_reachable);
+            is_any_reachable
         })
     }
 
     /// Whether the circuit breaker lets a call go to this host.
     fn is_admitted(&self, host: usize) -> bool {
         !self.breaker.is_failing()
-            || self.all[host].service.present().is_some()
+            || self.all[host].service.current_application().is_some()
             || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
     }
 
@@ -152,31 +163,33 @@ impl Hosts {
             Admission::Only(hosts) => return Some(hosts),
             Admission::Probe(timeout) => timeout,
         };
-        let begun = Instant::now();
+        let start = Instant::now();
         let reachable = match &self.dialer.slot.service[..] {
             // A socket that was missing may now start its service on demand, which takes longer than a probe allows.
-            [Address::Unix(path)] => {
-                HostSet::from(self.breaker.is_refused_locally() || !alive::socket_hangs(path, timeout))
-            }
-            _ => self.probe(HostSet::MAX, Need::Urgent, timeout),
+            [Address::Unix(path)] => HostSet::from(
+                self.breaker.is_refused_locally() || !health::is_socket_unresponsive(path, timeout),
+            ),
+            _ => self.probe(HostSet::MAX, LookupUrgency::Urgent, timeout),
         };
-        self.breaker.probed(reachable, begun.elapsed(), self.services().all(Service::is_local));
-        (0..self.count()).for_each(|host| self.note(host, reachable & 1 << host != 0));
+        self.breaker.record_probe(reachable, start.elapsed(), self.services().all(ConnectionPool::is_local));
+        (0..self.count()).for_each(|host| self.record_health(host, reachable & 1 << host != 0));
         Some(reachable)
     }
 
     /// Probes the cached addresses of these hosts in parallel, and returns the hosts that respond. If none does, their
     /// addresses may have changed, so names that are due for a refresh are resolved again.
-    fn probe(&self, hosts: HostSet, need: Need, timeout: Duration) -> HostSet {
+    fn probe(&self, hosts: HostSet, need: LookupUrgency, timeout: Duration) -> HostSet {
         let names = || {
             let chosen = self.services().enumerate().filter(|(host, _)| hosts & 1 << host != 0);
             chosen.filter_map(|(host, service)| Some((host, service.address().host()?)))
         };
         let probe_cached = || {
-            let addresses: Vec<_> = names().flat_map(|(_, name)| resolver::cached(name)).collect();
-            let (answered, mut reachable) = (alive::probe(&addresses, timeout), 0);
+            let addresses: Vec<_> = names().flat_map(|(_, name)| resolver::cached_addresses(name)).collect();
+            let (responded, mut reachable) = (health::probe(&addresses, timeout), 0);
             for (host, name) in names() {
-                if let Some(address) = resolver::cached(name).into_iter().find(|one| answered.contains(one)) {
+                if let Some(address) =
+                    resolver::cached_addresses(name).into_iter().find(|one| responded.contains(one))
+                {
                     resolver::promote(name, address);
                     reachable |= 1 << host;
                 }
@@ -190,20 +203,20 @@ impl Hosts {
     }
 
     /// Returns a host that passes a health check now. A failed check does not start an outage.
-    pub fn responsive(&self) -> Option<usize> {
+    pub fn find_healthy_host(&self) -> Option<usize> {
         let hosts = self.reachable().unwrap_or_else(|| match &self.dialer.slot.service[..] {
             [Address::Unix(path)] => {
                 let accepts = crate::transport::socket::open(path, PROBE_TIMEOUT).is_ok();
-                HostSet::from(accepts && !alive::socket_hangs(path, PROBE_TIMEOUT))
+                HostSet::from(accepts && !health::is_socket_unresponsive(path, PROBE_TIMEOUT))
             }
-            _ => self.probe(HostSet::MAX, Need::Optional, PROBE_TIMEOUT),
+            _ => self.probe(HostSet::MAX, LookupUrgency::Optional, PROBE_TIMEOUT),
         });
-        self.in_order().find(|host| hosts & 1 << host != 0)
+        self.in_preference_order().find(|host| hosts & 1 << host != 0)
     }
 
     /// Whether this application still exists, as far as the client knows.
-    pub fn has(&self, application: u64) -> bool {
-        self.all[host_of(application)].service.present() == Some(application)
+    pub fn has_application(&self, application: u64) -> bool {
+        self.all[host_of(application)].service.current_application() == Some(application)
     }
 
     /// Identifies the machine that has a host's current application. A host name with several addresses stands for
@@ -213,117 +226,117 @@ impl Hosts {
     }
 
     /// Whether a host has failed and has not responded since.
-    pub fn is_resting(&self, host: usize) -> bool {
-        locked(&self.all[host].rest).is_some()
+    pub fn is_in_backoff(&self, host: usize) -> bool {
+        locked(&self.all[host].backoff).is_some()
     }
 
     /// Whether another host is available for failover.
-    pub fn has_other(&self, host: usize) -> bool {
-        (0..self.count()).any(|other| other != host && !self.is_resting(other))
+    pub fn can_fail_over(&self, host: usize) -> bool {
+        (0..self.count()).any(|other| other != host && !self.is_in_backoff(other))
     }
 
     /// Returns the usable host with the fewest in-flight calls from this process.
     pub fn least_busy(&self) -> usize {
-        let mut order: Vec<usize> = self.in_order().collect();
-        order.sort_by_cached_key(|host| self.all[*host].busy.load(Ordering::Relaxed));
+        let mut order: Vec<usize> = self.in_preference_order().collect();
+        order.sort_by_cached_key(|host| self.all[*host].in_flight.load(Ordering::Relaxed));
         self.first_usable(order.into_iter())
     }
 
     /// The host that this process prefers.
     pub fn preferred(&self) -> usize {
-        self.first_usable(self.in_order())
+        self.first_usable(self.in_preference_order())
     }
 
     /// Returns the first of these hosts that is not in backoff. If all are, returns the one that failed longest ago.
     fn first_usable(&self, mut order: impl Iterator<Item = usize>) -> usize {
         if let Some(reachable) = self.reachable() {
-            return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.first);
+            return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.preferred_index);
         }
-        let failed = |host: &usize| locked(&self.all[*host].rest).map(|rest| rest.since);
+        let failed = |host: &usize| locked(&self.all[*host].backoff).map(|backoff| backoff.since);
         let usable = order.find(|host| self.count() == 1 || self.is_usable(*host));
-        usable.or_else(|| self.in_order().min_by_key(failed)).unwrap_or_default()
+        usable.or_else(|| self.in_preference_order().min_by_key(failed)).unwrap_or_default()
     }
 
     fn is_usable(&self, host: usize) -> bool {
-        let begun = Instant::now();
-        match &mut *locked(&self.all[host].rest) {
+        let start = Instant::now();
+        match &mut *locked(&self.all[host].backoff) {
             None => return true,
-            Some(rest) if begun < rest.since + rest.time => return false,
+            Some(backoff) if start < backoff.since + backoff.time => return false,
             // Extend the backoff, so that other threads do not probe at the same time.
-            Some(rest) => *rest = Rest { since: begun, time: LONGEST_REST },
+            Some(backoff) => *backoff = HostBackoff { since: start, time: MAX_BACKOFF },
         }
         let service = &self.all[host].service;
-        let answers =
-            service.address().host().is_none() || self.probe(1 << host, Need::Optional, PROBE_TIMEOUT) != 0;
+        let answers = service.address().host().is_none()
+            || self.probe(1 << host, LookupUrgency::Optional, PROBE_TIMEOUT) != 0;
         if answers {
-            self.note(host, true);
+            self.record_health(host, true);
         } else {
-            self.rest(host, begun.elapsed());
+            self.start_backoff(host, start.elapsed());
             // Calls may never get to this host, and the breaker opens only when every host has failed.
             if self.breaker.is_failing() {
-                self.breaker.failed(host, begun, service.is_local());
+                self.breaker.record_failure(host, start, service.is_local());
             }
         }
         answers
     }
 
-    fn note(&self, host: usize, has_answered: bool) {
+    fn record_health(&self, host: usize, has_answered: bool) {
         match has_answered {
-            true => *locked(&self.all[host].rest) = None,
-            false => self.rest(host, Duration::ZERO),
+            true => *locked(&self.all[host].backoff) = None,
+            false => self.start_backoff(host, Duration::ZERO),
         }
     }
 
     /// Puts a host into backoff after it cost a call the time `wasted`. Jitter keeps programs from all retrying at
     /// once.
-    fn rest(&self, host: usize, wasted: Duration) {
-        let time = (wasted * REST).clamp(SHORTEST_REST, LONGEST_REST);
+    fn start_backoff(&self, host: usize, wasted: Duration) {
+        let time = (wasted * BACKOFF_FACTOR).clamp(MIN_BACKOFF, MAX_BACKOFF);
         let time = time - time * u32::from(random() as u8) / 1024;
-        *locked(&self.all[host].rest) = Some(Rest { since: Instant::now(), time });
+        *locked(&self.all[host].backoff) = Some(HostBackoff { since: Instant::now(), time });
     }
 
     /// Abandons an application, and puts its host into backoff.
-    pub fn give_up(&self, application: u64, wasted: Duration) {
-        self.rest(host_of(application), wasted);
-        self.all[host_of(application)].service.lose(application);
+    pub fn abandon_application(&self, application: u64, wasted: Duration) {
+        self.start_backoff(host_of(application), wasted);
+        self.all[host_of(application)].service.mark_lost(application);
     }
 
-    pub fn busy(&self, host: usize) -> Busy<'_> {
-        self.all[host].busy.fetch_add(1, Ordering::Relaxed);
-        Busy(&self.all[host].busy)
+    pub fn track_call(&self, host: usize) -> InFlightGuard<'_> {
+        self.all[host].in_flight.fetch_add(1, Ordering::Relaxed);
+        InFlightGuard(&self.all[host].in_flight)
     }
 
-    fn manner(&self, host: usize, manner: Manner) -> Manner {
-        Manner { has_other: self.has_other(host), ..manner }
+    fn options(&self, host: usize, options: CallOptions) -> CallOptions {
+        CallOptions { can_fail_over: self.can_fail_over(host), ..options }
     }
 
     /// Sends requests with [`ConnectionPool::call`], and records whether the host responded.
     pub fn call(
         &self,
-        to: To,
-        manner: Manner,
+        to: Destination,
+        options: CallOptions,
         messages: (&[u8], usize),
-        take: impl FnMut(Result<&[u8]>) -> Result<()>,
-    ) -> std::result::Result<Answered, Missed> {
+        on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
+    ) -> std::result::Result<CallOutcome, CallError> {
         let (host, application) = match to {
-            To::Host(host) if !self.is_admitted(host) => {
-                let why = self
-                    .dialer
-                    .key_problem()
-                    .unwrap_or_else(|| format!("no service answers at {}", self.dialer.slot.place()));
-                return Err(Missed::Absent(Error::TokenNotPresent.because(why)));
+            Destination::Host(host) if !self.is_admitted(host) => {
+                let why = self.dialer.identity_error().unwrap_or_else(|| {
+                    format!("no service answers at {}", self.dialer.slot.display_addresses())
+                });
+                return Err(CallError::Unreachable(Error::TokenNotPresent.because(why)));
             }
-            To::Host(host) => (host, None),
-            To::Application(application) => (host_of(application), Some(application)),
+            Destination::Host(host) => (host, None),
+            Destination::Application(application) => (host_of(application), Some(application)),
         };
-        let answered = self.all[host].service.call(application, self.manner(host, manner), messages, take);
-        match answered {
+        let responded =
+            self.all[host].service.call(application, self.options(host, options), messages, on_response);
+        match responded {
             _ if self.count() == 1 => {}
-            Ok(_) => self.note(host, true),
-            Err(Missed::Absent(_) | Missed::Cut(_)) => self.note(host, false),
-            Err(Missed::Ended | Missed::Refused(_)) => {}
+            Ok(_) => self.record_health(host, true),
+            Err(CallError::Unreachable(_) | CallError::OutcomeUnknown(_)) => self.record_health(host, false),
+            Err(CallError::ApplicationEnded | CallError::Refused(_)) => {}
         }
-        answered
+        responded
     }
 }
 
@@ -332,28 +345,31 @@ mod tests {
     use super::*;
 
     /// Three hosts with unreachable addresses. The tests never connect to them.
-    fn three() -> Hosts {
+    fn three_hosts() -> LoadBalancer {
         let service = vec![Address::Unix("nowhere".into()); 3];
-        Hosts::new(RemoteSlot { id: 0, service, account: None, identity: None, theirs: 0 }, |_| Ok(()))
+        LoadBalancer::new(
+            RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0 },
+            |_| Ok(()),
+        )
     }
 
     #[test]
-    fn calls_are_spread_evenly_and_one_thread_stays_where_it_is() {
-        let hosts = three();
+    fn concurrent_calls_are_balanced_and_serial_calls_stay_on_one_host() {
+        let hosts = three_hosts();
         assert!((0..10).all(|_| hosts.least_busy() == hosts.preferred()));
-        let under_way: Vec<_> = (0..30).map(|_| hosts.busy(hosts.least_busy())).collect();
-        assert!(hosts.all.iter().all(|host| host.busy.load(Ordering::Relaxed) == under_way.len() / 3));
+        let under_way: Vec<_> = (0..30).map(|_| hosts.track_call(hosts.least_busy())).collect();
+        assert!(hosts.all.iter().all(|host| host.in_flight.load(Ordering::Relaxed) == under_way.len() / 3));
     }
 
     #[test]
-    fn a_host_that_failed_is_left_alone_while_there_are_others() {
-        let hosts = three();
-        let order: Vec<usize> = hosts.in_order().collect();
+    fn failed_host_is_skipped_while_others_are_available() {
+        let hosts = three_hosts();
+        let order: Vec<usize> = hosts.in_preference_order().collect();
         for failed in &order {
             assert_eq!(hosts.least_busy(), *failed);
-            hosts.rest(*failed, LONGEST_REST);
+            hosts.start_backoff(*failed, MAX_BACKOFF);
         }
-        assert!(!hosts.has_other(order[0]));
+        assert!(!hosts.can_fail_over(order[0]));
         assert_eq!(hosts.least_busy(), order[0], "it failed longest ago");
     }
 }

@@ -6,17 +6,17 @@
 use crate::pkcs11::function::OperationSet;
 
 /// The maximum size of one operation's journaled requests, in bytes. A longer operation cannot be replayed.
-const MAX_BYTES: usize = 64 << 10;
+const MAX_JOURNAL_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Default)]
 pub struct Journal {
-    entries: Vec<Entry>,
+    entries: Vec<JournalEntry>,
     /// The operations whose journal is incomplete, and which therefore cannot be replayed.
     truncated: OperationSet,
 }
 
 #[derive(Clone)]
-pub struct Entry {
+pub struct JournalEntry {
     pub operation: OperationSet,
     pub message: Vec<u8>,
     /// The [`fingerprint`] of the response that the program received. `None` means CKR_OK without output.
@@ -46,8 +46,8 @@ impl Journal {
     }
 
     /// Whether another request of this length fits into the operation's journal.
-    pub fn has_room(&self, operation: OperationSet, length: usize) -> bool {
-        operation & self.truncated == 0 && self.bytes(operation) + length <= MAX_BYTES
+    pub fn has_capacity(&self, operation: OperationSet, length: usize) -> bool {
+        operation & self.truncated == 0 && self.bytes(operation) + length <= MAX_JOURNAL_BYTES
     }
 
     fn bytes(&self, operation: OperationSet) -> usize {
@@ -57,7 +57,7 @@ impl Journal {
     /// Records a request that the host has executed. `response` is the response body, or `None` for CKR_OK without
     /// output.
     pub fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
-        if self.has_room(operation, message.len()) {
+        if self.has_capacity(operation, message.len()) {
             self.push(operation, message, response.map(fingerprint), true);
         } else {
             self.truncate(operation);
@@ -71,7 +71,7 @@ impl Journal {
 
     fn push(&mut self, operation: OperationSet, message: &[u8], response: Option<u64>, is_sent: bool) {
         let total = self.bytes(operation) + message.len();
-        self.entries.push(Entry { operation, message: message.to_vec(), response, is_sent, total });
+        self.entries.push(JournalEntry { operation, message: message.to_vec(), response, is_sent, total });
     }
 
     /// Marks these operations as not replayable. Their Init request is kept for [`Journal::rewind`].
@@ -104,7 +104,7 @@ impl Journal {
     }
 
     /// The entries of these operations, oldest first.
-    pub fn entries(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut Entry> {
+    pub fn entries(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut JournalEntry> {
         self.entries.iter_mut().filter(move |entry| entry.operation & operations != 0)
     }
 }
@@ -115,14 +115,17 @@ mod tests {
     use cryptoki_sys::{CKF_MESSAGE_SIGN, CKF_SIGN};
 
     #[test]
-    fn a_long_message_affects_neither_other_operations_nor_later_messages() {
+    fn long_message_does_not_affect_other_operations_or_later_messages() {
         let mut journal = Journal::default();
         journal.record(CKF_SIGN, b"init", None);
         journal.record(CKF_MESSAGE_SIGN, b"init", None);
         journal.record(CKF_MESSAGE_SIGN, b"begin", None);
-        journal.record(CKF_MESSAGE_SIGN, &[0; MAX_BYTES], None);
+        journal.record(CKF_MESSAGE_SIGN, &[0; MAX_JOURNAL_BYTES], None);
         assert_eq!(journal.truncated(), CKF_MESSAGE_SIGN);
-        assert!(journal.has_room(CKF_SIGN, MAX_BYTES - 4) && !journal.has_room(CKF_SIGN, MAX_BYTES - 3));
+        assert!(
+            journal.has_capacity(CKF_SIGN, MAX_JOURNAL_BYTES - 4)
+                && !journal.has_capacity(CKF_SIGN, MAX_JOURNAL_BYTES - 3)
+        );
         journal.rewind(CKF_MESSAGE_SIGN);
         assert_eq!((journal.truncated(), journal.entries(CKF_MESSAGE_SIGN).count()), (0, 1));
     }

@@ -1,15 +1,17 @@
 //! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
 //! PIN.
 
-use crate::pkcs11::connection::{Missed, Service, host_of};
+use crate::pkcs11::connection::{CallError, ConnectionPool, host_of};
 use crate::pkcs11::function::Function;
-use crate::pkcs11::hosts::To;
-use crate::pkcs11::objects::Reported;
-use crate::pkcs11::recovery::{Application, Attempt, SCRATCH, request, request_with};
+use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::objects::ReportedObject;
+use crate::pkcs11::recovery::{
+    AttemptResult, RemoteApplication, SCRATCH_ADDRESS, request, request_with_input,
+};
 use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
-use crate::pkcs11::slot::{Call, Deliver, Slot, State};
-use crate::protocol::{CATCHING_UP, Request, Writer};
+use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
+use crate::protocol::{CATCH_UP_TIMEOUT, Request, Writer};
 use cryptoki_sys::*;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
@@ -35,7 +37,7 @@ pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// After a check gets no response, the next one is delayed by this multiple of the time lost.
-const CHECK_BACKOFF: u32 = 16;
+const CHECK_BACKOFF_FACTOR: u32 = 16;
 
 /// Determines when C_GetSessionInfo next checks with a host whether the login has ended.
 #[derive(Clone, Copy)]
@@ -58,7 +60,7 @@ impl CheckSchedule {
     }
 }
 
-impl State {
+impl ClientSlotState {
     /// Postpones the next login check, because a host has just responded to a call.
     pub(crate) fn postpone_login_check(&mut self) {
         if let Some(login) = &mut self.login {
@@ -72,7 +74,7 @@ impl State {
     }
 
     /// Whether an application's login state matches the program's: the same login, or both logged out.
-    pub(crate) fn has_login(&mut self, application: u64) -> bool {
+    pub(crate) fn is_login_in_sync(&mut self, application: u64) -> bool {
         let own = self.login.as_ref().map(|login| login.number);
         self.application(application).and_then(|application| application.login) == own
     }
@@ -107,7 +109,7 @@ impl State {
 
 impl Slot {
     /// C_Login and C_LoginUser.
-    pub(crate) fn log_in(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+    pub(crate) fn log_in(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         if call.function.is_context_login(&call.request.words) {
             let code = self.call(call, deliver)?;
             if code == CKR_PIN_LOCKED {
@@ -116,12 +118,12 @@ impl Slot {
             }
             return Ok(code);
         }
-        let _one_at_a_time = locked(&self.login_change);
+        let _login_guard = locked(&self.login_change);
         let user_type = call.request.words.get(1).copied().unwrap_or_default();
         if call.argument_error.is_none() && matches!(user_type, CKU_SO | CKU_USER) {
             self.check_may_log_in(call.session, user_type)?;
         }
-        self.call_and_keep_login(call, deliver, user_type, None)
+        self.call_and_store_login_secret(call, deliver, user_type, None)
     }
 
     /// Makes the checks that depend on the client's sessions. They need no PIN, so they can be retried.
@@ -147,21 +149,23 @@ impl Slot {
 
     /// C_SetPIN and C_InitPIN. A PIN change may replace the user's keys, so the login's resumption secret is renewed
     /// too.
-    pub(crate) fn change_pin(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
-        let _one_at_a_time = locked(&self.login_change);
+    pub(crate) fn change_pin(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
+        let _login_guard = locked(&self.login_change);
         let login = locked(&self.state).login.as_ref().map(|login| (login.user_type, login.first_number));
         match login {
-            Some((user_type, first)) => self.call_and_keep_login(call, deliver, user_type, Some(first)),
+            Some((user_type, first)) => {
+                self.call_and_store_login_secret(call, deliver, user_type, Some(first))
+            }
             None => self.call(call, deliver),
         }
     }
 
     /// Makes a call, and requests the resumption secret of the resulting login in the same round trip. `first_number`
     /// identifies the login that continues, or is `None` for a new login.
-    fn call_and_keep_login(
+    fn call_and_store_login_secret(
         &self,
         call: &mut Call<'_>,
-        deliver: Deliver<'_>,
+        deliver: OutputCallback<'_>,
         user_type: CK_USER_TYPE,
         first_number: Option<u64>,
     ) -> Result<CK_RV> {
@@ -186,11 +190,11 @@ impl Slot {
         let (first_number, check) = (first_number.unwrap_or(number), CheckSchedule::from_now());
         state.login = Some(Login { user_type, secret, number, first_number, check });
         state.has_lost_login = false;
-        let sealed_again =
+        let resealed =
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
         state.store_objects(
             call,
-            sealed_again.map(|object| Reported::of(object, self.room_for)).collect(),
+            resealed.map(|object| ReportedObject::from_sealed(object, self.room_for)).collect(),
             true,
         );
         Ok(CKR_OK)
@@ -198,26 +202,28 @@ impl Slot {
 
     /// Resumes the program's current login in an application, if the service accepts it, and ends any other login
     /// there. The caller must hold the `recovery` lock.
-    pub(crate) fn update_login(&self, id: u64) -> Attempt<()> {
+    pub(crate) fn sync_login(&self, id: u64) -> AttemptResult<()> {
         let (application, login) = {
             let mut state = locked(&self.state);
-            if state.has_login(id) {
+            if state.is_login_in_sync(id) {
                 return Ok(());
             }
-            (*state.application(id).ok_or(Missed::Ended)?, state.login.clone())
+            (*state.application(id).ok_or(CallError::ApplicationEnded)?, state.login.clone())
         };
-        let to = To::Application(id);
+        let to = Destination::Application(id);
         if application
             .login
             .is_some_and(|there| login.as_ref().is_none_or(|login| there < login.first_number))
         {
-            self.ask(to, &request(Function::C_Logout, vec![application.anchor], 0))?;
+            self.send_request(to, &request(Function::C_Logout, vec![application.anchor_session], 0))?;
             locked(&self.state).set_login_at(id, None);
         }
         let Some(login) = login else { return Ok(()) };
-        let words = vec![application.anchor, login.user_type];
+        let words = vec![application.anchor_session, login.user_type];
         let code = match &login.secret {
-            Some(secret) => self.ask(to, &request_with(Function::RestoreLogin, words, secret))?,
+            Some(secret) => {
+                self.send_request(to, &request_with_input(Function::RestoreLogin, words, secret))?
+            }
             None => CKR_USER_NOT_LOGGED_IN,
         };
         let mut state = locked(&self.state);
@@ -228,17 +234,17 @@ impl Slot {
                 state.application(id).into_iter().for_each(|there| there.login = Some(login.number));
             }
             // The user or their password has not been replicated to this host yet.
-            CKR_PENDING if self.hosts.has_other(host_of(id)) => {
-                self.hosts.give_up(id, CATCHING_UP);
-                return Err(Missed::Ended);
+            CKR_PENDING if self.hosts.can_fail_over(host_of(id)) => {
+                self.hosts.abandon_application(id, CATCH_UP_TIMEOUT);
+                return Err(CallError::ApplicationEnded);
             }
             // A transient failure, such as a lack of resources. A retry may succeed.
             CKR_FUNCTION_FAILED | CKR_HOST_MEMORY | CKR_DEVICE_MEMORY | CKR_DEVICE_ERROR | CKR_PENDING => {
-                return Err(Missed::Absent(Error::of(code)));
+                return Err(CallError::Unreachable(Error::of(code)));
             }
             _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
                 state.end_login(true);
-                let _ = Error::UserNotLoggedIn.because(LOGIN_LOST);
+                let _ = Error::UserNotLoggedIn.because(LOGIN_LOST_MESSAGE);
             }
             _ => {}
         }
@@ -252,14 +258,14 @@ impl Slot {
         let applications = locked(&self.state).applications;
         for application in applications.into_iter().flatten().filter(|one| one.login.is_some()) {
             // If this fails, the application has ended.
-            let _ = self.update_login(application.id);
+            let _ = self.sync_login(application.id);
         }
-        self.hosts.services().for_each(Service::forget_login);
+        self.hosts.services().for_each(ConnectionPool::forget_login);
     }
 
     /// C_Logout. Does not wait for unreachable services.
     pub(crate) fn log_out(&self) -> Result<CK_RV> {
-        let _one_at_a_time = locked(&self.login_change);
+        let _login_guard = locked(&self.login_change);
         let state = locked(&self.state);
         if state.login.is_none() && !state.has_lost_login {
             return Err(Error::UserNotLoggedIn);
@@ -282,7 +288,7 @@ impl Slot {
             Ok(())
         })?;
         if is_public {
-            self.lose_login(before);
+            self.mark_login_lost(before);
         }
         Ok(())
     }
@@ -296,43 +302,44 @@ impl Slot {
             login.check = CheckSchedule::from_now();
             (login.number, state.applications)
         };
-        let (begun, mut is_public) = (Instant::now(), None);
+        let (start, mut is_public) = (Instant::now(), None);
         let mut read = |response: &Response<'_>| {
             is_public = Some(shows_no_login(response));
             Ok(())
         };
-        let is_usable =
-            |application: &Application| application.login == Some(number) && self.hosts.has(application.id);
+        let is_usable = |application: &RemoteApplication| {
+            application.login == Some(number) && self.hosts.has_application(application.id)
+        };
         let connected = applications.into_iter().flatten().find(is_usable);
         if let Some(application) = connected
             && let Some(service) = self.hosts.services().nth(host_of(application.id))
         {
             let mut message = Writer::default();
-            session_info_request(application.anchor).write(&mut message);
+            session_info_request(application.anchor_session).write(&mut message);
             service.query(application.id, message.written(), CHECK_TIMEOUT, |answer| {
                 read(&Response::parse(answer?)?)
             });
         }
         // After a restart or a fork, restoring the login shows whether it is valid.
         if !connected.as_ref().is_some_and(is_usable)
-            && let Some(host) = self.hosts.responsive()
+            && let Some(host) = self.hosts.find_healthy_host()
         {
             let mut call = Call::new(Function::C_GetSessionInfo, session_info_request(0), Some(session));
             let _ = self.attempt(&mut call, Route { host, needs_objects: false }, &mut read);
         }
         if is_public == Some(true) {
-            self.lose_login(number);
+            self.mark_login_lost(number);
         } else if let Some(login) = &mut locked(&self.state).login {
             login.check = CheckSchedule::from_now();
             if is_public.is_none() {
-                login.check.not_before += (begun.elapsed() * CHECK_BACKOFF).max(BUSY_CHECK_INTERVAL);
+                login.check.not_before += (start.elapsed() * CHECK_BACKOFF_FACTOR).max(BUSY_CHECK_INTERVAL);
             }
         }
     }
 
     /// Ends the login with this number because a host no longer has it. Does nothing if another thread has logged in
     /// again.
-    fn lose_login(&self, number: u64) {
+    fn mark_login_lost(&self, number: u64) {
         if locked(&self.state).login.as_ref().is_some_and(|login| login.number == number) {
             self.log_out_everywhere(true);
         }
@@ -340,11 +347,11 @@ impl Slot {
 }
 
 fn session_info_request(remote_session: u64) -> Request<'static> {
-    request(Function::C_GetSessionInfo, vec![remote_session, SCRATCH], size_of::<CK_SESSION_INFO>())
+    request(Function::C_GetSessionInfo, vec![remote_session, SCRATCH_ADDRESS], size_of::<CK_SESSION_INFO>())
 }
 
 fn shows_no_login(session_info: &Response<'_>) -> bool {
-    let info = session_info.output_at(SCRATCH).unwrap_or_default();
+    let info = session_info.output_at(SCRATCH_ADDRESS).unwrap_or_default();
     let state = info.get(std::mem::offset_of!(CK_SESSION_INFO, state)..).and_then(<[u8]>::first_chunk);
     matches!(
         state.map(|state| u64::from_le_bytes(*state)),
@@ -352,5 +359,5 @@ fn shows_no_login(session_info: &Response<'_>) -> bool {
     )
 }
 
-const LOGIN_LOST: &str = "the login has ended: an officer ended it, it expired, or the user got new keys, was locked or was deleted; log \
+const LOGIN_LOST_MESSAGE: &str = "the login has ended: an officer ended it, it expired, or the user got new keys, was locked or was deleted; log \
  in again, or restart the program";

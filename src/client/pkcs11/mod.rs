@@ -12,26 +12,26 @@
 //! | `fork` | the process-wide locks that a fork holds |
 
 mod attempt;
-mod changes;
 mod connection;
 pub mod fork;
 pub mod function;
 mod hosts;
+mod idempotency;
 mod journal;
 mod login;
-mod numbers;
 mod objects;
+mod operation_state;
 mod operations;
 pub(crate) mod outage;
+mod read_your_writes;
 mod recovery;
 mod replay;
 pub mod response;
+mod retry;
 mod routing;
-mod saved;
 mod search;
 mod sessions;
 pub mod slot;
-mod tries;
 
 pub use login::IDLE_CHECK_INTERVAL;
 pub use objects::is_session_object;

@@ -3,27 +3,27 @@
 //! A service keeps session objects only in memory, so it gives the client a sealed (encrypted) copy of each. The client
 //! cannot read the copy. It sends it to whichever host needs the object after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{Manner, Missed, host_of};
+use crate::pkcs11::connection::{CallError, CallOptions, host_of};
 use crate::pkcs11::function::{Class, Function};
-use crate::pkcs11::hosts::To;
-use crate::pkcs11::recovery::{Attempt, request, request_with};
+use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::recovery::{AttemptResult, request, request_with_input};
 use crate::pkcs11::response::{Response, SealedObject};
-use crate::pkcs11::slot::{Call, Slot, State};
+use crate::pkcs11::slot::{Call, ClientSlotState, Slot};
 use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use strongroom_base::RoomFor;
+use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
-use strongroom_model::config::MOST_HOSTS;
+use strongroom_model::config::MAX_HOSTS;
 
 /// How many objects are restored in one round trip. Their responses must fit into the socket's buffer.
-const RESTORE_BATCH: usize = 256;
+const RESTORE_BATCH_SIZE: usize = 256;
 
 /// Errors that indicate a temporary problem at the host. The call that needs the objects fails, and the next call
 /// retries.
-const TRANSIENT: [CK_RV; 5] =
+const TRANSIENT_ERRORS: [CK_RV; 5] =
     [CKR_HOST_MEMORY, CKR_DEVICE_MEMORY, CKR_FUNCTION_FAILED, CKR_DEVICE_ERROR, CKR_DEVICE_REMOVED];
 
 /// Whether this is the handle of a session object. Handles of token objects have bit 62 set, and are the same at all
@@ -40,7 +40,7 @@ pub(crate) struct SessionObjects {
     /// An index of (session, object handle) pairs.
     by_session: BTreeSet<(u64, u64)>,
     /// For each host: the application that is known to have all objects, if any.
-    complete: [Option<u64>; MOST_HOSTS],
+    complete: [Option<u64>; MAX_HOSTS],
     /// Incremented whenever an entry of `complete` may become invalid.
     version: u64,
     /// A host has refused to restore an object.
@@ -58,30 +58,39 @@ struct SessionObject {
 }
 
 /// An object that a call created or changed.
-pub(crate) struct Reported {
+pub(crate) struct ReportedObject {
     handle: u64,
     is_private: bool,
     restore: Option<Arc<[u8]>>,
 }
 
-impl Reported {
-    pub fn of(object: &SealedObject<'_>, room_for: RoomFor) -> Reported {
+impl ReportedObject {
+    pub fn from_sealed(object: &SealedObject<'_>, room_for: AllocationCheck) -> ReportedObject {
         let mut message = Writer::default();
         // Reserve twice the size, because the message is copied once more.
         let can_restore =
             !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), room_for).is_ok();
         let restore = can_restore.then(|| {
-            let request = request_with(Function::RestoreObject, vec![0, object.handle], object.sealed);
+            let request = request_with_input(Function::RestoreObject, vec![0, object.handle], object.sealed);
             Request { wants_trailer: true, ..request }.write(&mut message);
             message.written().into()
         });
-        Reported { handle: object.handle, is_private: object.is_private, restore }
+        ReportedObject { handle: object.handle, is_private: object.is_private, restore }
     }
 
     /// Extracts the created or changed objects from a successful response to this request.
-    pub fn all(call: &Call<'_>, message: &[u8], response: &Response<'_>, room_for: RoomFor) -> Vec<Reported> {
+    pub fn from_response(
+        call: &Call<'_>,
+        message: &[u8],
+        response: &Response<'_>,
+        room_for: AllocationCheck,
+    ) -> Vec<ReportedObject> {
         if let Some(trailer) = &response.trailer {
-            return trailer.objects.iter().map(|object| Reported::of(object, room_for)).collect();
+            return trailer
+                .objects
+                .iter()
+                .map(|object| ReportedObject::from_sealed(object, room_for))
+                .collect();
         }
         // An older service returns no sealed copies. These two calls can be replayed instead: their idempotency key
         // yields the same handle.
@@ -94,7 +103,7 @@ impl Reported {
             _ => (None, None),
         };
         let handle = handle.filter(|handle| is_session_object(*handle));
-        handle.map(|handle| Reported { handle, is_private: true, restore }).into_iter().collect()
+        handle.map(|handle| ReportedObject { handle, is_private: true, restore }).into_iter().collect()
     }
 }
 
@@ -117,14 +126,14 @@ impl SessionObjects {
         copy
     }
 
-    pub fn are_all_at(&self, application: u64) -> bool {
+    pub fn are_all_restored_in(&self, application: u64) -> bool {
         self.all.is_empty() || self.complete[host_of(application)] == Some(application)
     }
 
     /// Records an object that this application has just created for `session`, or changed if that is `None`.
-    fn store(&mut self, application: u64, session: Option<u64>, reported: Reported) {
-        let Reported { handle, is_private, restore } = reported;
-        let was_complete = self.are_all_at(application);
+    fn store(&mut self, application: u64, session: Option<u64>, reported: ReportedObject) {
+        let ReportedObject { handle, is_private, restore } = reported;
+        let was_complete = self.are_all_restored_in(application);
         if let Some(session) = session {
             self.remove(handle);
             self.by_session.insert((session, handle));
@@ -146,7 +155,7 @@ impl SessionObjects {
         Some(object)
     }
 
-    pub fn has_of_session(&self, session: u64) -> bool {
+    pub fn has_objects_of_session(&self, session: u64) -> bool {
         self.by_session.range((session, 0)..=(session, u64::MAX)).next().is_some()
     }
 
@@ -181,7 +190,7 @@ impl SessionObjects {
 
     /// Records that an application has restored an object from this request. Returns false if the object was destroyed
     /// in the meantime.
-    fn restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
+    fn mark_restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
         let Some(object) = self.all.get_mut(&handle) else { return false };
         let is_current = object.restore.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, message));
         object.set_replica(application, is_current);
@@ -189,10 +198,15 @@ impl SessionObjects {
     }
 }
 
-impl State {
+impl ClientSlotState {
     /// Records the objects that a successful call created or changed. If `has_trailer`, the service has reported all of
     /// them.
-    pub(crate) fn store_objects(&mut self, call: &Call<'_>, reported: Vec<Reported>, has_trailer: bool) {
+    pub(crate) fn store_objects(
+        &mut self,
+        call: &Call<'_>,
+        reported: Vec<ReportedObject>,
+        has_trailer: bool,
+    ) {
         let is_new = call.function.class() == Class::Create;
         let Some(session) = call.session.and_then(|number| self.sessions.get_mut(&number)) else { return };
         if is_new && !has_trailer {
@@ -220,19 +234,23 @@ impl Slot {
     }
 
     fn destroy_replica(&self, handle: u64, id: u64) {
-        let Some(anchor) = locked(&self.state).application(id).map(|application| application.anchor) else {
+        let Some(anchor) = locked(&self.state).application(id).map(|application| application.anchor_session)
+        else {
             return;
         };
         // If this fails, the application has ended.
-        let _ = self.ask(To::Application(id), &request(Function::C_DestroyObject, vec![anchor, handle], 0));
+        let _ = self.send_request(
+            Destination::Application(id),
+            &request(Function::C_DestroyObject, vec![anchor, handle], 0),
+        );
     }
 
     /// Restores all session objects that an application lacks. The caller must hold the `recovery` lock.
-    pub(crate) fn restore_objects(&self, application: u64) -> Attempt<()> {
+    pub(crate) fn restore_objects(&self, application: u64) -> AttemptResult<()> {
         let mut missing = BTreeMap::<u64, Vec<(u64, Arc<[u8]>)>>::new();
         let version = {
             let objects = &locked(&self.state).objects;
-            if objects.are_all_at(application) {
+            if objects.are_all_restored_in(application) {
                 return Ok(());
             }
             for (handle, object) in
@@ -248,11 +266,11 @@ impl Slot {
             match self.remote_session(session, host_of(application)) {
                 Ok(remote) if remote.application == application => {
                     let restore = |batch| self.restore_batch(application, remote.handle, batch);
-                    objects.chunks(RESTORE_BATCH).try_for_each(restore)?;
+                    objects.chunks(RESTORE_BATCH_SIZE).try_for_each(restore)?;
                 }
-                Ok(_) => return Err(Missed::Ended),
+                Ok(_) => return Err(CallError::ApplicationEnded),
                 // Another thread closed the session.
-                Err(Missed::Refused(Error::SessionHandleInvalid)) => {}
+                Err(CallError::Refused(Error::SessionHandleInvalid)) => {}
                 Err(missed) => return Err(missed),
             }
         }
@@ -267,29 +285,34 @@ impl Slot {
     ///
     /// The host may refuse an object, such as the copy of a key that was since destroyed. The client still keeps it,
     /// because the host may merely run an older release.
-    fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> Attempt<()> {
+    fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> AttemptResult<()> {
         let mut messages = Writer::default();
         messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.room_for)?;
         batch.iter().for_each(|(_, message)| messages.raw(message));
-        messages.address(session);
+        messages.set_first_argument(session);
         let (mut codes, mut transient) = (Vec::new(), None);
         let written = (messages.written(), batch.len());
-        self.hosts.call(To::Application(application), Manner::default(), written, |message| {
-            let response = Response::parse(message?)?;
-            codes.push(response.code);
-            // A request that is too long for the service is discarded without a trailer, and always will be.
-            if response.trailer.is_some() && TRANSIENT.contains(&response.code) {
-                transient = Some(Error::of(response.code));
-            }
-            Ok(())
-        })?;
+        self.hosts.call(
+            Destination::Application(application),
+            CallOptions::default(),
+            written,
+            |message| {
+                let response = Response::parse(message?)?;
+                codes.push(response.code);
+                // A request that is too long for the service is discarded without a trailer, and always will be.
+                if response.trailer.is_some() && TRANSIENT_ERRORS.contains(&response.code) {
+                    transient = Some(Error::of(response.code));
+                }
+                Ok(())
+            },
+        )?;
         for ((handle, message), code) in batch.iter().zip(&codes) {
             if *code != CKR_OK {
                 log::warn!("the service could not restore session object {handle}: {}", Error::of(*code));
                 locked(&self.state).objects.has_refused = true;
                 continue;
             }
-            let is_wanted = locked(&self.state).objects.restored(*handle, application, message);
+            let is_wanted = locked(&self.state).objects.mark_restored(*handle, application, message);
             if !is_wanted {
                 self.destroy_replica(*handle, application);
             }
@@ -298,7 +321,7 @@ impl Slot {
         if codes.contains(&CKR_FUNCTION_NOT_SUPPORTED)
             && !std::mem::replace(&mut locked(&self.state).objects_are_pinned, true)
         {
-            return Err(Missed::Ended);
+            return Err(CallError::ApplicationEnded);
         }
         transient.map_or(Ok(()), |error| Err(error.into()))
     }

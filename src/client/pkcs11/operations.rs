@@ -11,7 +11,7 @@
 
 use crate::pkcs11::function::{Class, Function, MESSAGE_OPERATIONS, OperationSet, Step, VERIFY_SIGNATURE};
 use crate::pkcs11::journal::Journal;
-use crate::pkcs11::recovery::{SCRATCH, request_with};
+use crate::pkcs11::recovery::{SCRATCH_ADDRESS, request_with_input};
 use crate::pkcs11::replay::Replay;
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::slot::Call;
@@ -47,7 +47,7 @@ pub struct Operations {
 }
 
 /// The service's response to a call, with the request that caused it.
-pub struct Outcome<'a> {
+pub struct CallResponse<'a> {
     pub code: CK_RV,
     /// The request as it was sent.
     pub message: &'a [u8],
@@ -68,12 +68,12 @@ impl Call<'_> {
     }
 
     /// Whether this is a length query: the output buffer, which is the second-to-last argument, is NULL.
-    fn asks_length(&self) -> bool {
+    fn is_length_query(&self) -> bool {
         matches!(self.request.words[..], [.., 0, _])
     }
 
     /// The operations that this call cancels if it succeeds, whether they are pending or at the host.
-    fn cancels(&self) -> OperationSet {
+    fn cancelled_operations(&self) -> OperationSet {
         let argument = self.request.words.get(1).copied().unwrap_or_default();
         match (self.function, self.function.class()) {
             (Function::C_SetOperationState, _) => !0,
@@ -111,7 +111,7 @@ impl Operations {
     pub fn end(&mut self, operations: OperationSet) -> OperationSet {
         let left = self.at_host & operations;
         if operations & self.status.active != 0 {
-            self.status = self.status.only(!operations);
+            self.status = self.status.restricted_to(!operations);
             self.at_host &= !operations;
             self.confirmed &= !operations;
             self.journal.remove(operations);
@@ -152,7 +152,7 @@ impl Operations {
             _ => false,
         };
         let is_valid = is_certain && self.generation == generation && call.argument_error.is_none();
-        (is_valid && self.journal.has_room(operations, call.request.content() + OVERHEAD))
+        (is_valid && self.journal.has_capacity(operations, call.request.input_length() + OVERHEAD))
             .then_some(operations)
     }
 
@@ -170,7 +170,7 @@ impl Operations {
         // A context-specific login applies to the operation that requested it last, so operations that await a PIN must
         // keep their order.
         let (essential, also) = match call.step() {
-            _ if call.cancels() != 0 => (0, 0),
+            _ if call.cancelled_operations() != 0 => (0, 0),
             (kind, Some(Step::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
             (kinds, Some(_)) => (kinds, status.awaiting_pin),
             _ if call.function == Function::C_GetOperationState => (!0, 0),
@@ -188,7 +188,12 @@ impl Operations {
     }
 
     /// Applies the outcome of a call and of its replay. Returns the operations that must be cancelled at the host.
-    pub fn update(&mut self, call: &mut Call<'_>, replay: &Replay, outcome: &Outcome<'_>) -> OperationSet {
+    pub fn update(
+        &mut self,
+        call: &mut Call<'_>,
+        replay: &Replay,
+        outcome: &CallResponse<'_>,
+    ) -> OperationSet {
         self.journal.entries(replay.operations).for_each(|entry| entry.is_sent = true);
         let replayed = replay.operations & !self.at_host;
         self.at_host |= replayed;
@@ -208,11 +213,13 @@ impl Operations {
             }
             return stale;
         }
-        let reported =
-            outcome.status.unwrap_or_else(|| infer(self.status.only(self.at_host), call, outcome.code));
-        let rejected = replay.failed | replaceable & reported.active & !reached(call, outcome.code);
+        let reported = outcome
+            .status
+            .unwrap_or_else(|| infer_status(self.status.restricted_to(self.at_host), call, outcome.code));
+        let rejected =
+            replay.failed | replaceable & reported.active & !affected_operations(call, outcome.code);
         let mut stale = self.make_pending(rejected);
-        self.apply(call, reported.only(!rejected), outcome);
+        self.apply(call, reported.restricted_to(!rejected), outcome);
         if !matches!(outcome.code, CKR_OK | CKR_BUFFER_TOO_SMALL) {
             self.accepted = None;
         }
@@ -224,11 +231,11 @@ impl Operations {
     }
 
     /// Adopts the status that the host reported, and journals the call if later calls depend on it.
-    fn apply(&mut self, call: &mut Call<'_>, reported: OperationStatus, outcome: &Outcome<'_>) {
+    fn apply(&mut self, call: &mut Call<'_>, reported: OperationStatus, outcome: &CallResponse<'_>) {
         let (before, succeeded) = (self.status, outcome.code == CKR_OK);
         let (kinds, step) = call.step();
         let started = if succeeded && step == Some(Step::Init) { kinds } else { 0 };
-        let cancelled = if succeeded { call.cancels() } else { 0 };
+        let cancelled = if succeeded { call.cancelled_operations() } else { 0 };
         self.end(self.at_host & !reported.active | started | cancelled);
         // Operations that the client did not see start, such as those restored by C_SetOperationState, cannot be
         // replayed.
@@ -236,9 +243,9 @@ impl Operations {
         if unknown != 0 {
             self.journal.truncate(unknown);
         }
-        self.status = self.status.only(!reported.active).union(reported);
+        self.status = self.status.restricted_to(!reported.active).union(reported);
         self.at_host = reported.active;
-        self.uses_session_objects |= call.names_session_object && self.status.active != 0;
+        self.uses_session_objects |= call.uses_session_object && self.status.active != 0;
         let continuing = kinds & reported.active;
         if continuing == 0 {
             return;
@@ -247,14 +254,15 @@ impl Operations {
         let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(Step::Init);
         let refused = if was_refused { continuing & reported.awaiting_pin } else { 0 };
         // Even a length query makes a replaceable operation an ordinary one.
-        let mut recorded =
-            continuing & reached(call, outcome.code) & if advances { !0 } else { before.replaceable };
+        let mut recorded = continuing
+            & affected_operations(call, outcome.code)
+            & if advances { !0 } else { before.replaceable };
         if continuing & MESSAGE_OPERATIONS & !reported.in_message != 0 && started == 0 {
             self.journal.rewind(continuing);
             recorded = 0;
         }
-        match call.function.halves() {
-            Some(halves) => self.record_halves(halves, recorded | refused, outcome),
+        match call.function.dual_function_parts() {
+            Some(halves) => self.record_dual_function_call(halves, recorded | refused, outcome),
             None if recorded | refused != 0 => {
                 self.journal.record(kinds, outcome.message, Some(outcome.body))
             }
@@ -266,7 +274,12 @@ impl Operations {
     }
 
     /// Records a dual-function call as one update for each of these operations, so that each can be replayed alone.
-    fn record_halves(&mut self, halves: [Function; 2], operations: OperationSet, outcome: &Outcome<'_>) {
+    fn record_dual_function_call(
+        &mut self,
+        halves: [Function; 2],
+        operations: OperationSet,
+        outcome: &CallResponse<'_>,
+    ) {
         let parsed = Request::read(&outcome.message[4..]).ok().zip(Response::parse(outcome.body).ok());
         let Some((request, response)) = parsed else { return self.journal.truncate(operations) };
         let [_, input, input_length, output, _] = request.words[..] else { return };
@@ -281,7 +294,7 @@ impl Operations {
                 }
                 _ => {
                     let plaintext = response.output_at(output).unwrap_or_default();
-                    request_with(half, vec![0, SCRATCH, plaintext.len() as u64], plaintext)
+                    request_with_input(half, vec![0, SCRATCH_ADDRESS, plaintext.len() as u64], plaintext)
                 }
             };
             let mut message = Writer::default();
@@ -292,11 +305,11 @@ impl Operations {
     }
 
     /// Records that the service has accepted the keys of these operations.
-    fn confirm(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &Outcome<'_>) {
+    fn confirm(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &CallResponse<'_>) {
         if self.generation != outcome.generation {
             (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
         }
-        let status = self.status.only(kinds);
+        let status = self.status.restricted_to(kinds);
         // An older service does not say whether an operation waits for a PIN.
         if outcome.status.is_some() {
             self.confirmed |= kinds;
@@ -309,11 +322,11 @@ impl Operations {
 
 /// Returns the operations that processed a call with this return value. A length query of a dual-function call affects
 /// only the cipher.
-fn reached(call: &Call<'_>, code: CK_RV) -> OperationSet {
+fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
     let (kinds, _) = call.step();
     match code {
-        CKR_OK if !call.asks_length() => kinds,
-        CKR_OK | CKR_BUFFER_TOO_SMALL if call.function.halves().is_some() => kinds & CIPHERS,
+        CKR_OK if !call.is_length_query() => kinds,
+        CKR_OK | CKR_BUFFER_TOO_SMALL if call.function.dual_function_parts().is_some() => kinds & CIPHERS,
         CKR_OK | CKR_BUFFER_TOO_SMALL => kinds,
         _ => 0,
     }
@@ -321,7 +334,7 @@ fn reached(call: &Call<'_>, code: CK_RV) -> OperationSet {
 
 /// Infers the status after a call to an older service, which reports none. If in doubt, an operation counts as active,
 /// so that its calls go to the service, which has the real state.
-fn infer(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
+fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
     /// The operations that nearly always have a private or secret key.
     const PRIVATE: OperationSet =
         CKF_DECRYPT | CKF_SIGN | CKF_SIGN_RECOVER | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN;
@@ -332,10 +345,12 @@ fn infer(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStat
         (_, CKR_OK) if call.function == Function::C_SetOperationState => {
             OperationStatus { replaceable: SAVEABLE, ..started(SAVEABLE) }
         }
-        (_, CKR_OK) if call.cancels() != 0 => before.only(!call.cancels()),
-        (Class::Operation(kinds, Step::Init), CKR_OK) => before.only(!kinds).union(started(kinds)),
-        (Class::Operation(kinds, Step::Final), CKR_OK) => before.only(!kinds),
-        (Class::Operation(kinds, Step::Output), CKR_OK) if !call.asks_length() => before.only(!kinds),
+        (_, CKR_OK) if call.cancelled_operations() != 0 => before.restricted_to(!call.cancelled_operations()),
+        (Class::Operation(kinds, Step::Init), CKR_OK) => before.restricted_to(!kinds).union(started(kinds)),
+        (Class::Operation(kinds, Step::Final), CKR_OK) => before.restricted_to(!kinds),
+        (Class::Operation(kinds, Step::Output), CKR_OK) if !call.is_length_query() => {
+            before.restricted_to(!kinds)
+        }
         (Class::Operation(kinds, _), CKR_OK) => {
             OperationStatus { replaceable: before.replaceable & !kinds, ..before }
         }
@@ -347,7 +362,7 @@ fn infer(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStat
             if call.function == Function::C_DigestKey {
                 before
             } else {
-                before.only(!kinds)
+                before.restricted_to(!kinds)
             }
         }
         _ => before,

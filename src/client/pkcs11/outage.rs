@@ -6,7 +6,7 @@
 //! the network, except that one call occasionally probes the hosts. Calls may connect to a host that passes the probe.
 //! Only a successful handshake or call closes the breaker.
 
-use crate::transport::alive::PROBE_TIMEOUT;
+use crate::transport::health::PROBE_TIMEOUT;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use strongroom_base::lock::locked;
 use strongroom_model::config::RemoteSlot;
 
 /// How long calls wait for a service that restarts.
-pub const MAX_WAIT: Duration = Duration::from_secs(30);
+pub const MAX_OUTAGE_WAIT: Duration = Duration::from_secs(30);
 
 /// The pause after a failed probe is a multiple of the time that it took. The factor doubles from the first to the second value.
 const BACKOFF_FACTORS: (u32, u32) = (4, 16);
@@ -25,9 +25,9 @@ const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A leaf lock, which calls take only after a failure. A fork holds it (`fork::guard`).
-static SLOTS: Mutex<Vec<Record>> = Mutex::new(Vec::new());
+static SLOTS: Mutex<Vec<BreakerRecord>> = Mutex::new(Vec::new());
 
-pub(crate) struct Record {
+pub(crate) struct BreakerRecord {
     slot: RemoteSlot,
     flags: Arc<Flags>,
     outage: Option<Outage>,
@@ -37,7 +37,7 @@ pub(crate) struct Record {
 
 #[derive(Default)]
 struct Flags {
-    has_answered: AtomicBool,
+    has_responded: AtomicBool,
     /// Whether `BreakerRecord::outage` is set.
     is_failing: AtomicBool,
 }
@@ -55,7 +55,7 @@ struct Outage {
     reachable: HostSet,
     /// The last failure was an immediate refusal on this machine. Such an attempt costs no time, so every call may
     /// retry.
-    is_cheap: bool,
+    is_local_refusal: bool,
     backoff_factor: u32,
     next_probe: Instant,
     next_long_probe: Instant,
@@ -69,7 +69,7 @@ impl Outage {
             failed: 0,
             is_open: false,
             reachable: 0,
-            is_cheap: false,
+            is_local_refusal: false,
             backoff_factor: BACKOFF_FACTORS.0,
             next_probe: since,
             next_long_probe: since,
@@ -79,11 +79,11 @@ impl Outage {
     /// Whether the breaker is still closed and no failure was seen for a long time. The outage is then probably over,
     /// and the next failure starts a new one.
     fn is_stale(&self, now: Instant) -> bool {
-        !self.is_open && now > self.last_failure + MAX_WAIT
+        !self.is_open && now > self.last_failure + MAX_OUTAGE_WAIT
     }
 
     fn back_off(&mut self, cost: Duration, max_pause: Duration) {
-        let pause = if self.is_cheap { Duration::ZERO } else { cost * self.backoff_factor };
+        let pause = if self.is_local_refusal { Duration::ZERO } else { cost * self.backoff_factor };
         self.next_probe = Instant::now() + pause.min(max_pause);
         self.backoff_factor = (self.backoff_factor * 2).min(BACKOFF_FACTORS.1);
     }
@@ -95,35 +95,35 @@ pub enum Admission {
     All,
     /// Connect to these hosts only, which may be none.
     Only(HostSet),
-    /// Probe the hosts with this timeout, and report to [`Breaker::probed`].
+    /// Probe the hosts with this timeout, and report to [`CircuitBreaker::record_probe`].
     Probe(Duration),
 }
 
 /// A handle to the process-wide record of one slot.
 #[derive(Clone)]
-pub struct Breaker {
+pub struct CircuitBreaker {
     index: usize,
     flags: Arc<Flags>,
 }
 
-pub(crate) fn lock() -> MutexGuard<'static, Vec<Record>> {
+pub(crate) fn lock() -> MutexGuard<'static, Vec<BreakerRecord>> {
     locked(&SLOTS)
 }
 
-impl Breaker {
+impl CircuitBreaker {
     /// Returns the breaker of a slot. Slots share one if they differ only in their local slot ID.
-    pub fn of(slot: &RemoteSlot) -> Breaker {
+    pub fn for_slot(slot: &RemoteSlot) -> CircuitBreaker {
         let (slot, mut records) = (RemoteSlot { id: 0, ..slot.clone() }, lock());
         let index = records.iter().position(|record| record.slot == slot).unwrap_or_else(|| {
-            records.push(Record { slot, flags: Arc::default(), outage: None, first_failure: None });
+            records.push(BreakerRecord { slot, flags: Arc::default(), outage: None, first_failure: None });
             records.len() - 1
         });
-        Breaker { index, flags: Arc::clone(&records[index].flags) }
+        CircuitBreaker { index, flags: Arc::clone(&records[index].flags) }
     }
 
     /// Whether a service has ever responded to this process or one of its ancestors.
-    pub fn has_answered(&self) -> bool {
-        self.flags.has_answered.load(Ordering::Relaxed)
+    pub fn has_responded(&self) -> bool {
+        self.flags.has_responded.load(Ordering::Relaxed)
     }
 
     /// Whether a host has failed, and none has responded since.
@@ -131,8 +131,8 @@ impl Breaker {
         self.flags.is_failing.load(Ordering::Relaxed)
     }
 
-    fn with_outage<T>(&self, work: impl FnOnce(&mut Outage) -> T) -> Option<T> {
-        if self.is_failing() { lock()[self.index].outage.as_mut().map(work) } else { None }
+    fn with_outage<T>(&self, f: impl FnOnce(&mut Outage) -> T) -> Option<T> {
+        if self.is_failing() { lock()[self.index].outage.as_mut().map(f) } else { None }
     }
 
     pub fn is_open(&self) -> bool {
@@ -141,7 +141,7 @@ impl Breaker {
 
     /// Whether the breaker is open because of immediate refusals on this machine.
     pub fn is_refused_locally(&self) -> bool {
-        self.with_outage(|outage| outage.is_open && outage.is_cheap).unwrap_or(false)
+        self.with_outage(|outage| outage.is_open && outage.is_local_refusal).unwrap_or(false)
     }
 
     /// How much longer calls wait in the current outage. `None` if there is no outage, or the breaker is open.
@@ -149,22 +149,22 @@ impl Breaker {
         let now = Instant::now();
         self.with_outage(|outage| {
             let is_waiting = !outage.is_open && !outage.is_stale(now);
-            is_waiting.then(|| (outage.since + MAX_WAIT).saturating_duration_since(now))
+            is_waiting.then(|| (outage.since + MAX_OUTAGE_WAIT).saturating_duration_since(now))
         })?
     }
 
     /// Records a response from a service, which closes the breaker.
-    pub fn succeeded(&self) {
-        if self.is_failing() || !self.has_answered() {
-            self.flags.has_answered.store(true, Ordering::Relaxed);
+    pub fn record_success(&self) {
+        if self.is_failing() || !self.has_responded() {
+            self.flags.has_responded.store(true, Ordering::Relaxed);
             self.close();
         }
     }
 
     /// Records that a Unix socket accepted a connection. That ends an outage of refused connections, but not one in
     /// which the service hung.
-    pub fn accepted(&self) {
-        if self.with_outage(|outage| outage.is_cheap) == Some(true) {
+    pub fn record_accepted_connection(&self) {
+        if self.with_outage(|outage| outage.is_local_refusal) == Some(true) {
             self.close();
         }
     }
@@ -177,12 +177,12 @@ impl Breaker {
 
     /// Whether the services have been failing, without any response, for at least `MAX_OUTAGE_WAIT`.
     pub fn has_failed_for_long(&self) -> bool {
-        lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_WAIT)
+        lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_OUTAGE_WAIT)
     }
 
     /// Records the failure of a host that the client had waited for since `since`. `is_local`: the host is on this
     /// machine.
-    pub fn failed(&self, host: usize, since: Instant, is_local: bool) {
+    pub fn record_failure(&self, host: usize, since: Instant, is_local: bool) {
         let (now, record) = (Instant::now(), &mut lock()[self.index]);
         record.first_failure.get_or_insert(since);
         record.outage.take_if(|outage| outage.is_stale(since));
@@ -190,15 +190,16 @@ impl Breaker {
         self.flags.is_failing.store(true, Ordering::Relaxed);
         outage.last_failure = now;
         outage.failed |= 1 << host;
-        outage.is_cheap = is_local && now - since < PROBE_TIMEOUT;
+        outage.is_local_refusal = is_local && now - since < PROBE_TIMEOUT;
         if !outage.is_open {
             let have_all_failed = outage.failed.count_ones() as usize == record.slot.service.len();
-            outage.is_open = have_all_failed && (!self.has_answered() || now >= outage.since + MAX_WAIT);
+            outage.is_open =
+                have_all_failed && (!self.has_responded() || now >= outage.since + MAX_OUTAGE_WAIT);
             (outage.next_probe, outage.next_long_probe) = (now, now + LONG_PROBE_INTERVAL);
         } else if outage.reachable & 1 << host != 0 {
             outage.reachable &= !(1 << host);
             // A host that passes probes and then hangs costs seconds each time.
-            outage.back_off(now - since, MAX_WAIT);
+            outage.back_off(now - since, MAX_OUTAGE_WAIT);
         }
     }
 
@@ -211,7 +212,7 @@ impl Breaker {
             if outage.reachable != 0 || now < outage.next_probe {
                 return Admission::Only(outage.reachable);
             }
-            if outage.is_cheap {
+            if outage.is_local_refusal {
                 return Admission::Probe(PROBE_TIMEOUT);
             }
             // Keep other threads from probing. This is a time and not a flag, because a forked child lacks the probing
@@ -230,11 +231,11 @@ impl Breaker {
     }
 
     /// Records which hosts passed a probe that took `cost`. `is_local`: all hosts are on this machine.
-    pub fn probed(&self, reachable: HostSet, cost: Duration, is_local: bool) {
+    pub fn record_probe(&self, reachable: HostSet, cost: Duration, is_local: bool) {
         self.with_outage(|outage| {
             outage.reachable = reachable;
             if reachable == 0 {
-                outage.is_cheap = is_local && cost < PROBE_TIMEOUT;
+                outage.is_local_refusal = is_local && cost < PROBE_TIMEOUT;
                 outage.back_off(cost, MAX_PROBE_INTERVAL);
             }
         });
@@ -247,57 +248,63 @@ mod tests {
     use strongroom_model::config::Address;
 
     /// The breaker of a slot with two hosts, one of which has responded.
-    fn breaker(name: &str) -> Breaker {
+    fn breaker(name: &str) -> CircuitBreaker {
         let service = vec![Address::Unix(name.into()); 2];
-        let breaker = Breaker::of(&RemoteSlot { id: 0, service, account: None, identity: None, theirs: 0 });
-        breaker.succeeded();
+        let breaker = CircuitBreaker::for_slot(&RemoteSlot {
+            id: 0,
+            service,
+            account: None,
+            identity: None,
+            service_slot: 0,
+        });
+        breaker.record_success();
         breaker
     }
 
     #[test]
-    fn the_breaker_opens_when_all_hosts_have_failed_and_lets_one_caller_probe() {
+    fn breaker_opens_when_all_hosts_fail_and_admits_one_probe() {
         let breaker = breaker("opens");
-        breaker.failed(0, Instant::now() - MAX_WAIT, false);
+        breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, false);
         assert!(matches!(breaker.admit(), Admission::All));
-        breaker.failed(1, Instant::now(), false);
+        breaker.record_failure(1, Instant::now(), false);
         assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Only(0)]));
-        breaker.probed(0b10, PROBE_TIMEOUT, false);
+        breaker.record_probe(0b10, PROBE_TIMEOUT, false);
         assert!(matches!(breaker.admit(), Admission::Only(0b10)));
-        breaker.failed(1, Instant::now() - MAX_WAIT, false);
+        breaker.record_failure(1, Instant::now() - MAX_OUTAGE_WAIT, false);
         assert!(matches!(breaker.admit(), Admission::Only(0)));
-        breaker.succeeded();
+        breaker.record_success();
         assert!(matches!(breaker.admit(), Admission::All));
     }
 
     #[test]
-    fn after_an_idle_time_no_caller_fails_for_the_probe_of_another() {
+    fn concurrent_callers_all_probe_after_idle_period() {
         let breaker = breaker("idle");
-        (0..2).for_each(|host| breaker.failed(host, Instant::now() - MAX_WAIT, false));
-        breaker.with_outage(|outage| outage.next_probe -= MAX_WAIT);
+        (0..2).for_each(|host| breaker.record_failure(host, Instant::now() - MAX_OUTAGE_WAIT, false));
+        breaker.with_outage(|outage| outage.next_probe -= MAX_OUTAGE_WAIT);
         assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Probe(_)]));
-        breaker.probed(0, PROBE_TIMEOUT, false);
+        breaker.record_probe(0, PROBE_TIMEOUT, false);
         assert!(matches!(breaker.admit(), Admission::Only(0)));
     }
 
     #[test]
-    fn a_socket_that_accepts_again_ends_an_outage_of_refusals_only() {
+    fn accepted_connection_ends_outage_only_after_refused_connections() {
         let breaker = breaker("accepts");
-        breaker.failed(0, Instant::now() - MAX_WAIT, true);
-        breaker.accepted();
+        breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, true);
+        breaker.record_accepted_connection();
         assert!(breaker.has_failed_for_long());
-        breaker.failed(0, Instant::now(), true);
-        breaker.accepted();
+        breaker.record_failure(0, Instant::now(), true);
+        breaker.record_accepted_connection();
         assert!(!breaker.has_failed_for_long() && !breaker.is_failing());
     }
 
     #[test]
-    fn a_failure_long_ago_does_not_shorten_the_next_wait() {
+    fn stale_failure_does_not_shorten_the_next_wait() {
         let breaker = breaker("stale");
-        breaker.failed(0, Instant::now(), false);
-        let long_ago = Instant::now() - MAX_WAIT - Duration::from_secs(1);
+        breaker.record_failure(0, Instant::now(), false);
+        let long_ago = Instant::now() - MAX_OUTAGE_WAIT - Duration::from_secs(1);
         breaker.with_outage(|outage| (outage.since, outage.last_failure) = (long_ago, long_ago));
         assert_eq!(breaker.time_left(), None);
-        (0..2).for_each(|host| breaker.failed(host, Instant::now(), false));
-        assert!(breaker.time_left().is_some_and(|left| left > MAX_WAIT / 2));
+        (0..2).for_each(|host| breaker.record_failure(host, Instant::now(), false));
+        assert!(breaker.time_left().is_some_and(|left| left > MAX_OUTAGE_WAIT / 2));
     }
 }

@@ -3,82 +3,94 @@
 //!
 //! The same steps are used for the first call to a host, and after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{Manner, Missed, host_of};
+use crate::pkcs11::connection::{CallError, CallOptions, host_of};
 use crate::pkcs11::function::Function;
-use crate::pkcs11::hosts::To;
+use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::response::Response;
 use crate::pkcs11::sessions::RemoteSession;
-use crate::pkcs11::slot::{Slot, State};
-use crate::protocol::{Given, Request, Writer};
+use crate::pkcs11::slot::{ClientSlotState, Slot};
+use crate::protocol::{MemoryRegion, Request, Writer};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
 /// The fictitious buffer address in requests that the client generates itself. It does not refer to the program's
 /// memory.
-pub(crate) const SCRATCH: u64 = 1 << 40;
+pub(crate) const SCRATCH_ADDRESS: u64 = 1 << 40;
 
-pub(crate) type Attempt<T> = std::result::Result<T, Missed>;
+pub(crate) type AttemptResult<T> = std::result::Result<T, CallError>;
 
 /// The program's PKCS#11 application at one host.
 #[derive(Clone, Copy)]
-pub(crate) struct Application {
+pub(crate) struct RemoteApplication {
     pub id: u64,
     /// A server-side session that stays open while the program has any session. Without it, closing the last other
     /// session would end the login at that host.
-    pub anchor: u64,
+    pub anchor_session: u64,
     /// The sequence number of the application's login (see [`crate::pkcs11::login::Login`]).
     pub login: Option<u64>,
 }
 
 /// Builds an internal request with an output buffer of `output_length` bytes at [`SCRATCH_ADDRESS`].
-pub(crate) fn request(function: Function, words: Vec<u64>, room: usize) -> Request<'static> {
-    let memory = (room > 0).then_some(Given { address: SCRATCH, length: room, content: None });
+pub(crate) fn request(function: Function, words: Vec<u64>, output_length: usize) -> Request<'static> {
+    let memory = (output_length > 0).then_some(MemoryRegion {
+        address: SCRATCH_ADDRESS,
+        length: output_length,
+        content: None,
+    });
     Request::new(function.name(), words, memory.into_iter().collect())
 }
 
 /// Builds an internal request with this input at [`SCRATCH_ADDRESS`].
-pub(crate) fn request_with(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
-    let memory = Given { address: SCRATCH, length: input.len(), content: Some(input) };
+pub(crate) fn request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
+    let memory = MemoryRegion { address: SCRATCH_ADDRESS, length: input.len(), content: Some(input) };
     Request::new(function.name(), words, vec![memory])
 }
 
-impl State {
+impl ClientSlotState {
     /// Looks up an application. Returns `None` if a newer one has replaced it.
-    pub(crate) fn application(&mut self, id: u64) -> Option<&mut Application> {
+    pub(crate) fn application(&mut self, id: u64) -> Option<&mut RemoteApplication> {
         self.applications[host_of(id)].as_mut().filter(|application| application.id == id)
     }
 
     fn is_up_to_date(&mut self, application: u64, needs_objects: bool) -> bool {
-        self.changes.has_all(application)
-            && self.has_login(application)
-            && (!needs_objects || self.objects.are_all_at(application))
+        self.changes.is_caught_up(application)
+            && self.is_login_in_sync(application)
+            && (!needs_objects || self.objects.are_all_restored_in(application))
     }
 }
 
 impl Slot {
     /// Sends one internal request, and returns its PKCS#11 return value.
-    pub(crate) fn ask(&self, to: To, request: &Request<'_>) -> Attempt<CK_RV> {
+    pub(crate) fn send_request(&self, to: Destination, request: &Request<'_>) -> AttemptResult<CK_RV> {
         let mut code = CKR_OK;
-        self.ask_all(to, std::slice::from_ref(request), |response| code = response.code)?;
+        self.send_requests(to, std::slice::from_ref(request), |response| code = response.code)?;
         Ok(code)
     }
 
     /// Sends several internal requests in one round trip. Returns the application that responded.
-    pub(crate) fn ask_all(
+    pub(crate) fn send_requests(
         &self,
-        to: To,
+        to: Destination,
         requests: &[Request<'_>],
         mut read: impl FnMut(&Response<'_>),
-    ) -> Attempt<u64> {
+    ) -> AttemptResult<u64> {
         let mut messages = Writer::default();
         requests.iter().for_each(|request| request.write(&mut messages));
         let read = |message: Result<&[u8]>| Response::parse(message?).map(|response| read(&response));
-        Ok(self.hosts.call(to, Manner::default(), (messages.written(), requests.len()), read)?.application)
+        Ok(self
+            .hosts
+            .call(to, CallOptions::default(), (messages.written(), requests.len()), read)?
+            .application)
     }
 
     /// Brings a host up to date for a call in this session, and returns the server-side session.
-    pub(crate) fn prepare(&self, number: u64, host: usize, needs_objects: bool) -> Attempt<RemoteSession> {
+    pub(crate) fn prepare_host(
+        &self,
+        number: u64,
+        host: usize,
+        needs_objects: bool,
+    ) -> AttemptResult<RemoteSession> {
         {
             let mut state = locked(&self.state);
             if let Some(remote) = self.existing_remote(&mut state, number, host)?
@@ -90,22 +102,27 @@ impl Slot {
         let _recovery = locked(&self.recovery);
         let remote = self.remote_session(number, host)?;
         self.catch_up(remote.application)?;
-        self.update_login(remote.application)?;
+        self.sync_login(remote.application)?;
         if needs_objects {
             self.restore_objects(remote.application)?;
         }
         Ok(remote)
     }
 
-    fn existing_remote(&self, state: &mut State, number: u64, host: usize) -> Result<Option<RemoteSession>> {
+    fn existing_remote(
+        &self,
+        state: &mut ClientSlotState,
+        number: u64,
+        host: usize,
+    ) -> Result<Option<RemoteSession>> {
         let session = state.session(number)?;
-        session.retain_remotes(|application| self.hosts.has(application));
+        session.retain_remotes(|application| self.hosts.has_application(application));
         Ok(session.remote(host).copied())
     }
 
     /// Returns a session's server-side session at a host, and opens it if necessary. The caller must hold the
     /// `recovery` lock.
-    pub(crate) fn remote_session(&self, number: u64, host: usize) -> Attempt<RemoteSession> {
+    pub(crate) fn remote_session(&self, number: u64, host: usize) -> AttemptResult<RemoteSession> {
         let flags = {
             let mut state = locked(&self.state);
             if let Some(remote) = self.existing_remote(&mut state, number, host)? {
@@ -114,8 +131,8 @@ impl Slot {
             state.session(number)?.flags
         };
         // The host failed while this thread waited for the lock.
-        if self.hosts.is_resting(host) && self.hosts.has_other(host) {
-            return Err(Missed::Ended);
+        if self.hosts.is_in_backoff(host) && self.hosts.can_fail_over(host) {
+            return Err(CallError::ApplicationEnded);
         }
         let remote = self.open_remote(flags, host)?;
         let state = &mut *locked(&self.state);
@@ -129,36 +146,41 @@ impl Slot {
 
     /// Opens a server-side session at a host, or reuses a spare one. For a new application, also opens the anchor
     /// session. The caller must hold the `recovery` lock.
-    pub(crate) fn open_remote(&self, flags: CK_FLAGS, host: usize) -> Attempt<RemoteSession> {
+    pub(crate) fn open_remote(&self, flags: CK_FLAGS, host: usize) -> AttemptResult<RemoteSession> {
         let known = {
             let mut state = locked(&self.state);
-            state.spare.retain(|(_, remote)| self.hosts.has(remote.application));
+            state.spare.retain(|(_, remote)| self.hosts.has_application(remote.application));
             let fits = |(spare, remote): &(CK_FLAGS, RemoteSession)| {
                 *spare == flags && host_of(remote.application) == host
             };
             if let Some(index) = state.spare.iter().position(fits) {
                 return Ok(state.spare.swap_remove(index).1);
             }
-            state.applications[host].map(|application| application.id).filter(|id| self.hosts.has(*id))
+            state.applications[host]
+                .map(|application| application.id)
+                .filter(|id| self.hosts.has_application(*id))
         };
         let open = |flags| {
-            let words = vec![self.config.theirs, flags, 0, 0, SCRATCH];
+            let words = vec![self.config.service_slot, flags, 0, 0, SCRATCH_ADDRESS];
             Request { wants_trailer: true, ..request(Function::C_OpenSession, words, 8) }
         };
         // An officer's login allows read-write sessions only.
         let anchor = known.is_none().then(|| open(CKF_SERIAL_SESSION | CKF_RW_SESSION));
         let requests: Vec<_> = anchor.into_iter().chain([open(flags)]).collect();
         let mut handles = Vec::new();
-        let application =
-            self.ask_all(known.map_or(To::Host(host), To::Application), &requests, |response| {
+        let application = self.send_requests(
+            known.map_or(Destination::Host(host), Destination::Application),
+            &requests,
+            |response| {
                 if handles.is_empty() {
                     response.log_reasons();
                 }
-                let handle = response.word_at(SCRATCH).filter(|_| response.code == CKR_OK);
+                let handle = response.word_at(SCRATCH_ADDRESS).filter(|_| response.code == CKR_OK);
                 handles.push(handle.ok_or(Error::of(response.code)));
-            })?;
+            },
+        )?;
         if let [anchor, _] = handles[..] {
-            let new = Application { id: application, anchor: anchor?, login: None };
+            let new = RemoteApplication { id: application, anchor_session: anchor?, login: None };
             locked(&self.state).applications[host] = Some(new);
         }
         Ok(RemoteSession { application, handle: handles.pop().ok_or(Error::GeneralError)??, stale: 0 })

@@ -63,7 +63,7 @@ impl OperationStatus {
     }
 
     /// Returns the status restricted to these operations.
-    pub fn only(self, operations: OperationSet) -> Self {
+    pub fn restricted_to(self, operations: OperationSet) -> Self {
         Self::from_sets(self.sets().map(|set| set & operations))
     }
 
@@ -125,7 +125,7 @@ impl<'a> Trailer<'a> {
                     for set in &mut sets {
                         *set = field.count()? as OperationSet;
                     }
-                    trailer.status = Some(OperationStatus::from_sets(sets).only(sets[0]));
+                    trailer.status = Some(OperationStatus::from_sets(sets).restricted_to(sets[0]));
                 }
                 FIELD_OBJECT => {
                     let (handle, is_private) = (field.word()?, field.count()? != 0);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trailer_is_read_as_written_or_not_at_all() {
+    fn trailer_round_trips_and_truncation_is_rejected() {
         let trailer = Trailer {
             status: Some(OperationStatus {
                 active: CKF_SIGN | CKF_DIGEST,
@@ -206,7 +206,7 @@ mod tests {
 
     /// Older services write each handle of a search result as a piece of its own.
     #[test]
-    fn the_output_may_have_any_number_of_pieces() {
+    fn output_may_have_many_segments() {
         let message = body(20_000);
         let response = Response::parse(message.written()).expect("a response");
         assert_eq!((response.output().count(), response.word_at(8 * 19_999)), (20_000, Some(19_999)));

@@ -21,7 +21,7 @@ impl Slot {
     pub(crate) fn route(&self, call: &Call<'_>) -> Result<Route> {
         // A mechanism parameter may refer to further keys. After a PIN change, the host seals the private objects
         // again.
-        let mut needs_objects = call.names_session_object
+        let mut needs_objects = call.uses_session_object
             || call.function.class() == Class::Create
             || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
         let mut bound = None;
@@ -30,7 +30,7 @@ impl Slot {
             let objects_are_pinned = state.objects_are_pinned;
             let session = state.session(number)?;
             if self.hosts.count() > 1 {
-                session.retain_remotes(|application| self.hosts.has(application));
+                session.retain_remotes(|application| self.hosts.has_application(application));
             }
             needs_objects |= session.operations.uses_session_objects;
             // Only the home host has the objects, so the operations must move there.
@@ -40,38 +40,38 @@ impl Slot {
         // This function reports on the session's last call, so it must go to the same host.
         if let (Function::C_GetSessionValidationFlags, Some(number)) = (call.function, call.session) {
             let last = locked(&self.state).session(number)?.last_host;
-            bound = Some(last).filter(|host| !self.hosts.is_resting(*host));
+            bound = Some(last).filter(|host| !self.hosts.is_in_backoff(*host));
         }
         let host = match call.host.or(bound) {
             Some(host) => host,
             None if self.hosts.count() == 1 => 0,
-            None if needs_objects => self.home(),
+            None if needs_objects => self.home_host(),
             None => self.hosts.least_busy(),
         };
         Ok(Route { host, needs_objects })
     }
 
     /// Returns the home host. If that has failed, another host replaces it permanently.
-    fn home(&self) -> usize {
+    fn home_host(&self) -> usize {
         let before = locked(&self.state).home;
-        if let Some(home) = before.filter(|home| !self.hosts.is_resting(*home)) {
-            return home;
+        if let Some(home_host) = before.filter(|home_host| !self.hosts.is_in_backoff(*home_host)) {
+            return home_host;
         }
         let next = self.hosts.preferred();
         let mut state = locked(&self.state);
         // Another thread may already have chosen a new home host.
-        let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
-        state.home = Some(home);
-        home
+        let home_host = state.home.filter(|home_host| Some(*home_host) != before).unwrap_or(next);
+        state.home = Some(home_host);
+        home_host
     }
 
     /// Returns another host for a write that the hosts in `refused` rejected because they are partitioned from their
     /// cluster.
-    pub(crate) fn detour(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
+    pub(crate) fn alternative_host(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
         let is_pinned =
-            call.affects_operations || call.names_session_object && locked(&self.state).objects_are_pinned;
+            call.affects_operations || call.uses_session_object && locked(&self.state).objects_are_pinned;
         self.hosts
-            .in_order()
-            .find(|host| !is_pinned && !refused.contains(host) && !self.hosts.is_resting(*host))
+            .in_preference_order()
+            .find(|host| !is_pinned && !refused.contains(host) && !self.hosts.is_in_backoff(*host))
     }
 }

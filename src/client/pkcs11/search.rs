@@ -1,40 +1,44 @@
 //! Object searches. C_FindObjectsInit fetches all results, so a search survives a restart of the service or a failover.
 
-use crate::pkcs11::connection::{Missed, host_of};
+use crate::pkcs11::connection::{CallError, host_of};
 use crate::pkcs11::function::Function;
-use crate::pkcs11::hosts::To;
-use crate::pkcs11::recovery::{Attempt, SCRATCH, request};
+use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::recovery::{AttemptResult, SCRATCH_ADDRESS, request};
 use crate::pkcs11::response::Response;
-use crate::pkcs11::slot::{Call, Deliver, Slot};
-use crate::pkcs11::tries::Tries;
-use crate::protocol::{Given, Request};
+use crate::pkcs11::retry::RetryBackoff;
+use crate::pkcs11::slot::{Call, OutputCallback, Slot};
+use crate::protocol::{MemoryRegion, Request};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
 /// The fictitious address at which C_FindObjects returns the number of results.
-const COUNT: u64 = 8;
+const COUNT_ADDRESS: u64 = 8;
 
 /// How many results come in the first round trip. Each further one fetches 16 times as many, up to `MAX_BATCH`.
 const FIRST_BATCH: usize = 256;
 const MAX_BATCH: usize = 1 << 16;
 const MAX_RESULTS: usize = 1 << 28;
 
-fn fetch(session: u64, batch: usize) -> Request<'static> {
-    let mut find = request(Function::C_FindObjects, vec![session, SCRATCH, batch as u64, COUNT], 8 * batch);
-    find.memory.push(Given { address: COUNT, length: 8, content: None });
+fn find_objects_request(session: u64, batch: usize) -> Request<'static> {
+    let mut find = request(
+        Function::C_FindObjects,
+        vec![session, SCRATCH_ADDRESS, batch as u64, COUNT_ADDRESS],
+        8 * batch,
+    );
+    find.memory.push(MemoryRegion { address: COUNT_ADDRESS, length: 8, content: None });
     find
 }
 
 impl Slot {
     /// C_FindObjectsInit.
-    pub(crate) fn search(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+    pub(crate) fn search(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let number = call.session.ok_or(Error::SessionHandleInvalid)?;
-        if locked(&self.state).session(number)?.found.is_some() {
+        if locked(&self.state).session(number)?.search_results.is_some() {
             return Err(call.argument_error.unwrap_or(Error::OperationActive));
         }
-        call.follow_up = Some(fetch(0, FIRST_BATCH));
-        let mut tries = Tries::new(&self.hosts);
+        call.follow_up = Some(find_objects_request(0, FIRST_BATCH));
+        let mut backoff = RetryBackoff::new(&self.hosts);
         let mut found = loop {
             let code = self.call(call, deliver)?;
             if code != CKR_OK {
@@ -42,23 +46,24 @@ impl Slot {
             }
             match self.fetch_all(call, number) {
                 Ok(found) => break found,
-                Err(Missed::Refused(error)) => return Err(error),
-                Err(_) if tries.wait() => {}
+                Err(CallError::Refused(error)) => return Err(error),
+                Err(_) if backoff.wait() => {}
                 Err(_) => return Err(Error::DeviceRemoved),
             }
         };
         found.reverse();
-        locked(&self.state).session(number)?.found = Some(found);
+        locked(&self.state).session(number)?.search_results = Some(found);
         Ok(CKR_OK)
     }
 
     /// Fetches all results of the search that this call has started.
-    fn fetch_all(&self, call: &Call<'_>, number: u64) -> Attempt<Vec<u64>> {
+    fn fetch_all(&self, call: &Call<'_>, number: u64) -> AttemptResult<Vec<u64>> {
         let remote = {
             let mut state = locked(&self.state);
             let remote = state.session(number)?.remote(host_of(call.application));
-            let remote =
-                remote.filter(|remote| remote.application == call.application).ok_or(Missed::Ended)?;
+            let remote = remote
+                .filter(|remote| remote.application == call.application)
+                .ok_or(CallError::ApplicationEnded)?;
             // End the server-side search with the session's next request, which saves a round trip.
             remote.stale |= CKF_FIND_OBJECTS;
             *remote
@@ -68,9 +73,13 @@ impl Slot {
         while count >= batch {
             batch = MAX_BATCH.min(16 * batch);
             let mut appended = Ok(0);
-            self.ask_all(To::Application(remote.application), &[fetch(remote.handle, batch)], |response| {
-                appended = self.append(response, &mut found);
-            })?;
+            self.send_requests(
+                Destination::Application(remote.application),
+                &[find_objects_request(remote.handle, batch)],
+                |response| {
+                    appended = self.append(response, &mut found);
+                },
+            )?;
             count = appended?;
         }
         Ok(found)
@@ -81,10 +90,12 @@ impl Slot {
         if response.code != CKR_OK {
             return Err(Error::of(response.code));
         }
-        let list = || response.output().filter(|(address, _)| *address >= SCRATCH);
+        let list = || response.output().filter(|(address, _)| *address >= SCRATCH_ADDRESS);
         let count = list().map(|(_, bytes)| bytes.len() / 8).sum();
         if found.len() + count > MAX_RESULTS {
-            return Err(Error::DeviceRemoved.because("the service returned an impossible number of search results"));
+            return Err(
+                Error::DeviceRemoved.because("the service returned an impossible number of search results")
+            );
         }
         if count > FIRST_BATCH {
             (self.room_for)(8 * (found.len() + count))?;
@@ -97,22 +108,28 @@ impl Slot {
     }
 
     /// How many objects C_FindObjects would return.
-    pub fn found_count(&self, number: u64, most: usize) -> Result<usize> {
+    pub fn search_result_count(&self, number: u64, limit: usize) -> Result<usize> {
         let mut state = locked(&self.state);
-        let found = state.session(number)?.found.as_ref();
-        found.map(|found| found.len().min(most)).ok_or(Error::OperationNotInitialized)
+        let found = state.session(number)?.search_results.as_ref();
+        found.map(|found| found.len().min(limit)).ok_or(Error::OperationNotInitialized)
     }
 
     /// C_FindObjects.
-    pub fn found(&self, number: u64, most: usize) -> Result<Vec<u64>> {
+    pub fn search_results(&self, number: u64, limit: usize) -> Result<Vec<u64>> {
         let mut state = locked(&self.state);
-        let found = state.session(number)?.found.as_mut().ok_or(Error::OperationNotInitialized)?;
-        let rest = found.len().saturating_sub(most);
-        Ok(found.drain(rest..).rev().collect())
+        let search_results =
+            state.session(number)?.search_results.as_mut().ok_or(Error::OperationNotInitialized)?;
+        let rest = search_results.len().saturating_sub(limit);
+        Ok(search_results.drain(rest..).rev().collect())
     }
 
     /// C_FindObjectsFinal.
     pub fn end_search(&self, number: u64) -> Result<()> {
-        locked(&self.state).session(number)?.found.take().map(drop).ok_or(Error::OperationNotInitialized)
+        locked(&self.state)
+            .session(number)?
+            .search_results
+            .take()
+            .map(drop)
+            .ok_or(Error::OperationNotInitialized)
     }
 }

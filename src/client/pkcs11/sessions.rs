@@ -1,19 +1,19 @@
 //! The program's sessions. The client owns them, so they survive a restart of the service. A server-side session is
 //! opened at a host when a call first needs it (see `recovery`).
 
-use crate::pkcs11::connection::{Missed, host_of};
+use crate::pkcs11::connection::{CallError, host_of};
 use crate::pkcs11::function::{Function, OperationSet};
-use crate::pkcs11::hosts::To;
+use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::operations::Operations;
 use crate::pkcs11::recovery::request;
-use crate::pkcs11::slot::{Slot, State};
+use crate::pkcs11::slot::{ClientSlotState, Slot};
 use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
 /// The maximum number of unused server-side sessions that are kept per host.
-const MAX_SPARE: usize = 16;
+const MAX_SPARE_SESSIONS: usize = 16;
 
 /// A server-side session.
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ pub(crate) struct Session {
     pub last_host: usize,
     pub operations: Operations,
     /// The search results that the program has not fetched yet, in reverse order.
-    pub found: Option<Vec<u64>>,
+    pub search_results: Option<Vec<u64>>,
     /// An older service may have session objects of this session that the client does not know.
     pub has_unknown_objects: bool,
     /// Each running call holds a reference. Operation and search calls also lock it, as with an in-process token.
@@ -59,7 +59,7 @@ impl Session {
             host,
             last_host: host,
             operations: Operations::default(),
-            found: None,
+            search_results: None,
             has_unknown_objects: false,
             calls: Arc::default(),
         }
@@ -67,8 +67,8 @@ impl Session {
 
     /// The same session in a forked child.
     pub fn for_child(&self) -> Session {
-        let (operations, found) = (self.operations.snapshot(), self.found.clone());
-        Session { operations, found, ..Session::new(self.flags, None) }
+        let (operations, found) = (self.operations.snapshot(), self.search_results.clone());
+        Session { operations, search_results: found, ..Session::new(self.flags, None) }
     }
 
     pub fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
@@ -121,7 +121,7 @@ impl Session {
     }
 }
 
-impl State {
+impl ClientSlotState {
     pub(crate) fn session(&mut self, number: u64) -> Result<&mut Session> {
         self.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)
     }
@@ -154,11 +154,11 @@ impl Slot {
         let remote = loop {
             match self.open_remote(flags, self.hosts.preferred()) {
                 Ok(remote) => break Some(remote),
-                Err(Missed::Refused(error)) => return Err(error),
-                Err(_) if self.hosts.was_there() => break None,
+                Err(CallError::Refused(error)) => return Err(error),
+                Err(_) if self.hosts.has_ever_responded() => break None,
                 Err(_) if failures + 1 < self.hosts.count() => failures += 1,
-                Err(Missed::Absent(error) | Missed::Cut(error)) => return Err(error),
-                Err(Missed::Ended) => return Err(Error::DeviceRemoved),
+                Err(CallError::Unreachable(error) | CallError::OutcomeUnknown(error)) => return Err(error),
+                Err(CallError::ApplicationEnded) => return Err(Error::DeviceRemoved),
             }
         };
         let added = locked(&self.state).add_session(number, flags, remote);
@@ -167,16 +167,16 @@ impl Slot {
 
     /// C_CloseSession.
     pub fn close_session(&self, number: u64) -> Result<()> {
-        let takes_keys_from_others = {
+        let may_destroy_shared_keys = {
             let state = &mut *locked(&self.state);
             let is_last = state.sessions.len() == 1;
-            let has_objects = state.objects.has_of_session(number);
+            let has_objects = state.objects.has_objects_of_session(number);
             let session = state.session(number)?;
             // This session's own deferred calls need not be sent.
             session.end_operations(!session.operations.at_host());
             has_objects && !is_last
         };
-        if takes_keys_from_others {
+        if may_destroy_shared_keys {
             self.send_deferred();
         }
         let mut recovery = None;
@@ -196,7 +196,7 @@ impl Slot {
         let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
         if state.objects.remove_of_session(number) || session.has_unknown_objects {
             state.generation += 1;
-        } else if session.is_reusable() && state.spare.len() < MAX_SPARE * self.hosts.count() {
+        } else if session.is_reusable() && state.spare.len() < MAX_SPARE_SESSIONS * self.hosts.count() {
             state.spare.extend(session.remotes.iter().map(|remote| (session.flags, *remote)));
             return Ok(());
         }
@@ -210,7 +210,7 @@ impl Slot {
     /// Closes a session at a service. If that fails, its application has ended.
     pub(crate) fn close_remote(&self, remote: RemoteSession) {
         let close = request(Function::C_CloseSession, vec![remote.handle], 0);
-        let _ = self.ask(To::Application(remote.application), &close);
+        let _ = self.send_request(Destination::Application(remote.application), &close);
     }
 
     /// C_CloseAllSessions.
@@ -220,13 +220,13 @@ impl Slot {
     }
 
     /// Ends all sessions, and the login with them. The caller holds `recovery`, so that no remote session is opened meanwhile.
-    fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, State>) {
+    fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, ClientSlotState>) {
         state.clear_sessions();
         drop(state);
-        let close = request(Function::C_CloseAllSessions, vec![self.config.theirs], 0);
+        let close = request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0);
         for service in self.hosts.services() {
-            if let Some(application) = service.present() {
-                let _ = self.ask(To::Application(application), &close);
+            if let Some(application) = service.current_application() {
+                let _ = self.send_request(Destination::Application(application), &close);
             }
             service.forget_login();
         }

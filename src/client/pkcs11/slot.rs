@@ -3,50 +3,50 @@
 //! Programs do not recover from the loss of a service, so the client hides it from them. It owns their sessions, login,
 //! session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
-use crate::pkcs11::changes::Changes;
-use crate::pkcs11::connection::Missed;
+use crate::pkcs11::connection::CallError;
 use crate::pkcs11::function::{Class, Function, Retry, Step};
-use crate::pkcs11::hosts::{Hosts, Machine};
+use crate::pkcs11::hosts::{LoadBalancer, Machine};
+use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
-use crate::pkcs11::numbers::Numbers;
 use crate::pkcs11::objects::SessionObjects;
+use crate::pkcs11::operation_state::SavedState;
 use crate::pkcs11::operations::InitArguments;
-use crate::pkcs11::recovery::{Application, request};
+use crate::pkcs11::read_your_writes::WriteTracker;
+use crate::pkcs11::recovery::{RemoteApplication, request};
 use crate::pkcs11::response::Response;
-use crate::pkcs11::saved::SavedState;
+use crate::pkcs11::retry::RetryBackoff;
 use crate::pkcs11::sessions::{RemoteSession, Session};
-use crate::pkcs11::tries::Tries;
 use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
-use strongroom_base::RoomFor;
+use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
-use strongroom_model::config::{MOST_HOSTS, RemoteSlot};
+use strongroom_model::config::{MAX_HOSTS, RemoteSlot};
 
 /// A slot whose token is at a service.
 ///
 /// Lock order: a session's `calls`, `login_change`, `recovery`, `state`.
 pub struct Slot {
     pub config: RemoteSlot,
-    pub(crate) room_for: RoomFor,
-    pub(crate) hosts: Hosts,
+    pub(crate) room_for: AllocationCheck,
+    pub(crate) hosts: LoadBalancer,
     /// Never held during a round trip.
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<ClientSlotState>,
     /// Held while a host is brought up to date, so that one thread does it for all.
     pub(crate) recovery: Mutex<()>,
     /// Held during a login, a logout or a PIN change, which could otherwise succeed at two hosts at once.
     pub(crate) login_change: Mutex<()>,
-    numbers: Numbers,
+    idempotency_keys: IdempotencyKeyGenerator,
 }
 
 #[derive(Default)]
-pub struct State {
+pub struct ClientSlotState {
     pub(crate) sessions: HashMap<u64, Session>,
     /// Server-side sessions left over from closed sessions. The next session with the same flags reuses one.
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
-    pub(crate) applications: [Option<Application>; MOST_HOSTS],
+    pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
     pub(crate) login: Option<Login>,
     /// How many logins the program has had.
     pub(crate) logins: u64,
@@ -60,15 +60,15 @@ pub struct State {
     pub(crate) home: Option<usize>,
     /// Incremented after each call that may have changed what a key is allowed to do.
     pub(crate) generation: u64,
-    pub(crate) changes: Changes,
+    pub(crate) changes: WriteTracker,
     /// The latest results of C_GetOperationState, the newest last.
     pub(crate) saved: VecDeque<Arc<SavedState>>,
     /// Whether a service was reachable when the program first checked for the token.
-    began_with_service: Option<bool>,
+    was_initially_present: Option<bool>,
 }
 
 /// A callback that copies a response's output into the caller's buffers.
-pub type Deliver<'a> = &'a mut dyn FnMut(&Response<'_>) -> Result<()>;
+pub type OutputCallback<'a> = &'a mut dyn FnMut(&Response<'_>) -> Result<()>;
 
 /// One call of a PKCS#11 function, with its routing and retry state.
 pub struct Call<'a> {
@@ -82,7 +82,7 @@ pub struct Call<'a> {
     /// The arguments of an Init call, if they can be compared with those of the next one.
     pub init: Option<InitArguments>,
     /// One of its arguments is a session object.
-    pub names_session_object: bool,
+    pub uses_session_object: bool,
     /// The error that its arguments cause, whatever the state of its session.
     pub argument_error: Option<Error>,
     /// The host that should get the next attempt.
@@ -104,7 +104,7 @@ impl<'a> Call<'a> {
             request: Request { wants_trailer: true, ..request },
             session,
             init: None,
-            names_session_object: false,
+            uses_session_object: false,
             argument_error: None,
             host: None,
             interrupted: Vec::new(),
@@ -128,33 +128,42 @@ impl<'a> Call<'a> {
     }
 }
 
-impl State {
+impl ClientSlotState {
     /// Forgets all sessions, and the login and the session objects with them.
     pub(crate) fn clear_sessions(&mut self) {
-        let State { logins, generation, changes, saved, began_with_service, .. } = std::mem::take(self);
-        *self = State {
+        let ClientSlotState { logins, generation, changes, saved, was_initially_present, .. } =
+            std::mem::take(self);
+        *self = ClientSlotState {
             logins,
             generation: generation + 1,
             changes,
             saved,
-            began_with_service,
-            ..State::default()
+            was_initially_present,
+            ..ClientSlotState::default()
         };
     }
 }
 
 impl Slot {
-    pub fn new(config: RemoteSlot, room_for: RoomFor) -> Slot {
-        let hosts = Hosts::new(config.clone(), room_for);
+    pub fn new(config: RemoteSlot, room_for: AllocationCheck) -> Slot {
+        let hosts = LoadBalancer::new(config.clone(), room_for);
         let (state, recovery, login_change) = Default::default();
-        Slot { config, room_for, hosts, state, recovery, login_change, numbers: Numbers::default() }
+        Slot {
+            config,
+            room_for,
+            hosts,
+            state,
+            recovery,
+            login_change,
+            idempotency_keys: IdempotencyKeyGenerator::default(),
+        }
     }
 
     /// Returns the slot for a forked child. It inherits everything except the connections and the server-side state.
     pub fn for_child(&self) -> Slot {
         let parent = locked(&self.state);
         let sessions = parent.sessions.iter().map(|(number, session)| (*number, session.for_child()));
-        let state = State {
+        let state = ClientSlotState {
             sessions: sessions.collect(),
             login: parent.login.clone(),
             logins: parent.logins,
@@ -162,8 +171,8 @@ impl Slot {
             objects: parent.objects.for_child(),
             changes: parent.changes.for_child(),
             saved: parent.saved.iter().map(|saved| Arc::new(saved.for_child())).collect(),
-            began_with_service: parent.began_with_service,
-            ..State::default()
+            was_initially_present: parent.was_initially_present,
+            ..ClientSlotState::default()
         };
         Slot {
             config: self.config.clone(),
@@ -172,43 +181,43 @@ impl Slot {
             state: Mutex::new(state),
             recovery: Mutex::default(),
             login_change: Mutex::default(),
-            numbers: self.numbers.for_child(),
+            idempotency_keys: self.idempotency_keys.for_child(),
         }
     }
 
     /// Held during a fork, so that the child finds the sessions complete and unlocked.
-    pub fn fork_guard(&self) -> MutexGuard<'_, State> {
+    pub fn fork_guard(&self) -> MutexGuard<'_, ClientSlotState> {
         locked(&self.state)
     }
 
     /// Whether the token is present. It stays so while its service is restarted.
     pub fn is_present(&self) -> bool {
         let is_present = self.hosts.is_present();
-        locked(&self.state).began_with_service.get_or_insert(is_present);
+        locked(&self.state).was_initially_present.get_or_insert(is_present);
         is_present
     }
 
     /// Whether to report the token as removable, which is so only if it was absent when the program started. NSS and
     /// Java check again only for a removable token, but discard their keys when it is removed.
     pub fn is_removable(&self) -> bool {
-        locked(&self.state).began_with_service == Some(false)
+        locked(&self.state).was_initially_present == Some(false)
     }
 
     /// Ends the applications, with their sessions and logins. Does not wait for the service.
-    pub fn forget(&self) {
+    pub fn disconnect(&self) {
         let mut last = Writer::default();
-        request(Function::C_CloseAllSessions, vec![self.config.theirs], 0).write(&mut last);
-        self.hosts.services().for_each(|service| service.forget(last.written()));
+        request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
+        self.hosts.services().for_each(|service| service.end_application(last.written()));
         self.wipe();
     }
 
     /// Discards the sessions and the login in this process only.
     pub fn wipe(&self) {
-        *locked(&self.state) = State::default();
+        *locked(&self.state) = ClientSlotState::default();
     }
 
     /// Executes a PKCS#11 call, and returns its return value.
-    pub fn execute(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+    pub fn execute(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let calls = match call.session {
             Some(number) => Some(Arc::clone(&locked(&self.state).session(number)?.calls)),
             None => None,
@@ -249,10 +258,10 @@ impl Slot {
         let operations = &mut state.session(number)?.operations;
         let Some(kind) = operations.deferrable(call, generation) else { return Ok(false) };
         let mut message = Writer::default();
-        message.reserve(call.request.content(), self.room_for)?;
+        message.reserve(call.request.input_length(), self.room_for)?;
         call.request.write(&mut message);
         operations.defer(kind, message.written());
-        operations.uses_session_objects |= call.names_session_object;
+        operations.uses_session_objects |= call.uses_session_object;
         Ok(true)
     }
 
@@ -276,7 +285,7 @@ impl Slot {
     }
 
     /// Sends a call, and retries as far as [`Call::retry`] allows until a host responds.
-    pub(crate) fn call(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+    pub(crate) fn call(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let returned = self.call_with_retries(call, deliver);
         if call.function.may_invalidate_keys() && !call.affects_operations {
             locked(&self.state).generation += 1;
@@ -291,13 +300,13 @@ impl Slot {
         returned
     }
 
-    fn call_with_retries(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+    fn call_with_retries(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         if call.function.class() == Class::Create {
-            call.request.number = self.numbers.next();
+            call.request.idempotency_key = self.idempotency_keys.next();
         }
         // The hosts that have rejected the call as write-protected.
         let mut read_only = Vec::new();
-        let mut tries = Tries::new(&self.hosts);
+        let mut backoff = RetryBackoff::new(&self.hosts);
         loop {
             let route = self.route(call)?;
             let attempted = self.attempt(call, route, deliver);
@@ -310,21 +319,21 @@ impl Slot {
                 }
                 Ok(CKR_TOKEN_WRITE_PROTECTED) => {
                     read_only.push(route.host);
-                    call.host = self.detour(call, &read_only);
+                    call.host = self.alternative_host(call, &read_only);
                     if call.host.is_some() {
                         continue;
                     }
                     return Ok(CKR_TOKEN_WRITE_PROTECTED);
                 }
                 Ok(code) => return Ok(code),
-                Err(Missed::Refused(error)) => return Err(error),
-                Err(Missed::Ended) => Error::DeviceRemoved,
-                Err(Missed::Absent(error)) => error,
-                Err(Missed::Cut(error)) => {
+                Err(CallError::Refused(error)) => return Err(error),
+                Err(CallError::ApplicationEnded) => Error::DeviceRemoved,
+                Err(CallError::Unreachable(error)) => error,
+                Err(CallError::OutcomeUnknown(error)) => {
                     let may_retry = match call.retry() {
                         Retry::Never => false,
                         Retry::OnceElsewhere => {
-                            call.interrupted.len() == 1 && self.hosts.has_other(route.host)
+                            call.interrupted.len() == 1 && self.hosts.can_fail_over(route.host)
                         }
                         Retry::Always | Retry::WithSameKey | Retry::UnlessGone => true,
                     };
@@ -336,7 +345,7 @@ impl Slot {
                     error
                 }
             };
-            if !tries.wait() {
+            if !backoff.wait() {
                 return Err(if call.session.is_some() { Error::DeviceRemoved } else { error });
             }
         }

@@ -1,8 +1,8 @@
 //! Connects to a slot's service, and authenticates the service before any PIN is sent to it.
 
-use crate::transport::alive::{self, Watch};
-use crate::transport::identity::Identity;
-use crate::transport::resolver::{self, Need};
+use crate::transport::health::{self, HealthMonitor};
+use crate::transport::identity::ClientIdentity;
+use crate::transport::resolver::{self, LookupUrgency};
 use crate::transport::stream::Stream;
 use crate::transport::tls::{self, PublicKey};
 use crate::transport::{polling, socket};
@@ -14,46 +14,55 @@ use strongroom_model::config::{Address, RemoteSlot};
 
 /// The client's timeouts for one service.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
+pub struct ConnectionTimeouts {
     pub connect: Duration,
     /// The total time for connecting, the TLS handshake and the protocol handshake.
-    pub greeting: Duration,
+    pub handshake: Duration,
     /// The timeout of a health check.
-    pub answer: Duration,
+    pub health_check: Duration,
 }
 
-impl Times {
+impl ConnectionTimeouts {
     /// The timeouts for a host while failover to another one is possible. They allow for one lost packet.
-    pub const ONE_OF_SEVERAL: Times = Times {
+    pub const WITH_FAILOVER: ConnectionTimeouts = ConnectionTimeouts {
         connect: Duration::from_millis(1500),
-        greeting: Duration::from_secs(20),
-        answer: alive::FAILOVER_TIMEOUT,
+        handshake: Duration::from_secs(20),
+        health_check: health::FAILOVER_TIMEOUT,
     };
 
     /// The timeouts for a host when all others have failed. They stay fairly short, because the others may have
     /// recovered.
     #[cfg(unix)]
-    pub const LAST: Times = Times { answer: Duration::from_secs(5), ..Times::ONE_OF_SEVERAL };
+    pub const LAST_HOST: ConnectionTimeouts =
+        ConnectionTimeouts { health_check: Duration::from_secs(5), ..ConnectionTimeouts::WITH_FAILOVER };
 
     /// The timeouts for a slot's only host.
     #[cfg(unix)]
-    pub const ONLY: Times = Times { connect: Duration::from_secs(5), answer: alive::ANSWER, ..Times::LAST };
+    pub const SINGLE_HOST: ConnectionTimeouts = ConnectionTimeouts {
+        connect: Duration::from_secs(5),
+        health_check: health::HEALTH_CHECK_TIMEOUT,
+        ..ConnectionTimeouts::LAST_HOST
+    };
 
-    pub const fn of_socket(patience: Duration) -> Times {
-        Times { connect: patience, greeting: patience, answer: alive::ANSWER }
+    pub const fn for_socket(timeout: Duration) -> ConnectionTimeouts {
+        ConnectionTimeouts {
+            connect: timeout,
+            handshake: timeout,
+            health_check: health::HEALTH_CHECK_TIMEOUT,
+        }
     }
 
     /// The same timeouts, but a new connection takes no longer than `limit`.
     #[cfg(unix)]
-    pub fn within(self, limit: Duration) -> Times {
-        Times { connect: self.connect.min(limit), greeting: self.greeting.min(limit), ..self }
+    pub fn capped_at(self, limit: Duration) -> ConnectionTimeouts {
+        ConnectionTimeouts { connect: self.connect.min(limit), handshake: self.handshake.min(limit), ..self }
     }
 }
 
 /// Which of a host name's addresses a connection may go to. A Unix socket ignores it.
 #[derive(Clone, Copy, Debug)]
-pub enum Target {
-    Any(Need),
+pub enum AddressChoice {
+    Any(LookupUrgency),
     /// Only this one: another address may lead to another service, which does not know the application.
     #[cfg_attr(windows, allow(dead_code))]
     Pinned(SocketAddr),
@@ -62,110 +71,131 @@ pub enum Target {
 pub struct Dialer {
     pub slot: RemoteSlot,
     /// The pinned key of the only host that is trusted during enrolment.
-    enrolls_at: Option<PublicKey>,
+    enrolment_host_key: Option<PublicKey>,
 }
 
 impl Dialer {
     pub fn new(slot: RemoteSlot) -> Dialer {
-        let dialer = Dialer { slot, enrolls_at: None };
+        let dialer = Dialer { slot, enrolment_host_key: None };
         // Read the key now, before the process may drop its privileges. Any error is reported when a connection is
         // needed.
         let _ = dialer.identity();
         dialer
     }
 
-    pub fn to_enroll(slot: RemoteSlot, host: PublicKey) -> Dialer {
-        Dialer { slot, enrolls_at: Some(host) }
+    pub fn for_enrolment(slot: RemoteSlot, host: PublicKey) -> Dialer {
+        Dialer { slot, enrolment_host_key: Some(host) }
     }
 
-    fn identity(&self) -> io::Result<Identity> {
-        Identity::latest(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?)
+    fn identity(&self) -> io::Result<ClientIdentity> {
+        ClientIdentity::read_or_cached(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?)
     }
 
     /// Returns an error message if the program cannot read its client key, and so cannot reach any host. Returns `None`
     /// if it can, or needs no key.
     #[cfg(unix)]
-    pub fn key_problem(&self) -> Option<String> {
+    pub fn identity_error(&self) -> Option<String> {
         let error = self.slot.identity.as_ref().and_then(|_| self.identity().err())?;
         Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
     }
 
     /// Opens a connection. A deadline applies to it until the caller has completed the protocol handshake and calls
     /// [`finish_handshake`]. The error kind is `Other` if a socket's service does not run under the configured account.
-    pub fn dial(&self, address: &Address, target: Target, times: Times) -> io::Result<Stream> {
+    pub fn dial(
+        &self,
+        address: &Address,
+        target: AddressChoice,
+        timeouts: ConnectionTimeouts,
+    ) -> io::Result<Stream> {
         match (address, target) {
-            (Address::Unix(path), _) => self.socket(path, times),
-            (Address::Tls(host), Target::Any(need)) => self.host(host, need, times),
-            (Address::Tls(host), Target::Pinned(peer)) => self.any_of(host, &mut vec![peer], times),
+            (Address::Unix(path), _) => self.socket(path, timeouts),
+            (Address::Tls(host), AddressChoice::Any(need)) => self.host(host, need, timeouts),
+            (Address::Tls(host), AddressChoice::Pinned(peer)) => {
+                self.connect_to_any(host, &mut vec![peer], timeouts)
+            }
         }
     }
 
     /// Connects, and runs the protocol handshake with `handshake`. A host that is at capacity, or does not know this
     /// client yet, refuses only at that stage, so the host name's other addresses are then tried too.
-    pub fn dial_and_greet<T, E>(
+    pub fn dial_and_handshake<T, E>(
         &self,
         address: &Address,
-        target: Target,
-        times: Times,
-        greet: impl Fn(io::Result<Stream>) -> Result<T, E>,
+        target: AddressChoice,
+        timeouts: ConnectionTimeouts,
+        handshake: impl Fn(io::Result<Stream>) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut refused = Vec::new();
         loop {
-            let dialed = self.dial(address, target, times);
+            let dialed = self.dial(address, target, timeouts);
             let peer = address.host().zip(dialed.as_ref().ok().and_then(Stream::peer));
-            let greeted = greet(dialed);
-            let (Err(_), Some((host, peer))) = (&greeted, peer) else { return greeted };
+            let result = handshake(dialed);
+            let (Err(_), Some((host, peer))) = (&result, peer) else { return result };
             resolver::demote(host, peer);
-            let is_last = refused.contains(&peer) || refused.len() + 1 >= resolver::cached(host).len();
-            if is_last || matches!(target, Target::Pinned(_)) {
-                return greeted;
+            let is_last =
+                refused.contains(&peer) || refused.len() + 1 >= resolver::cached_addresses(host).len();
+            if is_last || matches!(target, AddressChoice::Pinned(_)) {
+                return result;
             }
             refused.push(peer);
         }
     }
 
     /// Connects to a host name's cached addresses. If they fail and failover is not possible, resolves the name again.
-    fn host(&self, host: &str, need: Need, times: Times) -> io::Result<Stream> {
+    fn host(&self, host: &str, need: LookupUrgency, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
         let mut addresses = resolver::addresses(host, need)?;
         // The address of a host that has moved is often silent. Do not spend the whole timeout on it before the lookup.
-        let first = match need == Need::Urgent && resolver::is_due(host, need) {
-            true => times.connect.min(Times::ONE_OF_SEVERAL.connect),
-            false => times.connect,
+        let first = match need == LookupUrgency::Urgent && resolver::is_lookup_due(host, need) {
+            true => timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect),
+            false => timeouts.connect,
         };
-        let error = match self.any_of(host, &mut addresses, Times { connect: first, ..times }) {
-            Err(error) if need == Need::Urgent => error,
-            done => return done,
+        let error = match self.connect_to_any(
+            host,
+            &mut addresses,
+            ConnectionTimeouts { connect: first, ..timeouts },
+        ) {
+            Err(error) if need == LookupUrgency::Urgent => error,
+            result => return result,
         };
         if resolver::refresh(host, need) {
-            return self.any_of(host, &mut resolver::cached(host), times);
+            return self.connect_to_any(host, &mut resolver::cached_addresses(host), timeouts);
         }
-        if first < times.connect && error.kind() == ErrorKind::TimedOut && !addresses.is_empty() {
-            let rest = Times { connect: times.connect - first, greeting: times.greeting - first, ..times };
-            return self.any_of(host, &mut addresses, rest);
+        if first < timeouts.connect && error.kind() == ErrorKind::TimedOut && !addresses.is_empty() {
+            let rest = ConnectionTimeouts {
+                connect: timeouts.connect - first,
+                handshake: timeouts.handshake - first,
+                ..timeouts
+            };
+            return self.connect_to_any(host, &mut addresses, rest);
         }
         Err(error)
     }
 
     /// A TLS connection to one of these addresses. Removes those that fail in the handshake, and returns the first such error.
-    fn any_of(&self, host: &str, addresses: &mut Vec<SocketAddr>, times: Times) -> io::Result<Stream> {
-        let (deadline, mut failure) = (Instant::now() + times.greeting, None);
+    fn connect_to_any(
+        &self,
+        host: &str,
+        addresses: &mut Vec<SocketAddr>,
+        timeouts: ConnectionTimeouts,
+    ) -> io::Result<Stream> {
+        let (deadline, mut failure) = (Instant::now() + timeouts.handshake, None);
         loop {
             let tls = self.tls()?;
-            let timeout = times.connect.min(deadline.saturating_duration_since(Instant::now()));
+            let timeout = timeouts.connect.min(deadline.saturating_duration_since(Instant::now()));
             let (socket, peer) = match polling::connect(addresses, timeout) {
                 Ok(connected) => connected,
                 Err(error) => return Err(failure.unwrap_or(error)),
             };
             let mut stream = Stream::plain(socket);
-            stream.watch(Watch::of_host(host, peer, times.answer))?;
-            stream.limit_to(Some(deadline))?;
+            stream.monitor(HealthMonitor::for_host(host, peer, timeouts.health_check))?;
+            stream.set_deadline(Some(deadline))?;
             let Err(error) = stream.connect_tls(tls) else {
                 resolver::promote(host, peer);
                 return Ok(stream);
             };
             resolver::demote(host, peer);
             // Health probes during the handshake may have found a better order.
-            *addresses = resolver::cached(host)
+            *addresses = resolver::cached_addresses(host)
                 .into_iter()
                 .filter(|one| *one != peer && addresses.contains(one))
                 .collect();
@@ -179,29 +209,29 @@ impl Dialer {
     }
 
     fn tls(&self) -> io::Result<rustls::ClientConnection> {
-        match self.enrolls_at {
-            Some(host) => tls::client(&[host], None, self.slot.theirs),
+        match self.enrolment_host_key {
+            Some(host) => tls::client(&[host], None, self.slot.service_slot),
             None => {
                 let identity = self.identity()?;
-                tls::client(&identity.hosts, Some(&identity), self.slot.theirs)
+                tls::client(&identity.hosts, Some(&identity), self.slot.service_slot)
             }
         }
     }
 
-    fn socket(&self, path: &Path, times: Times) -> io::Result<Stream> {
-        let deadline = Instant::now() + times.greeting;
-        let stream = socket::open(path, times.connect)?;
-        self.slot.account.iter().try_for_each(|wanted| socket::is_of(&stream, wanted))?;
+    fn socket(&self, path: &Path, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
+        let deadline = Instant::now() + timeouts.handshake;
+        let stream = socket::open(path, timeouts.connect)?;
+        self.slot.account.iter().try_for_each(|wanted| socket::check_peer_account(&stream, wanted))?;
         let mut stream = Stream::plain(stream);
-        stream.limit_to(Some(deadline))?;
+        stream.set_deadline(Some(deadline))?;
         Ok(stream)
     }
 }
 
 /// Removes the handshake deadline, so that calls may take any time as long as the service passes health checks.
-pub fn greeted(stream: &mut Stream, address: &Address) -> io::Result<()> {
+pub fn finish_handshake(stream: &mut Stream, address: &Address) -> io::Result<()> {
     if let Address::Unix(path) = address {
-        stream.watch(Watch::of_socket(path))?;
+        stream.monitor(HealthMonitor::for_socket(path))?;
     }
-    stream.limit(None)
+    stream.set_time_limit(None)
 }

@@ -4,28 +4,28 @@
 //! The invitation contains a one-time code and the public key of the host that issued it. Only that host accepts the
 //! code, so it cannot be redeemed at two hosts.
 
-use crate::admin::{Connection, Unreached};
+use crate::admin::{ConnectError, Connection};
 use crate::transport::dial::Dialer;
-use crate::transport::identity::{self, Identity};
-use crate::transport::tls::{Distrust, PublicKey};
+use crate::transport::identity::{self, ClientIdentity};
+use crate::transport::tls::{PublicKey, TlsAuthError};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::fmt;
-use strongroom_model::config::{Address, MOST_HOSTS, RemoteSlot};
+use strongroom_model::config::{Address, MAX_HOSTS, RemoteSlot};
 
 /// The one-time secret of an invitation.
-pub type Code = [u8; 16];
+pub type EnrolmentCode = [u8; 16];
 
 /// The name of the only request that a client without a certificate may send. Its fields are `code` and `key`. The
 /// response contains the certificate and the public keys of all hosts.
-pub const ENROLL: &str = "enroll";
+pub const ENROLL_REQUEST_NAME: &str = "enroll";
 
 /// An invitation to enrol. Its text form is `HOST:PORT,HOST:PORT/SLOT/SECRET`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invitation {
     pub hosts: Vec<Address>,
     pub slot: u64,
-    pub code: Code,
+    pub code: EnrolmentCode,
     /// The public key of the host that accepts the code.
     pub host: PublicKey,
 }
@@ -46,7 +46,7 @@ impl Invitation {
         let secret = BASE64_URL_SAFE_NO_PAD.decode(secret).ok()?;
         let (code, host) = secret.split_first_chunk()?;
         let slot = slot.parse::<i32>().ok()?.try_into().ok()?;
-        (hosts.len() <= MOST_HOSTS).then_some(Invitation {
+        (hosts.len() <= MAX_HOSTS).then_some(Invitation {
             hosts,
             slot,
             code: *code,
@@ -56,20 +56,22 @@ impl Invitation {
 
     /// Generates a key pair and obtains its certificate. Fails with `Refused(PinIncorrect)` if the invitation was
     /// already used or was replaced, and with `Refused(PinExpired)` if it has expired.
-    pub fn accept(&self) -> Result<Identity, Unreached> {
-        let (key, public) = identity::new_key()?;
+    pub fn accept(&self) -> Result<ClientIdentity, ConnectError> {
+        let (key, public) = identity::generate_key_pair()?;
         let dialer = self.dialer();
-        let mut failure = Unreached::TurnedAway;
-        for (place, address) in self.hosts.iter().enumerate() {
-            match Connection::greet(&dialer, address, |_| Ok(())) {
+        let mut failure = ConnectError::ConnectionRejected;
+        for (index, address) in self.hosts.iter().enumerate() {
+            match Connection::handshake(&dialer, address, |_| Ok(())) {
                 Ok(connection) => {
-                    let answer = connection.ask(ENROLL, &[("code", &self.code), ("key", &public)]);
-                    let (certificate, hosts) = answer.map_err(Unreached::Refused)?;
-                    return Ok(Identity { key, certificate, hosts });
+                    let response =
+                        connection.request(ENROLL_REQUEST_NAME, &[("code", &self.code), ("key", &public)]);
+                    let (certificate, hosts) = response.map_err(ConnectError::Refused)?;
+                    return Ok(ClientIdentity { key, certificate, hosts });
                 }
                 // Expected: only the issuing host's key is pinned, and the cluster's other hosts have different keys.
-                Err(Unreached::NoService(error)) if place > 0 && Distrust::of(&error).is_some() => {}
-                Err(why) => failure = why,
+                Err(ConnectError::NoService(error))
+                    if index > 0 && TlsAuthError::from_io_error(&error).is_some() => {}
+                Err(reason) => failure = reason,
             }
         }
         Err(failure)
@@ -77,22 +79,22 @@ impl Invitation {
 
     /// Checks that a Strongroom host responds at this address, without sending the code.
     pub fn probe(&self, address: &Address) -> std::io::Result<()> {
-        match Connection::greet(&self.dialer(), address, |_| Ok(())) {
+        match Connection::handshake(&self.dialer(), address, |_| Ok(())) {
             // An unknown host key is not an error here: the cluster's other hosts have different keys.
-            Err(Unreached::NoService(error))
-                if !matches!(Distrust::of(&error), Some(Distrust::UnknownHost)) =>
+            Err(ConnectError::NoService(error))
+                if !matches!(TlsAuthError::from_io_error(&error), Some(TlsAuthError::UnknownHost)) =>
             {
                 Err(error)
             }
-            Ok(_) | Err(Unreached::NoService(_)) => Ok(()),
+            Ok(_) | Err(ConnectError::NoService(_)) => Ok(()),
             Err(_) => Err(std::io::Error::other("it closed the connection")),
         }
     }
 
     fn dialer(&self) -> Dialer {
         let service = self.hosts.clone();
-        Dialer::to_enroll(
-            RemoteSlot { id: 0, service, account: None, identity: None, theirs: self.slot },
+        Dialer::for_enrolment(
+            RemoteSlot { id: 0, service, account: None, identity: None, service_slot: self.slot },
             self.host,
         )
     }
@@ -103,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_read_whole_or_not_at_all() {
+    fn invitation_round_trips_and_truncation_is_rejected() {
         let hosts = ["hsm-a:9466", "[::1]:7"].map(|host| Address::tls(host).unwrap()).to_vec();
         let invitation = Invitation { hosts, slot: 3, code: [0xff; 16], host: [0xfb; 32] };
         let line = invitation.to_string();

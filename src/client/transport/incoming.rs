@@ -4,37 +4,37 @@
 //! out of memory for a message does not abort the process.
 
 use std::io::{self, ErrorKind, Read};
-use strongroom_base::RoomFor;
+use strongroom_base::AllocationCheck;
 
 /// The buffer size of an idle connection, in bytes.
-const USUAL: usize = 4 << 10;
+const DEFAULT_BUFFER_SIZE: usize = 4 << 10;
 /// A buffer of up to this size is kept between messages, to avoid repeated allocations.
-pub const KEPT: usize = 64 << 10;
+pub const MAX_RETAINED_BUFFER_SIZE: usize = 64 << 10;
 
-pub struct Incoming {
-    room_for: RoomFor,
+pub struct ReceiveBuffer {
+    room_for: AllocationCheck,
     buffer: Vec<u8>,
     /// The offset of the next message. `end` is the offset after the last byte received.
     begin: usize,
     end: usize,
 }
 
-impl Incoming {
-    pub fn new(room_for: RoomFor) -> Incoming {
-        Incoming { room_for, buffer: Vec::new(), begin: 0, end: 0 }
+impl ReceiveBuffer {
+    pub fn new(room_for: AllocationCheck) -> ReceiveBuffer {
+        ReceiveBuffer { room_for, buffer: Vec::new(), begin: 0, end: 0 }
     }
 
     /// The bytes that have been received but not consumed yet.
-    pub fn here(&self) -> &[u8] {
+    pub fn buffered(&self) -> &[u8] {
         &self.buffer[self.begin..self.end]
     }
 
     /// Reads until `length` bytes are buffered. Returns `false` if the peer closed the connection between two messages.
     /// After `OutOfMemory`, the bytes can still be skipped.
-    pub fn wait_for(&mut self, mut from: impl Read, length: usize) -> io::Result<bool> {
-        while self.here().len() < length {
+    pub fn fill_to(&mut self, mut from: impl Read, length: usize) -> io::Result<bool> {
+        while self.buffered().len() < length {
             if self.end == self.buffer.len() {
-                self.make_room(length)?;
+                self.compact_or_grow(length)?;
             }
             match from.read(&mut self.buffer[self.end..]) {
                 Ok(0) if self.begin == self.end => return Ok(false),
@@ -52,17 +52,22 @@ impl Incoming {
     ///
     /// The peer writes the whole message before it reads the response. Closing the connection here would therefore
     /// raise SIGPIPE in the peer, which kills most programs.
-    pub fn wait_for_whole(&mut self, mut from: impl Read, length: usize, most: usize) -> io::Result<bool> {
-        let came = match length <= most {
-            true => self.wait_for(&mut from, length),
+    pub fn fill_or_discard(
+        &mut self,
+        mut from: impl Read,
+        length: usize,
+        max_length: usize,
+    ) -> io::Result<bool> {
+        let result = match length <= max_length {
+            true => self.fill_to(&mut from, length),
             false => Err(ErrorKind::OutOfMemory.into()),
         };
-        match came {
+        match result {
             Err(error) if error.kind() == ErrorKind::OutOfMemory => {
                 self.skip(from, length)?;
                 Ok(false)
             }
-            came => came,
+            result => result,
         }
     }
 
@@ -76,27 +81,27 @@ impl Incoming {
     /// Reads and discards the next `length` bytes.
     pub fn skip(&mut self, mut from: impl Read, mut length: usize) -> io::Result<()> {
         while length > 0 {
-            if !self.wait_for(&mut from, 1)? {
+            if !self.fill_to(&mut from, 1)? {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            let here = self.here().len().min(length);
-            self.take(here);
-            self.forget();
-            length -= here;
+            let buffered = self.buffered().len().min(length);
+            self.take(buffered);
+            self.wipe_consumed();
+            length -= buffered;
         }
         Ok(())
     }
 
     /// Zeroizes the consumed messages, which may contain a PIN or a key, and shrinks a large buffer.
-    pub fn forget(&mut self) {
-        self.move_up();
-        if self.buffer.len() > KEPT && self.end <= USUAL {
-            self.buffer.truncate(USUAL);
+    pub fn wipe_consumed(&mut self) {
+        self.compact();
+        if self.buffer.len() > MAX_RETAINED_BUFFER_SIZE && self.end <= DEFAULT_BUFFER_SIZE {
+            self.buffer.truncate(DEFAULT_BUFFER_SIZE);
             self.buffer.shrink_to_fit();
         }
     }
 
-    fn move_up(&mut self) {
+    fn compact(&mut self) {
         let rest = self.end - self.begin;
         self.buffer.copy_within(self.begin..self.end, 0);
         self.buffer[rest..self.end].fill(0);
@@ -104,12 +109,12 @@ impl Incoming {
     }
 
     /// Frees space by compacting the buffer, or else grows it to at most twice its size.
-    fn make_room(&mut self, wanted: usize) -> io::Result<()> {
+    fn compact_or_grow(&mut self, wanted: usize) -> io::Result<()> {
         if self.begin > 0 {
-            self.move_up();
+            self.compact();
             return Ok(());
         }
-        let length = wanted.min(2 * self.buffer.len()).max(USUAL);
+        let length = wanted.min(2 * self.buffer.len()).max(DEFAULT_BUFFER_SIZE);
         let more = length - self.buffer.len();
         (self.room_for)(length).map_err(|_| ErrorKind::OutOfMemory)?;
         self.buffer.try_reserve_exact(more).map_err(|_| ErrorKind::OutOfMemory)?;
@@ -123,9 +128,9 @@ mod tests {
     use super::*;
 
     /// A reader that returns its bytes in chunks of the given length.
-    struct Pieces<'a>(&'a [u8], usize);
+    struct ChunkedReader<'a>(&'a [u8], usize);
 
-    impl Read for Pieces<'_> {
+    impl Read for ChunkedReader<'_> {
         fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
             let length = self.1.min(to.len());
             self.0.read(&mut to[..length])
@@ -133,37 +138,37 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_in_pieces() {
+    fn messages_are_reassembled_from_partial_reads() {
         let all: Vec<u8> = (0..200_000u32).map(|number| number as u8).collect();
         for piece in [1, 7, 4096, 1 << 20] {
-            let (mut pieces, mut incoming) = (Pieces(&all, piece), Incoming::new(|_| Ok(())));
+            let (mut pieces, mut incoming) = (ChunkedReader(&all, piece), ReceiveBuffer::new(|_| Ok(())));
             let mut start = 0;
             for length in [1, 5000, 3, 150_000, 100] {
-                assert!(incoming.wait_for(&mut pieces, length).expect("bytes"));
+                assert!(incoming.fill_to(&mut pieces, length).expect("bytes"));
                 assert!(incoming.take(length) == &all[start..start + length]);
                 start += length;
                 if length != 3 {
-                    incoming.forget();
+                    incoming.wipe_consumed();
                 }
             }
             incoming.skip(&mut pieces, all.len() - start - 1).expect("bytes");
             assert_eq!(
-                incoming.wait_for(&mut pieces, 2).expect_err("one byte").kind(),
+                incoming.fill_to(&mut pieces, 2).expect_err("one byte").kind(),
                 ErrorKind::UnexpectedEof
             );
             incoming.skip(&mut pieces, 1).expect("the last byte");
-            assert!(!incoming.wait_for(&mut pieces, 1).expect("the end"));
+            assert!(!incoming.fill_to(&mut pieces, 1).expect("the end"));
         }
     }
 
     #[test]
-    fn what_was_taken_is_wiped_and_a_large_buffer_given_back() {
+    fn consumed_bytes_are_wiped_and_large_buffer_shrinks() {
         let all = vec![7; 1 << 20];
-        let mut incoming = Incoming::new(|_| Ok(()));
-        assert!(incoming.wait_for(&all[..], all.len()).expect("bytes"));
+        let mut incoming = ReceiveBuffer::new(|_| Ok(()));
+        assert!(incoming.fill_to(&all[..], all.len()).expect("bytes"));
         incoming.take(all.len() - 10);
-        incoming.forget();
-        assert_eq!((incoming.here(), incoming.buffer.len()), (&[7; 10][..], USUAL));
+        incoming.wipe_consumed();
+        assert_eq!((incoming.buffered(), incoming.buffer.len()), (&[7; 10][..], DEFAULT_BUFFER_SIZE));
         assert!(incoming.buffer[10..].iter().all(|byte| *byte == 0));
     }
 }

@@ -7,9 +7,9 @@
 //! | `health`, `waiting`, `polling` | health checks, busy-polling and timeouts |
 //! | `incoming` | the receive buffer |
 
-pub mod alive;
 pub(crate) mod dial;
 pub mod enrolment;
+pub mod health;
 pub mod identity;
 pub mod incoming;
 pub(crate) mod polling;

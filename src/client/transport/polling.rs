@@ -32,16 +32,16 @@ pub(crate) fn is_ready(socket: &Socket, events: PollFlags, deadline: Option<Inst
 }
 
 /// A non-blocking TCP socket that waits for an event.
-pub(crate) struct Attempt {
+pub(crate) struct ConnectAttempt {
     pub socket: Socket,
     pub address: SocketAddr,
     pub events: PollFlags,
     pub deadline: Instant,
 }
 
-impl Attempt {
+impl ConnectAttempt {
     /// Starts to connect.
-    pub fn start(address: SocketAddr, timeout: Duration) -> Result<Attempt> {
+    pub fn start(address: SocketAddr, timeout: Duration) -> Result<ConnectAttempt> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
         if let Err(error) = socket.connect(&address.into())
@@ -50,12 +50,15 @@ impl Attempt {
         {
             return Err(error);
         }
-        Ok(Attempt { socket, address, events: PollFlags::OUT, deadline: Instant::now() + timeout })
+        Ok(ConnectAttempt { socket, address, events: PollFlags::OUT, deadline: Instant::now() + timeout })
     }
 }
 
 /// Removes the next attempt that is ready, has failed or has timed out. `None` if there is no attempt, or at `until`.
-pub(crate) fn next_finished(attempts: &mut Vec<Attempt>, until: Option<Instant>) -> Option<Result<Attempt>> {
+pub(crate) fn next_finished(
+    attempts: &mut Vec<ConnectAttempt>,
+    until: Option<Instant>,
+) -> Option<Result<ConnectAttempt>> {
     let (oldest, deadline) =
         attempts.iter().map(|attempt| attempt.deadline).enumerate().min_by_key(|(_, deadline)| *deadline)?;
     let mut sockets: Vec<_> = attempts.iter().map(|one| PollFd::new(&one.socket, one.events)).collect();
@@ -77,7 +80,7 @@ pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<(So
     let (mut waiting, mut attempts) = (addresses.iter(), Vec::new());
     let mut failure = Error::from(ErrorKind::NotFound);
     while waiting.len() > 0 || !attempts.is_empty() {
-        match waiting.next().map(|address| Attempt::start(*address, timeout)) {
+        match waiting.next().map(|address| ConnectAttempt::start(*address, timeout)) {
             Some(Ok(attempt)) => attempts.push(attempt),
             Some(Err(error)) => {
                 failure = error;
@@ -86,7 +89,7 @@ pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<(So
             None => {}
         }
         match next_finished(&mut attempts, (waiting.len() > 0).then(|| Instant::now() + ATTEMPT_DELAY)) {
-            Some(Ok(Attempt { socket, address, .. })) => {
+            Some(Ok(ConnectAttempt { socket, address, .. })) => {
                 socket.set_nonblocking(false)?;
                 return Ok((socket, address));
             }

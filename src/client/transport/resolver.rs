@@ -12,10 +12,10 @@ use strongroom_base::lock::locked;
 
 /// A lookup that takes longer than this to fail suggests that DNS is down.
 #[cfg(unix)]
-const SLOW_LOOKUP: Duration = Duration::from_millis(500);
+const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Never held during a lookup. A fork holds it (`fork::guard`).
-static CACHE: Mutex<Vec<Name>> = Mutex::new(Vec::new());
+static CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
 
 /// Runs a lookup with a shorter timeout than the system's.
 pub type WithShortTimeout = fn(&mut dyn FnMut());
@@ -30,7 +30,7 @@ pub fn set_short_timeout(wrapper: WithShortTimeout) {
 
 /// How urgently a call needs a DNS lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum LookupUrgency {
     /// No other host can serve the call.
     Urgent,
     /// Another host can serve the call.
@@ -38,18 +38,18 @@ pub(crate) enum Need {
     Optional,
 }
 
-impl Need {
+impl LookupUrgency {
     /// The minimum time between a lookup that took `cost` and the next one.
     fn interval(self, cost: Duration) -> Duration {
         match self {
-            Need::Urgent => (cost * 30).clamp(Duration::from_secs(1), Duration::from_secs(30)),
-            Need::Optional => (cost * 600).clamp(Duration::from_secs(10), Duration::from_secs(600)),
+            LookupUrgency::Urgent => (cost * 30).clamp(Duration::from_secs(1), Duration::from_secs(30)),
+            LookupUrgency::Optional => (cost * 600).clamp(Duration::from_secs(10), Duration::from_secs(600)),
         }
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Name {
+pub(crate) struct DnsCacheEntry {
     /// `HOST:PORT`.
     host: String,
     /// The cached addresses, in the order in which to try them.
@@ -63,10 +63,10 @@ pub(crate) struct Name {
     is_prefetched: bool,
 }
 
-impl Name {
-    fn is_due(&self, need: Need) -> bool {
+impl DnsCacheEntry {
+    fn is_lookup_due(&self, urgency: LookupUrgency) -> bool {
         self.host.parse::<SocketAddr>().is_err()
-            && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= need.interval(cost))
+            && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= urgency.interval(cost))
     }
 
     /// Stores the result of a lookup. New addresses come first, since the old ones have failed. Returns whether there
@@ -94,18 +94,18 @@ fn interleaved(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     ranked.into_iter().map(|(_, address)| address).collect()
 }
 
-pub(crate) fn lock() -> MutexGuard<'static, Vec<Name>> {
+pub(crate) fn lock() -> MutexGuard<'static, Vec<DnsCacheEntry>> {
     locked(&CACHE)
 }
 
-fn with_name<T>(host: &str, work: impl FnOnce(&mut Name) -> T) -> T {
+fn with_name<T>(host: &str, f: impl FnOnce(&mut DnsCacheEntry) -> T) -> T {
     let mut cache = lock();
     let index = cache.iter().position(|name| name.host == host).unwrap_or_else(|| {
         let addresses = host.parse().into_iter().collect();
-        cache.push(Name { host: host.to_owned(), addresses, ..Name::default() });
+        cache.push(DnsCacheEntry { host: host.to_owned(), addresses, ..DnsCacheEntry::default() });
         cache.len() - 1
     });
-    work(&mut cache[index])
+    f(&mut cache[index])
 }
 
 fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
@@ -123,15 +123,15 @@ fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
 pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     let mut is_dns_down = false;
     for host in hosts {
-        let is_new = |name: &mut Name| !std::mem::replace(&mut name.is_prefetched, true);
+        let is_new = |name: &mut DnsCacheEntry| !std::mem::replace(&mut name.is_prefetched, true);
         if with_name(host, |name| is_new(name) && name.addresses.is_empty()) && !is_dns_down {
-            let begun = Instant::now();
+            let start = Instant::now();
             let found = look_up(host, true);
-            is_dns_down = found.is_err() && begun.elapsed() >= SLOW_LOOKUP;
+            is_dns_down = found.is_err() && start.elapsed() >= SLOW_LOOKUP_THRESHOLD;
             // A failure does not count as a lookup: the first call may still wait for the system's timeout.
             if found.is_ok() {
                 with_name(host, |name| {
-                    name.last_lookup = Some((Instant::now(), begun.elapsed()));
+                    name.last_lookup = Some((Instant::now(), start.elapsed()));
                     name.update(found)
                 });
             }
@@ -140,32 +140,33 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
 }
 
 /// The cached addresses of `HOST:PORT`, the most promising first. Never resolves.
-pub(crate) fn cached(host: &str) -> Vec<SocketAddr> {
+pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
     with_name(host, |name| name.addresses.clone())
 }
 
 /// The cached addresses, or else the result of a lookup. A failed lookup is not repeated at once.
-pub(crate) fn addresses(host: &str, need: Need) -> Result<Vec<SocketAddr>> {
-    if with_name(host, |name| name.addresses.is_empty() && name.is_due(Need::Urgent)) {
-        resolve(host, need == Need::Optional);
+pub(crate) fn addresses(host: &str, urgency: LookupUrgency) -> Result<Vec<SocketAddr>> {
+    if with_name(host, |name| name.addresses.is_empty() && name.is_lookup_due(LookupUrgency::Urgent)) {
+        resolve(host, urgency == LookupUrgency::Optional);
     }
     with_name(host, |name| match name.addresses.is_empty() {
-        true => {
-            Err(Error::new(ErrorKind::NotFound, name.error.as_deref().unwrap_or("its host name does not resolve to an address")))
-        }
+        true => Err(Error::new(
+            ErrorKind::NotFound,
+            name.error.as_deref().unwrap_or("its host name does not resolve to an address"),
+        )),
         false => Ok(name.addresses.clone()),
     })
 }
 
 /// Whether [`refresh`] would look the name up now.
-pub(crate) fn is_due(host: &str, need: Need) -> bool {
-    with_name(host, |name| name.is_due(need))
+pub(crate) fn is_lookup_due(host: &str, urgency: LookupUrgency) -> bool {
+    with_name(host, |name| name.is_lookup_due(urgency))
 }
 
 /// Looks up a name whose cached addresses have failed, unless that was done recently. Returns whether it has new addresses.
-pub(crate) fn refresh(host: &str, need: Need) -> bool {
-    let claim = |name: &mut Name| {
-        let is_due = name.is_due(need);
+pub(crate) fn refresh(host: &str, urgency: LookupUrgency) -> bool {
+    let claim = |name: &mut DnsCacheEntry| {
+        let is_due = name.is_lookup_due(urgency);
         // Other threads keep using the cached addresses in the meantime.
         if is_due && !name.addresses.is_empty() {
             name.last_lookup = Some((Instant::now(), Duration::from_secs(1)));
@@ -176,10 +177,10 @@ pub(crate) fn refresh(host: &str, need: Need) -> bool {
 }
 
 fn resolve(host: &str, is_short: bool) -> bool {
-    let begun = Instant::now();
+    let start = Instant::now();
     let found = look_up(host, is_short);
     with_name(host, |name| {
-        name.last_lookup = Some((Instant::now(), begun.elapsed()));
+        name.last_lookup = Some((Instant::now(), start.elapsed()));
         name.update(found)
     })
 }
@@ -203,8 +204,8 @@ mod tests {
     }
 
     #[test]
-    fn a_lookup_adds_new_addresses_in_front_and_a_failed_one_changes_nothing() {
-        let mut name = Name::default();
+    fn lookup_prepends_new_addresses_and_failure_keeps_the_cache() {
+        let mut name = DnsCacheEntry::default();
         assert!(name.update(Ok(list("[::1]:1 [::1]:2 [::1]:1 127.0.0.1:3"))));
         assert_eq!(name.addresses, list("[::1]:1 127.0.0.1:3 [::1]:2"));
         assert!(!name.update(Err(ErrorKind::TimedOut.into())) && !name.update(Ok(Vec::new())));

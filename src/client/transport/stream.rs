@@ -1,9 +1,9 @@
 //! A connection between a client and a service, at either end: a Unix socket, or TLS over TCP.
 
-use crate::transport::alive::Watch;
+use crate::transport::health::HealthMonitor;
 use crate::transport::polling::is_ready;
-use crate::transport::tls::failure;
-use crate::transport::waiting::Patience;
+use crate::transport::tls::to_io_error;
+use crate::transport::waiting::SpinReader;
 use rustix::event::PollFlags;
 use rustix::net::{SendFlags, send};
 use rustls::{ClientConnection, Connection, ServerConnection};
@@ -14,24 +14,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The idle time before TCP keepalives, which keep firewalls from dropping the connection.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
 /// A connection is closed when sent data has remained unacknowledged for this long.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Flags for `send` that suppress SIGPIPE, which would kill most programs.
-pub(crate) const QUIETLY: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
+pub(crate) const NO_SIGPIPE: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
 
 pub struct Stream {
-    wire: Wire,
+    wire: TimedSocket,
     tls: Option<Box<Connection>>,
 }
 
 /// The socket underneath TLS, with its timeouts.
-struct Wire {
+struct TimedSocket {
     socket: Arc<Socket>,
-    patience: Patience,
+    spin_reader: SpinReader,
     /// Decides whether to keep waiting when the socket's timeout expires. With `None`, the wait fails.
-    watch: Option<Watch>,
+    monitor: Option<HealthMonitor>,
     /// Reads and writes fail after this time.
     deadline: Option<Instant>,
     /// The time of the last data from the service, if a health check has failed.
@@ -39,31 +39,31 @@ struct Wire {
     silent_since: Option<Instant>,
 }
 
-impl Wire {
+impl TimedSocket {
     /// Runs one read or write, which needs the socket to be ready for `events`.
     ///
     /// Normally that is a single blocking system call, limited by the socket's timeout. A signal would restart that
     /// timeout, so after a signal, or when there is a deadline, this polls until an absolute time instead.
-    fn patiently(
+    fn run_io(
         &mut self,
         events: PollFlags,
-        mut step: impl FnMut(&mut Wire) -> Result<usize>,
+        mut step: impl FnMut(&mut TimedSocket) -> Result<usize>,
     ) -> Result<usize> {
         let mut must_poll = self.deadline.is_some();
-        let mut since = self.watch.as_ref().map(|_| Instant::now());
+        let mut since = self.monitor.as_ref().map(|_| Instant::now());
         loop {
             if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 return Err(Error::new(ErrorKind::TimedOut, "it timed out"));
             }
-            let result = match must_poll && !is_ready(&self.socket, events, self.end_of_wait(since))? {
+            let result = match must_poll && !is_ready(&self.socket, events, self.wait_deadline(since))? {
                 true => Err(ErrorKind::WouldBlock.into()),
                 false => step(self),
             };
-            match (result, &self.watch) {
+            match (result, &self.monitor) {
                 (Err(error), _) if error.kind() == ErrorKind::Interrupted => must_poll = true,
-                (Err(error), Some(watch)) if is_silence(&error) => {
+                (Err(error), Some(monitor)) if is_timeout(&error) => {
                     // This connection may work although the probe's new one does not.
-                    if let Err(error) = watch.ask(self.deadline)
+                    if let Err(error) = monitor.check(self.deadline)
                         && !is_ready(&self.socket, events, Some(Instant::now()))?
                     {
                         self.silent_since = since;
@@ -71,8 +71,8 @@ impl Wire {
                     }
                     since = Some(Instant::now());
                 }
-                (Err(error), None) if is_silence(&error) => {
-                    return Err(crate::transport::alive::named(error));
+                (Err(error), None) if is_timeout(&error) => {
+                    return Err(crate::transport::health::clarify_timeout(error));
                 }
                 (done, _) => return done,
             }
@@ -80,26 +80,26 @@ impl Wire {
     }
 
     /// Returns when a wait that began at `since` must end: at the next health check or at the deadline.
-    fn end_of_wait(&self, since: Option<Instant>) -> Option<Instant> {
-        let probe = since.zip(self.watch.as_ref()).map(|(since, watch)| since + watch.silence());
+    fn wait_deadline(&self, since: Option<Instant>) -> Option<Instant> {
+        let probe = since.zip(self.monitor.as_ref()).map(|(since, watch)| since + watch.idle_interval());
         probe.into_iter().chain(self.deadline).min()
     }
 }
 
 /// Whether the error means that the socket's timeout expired.
-fn is_silence(error: &Error) -> bool {
+fn is_timeout(error: &Error) -> bool {
     error.kind() == ErrorKind::WouldBlock
 }
 
-impl Read for Wire {
+impl Read for TimedSocket {
     fn read(&mut self, to: &mut [u8]) -> Result<usize> {
-        self.patiently(PollFlags::IN, |wire| wire.patience.read(&wire.socket, to))
+        self.run_io(PollFlags::IN, |wire| wire.spin_reader.read(&wire.socket, to))
     }
 }
 
-impl Write for Wire {
+impl Write for TimedSocket {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        self.patiently(PollFlags::OUT, |wire| Ok(send(&*wire.socket, bytes, QUIETLY)?))
+        self.run_io(PollFlags::OUT, |wire| Ok(send(&*wire.socket, bytes, NO_SIGPIPE)?))
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -110,8 +110,11 @@ impl Write for Wire {
 impl Stream {
     /// A stream without TLS.
     pub fn plain(socket: impl Into<Socket>) -> Stream {
-        let (socket, patience) = (Arc::new(socket.into()), Patience::default());
-        Stream { wire: Wire { socket, patience, watch: None, deadline: None, silent_since: None }, tls: None }
+        let (socket, spin_reader) = (Arc::new(socket.into()), SpinReader::default());
+        Stream {
+            wire: TimedSocket { socket, spin_reader, monitor: None, deadline: None, silent_since: None },
+            tls: None,
+        }
     }
 
     /// The underlying socket. It is shared so that other code can shut it down, or check whether it is open.
@@ -120,15 +123,15 @@ impl Stream {
     }
 
     /// Enables health checks: reads and writes then wait as long as the service passes them.
-    pub(crate) fn watch(&mut self, watch: Watch) -> Result<()> {
-        self.time_out_after(Some(watch.silence()))?;
-        self.wire.watch = Some(watch);
+    pub(crate) fn monitor(&mut self, monitor: HealthMonitor) -> Result<()> {
+        self.set_socket_timeouts(Some(monitor.idle_interval()))?;
+        self.wire.monitor = Some(monitor);
         Ok(())
     }
 
     /// The address at the other end of a client's TCP connection.
     pub(crate) fn peer(&self) -> Option<std::net::SocketAddr> {
-        self.wire.watch.as_ref()?.peer()
+        self.wire.monitor.as_ref()?.peer()
     }
 
     /// The time of the last data from the service, if a read or write failed because the service hangs.
@@ -138,44 +141,44 @@ impl Stream {
     }
 
     /// Sets the timeout of this stream's health checks.
-    pub(crate) fn allow(&mut self, answer: Duration) {
-        if let Some(watch) = &mut self.wire.watch {
-            watch.answer = answer;
+    pub(crate) fn set_health_check_timeout(&mut self, timeout: Duration) {
+        if let Some(watch) = &mut self.wire.monitor {
+            watch.probe_timeout = timeout;
         }
     }
 
     /// Limits the total time of all reads and writes until this is called again. `None` removes the limit.
-    pub fn limit(&mut self, time: Option<Duration>) -> Result<()> {
-        self.limit_to(time.map(|time| Instant::now() + time))
+    pub fn set_time_limit(&mut self, time: Option<Duration>) -> Result<()> {
+        self.set_deadline(time.map(|time| Instant::now() + time))
     }
 
     /// Like [`Stream::set_time_limit`], but with an absolute deadline.
-    pub(crate) fn limit_to(&mut self, deadline: Option<Instant>) -> Result<()> {
+    pub(crate) fn set_deadline(&mut self, deadline: Option<Instant>) -> Result<()> {
         self.wire.deadline = deadline;
         // A socket timeout of zero would mean no timeout.
         let time =
             deadline.map(|at| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
-        if self.wire.watch.is_none() { self.time_out_after(time) } else { Ok(()) }
+        if self.wire.monitor.is_none() { self.set_socket_timeouts(time) } else { Ok(()) }
     }
 
-    fn time_out_after(&self, time: Option<Duration>) -> Result<()> {
+    fn set_socket_timeouts(&self, time: Option<Duration>) -> Result<()> {
         self.socket().set_read_timeout(time)?;
         // On Windows, a write cannot be resumed after it has timed out.
-        self.socket().set_write_timeout(if cfg!(windows) { Some(UNACKNOWLEDGED) } else { time })
+        self.socket().set_write_timeout(if cfg!(windows) { Some(TCP_USER_TIMEOUT) } else { time })
     }
 
     /// Performs the TLS handshake as the client.
     pub(crate) fn connect_tls(&mut self, tls: ClientConnection) -> Result<()> {
-        self.shake_hands(tls.into()).map_err(|error| {
+        self.tls_handshake(tls.into()).map_err(|error| {
             match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                Some(of_tls) => failure(of_tls),
+                Some(of_tls) => to_io_error(of_tls),
                 None => error,
             }
         })
     }
 
     /// Wraps a server-side connection whose TLS handshake is complete, and switches the socket to blocking mode.
-    pub fn accepted(socket: impl Into<Socket>, tls: ServerConnection) -> Result<Stream> {
+    pub fn from_accepted_tls(socket: impl Into<Socket>, tls: ServerConnection) -> Result<Stream> {
         let stream = Stream { tls: Some(Box::new(tls.into())), ..Stream::plain(socket) };
         stream.socket().set_nonblocking(false)?;
         stream.set_tcp_options()?;
@@ -186,11 +189,13 @@ impl Stream {
         let socket = self.socket();
         socket.set_tcp_nodelay(true)?;
         #[cfg(unix)]
-        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3))
+        socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+        socket.set_tcp_keepalive(
+            &TcpKeepalive::new().with_time(KEEPALIVE_IDLE_TIME).with_interval(KEEPALIVE_IDLE_TIME / 3),
+        )
     }
 
-    fn shake_hands(&mut self, mut tls: Connection) -> Result<()> {
+    fn tls_handshake(&mut self, mut tls: Connection) -> Result<()> {
         self.set_tcp_options()?;
         while tls.is_handshaking() || tls.wants_write() {
             tls.complete_io(&mut self.wire)?;
@@ -200,8 +205,8 @@ impl Stream {
     }
 
     /// The peer's certificate, whose private key it proved to have in the handshake.
-    pub fn certificate(&self) -> Option<&[u8]> {
-        self.tls.as_ref()?.peer_certificates()?.first().map(|certificate| &certificate[..])
+    pub fn peer_certificate(&self) -> Option<&[u8]> {
+        self.tls.as_ref()?.peer_certificates()?.first().map(|peer_certificate| &peer_certificate[..])
     }
 }
 
@@ -214,7 +219,7 @@ impl Read for Stream {
                 if tls.read_tls(&mut self.wire)? == 0 {
                     return Ok(0);
                 }
-                tls.process_new_packets().map_err(|error| failure(&error))?;
+                tls.process_new_packets().map_err(|error| to_io_error(&error))?;
             }
             match tls.reader().read(to) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}

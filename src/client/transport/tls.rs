@@ -4,7 +4,7 @@
 //! the public keys of the token's hosts, and the token has the certificate of each client. A CA's key would have to be
 //! on every host, and a removed host would keep it.
 
-use crate::transport::identity::Identity;
+use crate::transport::identity::ClientIdentity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -21,23 +21,23 @@ use std::sync::Arc;
 pub type PublicKey = [u8; 32];
 
 /// The DER bytes that precede an Ed25519 key in its SubjectPublicKeyInfo (RFC 8410 §4).
-const BEFORE_KEY: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-pub fn key_info(key: &PublicKey) -> Vec<u8> {
-    [&BEFORE_KEY[..], key].concat()
+pub fn encode_spki(key: &PublicKey) -> Vec<u8> {
+    [&SPKI_PREFIX[..], key].concat()
 }
 
-pub(crate) fn key_in(info: &[u8]) -> Option<PublicKey> {
-    info.strip_prefix(&BEFORE_KEY)?.try_into().ok()
+pub(crate) fn decode_spki(info: &[u8]) -> Option<PublicKey> {
+    info.strip_prefix(&SPKI_PREFIX)?.try_into().ok()
 }
 
 /// The server name (SNI) that selects a slot. Each token of a service has a separate key and separate clients.
-fn name_of_slot(slot: u64) -> String {
+fn server_name_for_slot(slot: u64) -> String {
     format!("slot-{slot}")
 }
 
 /// Parses the slot ID from a server name (SNI).
-pub fn slot_named(name: &str) -> Option<u64> {
+pub fn slot_from_server_name(name: &str) -> Option<u64> {
     name.strip_prefix("slot-")?.parse().ok()
 }
 
@@ -46,7 +46,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 }
 
-pub const SCHEME: SignatureScheme = SignatureScheme::ED25519;
+pub const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ED25519;
 
 /// Verifies the peer's handshake signature with the key in its certificate.
 pub fn verify(
@@ -62,12 +62,13 @@ pub fn verify(
 /// enrolment.
 pub(crate) fn client(
     hosts: &[PublicKey],
-    identity: Option<&Identity>,
+    identity: Option<&ClientIdentity>,
     slot: u64,
 ) -> io::Result<ClientConnection> {
     let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(KnownHosts(hosts.to_vec())));
+    let builder =
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(PinnedKeyVerifier(hosts.to_vec())));
     let mut config = match identity {
         Some(identity) => {
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified_key()?)))
@@ -75,13 +76,13 @@ pub(crate) fn client(
         None => builder.with_no_client_auth(),
     };
     config.resumption = rustls::client::Resumption::disabled();
-    let name = ServerName::try_from(name_of_slot(slot)).map_err(io::Error::other)?;
+    let name = ServerName::try_from(server_name_for_slot(slot)).map_err(io::Error::other)?;
     ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)
 }
 
 /// The reason why TLS authentication failed, at either end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Distrust {
+pub enum TlsAuthError {
     /// The host's key is not one of the client's pinned keys.
     UnknownHost,
     /// The token has no client with this certificate.
@@ -91,44 +92,44 @@ pub enum Distrust {
     NoToken,
 }
 
-impl Distrust {
+impl TlsAuthError {
     /// Extracts the authentication failure from a connection error, if it is one.
-    pub fn of(error: &io::Error) -> Option<Distrust> {
+    pub fn from_io_error(error: &io::Error) -> Option<TlsAuthError> {
         error.get_ref()?.downcast_ref().copied()
     }
 }
 
-impl std::error::Error for Distrust {}
+impl std::error::Error for TlsAuthError {}
 
-impl std::fmt::Display for Distrust {
+impl std::fmt::Display for TlsAuthError {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         to.write_str(match self {
-            Distrust::UnknownHost => "it is not one of the hosts that this client trusts",
-            Distrust::UnknownClient => "this client was revoked, or is enrolled at another token",
-            Distrust::Expired => "this client's certificate has expired",
-            Distrust::NoToken => "it has no token in this slot, or was removed from its cluster",
+            TlsAuthError::UnknownHost => "it is not one of the hosts that this client trusts",
+            TlsAuthError::UnknownClient => "this client was revoked, or is enrolled at another token",
+            TlsAuthError::Expired => "this client's certificate has expired",
+            TlsAuthError::NoToken => "it has no token in this slot, or was removed from its cluster",
         })
     }
 }
 
 /// Converts a TLS error into an I/O error.
-pub(crate) fn failure(error: &Error) -> io::Error {
-    let distrust = match error {
-        Error::InvalidCertificate(_) => Distrust::UnknownHost,
-        Error::AlertReceived(AlertDescription::UnknownCA) => Distrust::UnknownClient,
-        Error::AlertReceived(AlertDescription::CertificateExpired) => Distrust::Expired,
-        Error::AlertReceived(AlertDescription::AccessDenied) => Distrust::NoToken,
+pub(crate) fn to_io_error(error: &Error) -> io::Error {
+    let auth_error = match error {
+        Error::InvalidCertificate(_) => TlsAuthError::UnknownHost,
+        Error::AlertReceived(AlertDescription::UnknownCA) => TlsAuthError::UnknownClient,
+        Error::AlertReceived(AlertDescription::CertificateExpired) => TlsAuthError::Expired,
+        Error::AlertReceived(AlertDescription::AccessDenied) => TlsAuthError::NoToken,
         other => return io::Error::new(ErrorKind::InvalidData, other.clone()),
     };
-    io::Error::new(ErrorKind::PermissionDenied, distrust)
+    io::Error::new(ErrorKind::PermissionDenied, auth_error)
 }
 
 /// Accepts certificates with these pinned keys. Names and validity dates are ignored, because host names and the
 /// client's clock are arbitrary.
 #[derive(Debug)]
-struct KnownHosts(Vec<PublicKey>);
+struct PinnedKeyVerifier(Vec<PublicKey>);
 
-impl ServerCertVerifier for KnownHosts {
+impl ServerCertVerifier for PinnedKeyVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -137,7 +138,7 @@ impl ServerCertVerifier for KnownHosts {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let key = key_in(&ParsedCertificate::try_from(certificate)?.subject_public_key_info());
+        let key = decode_spki(&ParsedCertificate::try_from(certificate)?.subject_public_key_info());
         match key.is_some_and(|key| self.0.contains(&key)) {
             true => Ok(ServerCertVerified::assertion()),
             false => Err(CertificateError::UnknownIssuer.into()),
@@ -163,6 +164,6 @@ impl ServerCertVerifier for KnownHosts {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SCHEME]
+        vec![SIGNATURE_SCHEME]
     }
 }

@@ -39,7 +39,7 @@ unsafe impl Send for AeadContext {}
 unsafe impl Sync for AeadContext {}
 
 /// Selects one of `choices` by the key's length (16, 24 or 32 bytes), or returns `KeySizeRange`.
-fn by_length<T>(key: &[u8], choices: [T; 3]) -> Result<T> {
+fn select_by_key_length<T>(key: &[u8], choices: [T; 3]) -> Result<T> {
     let [short, middle, long] = choices;
     match key.len() {
         16 => Ok(short),
@@ -60,8 +60,8 @@ impl CipherContext {
         if input.len() != out.len() {
             return Err(Error::GeneralError);
         }
-        const PIECE: usize = 1 << 30;
-        for (input, out) in input.chunks(PIECE).zip(out.chunks_mut(PIECE)) {
+        const MAX_CHUNK: usize = 1 << 30;
+        for (input, out) in input.chunks(MAX_CHUNK).zip(out.chunks_mut(MAX_CHUNK)) {
             let mut written = 0;
             // SAFETY: unpadded modes write exactly as many bytes as they read.
             let code = unsafe {
@@ -78,7 +78,7 @@ impl CipherContext {
 pub struct BlockCipher {
     context: CipherContext,
     /// Bytes a CTR may still process before its counter would wrap.
-    left: u128,
+    remaining: u128,
 }
 
 impl BlockCipher {
@@ -90,30 +90,34 @@ impl BlockCipher {
         // SAFETY: constant tables of AWS-LC.
         let cipher = unsafe {
             match mode {
-                Mode::Ecb => {
-                    by_length(key, [aws::EVP_aes_128_ecb(), aws::EVP_aes_192_ecb(), aws::EVP_aes_256_ecb()])?
-                }
-                Mode::Cbc => {
-                    by_length(key, [aws::EVP_aes_128_cbc(), aws::EVP_aes_192_cbc(), aws::EVP_aes_256_cbc()])?
-                }
-                Mode::Ctr { .. } => {
-                    by_length(key, [aws::EVP_aes_128_ctr(), aws::EVP_aes_192_ctr(), aws::EVP_aes_256_ctr()])?
-                }
-                Mode::Cfb128 => by_length(
+                Mode::Ecb => select_by_key_length(
+                    key,
+                    [aws::EVP_aes_128_ecb(), aws::EVP_aes_192_ecb(), aws::EVP_aes_256_ecb()],
+                )?,
+                Mode::Cbc => select_by_key_length(
+                    key,
+                    [aws::EVP_aes_128_cbc(), aws::EVP_aes_192_cbc(), aws::EVP_aes_256_cbc()],
+                )?,
+                Mode::Ctr { .. } => select_by_key_length(
+                    key,
+                    [aws::EVP_aes_128_ctr(), aws::EVP_aes_192_ctr(), aws::EVP_aes_256_ctr()],
+                )?,
+                Mode::Cfb128 => select_by_key_length(
                     key,
                     [aws::EVP_aes_128_cfb128(), aws::EVP_aes_192_cfb128(), aws::EVP_aes_256_cfb128()],
                 )?,
-                Mode::Cfb1 => by_length(
+                Mode::Cfb1 => select_by_key_length(
                     key,
                     [aws::EVP_aes_128_cfb1(), aws::EVP_aes_192_cfb1(), aws::EVP_aes_256_cfb1()],
                 )?,
-                Mode::Cfb8 => by_length(
+                Mode::Cfb8 => select_by_key_length(
                     key,
                     [aws::EVP_aes_128_cfb8(), aws::EVP_aes_192_cfb8(), aws::EVP_aes_256_cfb8()],
                 )?,
-                Mode::Ofb => {
-                    by_length(key, [aws::EVP_aes_128_ofb(), aws::EVP_aes_192_ofb(), aws::EVP_aes_256_ofb()])?
-                }
+                Mode::Ofb => select_by_key_length(
+                    key,
+                    [aws::EVP_aes_128_ofb(), aws::EVP_aes_192_ofb(), aws::EVP_aes_256_ofb()],
+                )?,
             }
         };
         let context = CipherContext::new()?;
@@ -125,13 +129,13 @@ impl BlockCipher {
             check(code, Error::FunctionFailed)?;
             check(aws::EVP_CIPHER_CTX_set_padding(context.get(), 0), Error::FunctionFailed)?;
         }
-        Ok(Self { context, left: crate::parts::counter_room(mode, iv) })
+        Ok(Self { context, remaining: crate::types::bytes_until_counter_wrap(mode, iv) })
     }
 
     /// Processes `input` into `out` of the same length; whole blocks in ECB and CBC. Returns `DataLenRange` if a CTR
     /// counter would wrap within `counter_bits`.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
-        self.left = self.left.checked_sub(input.len() as u128).ok_or(Error::DataLenRange)?;
+        self.remaining = self.remaining.checked_sub(input.len() as u128).ok_or(Error::DataLenRange)?;
         self.context.update(input, out)
     }
 }
@@ -153,7 +157,8 @@ impl GcmKey {
         unsafe {
             let aeads =
                 [aws::EVP_aead_aes_128_gcm(), aws::EVP_aead_aes_192_gcm(), aws::EVP_aead_aes_256_gcm()];
-            let context = aws::EVP_AEAD_CTX_new(by_length(key, aeads)?, key.as_ptr(), key.len(), tag_length);
+            let context =
+                aws::EVP_AEAD_CTX_new(select_by_key_length(key, aeads)?, key.as_ptr(), key.len(), tag_length);
             not_null(context, Error::MechanismParamInvalid).map(AeadContext)
         }
     }
@@ -169,13 +174,13 @@ impl GcmKey {
         // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
         let code = unsafe {
             let (nonce, data, extra) = (iv.as_ptr(), plain.as_ptr(), aad.as_ptr());
-            let (context, room) = (self.context.get(), out.len());
+            let (context, capacity) = (self.context.get(), out.len());
             let target = out.as_mut_ptr();
             aws::EVP_AEAD_CTX_seal(
                 context,
                 target,
                 &mut written,
-                room,
+                capacity,
                 nonce,
                 iv.len(),
                 data,
@@ -196,13 +201,13 @@ impl GcmKey {
         // SAFETY: as in `seal`.
         let code = unsafe {
             let (nonce, data, extra) = (iv.as_ptr(), input.as_ptr(), aad.as_ptr());
-            let (context, room) = (context.get(), out.len());
+            let (context, capacity) = (context.get(), out.len());
             let target = out.as_mut_ptr();
             aws::EVP_AEAD_CTX_open(
                 context,
                 target,
                 &mut written,
-                room,
+                capacity,
                 nonce,
                 iv.len(),
                 data,
@@ -220,7 +225,7 @@ impl GcmKey {
         // SAFETY: constant tables; the key has the length that the cipher expects.
         unsafe {
             let ciphers = [aws::EVP_aes_128_gcm(), aws::EVP_aes_192_gcm(), aws::EVP_aes_256_gcm()];
-            let (raw, cipher) = (stream.context.get(), by_length(&self.key, ciphers)?);
+            let (raw, cipher) = (stream.context.get(), select_by_key_length(&self.key, ciphers)?);
             let code = aws::EVP_EncryptInit_ex(raw, cipher, null_mut(), self.key.as_ptr(), null());
             check(code, Error::MechanismParamInvalid)?;
         }
@@ -299,7 +304,7 @@ impl Cmac {
         // SAFETY: constant tables; the key has the length that the cipher expects.
         unsafe {
             let ciphers = [aws::EVP_aes_128_cbc(), aws::EVP_aes_192_cbc(), aws::EVP_aes_256_cbc()];
-            let cipher = by_length(key, ciphers)?;
+            let cipher = select_by_key_length(key, ciphers)?;
             let context = CmacContext(not_null(aws::CMAC_CTX_new(), Error::HostMemory)?);
             let code = aws::CMAC_Init(context.get(), key.as_ptr().cast(), key.len(), cipher, null_mut());
             check(code, Error::FunctionFailed)?;
@@ -327,7 +332,7 @@ struct Schedule(aws::AES_KEY);
 
 impl Schedule {
     fn new(key: &[u8], direction: Direction) -> Result<Self> {
-        by_length(key, [(), (), ()])?;
+        select_by_key_length(key, [(), (), ()])?;
         // SAFETY: AES_KEY is plain data; `bits` is the key's length.
         unsafe {
             let mut schedule: aws::AES_KEY = std::mem::zeroed();

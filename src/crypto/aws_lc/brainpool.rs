@@ -24,9 +24,9 @@ unsafe impl Send for Group {}
 unsafe impl Sync for Group {}
 
 /// p, A, B, x and y of the generator, q.
-type Numbers = [&'static CStr; 6];
+type DomainParameters = [&'static CStr; 6];
 
-const P256: Numbers = [
+const P256: DomainParameters = [
     c"a9fb57dba1eea9bc3e660a909d838d726e3bf623d52620282013481d1f6e5377",
     c"7d5a0975fc2c3057eef67530417affe7fb8055c126dc5c6ce94a4b44f330b5d9",
     c"26dc5c6ce94a4b44f330b5d9bbd77cbf958416295cf7e1ce6bccdc18ff8c07b6",
@@ -34,7 +34,7 @@ const P256: Numbers = [
     c"547ef835c3dac4fd97f8461a14611dc9c27745132ded8e545c1d54c72f046997",
     c"a9fb57dba1eea9bc3e660a909d838d718c397aa3b561a6f7901e0e82974856a7",
 ];
-const P320: Numbers = [
+const P320: DomainParameters = [
     c"d35e472036bc4fb7e13c785ed201e065f98fcfa6f6f40def4f92b9ec7893ec28fcd412b1f1b32e27",
     c"3ee30b568fbab0f883ccebd46d3f3bb8a2a73513f5eb79da66190eb085ffa9f492f375a97d860eb4",
     c"520883949dfdbc42d3ad198640688a6fe13f41349554b49acc31dccd884539816f5eb4ac8fb1f1a6",
@@ -42,7 +42,7 @@ const P320: Numbers = [
     c"14fdd05545ec1cc8ab4093247f77275e0743ffed117182eaa9c77877aaac6ac7d35245d1692e8ee1",
     c"d35e472036bc4fb7e13c785ed201e065f98fcfa5b68f12a32d482ec7ee8658e98691555b44c59311",
 ];
-const P384: Numbers = [
+const P384: DomainParameters = [
     c"8cb91e82a3386d280f5d6f7e50e641df152f7109ed5456b412b1da197fb71123acd3a729901d1a71874700133107ec53",
     c"7bc382c63d8c150c3c72080ace05afa0c2bea28e4fb22787139165efba91f90f8aa5814a503ad4eb04a8c7dd22ce2826",
     c"04a8c7dd22ce28268b39b55416f0447c2fb77de107dcd2a62e880ea53eeb62d57cb4390295dbc9943ab78696fa504c11",
@@ -50,7 +50,7 @@ const P384: Numbers = [
     c"8abe1d7520f9c2a45cb1eb8e95cfd55262b70b29feec5864e19c054ff99129280e4646217791811142820341263c5315",
     c"8cb91e82a3386d280f5d6f7e50e641df152f7109ed5456b31f166e6cac0425a7cf3ab6af6b7fc3103b883202e9046565",
 ];
-const P512: Numbers = [
+const P512: DomainParameters = [
     c"aadd9db8dbe9c48b3fd4e6ae33c9fc07cb308db3b3c9d20ed6639cca703308717d4d9b009bc66842aecda12ae6a380e62881ff2f2d82c68528aa6056583a48f3",
     c"7830a3318b603b89e2327145ac234cc594cbdd8d3df91610a83441caea9863bc2ded5d5aa8253aa10a2ef1c98b9ac8b57f1117a72bf2c7b9e7c1ac4d77fc94ca",
     c"3df91610a83441caea9863bc2ded5d5aa8253aa10a2ef1c98b9ac8b57f1117a72bf2c7b9e7c1ac4d77fc94cadc083e67984050b75ebae5dd2809bd638016f723",
@@ -62,19 +62,19 @@ const P512: Numbers = [
 /// Returns the group of a brainpool curve, or `None` for any other curve. Groups are cached on first use, without a
 /// lock that a forked child could inherit locked.
 pub fn group(curve: Curve) -> Result<Option<&'static Group>> {
-    static KEPT: [OnceBox<Group>; 4] = [const { OnceBox::new() }; 4];
-    let (place, numbers) = match curve {
+    static GROUPS: [OnceBox<Group>; 4] = [const { OnceBox::new() }; 4];
+    let (index, parameters) = match curve {
         Curve::BrainpoolP256 => (0, P256),
         Curve::BrainpoolP320 => (1, P320),
         Curve::BrainpoolP384 => (2, P384),
         Curve::BrainpoolP512 => (3, P512),
         _ => return Ok(None),
     };
-    KEPT[place].get_or_try_init(|| make(numbers).map(Box::new)).map(Some)
+    GROUPS[index].get_or_try_init(|| build_group(parameters).map(Box::new)).map(Some)
 }
 
-fn make(numbers: Numbers) -> Result<Group> {
-    let [p, a, b, x, y, order] = numbers.map(Big::from_hex);
+fn build_group(parameters: DomainParameters) -> Result<Group> {
+    let [p, a, b, x, y, order] = parameters.map(Big::from_hex);
     let (p, a, b, x, y, order, one) = (p?, a?, b?, x?, y?, order?, Big::from_bytes(&[1])?);
     // SAFETY: live handles, and constants that belong together; the setters copy.
     unsafe {

@@ -19,10 +19,21 @@ pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mu
     let (context, mut written) = (context(key)?, 0);
     // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
     let code = unsafe {
-        let (target, room, nonce) = (out.as_mut_ptr(), out.len(), nonce.as_ptr());
+        let (target, capacity, nonce) = (out.as_mut_ptr(), out.len(), nonce.as_ptr());
         let (data, length, extra, extra_length) = (plain.as_ptr(), plain.len(), aad.as_ptr(), aad.len());
         let raw = context.get();
-        aws::EVP_AEAD_CTX_seal(raw, target, &mut written, room, nonce, 12, data, length, extra, extra_length)
+        aws::EVP_AEAD_CTX_seal(
+            raw,
+            target,
+            &mut written,
+            capacity,
+            nonce,
+            12,
+            data,
+            length,
+            extra,
+            extra_length,
+        )
     };
     check(code, Error::FunctionFailed)
 }
@@ -33,10 +44,21 @@ pub fn open(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], input: &[u8], out: &mu
     let (context, mut written) = (context(key)?, 0);
     // SAFETY: as in `seal`.
     let code = unsafe {
-        let (target, room, nonce) = (out.as_mut_ptr(), out.len(), nonce.as_ptr());
+        let (target, capacity, nonce) = (out.as_mut_ptr(), out.len(), nonce.as_ptr());
         let (data, length, extra, extra_length) = (input.as_ptr(), input.len(), aad.as_ptr(), aad.len());
         let raw = context.get();
-        aws::EVP_AEAD_CTX_open(raw, target, &mut written, room, nonce, 12, data, length, extra, extra_length)
+        aws::EVP_AEAD_CTX_open(
+            raw,
+            target,
+            &mut written,
+            capacity,
+            nonce,
+            12,
+            data,
+            length,
+            extra,
+            extra_length,
+        )
     };
     check(code, Error::EncryptedDataInvalid).inspect_err(|_| out.fill(0))
 }

@@ -8,7 +8,7 @@ use std::ptr::null_mut;
 
 /// The size of the header that stores each block's layout, because `release` is not given the size. It equals C's
 /// alignment.
-const HEADER: usize = 16;
+const HEADER_SIZE: usize = 16;
 
 /// AWS-LC accepts other memory functions only before its first allocation. So they are set when the library is loaded.
 /// In the `fips` build this has a priority, to come before the FIPS module's self-tests, which have none.
@@ -24,21 +24,21 @@ static AT_LOAD: extern "C" fn() = {
 };
 
 fn layout(size: usize) -> Option<Layout> {
-    Layout::from_size_align(size.checked_add(HEADER)?, HEADER).ok()
+    Layout::from_size_align(size.checked_add(HEADER_SIZE)?, HEADER_SIZE).ok()
 }
 
 /// Writes the header of a block from our heap, and returns the rest of the block, which is for AWS-LC; NULL for NULL.
 ///
 /// # Safety
 /// The block is NULL or has this layout.
-unsafe fn behind_header(start: *mut u8, layout: Layout) -> *mut c_void {
+unsafe fn write_header(start: *mut u8, layout: Layout) -> *mut c_void {
     if start.is_null() {
         return null_mut();
     }
     // SAFETY: as long as the header at least, and aligned for it.
     unsafe {
         start.cast::<Layout>().write(layout);
-        start.add(HEADER).cast()
+        start.add(HEADER_SIZE).cast()
     }
 }
 
@@ -46,11 +46,11 @@ unsafe fn behind_header(start: *mut u8, layout: Layout) -> *mut c_void {
 ///
 /// # Safety
 /// The pointer came from `write_header`.
-unsafe fn whole(block: *mut c_void) -> (*mut u8, Layout) {
-    const { assert!(size_of::<Layout>() <= HEADER && align_of::<Layout>() <= HEADER) }
+unsafe fn read_header(block: *mut c_void) -> (*mut u8, Layout) {
+    const { assert!(size_of::<Layout>() <= HEADER_SIZE && align_of::<Layout>() <= HEADER_SIZE) }
     // SAFETY: the header stands before it.
     unsafe {
-        let start = block.cast::<u8>().sub(HEADER);
+        let start = block.cast::<u8>().sub(HEADER_SIZE);
         (start, start.cast::<Layout>().read())
     }
 }
@@ -58,13 +58,13 @@ unsafe fn whole(block: *mut c_void) -> (*mut u8, Layout) {
 unsafe extern "C" fn allocate(size: usize, _: *const c_char, _: c_int) -> *mut c_void {
     let Some(layout) = layout(size) else { return null_mut() };
     // SAFETY: the layout is not empty.
-    unsafe { behind_header(Heap.alloc(layout), layout) }
+    unsafe { write_header(Heap.alloc(layout), layout) }
 }
 
 unsafe extern "C" fn release(block: *mut c_void, _: *const c_char, _: c_int) {
     // SAFETY: AWS-LC gives back, once, what it got from `allocate` or `resize`, and never NULL.
     unsafe {
-        let (start, layout) = whole(block);
+        let (start, layout) = read_header(block);
         Heap.dealloc(start, layout);
     }
 }
@@ -73,7 +73,7 @@ unsafe extern "C" fn resize(block: *mut c_void, size: usize, _: *const c_char, _
     let Some(new) = layout(size) else { return null_mut() };
     // SAFETY: as in `release`; the header is among the bytes that are kept.
     unsafe {
-        let (start, old) = whole(block);
-        behind_header(Heap.realloc(start, old, new.size()), new)
+        let (start, old) = read_header(block);
+        write_header(Heap.realloc(start, old, new.size()), new)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{check, not_null, owned};
 use crate::ml_dsa::{Representative, Set};
-use crate::stack::with_room;
+use crate::stack::with_enough_stack;
 use crate::{Secret, portable};
 use aws_lc_sys as aws;
 use once_cell::sync::OnceCell;
@@ -70,7 +70,11 @@ impl PrivateKey {
         if seed.len() != crate::ml_dsa::SEED {
             return Err(Error::AttributeValueInvalid);
         }
-        Ok(Self { set, key: with_room(|| Handle::private(set, seed))?, deterministic: OnceCell::new() })
+        Ok(Self {
+            set,
+            key: with_enough_stack(|| Handle::private(set, seed))?,
+            deterministic: OnceCell::new(),
+        })
     }
 
     /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent.
@@ -80,7 +84,11 @@ impl PrivateKey {
         }
         #[cfg(feature = "fips")]
         portable::ml_dsa::PrivateKey::from_expanded(set, expanded)?;
-        Ok(Self { set, key: with_room(|| Handle::private(set, expanded))?, deterministic: OnceCell::new() })
+        Ok(Self {
+            set,
+            key: with_enough_stack(|| Handle::private(set, expanded))?,
+            deterministic: OnceCell::new(),
+        })
     }
 
     pub fn expanded(&self) -> Result<Secret> {
@@ -101,17 +109,17 @@ impl PrivateKey {
     }
 
     /// Signs a message representative into `signature`, which has the parameter set's signature length.
-    pub fn sign(&self, what: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
+    pub fn sign(&self, mu: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
         if deterministic {
             let again = || portable::ml_dsa::PrivateKey::from_checked(self.set, &self.expanded()?);
-            return self.deterministic.get_or_try_init(again)?.sign(what, true, signature);
+            return self.deterministic.get_or_try_init(again)?.sign(mu, true, signature);
         }
         let (call, mut length) = (self.key.call()?, signature.len());
         // SAFETY: a context of a live key; lengths are the slices' own.
-        with_room(|| unsafe {
+        with_enough_stack(|| unsafe {
             check(aws::EVP_PKEY_sign_init(call.get()), Error::FunctionFailed)?;
-            let (out, digest) = (signature.as_mut_ptr(), what.as_ptr());
-            check(aws::EVP_PKEY_sign(call.get(), out, &mut length, digest, what.len()), Error::FunctionFailed)
+            let (out, digest) = (signature.as_mut_ptr(), mu.as_ptr());
+            check(aws::EVP_PKEY_sign(call.get(), out, &mut length, digest, mu.len()), Error::FunctionFailed)
         })
     }
 }
@@ -128,13 +136,13 @@ impl PublicKey {
     }
 
     /// Verifies a signature, or returns `SignatureInvalid`.
-    pub fn verify(&self, what: &Representative, signature: &[u8]) -> Result<()> {
+    pub fn verify(&self, mu: &Representative, signature: &[u8]) -> Result<()> {
         let call = self.0.call()?;
         // SAFETY: a context of a live key; lengths are the slices' own.
-        with_room(|| unsafe {
+        with_enough_stack(|| unsafe {
             check(aws::EVP_PKEY_verify_init(call.get()), Error::FunctionFailed)?;
             let (given, length) = (signature.as_ptr(), signature.len());
-            let code = aws::EVP_PKEY_verify(call.get(), given, length, what.as_ptr(), what.len());
+            let code = aws::EVP_PKEY_verify(call.get(), given, length, mu.as_ptr(), mu.len());
             check(code, Error::SignatureInvalid)
         })
     }

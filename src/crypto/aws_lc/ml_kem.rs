@@ -4,7 +4,7 @@
 use super::ml_dsa::{Call, Handle};
 use super::{check, not_null};
 use crate::Secret;
-use crate::ml_kem::{SECRET, Set};
+use crate::ml_kem::{SHARED_SECRET_LENGTH, Set};
 use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
 
@@ -61,7 +61,7 @@ impl PrivateKey {
         if expanded.len() != set.private_length() {
             return Err(Error::AttributeValueInvalid);
         }
-        let public = set.public_of(expanded);
+        let public = set.embedded_public_key(expanded);
         // SAFETY: lengths are the slices' own.
         let key = unsafe {
             let (start, length) = (public.as_ptr(), public.len());
@@ -88,7 +88,7 @@ impl PrivateKey {
     }
 
     pub fn public(&self) -> Result<Vec<u8>> {
-        Ok(self.set.public_of(&self.expanded).to_vec())
+        Ok(self.set.embedded_public_key(&self.expanded).to_vec())
     }
 
     /// Returns the shared secret. A modified ciphertext yields a different secret (implicit rejection); a wrong length
@@ -97,7 +97,8 @@ impl PrivateKey {
         if ciphertext.len() != self.set.ciphertext_length() {
             return Err(Error::EncryptedDataLenRange);
         }
-        let (call, mut secret, mut length) = (self.key.call()?, Secret::zeroed(SECRET), SECRET);
+        let (call, mut secret, mut length) =
+            (self.key.call()?, Secret::zeroed(SHARED_SECRET_LENGTH), SHARED_SECRET_LENGTH);
         // SAFETY: a context of a live key; lengths are the buffers' own.
         let code = unsafe {
             let (given, size) = (ciphertext.as_ptr(), ciphertext.len());
@@ -133,8 +134,9 @@ impl PublicKey {
 
     /// Returns a ciphertext and the new shared secret that it encapsulates.
     pub fn encapsulate(&self) -> Result<(Vec<u8>, Secret)> {
-        let (mut ciphertext, mut secret) = (vec![0; self.set.ciphertext_length()], Secret::zeroed(SECRET));
-        let (mut length, mut size) = (ciphertext.len(), SECRET);
+        let (mut ciphertext, mut secret) =
+            (vec![0; self.set.ciphertext_length()], Secret::zeroed(SHARED_SECRET_LENGTH));
+        let (mut length, mut size) = (ciphertext.len(), SHARED_SECRET_LENGTH);
         let call: Call = self.key.call()?;
         // SAFETY: a context of a live key; lengths are the buffers' own.
         let code = unsafe {

@@ -21,9 +21,9 @@ pub fn power(base: &[u8], exponent: &[u8], modulus: &[u8]) -> Result<Secret> {
     let (result, mut out) = (Big::from_bytes(&[])?, Secret::zeroed(modulus.len()));
     // SAFETY: live handles; without a Montgomery context one is made and freed.
     unsafe {
-        let room = Room(not_null(aws::BN_CTX_new(), Error::HostMemory)?);
+        let scratch = Room(not_null(aws::BN_CTX_new(), Error::HostMemory)?);
         let (to, from, by, of) = (result.get(), base.get(), exponent.get(), odd.get());
-        let done = aws::BN_mod_exp_mont_consttime(to, from, by, of, room.get(), std::ptr::null());
+        let done = aws::BN_mod_exp_mont_consttime(to, from, by, of, scratch.get(), std::ptr::null());
         check(done, Error::FunctionFailed)?;
         write_padded(result.get(), &mut out)?;
     }

@@ -2,7 +2,7 @@
 
 use super::big::{self, Big};
 use super::{check, not_null, owned};
-use crate::{Hash, RsaParts, RsaPublic, Secret, client, pkcs1, portable};
+use crate::{Hash, RsaParts, RsaPublic, Secret, cancellation, pkcs1, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;
 use strongroom_base::error::{Error, Result};
@@ -47,12 +47,12 @@ pub struct PrivateKey {
     key: Handle,
     length: usize,
     bits: usize,
-    rejection: [u8; 32],
+    rejection_key: [u8; 32],
 }
 
 /// The progress callback of the prime search, which may take a minute. Returning 0 cancels it.
-unsafe extern "C" fn is_wanted(_event: i32, _step: i32, _progress: *mut aws::BN_GENCB) -> i32 {
-    client::waits().into()
+unsafe extern "C" fn should_continue(_event: i32, _step: i32, _progress: *mut aws::BN_GENCB) -> i32 {
+    cancellation::is_caller_waiting().into()
 }
 
 pub struct PublicKey {
@@ -72,7 +72,7 @@ impl PrivateKey {
             // The FIPS module's own function knows only the exponent 65537, and multiples of 128 bits.
             let fips = cfg!(feature = "fips") && public_exponent == [1, 0, 1] && bits.is_multiple_of(128);
             let mut progress: aws::BN_GENCB = std::mem::zeroed();
-            aws::BN_GENCB_set(&mut progress, Some(is_wanted), null_mut());
+            aws::BN_GENCB_set(&mut progress, Some(should_continue), null_mut());
             let made = if fips {
                 aws::RSA_generate_key_fips(key.get(), bits as i32, &mut progress)
             } else {
@@ -114,7 +114,7 @@ impl PrivateKey {
             let made = aws::RSA_new_private_key(n, e, d, p, q, dp, dq, qinv);
             let key = Handle(not_null(made, Error::AttributeValueInvalid)?);
             check(aws::RSA_check_key(key.get()), Error::AttributeValueInvalid)?;
-            Ok(Self { key, length: public.length, bits: public.bits, rejection: parts.rejection_key() })
+            Ok(Self { key, length: public.length, bits: public.bits, rejection_key: parts.rejection_key() })
         }
     }
 
@@ -167,7 +167,7 @@ impl PrivateKey {
     pub fn decrypt_pkcs1(&self, input: &[u8], lengths: &[usize]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;
-        Ok(pkcs1::unpad_implicit(&block, &self.rejection, input, lengths))
+        Ok(pkcs1::unpad_implicit(&block, &self.rejection_key, input, lengths))
     }
 
     /// Decrypts OAEP. Every kind of wrong padding returns the same `EncryptedDataInvalid`.
@@ -212,7 +212,7 @@ impl PublicKey {
 
     /// Recovers the contents of a signature with the given padding. Fails with `SignatureLenRange` or
     /// `SignatureInvalid`.
-    fn opened(&self, padding: i32, signature: &[u8]) -> Result<Vec<u8>> {
+    fn recover(&self, padding: i32, signature: &[u8]) -> Result<Vec<u8>> {
         if signature.len() != self.length {
             return Err(Error::SignatureLenRange);
         }
@@ -225,7 +225,7 @@ impl PublicKey {
 
     /// The data that was signed with type 1 padding, at most length - 11 bytes; errors as for `verify_pkcs1`.
     pub fn recover_pkcs1(&self, signature: &[u8]) -> Result<Vec<u8>> {
-        self.opened(aws::RSA_PKCS1_PADDING, signature)
+        self.recover(aws::RSA_PKCS1_PADDING, signature)
     }
 
     /// Verifies a PKCS#1 v1.5 signature. Fails with `SignatureLenRange` for a wrong length, and `SignatureInvalid`
@@ -242,7 +242,7 @@ impl PublicKey {
         digest: &[u8],
         signature: &[u8],
     ) -> Result<()> {
-        let mut block = self.opened(aws::RSA_NO_PADDING, signature)?;
+        let mut block = self.recover(aws::RSA_NO_PADDING, signature)?;
         pkcs1::verify_pss(hash, mgf, salt_length, digest, self.bits, &mut block)
     }
 

@@ -54,7 +54,7 @@ const PRIMES: [(usize, u32, u32); 5] = [
 
 /// A prime by its length in bits, of RFC 7919 or of RFC 3526: big-endian.
 fn prime(bits: usize, digits: &str, added: u32) -> Vec<u8> {
-    let byte = |pair: &[u8]| pair.iter().fold(0, |byte, digit| byte << 4 | value(*digit));
+    let byte = |pair: &[u8]| pair.iter().fold(0, |byte, digit| byte << 4 | hex_digit_value(*digit));
     let mut prime = vec![0xff; bits / 8];
     let middle = 8..bits / 8 - 8;
     for (byte_of, pair) in prime[middle.clone()].iter_mut().zip(digits.as_bytes().chunks_exact(2)) {
@@ -70,7 +70,7 @@ fn prime(bits: usize, digits: &str, added: u32) -> Vec<u8> {
     prime
 }
 
-const fn value(digit: u8) -> u8 {
+const fn hex_digit_value(digit: u8) -> u8 {
     if digit.is_ascii_digit() { digit - b'0' } else { digit - b'a' + 10 }
 }
 

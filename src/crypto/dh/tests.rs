@@ -5,7 +5,7 @@ use crate::portable;
 
 /// SHA-256 of the primes as they are published (OpenSSL's `openssl genpkey -genparam -algorithm DH`).
 #[test]
-fn the_primes_are_the_published_ones() {
+fn primes_match_published_values() {
     let digests: Vec<String> = groups::all()
         .iter()
         .map(|prime| base16ct::lower::encode_string(&crate::Hash::Sha256.digest(prime)[..8]))

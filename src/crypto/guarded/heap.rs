@@ -16,12 +16,12 @@
 //!
 //! Nothing here may allocate, log, panic or take another lock.
 
-pub mod owners;
+pub mod quota;
 #[cfg(test)]
 mod tests;
 
 use dlmalloc::Dlmalloc;
-use owners::MARK;
+use quota::TAG_SIZE;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicPtr, Ordering};
@@ -32,23 +32,23 @@ use strongroom_base::error::{Error, Result};
 static HEAP: Heap = Heap;
 
 const PAGE: usize = 4096;
-const ARENAS: usize = 16;
-const SEGMENT: usize = 1 << 20;
+const ARENA_COUNT: usize = 16;
+const SEGMENT_SIZE: usize = 1 << 20;
 /// Larger blocks get a separate mapping. A segment can hold a block of this size at any alignment up to it.
-const LARGEST: usize = 64 << 10;
+const MAX_ARENA_BLOCK: usize = 64 << 10;
 /// The page offset of a large block that came from the C library because mmap failed. Mappings are page-aligned, so
 /// `free_large` can tell the two apart.
-const OFF_PAGE: usize = PAGE / 2;
+const FALLBACK_OFFSET: usize = PAGE / 2;
 /// The size of the emergency reserve: one segment per arena. It is never written, so it uses only address space.
-const RESERVE: usize = ARENAS * SEGMENT;
+const RESERVE_SIZE: usize = ARENA_COUNT * SEGMENT_SIZE;
 
 /// The reserve; null while there is none.
 static RESERVED: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 
-static ALL: [Arena; ARENAS] = {
-    let mut all = [const { Arena::new(0) }; ARENAS];
+static ALL_ARENAS: [Arena; ARENA_COUNT] = {
+    let mut all = [const { Arena::new(0) }; ARENA_COUNT];
     let mut number = 0;
-    while number < ARENAS {
+    while number < ARENA_COUNT {
         all[number] = Arena::new(number);
         number += 1;
     }
@@ -59,14 +59,14 @@ static ALL: [Arena; ARENAS] = {
 #[repr(align(128))]
 struct Arena(Mutex<Dlmalloc<Segments>>);
 
-type Held = MutexGuard<'static, Dlmalloc<Segments>>;
+type ArenaGuard = MutexGuard<'static, Dlmalloc<Segments>>;
 
 impl Arena {
     const fn new(number: usize) -> Arena {
         Arena(Mutex::new(Dlmalloc::new_with_allocator(Segments { number })))
     }
 
-    fn lock(&'static self) -> Held {
+    fn lock(&'static self) -> ArenaGuard {
         // Nothing panics under the lock. But a thread that is already panicking may allocate, which poisons the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -79,7 +79,7 @@ struct Segments {
 
 /// The header of a segment. It also keeps dlmalloc from merging adjacent segments.
 #[repr(C, align(64))]
-struct Head {
+struct SegmentHeader {
     arena: usize,
     mapped: bool,
 }
@@ -88,12 +88,12 @@ struct Head {
 unsafe impl dlmalloc::Allocator for Segments {
     fn alloc(&self, size: usize) -> (*mut u8, usize, u32) {
         const NONE: (*mut u8, usize, u32) = (null_mut(), 0, 0);
-        const ROOM: usize = SEGMENT - size_of::<Head>();
-        let Ok(layout) = Layout::from_size_align(SEGMENT, SEGMENT) else { return NONE };
-        if size > ROOM {
+        const USABLE_SIZE: usize = SEGMENT_SIZE - size_of::<SegmentHeader>();
+        let Ok(layout) = Layout::from_size_align(SEGMENT_SIZE, SEGMENT_SIZE) else { return NONE };
+        if size > USABLE_SIZE {
             return NONE;
         }
-        let (mut start, mut mapped) = (map_aligned(SEGMENT), true);
+        let (mut start, mut mapped) = (map_aligned(SEGMENT_SIZE), true);
         if start.is_null() {
             // SAFETY: the layout is not empty.
             (start, mapped) = (unsafe { System.alloc(layout) }, false);
@@ -103,17 +103,17 @@ unsafe impl dlmalloc::Allocator for Segments {
         }
         // SAFETY: the segment is ours, long enough and aligned.
         unsafe {
-            start.cast::<Head>().write(Head { arena: self.number, mapped });
-            (start.add(size_of::<Head>()), ROOM, 0)
+            start.cast::<SegmentHeader>().write(SegmentHeader { arena: self.number, mapped });
+            (start.add(size_of::<SegmentHeader>()), USABLE_SIZE, 0)
         }
     }
 
     fn free(&self, room: *mut u8, _size: usize) -> bool {
-        let head = head(room);
+        let head = segment_header(room);
         // SAFETY: a whole segment, made by `alloc`, that holds nothing any more.
         unsafe {
             match (*head).mapped {
-                true => libc::munmap(head.cast(), SEGMENT) == 0,
+                true => libc::munmap(head.cast(), SEGMENT_SIZE) == 0,
                 // From the C library, which is rare: dlmalloc keeps the segment and uses it again.
                 false => false,
             }
@@ -142,8 +142,8 @@ unsafe impl dlmalloc::Allocator for Segments {
 }
 
 /// The head of the segment that an address is in.
-fn head(inside: *mut u8) -> *mut Head {
-    inside.map_addr(|address| address & !(SEGMENT - 1)).cast()
+fn segment_header(inside: *mut u8) -> *mut SegmentHeader {
+    inside.map_addr(|address| address & !(SEGMENT_SIZE - 1)).cast()
 }
 
 /// Maps zeroed pages, excluded from core dumps if the kernel allows. Returns null on failure.
@@ -153,11 +153,11 @@ fn map(length: usize) -> *mut u8 {
         return null_mut();
     }
     let start = map_once(length);
-    if !start.is_null() || length > RESERVE {
+    if !start.is_null() || length > RESERVE_SIZE {
         return start;
     }
     // Retry even if there was no reserve, because another thread may have just released it.
-    give_up_reserve();
+    release_reserve();
     map_once(length)
 }
 
@@ -176,10 +176,10 @@ fn map_once(length: usize) -> *mut u8 {
 
 fn unmap_reserve(start: *mut u8) {
     // SAFETY: a mapping that `make_reserve` made, and that only the caller has.
-    unsafe { libc::munmap(start.cast(), RESERVE) };
+    unsafe { libc::munmap(start.cast(), RESERVE_SIZE) };
 }
 
-fn give_up_reserve() {
+fn release_reserve() {
     let start = RESERVED.swap(null_mut(), Ordering::AcqRel);
     if !start.is_null() {
         unmap_reserve(start);
@@ -190,7 +190,7 @@ fn give_up_reserve() {
 /// missing.
 #[inline]
 pub fn has_reserve() -> bool {
-    owners::may_have(0) && has_space()
+    quota::can_allocate(0) && has_space()
 }
 
 #[inline]
@@ -200,7 +200,7 @@ fn has_space() -> bool {
 
 #[cold]
 fn make_reserve() -> bool {
-    let start = map_once(RESERVE);
+    let start = map_once(RESERVE_SIZE);
     if start.is_null() {
         return false;
     }
@@ -213,11 +213,11 @@ fn make_reserve() -> bool {
 
 /// Returns `HostMemory` if a block of this length cannot be allocated now. For a large block it probes the kernel,
 /// because the C library could keep succeeding from leftover memory while everything else is exhausted.
-pub fn room_for(length: usize) -> Result<()> {
-    if !owners::may_have(length) {
+pub fn check_allocation(length: usize) -> Result<()> {
+    if !quota::can_allocate(length) {
         return Err(Error::HostMemory);
     }
-    if length > LARGEST {
+    if length > MAX_ARENA_BLOCK {
         let start = map_once(length);
         if start.is_null() {
             return Err(Error::HostMemory);
@@ -234,9 +234,9 @@ pub fn room_for(length: usize) -> Result<()> {
 }
 
 /// Allocates `length` zero bytes, or returns `HostMemory`.
-pub fn zeros(length: usize) -> Result<Vec<u8>> {
-    if length > LARGEST {
-        room_for(length)?;
+pub fn try_zeroed_vec(length: usize) -> Result<Vec<u8>> {
+    if length > MAX_ARENA_BLOCK {
+        check_allocation(length)?;
     }
     let layout = Layout::array::<u8>(length).map_err(|_| Error::HostMemory)?;
     if length == 0 {
@@ -281,17 +281,17 @@ unsafe fn wipe(start: *mut u8, size: usize) {
 }
 
 /// Locks an uncontended arena if there is one, starting with this thread's preferred arena.
-fn arena() -> Held {
+fn arena() -> ArenaGuard {
     let mark = 0u8;
     // Stacks are mostly at least a megabyte apart; if not, two threads prefer the same arena.
     let stack = std::hint::black_box(&raw const mark).addr() >> 20;
     let first = ((stack as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize;
-    for turn in 0..ARENAS {
-        if let Ok(held) = ALL[(first + turn) % ARENAS].0.try_lock() {
+    for turn in 0..ARENA_COUNT {
+        if let Ok(held) = ALL_ARENAS[(first + turn) % ARENA_COUNT].0.try_lock() {
             return held;
         }
     }
-    ALL[first % ARENAS].lock()
+    ALL_ARENAS[first % ARENA_COUNT].lock()
 }
 
 /// The allocator of all Rust code in this library, and of AWS-LC (`aws_lc/memory.rs`).
@@ -300,25 +300,25 @@ pub struct Heap;
 impl Heap {
     /// Searches all arenas for free space, after one failed to get a new segment.
     #[cold]
-    fn rest(size: usize, align: usize) -> *mut u8 {
+    fn alloc_from_any_arena(size: usize, align: usize) -> *mut u8 {
         // SAFETY: as in `alloc`.
-        let tried = ALL.iter().map(|arena| unsafe { arena.lock().malloc(size, align) });
+        let tried = ALL_ARENAS.iter().map(|arena| unsafe { arena.lock().malloc(size, align) });
         tried.into_iter().find(|start| !start.is_null()).unwrap_or(null_mut())
     }
 
     #[cold]
     #[inline(never)]
-    fn large(size: usize) -> *mut u8 {
+    fn alloc_large(size: usize) -> *mut u8 {
         let Some(length) = size.checked_next_multiple_of(PAGE) else { return null_mut() };
         let start = map(length);
         if !start.is_null() {
             return start;
         }
-        let Some(layout) = off_page(size) else { return null_mut() };
-        // SAFETY: the layout is longer than `OFF_PAGE`, where the block begins.
+        let Some(layout) = fallback_layout(size) else { return null_mut() };
+        // SAFETY: the layout is longer than `FALLBACK_OFFSET`, where the block begins.
         unsafe {
             let start = System.alloc(layout);
-            if start.is_null() { start } else { start.add(OFF_PAGE) }
+            if start.is_null() { start } else { start.add(FALLBACK_OFFSET) }
         }
     }
 
@@ -332,16 +332,16 @@ impl Heap {
                 if libc::munmap(start.cast(), size.next_multiple_of(PAGE)) != 0 {
                     wipe(start, size);
                 }
-            } else if let Some(layout) = off_page(size) {
+            } else if let Some(layout) = fallback_layout(size) {
                 wipe(start, size);
-                System.dealloc(start.sub(OFF_PAGE), layout);
+                System.dealloc(start.sub(FALLBACK_OFFSET), layout);
             }
         }
     }
 }
 
-fn off_page(size: usize) -> Option<Layout> {
-    Layout::from_size_align(size.checked_add(OFF_PAGE)?, PAGE).ok()
+fn fallback_layout(size: usize) -> Option<Layout> {
+    Layout::from_size_align(size.checked_add(FALLBACK_OFFSET)?, PAGE).ok()
 }
 
 // SAFETY: blocks are as long and as aligned as asked for, and owned by one caller at a time.
@@ -349,24 +349,24 @@ unsafe impl GlobalAlloc for Heap {
     // Neither `alloc` nor `dealloc` is inlined: callers that rarely allocate stay small, and a C_Encrypt is 3% faster.
     #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.align() > OFF_PAGE {
+        if layout.align() > FALLBACK_OFFSET {
             // SAFETY: guaranteed by the caller. None of our code requests such an alignment.
             return unsafe { System.alloc(layout) };
         }
-        let (size, align) = (layout.size() + MARK, layout.align());
+        let (size, align) = (layout.size() + TAG_SIZE, layout.align());
         let mut start;
-        if layout.size() > LARGEST {
-            start = Heap::large(size);
+        if layout.size() > MAX_ARENA_BLOCK {
+            start = Heap::alloc_large(size);
         } else {
             // SAFETY: any size and a power of two.
             start = unsafe { arena().malloc(size, align) };
             if start.is_null() {
-                start = Heap::rest(size, align);
+                start = Heap::alloc_from_any_arena(size, align);
             }
         }
         if !start.is_null() {
             // SAFETY: the block was allocated with space for the owner tag.
-            unsafe { owners::mark(start, layout.size()) };
+            unsafe { quota::tag_block(start, layout.size()) };
         }
         start
     }
@@ -374,11 +374,11 @@ unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: guaranteed by the caller; the block has `layout.size()` bytes.
         unsafe {
-            if layout.align() > OFF_PAGE {
+            if layout.align() > FALLBACK_OFFSET {
                 return System.alloc_zeroed(layout);
             }
             let start = self.alloc(layout);
-            let zero = layout.size() > LARGEST && start.addr().is_multiple_of(PAGE);
+            let zero = layout.size() > MAX_ARENA_BLOCK && start.addr().is_multiple_of(PAGE);
             if !start.is_null() && !zero {
                 start.write_bytes(0, layout.size());
             }
@@ -390,32 +390,33 @@ unsafe impl GlobalAlloc for Heap {
     unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
         // SAFETY: the caller guarantees a block of this heap and layout, freed once.
         unsafe {
-            if layout.align() > OFF_PAGE {
+            if layout.align() > FALLBACK_OFFSET {
                 wipe(start, layout.size());
                 return System.dealloc(start, layout);
             }
-            owners::unmark(start, layout.size());
-            if layout.size() > LARGEST {
-                return Heap::free_large(start, layout.size() + MARK);
+            quota::untag_block(start, layout.size());
+            if layout.size() > MAX_ARENA_BLOCK {
+                return Heap::free_large(start, layout.size() + TAG_SIZE);
             }
             wipe(start, layout.size());
-            ALL[(*head(start)).arena].lock().c_free(start);
+            ALL_ARENAS[(*segment_header(start)).arena].lock().c_free(start);
         }
     }
 
     unsafe fn realloc(&self, start: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let large = layout.size() > LARGEST && size > LARGEST && layout.align() <= OFF_PAGE;
+        let large =
+            layout.size() > MAX_ARENA_BLOCK && size > MAX_ARENA_BLOCK && layout.align() <= FALLBACK_OFFSET;
         // SAFETY: the caller guarantees that the new size is valid for this alignment.
         unsafe {
             if large && start.addr().is_multiple_of(PAGE) {
-                let lengths = [layout.size(), size].map(|size| (size + MARK).next_multiple_of(PAGE));
-                owners::unmark(start, layout.size());
+                let lengths = [layout.size(), size].map(|size| (size + TAG_SIZE).next_multiple_of(PAGE));
+                quota::untag_block(start, layout.size());
                 let moved = libc::mremap(start.cast(), lengths[0], lengths[1], libc::MREMAP_MAYMOVE);
                 if moved != libc::MAP_FAILED {
-                    owners::mark(moved.cast(), size);
+                    quota::tag_block(moved.cast(), size);
                     return moved.cast();
                 }
-                owners::mark(start, layout.size());
+                quota::tag_block(start, layout.size());
             }
             let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
             if !moved.is_null() {
@@ -428,8 +429,8 @@ unsafe impl GlobalAlloc for Heap {
 }
 
 /// Locks the heap over a fork.
-pub struct ForkGuard(#[expect(dead_code, reason = "held, not read")] [Held; ARENAS]);
+pub struct ForkGuard(#[expect(dead_code, reason = "held, not read")] [ArenaGuard; ARENA_COUNT]);
 
 pub fn fork_guard() -> ForkGuard {
-    ForkGuard(std::array::from_fn(|number| ALL[number].lock()))
+    ForkGuard(std::array::from_fn(|number| ALL_ARENAS[number].lock()))
 }

@@ -4,7 +4,7 @@ pub mod ccm;
 pub mod key_wrap;
 pub mod xts;
 
-use crate::{Direction, Mode, parts};
+use crate::{Direction, Mode, types};
 use aes::cipher::{Array, BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use aes::{Aes128, Aes192, Aes256};
 use cmac::Mac;
@@ -19,35 +19,35 @@ type Block = aes::Block;
 /// A key schedule of any length.
 #[derive(Clone)]
 enum Schedule {
-    Short(Box<Aes128>),
-    Middle(Box<Aes192>),
-    Long(Box<Aes256>),
+    Key128(Box<Aes128>),
+    Key192(Box<Aes192>),
+    Key256(Box<Aes256>),
 }
 
 impl Schedule {
     fn new(key: &[u8]) -> Result<Self> {
         let wrong = |_| Error::KeySizeRange;
         Ok(match key.len() {
-            16 => Self::Short(Box::new(Aes128::new_from_slice(key).map_err(wrong)?)),
-            24 => Self::Middle(Box::new(Aes192::new_from_slice(key).map_err(wrong)?)),
-            32 => Self::Long(Box::new(Aes256::new_from_slice(key).map_err(wrong)?)),
+            16 => Self::Key128(Box::new(Aes128::new_from_slice(key).map_err(wrong)?)),
+            24 => Self::Key192(Box::new(Aes192::new_from_slice(key).map_err(wrong)?)),
+            32 => Self::Key256(Box::new(Aes256::new_from_slice(key).map_err(wrong)?)),
             _ => return Err(Error::KeySizeRange),
         })
     }
 
     fn encrypt(&self, blocks: &mut [Block]) {
         match self {
-            Self::Short(key) => key.encrypt_blocks(blocks),
-            Self::Middle(key) => key.encrypt_blocks(blocks),
-            Self::Long(key) => key.encrypt_blocks(blocks),
+            Self::Key128(key) => key.encrypt_blocks(blocks),
+            Self::Key192(key) => key.encrypt_blocks(blocks),
+            Self::Key256(key) => key.encrypt_blocks(blocks),
         }
     }
 
     fn decrypt(&self, blocks: &mut [Block]) {
         match self {
-            Self::Short(key) => key.decrypt_blocks(blocks),
-            Self::Middle(key) => key.decrypt_blocks(blocks),
-            Self::Long(key) => key.decrypt_blocks(blocks),
+            Self::Key128(key) => key.decrypt_blocks(blocks),
+            Self::Key192(key) => key.decrypt_blocks(blocks),
+            Self::Key256(key) => key.decrypt_blocks(blocks),
         }
     }
 }
@@ -59,21 +59,27 @@ struct CounterStream {
     counter: u128,
     /// The bits of the block that are the counter; the others stay the same.
     mask: u128,
-    batch: Zeroizing<[[u8; 16]; BATCH]>,
+    batch: Zeroizing<[[u8; 16]; BATCH_BLOCKS]>,
     used: usize,
 }
 
-const BATCH: usize = 8;
+const BATCH_BLOCKS: usize = 8;
 
 impl CounterStream {
     fn new(schedule: Schedule, block: &[u8; 16], counter_bits: u32) -> Self {
         let mask = if counter_bits >= 128 { u128::MAX } else { (1 << counter_bits) - 1 };
         let counter = u128::from_be_bytes(*block);
-        Self { schedule, counter, mask, batch: Zeroizing::new([[0; 16]; BATCH]), used: BATCH * 16 }
+        Self {
+            schedule,
+            counter,
+            mask,
+            batch: Zeroizing::new([[0; 16]; BATCH_BLOCKS]),
+            used: BATCH_BLOCKS * 16,
+        }
     }
 
     fn refill(&mut self) {
-        let mut blocks = [Block::default(); BATCH];
+        let mut blocks = [Block::default(); BATCH_BLOCKS];
         for block in &mut blocks {
             *block = Array(self.counter.to_be_bytes());
             self.counter = self.counter & !self.mask | self.counter.wrapping_add(1) & self.mask;
@@ -86,10 +92,10 @@ impl CounterStream {
     fn apply(&mut self, input: &[u8], out: &mut [u8]) {
         let mut done = 0;
         while done < input.len() {
-            if self.used == BATCH * 16 {
+            if self.used == BATCH_BLOCKS * 16 {
                 self.refill();
             }
-            let count = (BATCH * 16 - self.used).min(input.len() - done);
+            let count = (BATCH_BLOCKS * 16 - self.used).min(input.len() - done);
             let stream = &self.batch.as_flattened()[self.used..self.used + count];
             for ((out, data), key) in out[done..done + count].iter_mut().zip(&input[done..]).zip(stream) {
                 *out = data ^ key;
@@ -112,7 +118,7 @@ impl Feedback {
     fn apply(&mut self, schedule: &Schedule, direction: Direction, input: &[u8], out: &mut [u8]) {
         if self.mode == Mode::Cfb1 {
             let bytes = input.iter().zip(out);
-            return bytes.for_each(|(data, out)| *out = self.bits(schedule, direction, *data));
+            return bytes.for_each(|(data, out)| *out = self.cfb1_byte(schedule, direction, *data));
         }
         for (data, out) in input.iter().zip(out) {
             if self.used == 16 || self.mode == Mode::Cfb8 {
@@ -139,7 +145,7 @@ impl Feedback {
     }
 
     /// A byte in CFB1: one block is encrypted for each bit, the highest first.
-    fn bits(&mut self, schedule: &Schedule, direction: Direction, data: u8) -> u8 {
+    fn cfb1_byte(&mut self, schedule: &Schedule, direction: Direction, data: u8) -> u8 {
         (0..8).rev().fold(0, |done, place| {
             let mut block = [self.register];
             schedule.encrypt(&mut block);
@@ -165,7 +171,7 @@ pub struct BlockCipher {
     direction: Direction,
     chain: Chain,
     /// Bytes a CTR may still process before its counter would wrap.
-    left: u128,
+    remaining: u128,
 }
 
 impl BlockCipher {
@@ -188,7 +194,7 @@ impl BlockCipher {
                 Chain::Feedback(Feedback { mode, register, stream, used: 16 })
             }
         };
-        Ok(Self { schedule, direction, chain, left: parts::counter_room(mode, iv) })
+        Ok(Self { schedule, direction, chain, remaining: types::bytes_until_counter_wrap(mode, iv) })
     }
 
     /// Processes `input` into `out` of the same length; whole blocks in ECB and CBC. Returns `DataLenRange` if a CTR
@@ -197,7 +203,7 @@ impl BlockCipher {
         if input.len() != out.len() {
             return Err(Error::GeneralError);
         }
-        self.left = self.left.checked_sub(input.len() as u128).ok_or(Error::DataLenRange)?;
+        self.remaining = self.remaining.checked_sub(input.len() as u128).ok_or(Error::DataLenRange)?;
         let encrypt = self.direction == Direction::Encrypt;
         if let Chain::Counter(stream) = &mut self.chain {
             stream.apply(input, out);
@@ -374,34 +380,34 @@ impl GcmStream {
 
 /// A running CMAC (SP 800-38B).
 pub enum Cmac {
-    Short(Box<cmac::Cmac<Aes128>>),
-    Middle(Box<cmac::Cmac<Aes192>>),
-    Long(Box<cmac::Cmac<Aes256>>),
+    Key128(Box<cmac::Cmac<Aes128>>),
+    Key192(Box<cmac::Cmac<Aes192>>),
+    Key256(Box<cmac::Cmac<Aes256>>),
 }
 
 impl Cmac {
     pub fn new(key: &[u8]) -> Result<Self> {
         let wrong = |_| Error::KeySizeRange;
         Ok(match key.len() {
-            16 => Self::Short(Box::new(KeyInit::new_from_slice(key).map_err(wrong)?)),
-            24 => Self::Middle(Box::new(KeyInit::new_from_slice(key).map_err(wrong)?)),
-            32 => Self::Long(Box::new(KeyInit::new_from_slice(key).map_err(wrong)?)),
+            16 => Self::Key128(Box::new(KeyInit::new_from_slice(key).map_err(wrong)?)),
+            24 => Self::Key192(Box::new(KeyInit::new_from_slice(key).map_err(wrong)?)),
+            32 => Self::Key256(Box::new(KeyInit::new_from_slice(key).map_err(wrong)?)),
             _ => return Err(Error::KeySizeRange),
         })
     }
     pub fn update(&mut self, data: &[u8]) -> Result<()> {
         match self {
-            Self::Short(mac) => Mac::update(&mut **mac, data),
-            Self::Middle(mac) => Mac::update(&mut **mac, data),
-            Self::Long(mac) => Mac::update(&mut **mac, data),
+            Self::Key128(mac) => Mac::update(&mut **mac, data),
+            Self::Key192(mac) => Mac::update(&mut **mac, data),
+            Self::Key256(mac) => Mac::update(&mut **mac, data),
         }
         Ok(())
     }
     pub fn finish(&mut self) -> Result<[u8; 16]> {
         Ok(match self {
-            Self::Short(mac) => mac.finalize_reset().into_bytes().into(),
-            Self::Middle(mac) => mac.finalize_reset().into_bytes().into(),
-            Self::Long(mac) => mac.finalize_reset().into_bytes().into(),
+            Self::Key128(mac) => mac.finalize_reset().into_bytes().into(),
+            Self::Key192(mac) => mac.finalize_reset().into_bytes().into(),
+            Self::Key256(mac) => mac.finalize_reset().into_bytes().into(),
         })
     }
 }

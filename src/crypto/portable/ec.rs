@@ -23,7 +23,7 @@ macro_rules! curves {
             /// Parses a private scalar, which may be short or have leading zeros. Returns `AttributeValueInvalid`
             /// outside 1..n.
             pub fn new(curve: Curve, scalar: &[u8]) -> Result<Self> {
-                let scalar = fixed(curve, scalar)?;
+                let scalar = pad_scalar(curve, scalar)?;
                 match curve {
                     $($(#[$when])* Curve::$name => {
                         let key = elliptic_curve::SecretKey::from_slice(&scalar);
@@ -45,7 +45,7 @@ macro_rules! curves {
             pub fn sign(&self, prehash: &[u8], signature: &mut [u8]) -> Result<()> {
                 match self {
                     $($(#[$when])* Self::$name(key, _) => {
-                        let prehash = long_enough(prehash, Curve::$name);
+                        let prehash = normalize_prehash(prehash, Curve::$name);
                         let made: Signature<$curve> =
                             key.sign_prehash(&prehash).map_err(|e| Error::FunctionFailed.because(e))?;
                         write(signature, &made.to_bytes())
@@ -99,7 +99,7 @@ macro_rules! curves {
                             Signature::from_slice(signature).map_err(|_| Error::SignatureInvalid)?;
                         // k256 accepts only the lower s, as Bitcoin does; everyone else accepts both.
                         let signature = signature.normalize_s();
-                        key.verify_prehash(&long_enough(prehash, Curve::$name), &signature)
+                        key.verify_prehash(&normalize_prehash(prehash, Curve::$name), &signature)
                             .map_err(|_| Error::SignatureInvalid)
                     })*
                 }
@@ -141,7 +141,7 @@ impl PrivateKey {
 }
 
 /// The scalar as field_length bytes: leading zeros cut or added.
-fn fixed(curve: Curve, scalar: &[u8]) -> Result<Secret> {
+fn pad_scalar(curve: Curve, scalar: &[u8]) -> Result<Secret> {
     let length = curve.field_length();
     let cut = scalar.len().saturating_sub(length);
     if scalar[..cut].iter().any(|b| *b != 0) {
@@ -154,7 +154,7 @@ fn fixed(curve: Curve, scalar: &[u8]) -> Result<Secret> {
 }
 
 /// The crates refuse a prehash shorter than half the field. Zeros on the left do not change its value as a number.
-fn long_enough(prehash: &[u8], curve: Curve) -> std::borrow::Cow<'_, [u8]> {
+fn normalize_prehash(prehash: &[u8], curve: Curve) -> std::borrow::Cow<'_, [u8]> {
     let length = curve.field_length();
     if prehash.len() >= length {
         return leftmost_bits(&prehash[..length], curve).into();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_are_good_or_it_says_no() {
+    fn batch_verification_fails_if_any_signature_is_invalid() {
         let seeds: Vec<Secret> = (0..3).map(|_| PrivateKey::generate().unwrap()).collect();
         let keys: Vec<PrivateKey> = seeds.iter().map(|seed| PrivateKey::new(seed).unwrap()).collect();
         let messages: Vec<Vec<u8>> = (0..9u8).map(|number| vec![number; usize::from(number)]).collect();

@@ -2,24 +2,24 @@
 
 use crate::Secret;
 use crate::ml_dsa::{Representative, SEED, Set, key_hash};
-use crate::stack::with_room;
+use crate::stack::with_enough_stack;
 use ml_dsa::{ExpandedSigningKey, MlDsa44, MlDsa65, MlDsa87, MlDsaParams, Signature, VerifyingKey};
 use strongroom_base::error::{Error, Result};
 
 /// A private key of any parameter set.
-trait Signs: Send + Sync {
+trait DynSigningKey: Send + Sync {
     fn expanded(&self) -> Secret;
     fn public(&self) -> Vec<u8>;
     /// `None` if no signature was found, or if there is no randomness.
-    fn sign(&self, what: &Representative, deterministic: bool) -> Option<Vec<u8>>;
+    fn sign(&self, mu: &Representative, deterministic: bool) -> Option<Vec<u8>>;
 }
 
 /// A public key of any parameter set.
-trait Verifies: Send + Sync {
-    fn verify(&self, what: &Representative, signature: &[u8]) -> bool;
+trait DynVerifyingKey: Send + Sync {
+    fn verify(&self, mu: &Representative, signature: &[u8]) -> bool;
 }
 
-impl<P: MlDsaParams + Send + Sync> Signs for ExpandedSigningKey<P> {
+impl<P: MlDsaParams + Send + Sync> DynSigningKey for ExpandedSigningKey<P> {
     fn expanded(&self) -> Secret {
         #[allow(deprecated)] // The form that PKCS#11 stores.
         let bytes = zeroize::Zeroizing::new(self.to_expanded());
@@ -30,60 +30,60 @@ impl<P: MlDsaParams + Send + Sync> Signs for ExpandedSigningKey<P> {
         self.verifying_key().encode().to_vec()
     }
 
-    fn sign(&self, what: &Representative, deterministic: bool) -> Option<Vec<u8>> {
-        let what = (*what).into();
+    fn sign(&self, mu: &Representative, deterministic: bool) -> Option<Vec<u8>> {
+        let mu = (*mu).into();
         let signature = match deterministic {
-            true => self.sign_mu_deterministic(&what),
-            false => self.sign_mu_randomized(&what, &mut getrandom::SysRng).ok()?,
+            true => self.sign_mu_deterministic(&mu),
+            false => self.sign_mu_randomized(&mu, &mut getrandom::SysRng).ok()?,
         };
         Some(signature.encode().to_vec())
     }
 }
 
-impl<P: MlDsaParams + Send + Sync> Verifies for VerifyingKey<P> {
-    fn verify(&self, what: &Representative, signature: &[u8]) -> bool {
-        let what = (*what).into();
-        Signature::<P>::try_from(signature).is_ok_and(|signature| self.verify_mu(&what, &signature))
+impl<P: MlDsaParams + Send + Sync> DynVerifyingKey for VerifyingKey<P> {
+    fn verify(&self, mu: &Representative, signature: &[u8]) -> bool {
+        let mu = (*mu).into();
+        Signature::<P>::try_from(signature).is_ok_and(|signature| self.verify_mu(&mu, &signature))
     }
 }
 
-fn from_seed<P: MlDsaParams + Send + Sync + 'static>(seed: &[u8; SEED]) -> Box<dyn Signs> {
+fn from_seed<P: MlDsaParams + Send + Sync + 'static>(seed: &[u8; SEED]) -> Box<dyn DynSigningKey> {
     Box::new(ExpandedSigningKey::<P>::from_seed(&(*seed).into()))
 }
 
 /// `None` for a wrong length.
-fn from_expanded<P: MlDsaParams + Send + Sync + 'static>(expanded: &[u8]) -> Option<Box<dyn Signs>> {
+fn from_expanded<P: MlDsaParams + Send + Sync + 'static>(expanded: &[u8]) -> Option<Box<dyn DynSigningKey>> {
     let expanded = expanded.try_into().ok()?;
     #[allow(deprecated)] // The form that PKCS#11 stores. It panics on no key whose ranges were checked.
     Some(Box::new(ExpandedSigningKey::<P>::from_expanded(expanded)))
 }
 
 /// `None` for a wrong length.
-fn verifying<P: MlDsaParams + Send + Sync + 'static>(public: &[u8]) -> Option<Box<dyn Verifies>> {
+fn verifying<P: MlDsaParams + Send + Sync + 'static>(public: &[u8]) -> Option<Box<dyn DynVerifyingKey>> {
     Some(Box::new(VerifyingKey::<P>::decode(public.try_into().ok()?)))
 }
 
 /// Whether the short vectors of an expanded key, packed after rho, K and tr, are within the set's η: they
 /// are stored as η minus the coefficient, in three bits or four.
 fn in_range(set: Set, expanded: &[u8]) -> bool {
-    let (bits, most, polynomials) = match set {
+    let (bits, max, polynomials) = match set {
         Set::MlDsa44 => (3, 4, 4 + 4),
         Set::MlDsa65 => (4, 8, 5 + 6),
         Set::MlDsa87 => (3, 4, 7 + 8),
     };
     let packed = &expanded[128..][..polynomials * 32 * bits];
-    let bit = |place: usize| packed[place / 8] >> (place % 8) & 1;
-    let coefficient = |first: usize| (0..bits).fold(0, |sum, place| sum | bit(first + place) << place);
-    (0..packed.len() * 8).step_by(bits).fold(true, |good, first| good & (coefficient(first) <= most))
+    let bit = |index: usize| packed[index / 8] >> (index % 8) & 1;
+    let coefficient = |first: usize| (0..bits).fold(0, |sum, index| sum | bit(first + index) << index);
+    (0..packed.len() * 8).step_by(bits).fold(true, |good, first| good & (coefficient(first) <= max))
 }
 
-pub struct PrivateKey(Box<dyn Signs>);
+pub struct PrivateKey(Box<dyn DynSigningKey>);
 
 impl PrivateKey {
     /// Expands a 32-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         let seed = seed.try_into().map_err(|_| Error::AttributeValueInvalid)?;
-        Ok(Self(with_room(|| match set {
+        Ok(Self(with_enough_stack(|| match set {
             Set::MlDsa44 => from_seed::<MlDsa44>(seed),
             Set::MlDsa65 => from_seed::<MlDsa65>(seed),
             Set::MlDsa87 => from_seed::<MlDsa87>(seed),
@@ -100,15 +100,15 @@ impl PrivateKey {
         let public = key.public()?;
         // The private key contains the hash of the public key.
         let public_key = PublicKey::new(set, &public)?;
-        let (mut signature, what) = (vec![0; set.signature_length()], [7; 64]);
-        key.sign(&what, true, &mut signature)?;
-        let whole = key_hash(&public) == expanded[64..128] && public_key.verify(&what, &signature).is_ok();
+        let (mut signature, mu) = (vec![0; set.signature_length()], [7; 64]);
+        key.sign(&mu, true, &mut signature)?;
+        let whole = key_hash(&public) == expanded[64..128] && public_key.verify(&mu, &signature).is_ok();
         if whole { Ok(key) } else { Err(Error::AttributeValueInvalid) }
     }
 
     /// From an expanded key that is known to be good; wrong lengths are `AttributeValueInvalid`.
     pub fn from_checked(set: Set, expanded: &[u8]) -> Result<Self> {
-        let key = with_room(|| match set {
+        let key = with_enough_stack(|| match set {
             Set::MlDsa44 => from_expanded::<MlDsa44>(expanded),
             Set::MlDsa65 => from_expanded::<MlDsa65>(expanded),
             Set::MlDsa87 => from_expanded::<MlDsa87>(expanded),
@@ -117,16 +117,16 @@ impl PrivateKey {
     }
 
     pub fn expanded(&self) -> Result<Secret> {
-        Ok(with_room(|| self.0.expanded()))
+        Ok(with_enough_stack(|| self.0.expanded()))
     }
 
     pub fn public(&self) -> Result<Vec<u8>> {
-        Ok(with_room(|| self.0.public()))
+        Ok(with_enough_stack(|| self.0.public()))
     }
 
     /// Signs a message representative into `signature`, which has the parameter set's signature length.
-    pub fn sign(&self, what: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
-        let made = with_room(|| self.0.sign(what, deterministic)).ok_or(Error::FunctionFailed)?;
+    pub fn sign(&self, mu: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
+        let made = with_enough_stack(|| self.0.sign(mu, deterministic)).ok_or(Error::FunctionFailed)?;
         if made.len() != signature.len() {
             return Err(Error::GeneralError);
         }
@@ -135,12 +135,12 @@ impl PrivateKey {
     }
 }
 
-pub struct PublicKey(Box<dyn Verifies>);
+pub struct PublicKey(Box<dyn DynVerifyingKey>);
 
 impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
-        let key = with_room(|| match set {
+        let key = with_enough_stack(|| match set {
             Set::MlDsa44 => verifying::<MlDsa44>(public),
             Set::MlDsa65 => verifying::<MlDsa65>(public),
             Set::MlDsa87 => verifying::<MlDsa87>(public),
@@ -149,7 +149,7 @@ impl PublicKey {
     }
 
     /// Verifies a signature, or returns `SignatureInvalid`.
-    pub fn verify(&self, what: &Representative, signature: &[u8]) -> Result<()> {
-        if with_room(|| self.0.verify(what, signature)) { Ok(()) } else { Err(Error::SignatureInvalid) }
+    pub fn verify(&self, mu: &Representative, signature: &[u8]) -> Result<()> {
+        if with_enough_stack(|| self.0.verify(mu, signature)) { Ok(()) } else { Err(Error::SignatureInvalid) }
     }
 }

@@ -10,7 +10,7 @@ use strongroom_base::error::{Error, Result};
 pub struct PrivateKey {
     key: LibraryPrivateKey,
     length: usize,
-    rejection: [u8; 32],
+    rejection_key: [u8; 32],
 }
 
 pub struct PublicKey {
@@ -37,7 +37,7 @@ fn write(number: &BoxedUint, out: &mut [u8]) -> Result<()> {
 }
 
 /// Parses an input block as an integer, which must be below n.
-fn below(block: &[u8], key: &impl PublicKeyParts, length: usize) -> Result<BoxedUint> {
+fn parse_block(block: &[u8], key: &impl PublicKeyParts, length: usize) -> Result<BoxedUint> {
     if block.len() != length {
         return Err(Error::DataLenRange);
     }
@@ -86,7 +86,7 @@ impl PrivateKey {
         {
             return Err(Error::AttributeValueInvalid);
         }
-        Ok(Self { length: parts.public.modulus.len(), rejection: parts.rejection_key(), key })
+        Ok(Self { length: parts.public.modulus.len(), rejection_key: parts.rejection_key(), key })
     }
 
     /// Computes the primes and CRT values from n, e and d, for use before `new` when they are absent. Returns
@@ -107,7 +107,7 @@ impl PrivateKey {
 
     /// RSASP1/RSADP with blinding; `input` has `length` bytes and is below n (`DataInvalid`).
     pub fn raw(&self, input: &[u8], out: &mut [u8]) -> Result<()> {
-        let input = below(input, &self.key, self.length)?;
+        let input = parse_block(input, &self.key, self.length)?;
         let output = rsa_decrypt_and_check(&self.key, Some(&mut getrandom::SysRng), &input)
             .map_err(|e| Error::FunctionFailed.because(e))?;
         write(&output, out)
@@ -139,7 +139,7 @@ impl PrivateKey {
     pub fn decrypt_pkcs1(&self, input: &[u8], lengths: &[usize]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;
-        Ok(pkcs1::unpad_implicit(&block, &self.rejection, input, lengths))
+        Ok(pkcs1::unpad_implicit(&block, &self.rejection_key, input, lengths))
     }
 
     /// Decrypts OAEP. Every kind of wrong padding returns the same `EncryptedDataInvalid`.
@@ -167,12 +167,12 @@ impl PublicKey {
 
     /// RSAVP1/RSAEP; `input` has `length` bytes and is below n (`DataInvalid`).
     pub fn raw(&self, input: &[u8], out: &mut [u8]) -> Result<()> {
-        let input = below(input, &self.key, self.length)?;
+        let input = parse_block(input, &self.key, self.length)?;
         write(&rsa_encrypt(&self.key, &input).map_err(|e| Error::FunctionFailed.because(e))?, out)
     }
 
     /// Recovers the padded block from a signature. Fails with `SignatureLenRange` or `SignatureInvalid`.
-    fn opened(&self, signature: &[u8]) -> Result<Vec<u8>> {
+    fn recover(&self, signature: &[u8]) -> Result<Vec<u8>> {
         if signature.len() != self.length {
             return Err(Error::SignatureLenRange);
         }
@@ -183,14 +183,14 @@ impl PublicKey {
 
     /// The data that was signed with type 1 padding, at most length - 11 bytes; errors as for `verify_pkcs1`.
     pub fn recover_pkcs1(&self, signature: &[u8]) -> Result<Vec<u8>> {
-        let block = self.opened(signature)?;
+        let block = self.recover(signature)?;
         pkcs1::unpad_type_1(&block).map(<[u8]>::to_vec).ok_or(Error::SignatureInvalid)
     }
 
     /// Verifies a PKCS#1 v1.5 signature. Fails with `SignatureLenRange` for a wrong length, and `SignatureInvalid`
     /// otherwise.
     pub fn verify_pkcs1(&self, data: &[u8], signature: &[u8]) -> Result<()> {
-        let block = self.opened(signature)?;
+        let block = self.recover(signature)?;
         if pkcs1::pad_type_1(data, self.length)? == block { Ok(()) } else { Err(Error::SignatureInvalid) }
     }
 
@@ -202,7 +202,7 @@ impl PublicKey {
         digest: &[u8],
         signature: &[u8],
     ) -> Result<()> {
-        let mut block = self.opened(signature)?;
+        let mut block = self.recover(signature)?;
         pkcs1::verify_pss(hash, mgf, salt_length, digest, self.key.n().bit_width() as usize, &mut block)
     }
 

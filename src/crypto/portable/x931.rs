@@ -31,7 +31,7 @@ fn random(bits: u32) -> Result<BoxedUint> {
 }
 
 /// Returns the first prime in an arithmetic progression, or `None` on overflow or after too many candidates.
-fn search(start: BoxedUint, step: &BoxedUint, rounds: FipsOptions) -> Option<BoxedUint> {
+fn find_prime(start: BoxedUint, step: &BoxedUint, rounds: FipsOptions) -> Option<BoxedUint> {
     let mut candidate = start;
     for _ in 0..20 * candidate.bits_precision() {
         if is_prime(&mut UnwrapErr(SysRng), Flavor::Any, &candidate, rounds) {
@@ -43,10 +43,10 @@ fn search(start: BoxedUint, step: &BoxedUint, rounds: FipsOptions) -> Option<Box
 }
 
 /// Generates an auxiliary prime of exactly `bits` bits.
-fn factor(bits: u32) -> Result<BoxedUint> {
+fn auxiliary_prime(bits: u32) -> Result<BoxedUint> {
     loop {
         let ends = BoxedUint::one_with_precision(bits).shl(bits - 1) | BoxedUint::one_with_precision(bits);
-        let found = search(random(bits)? | ends, &BoxedUint::from(2u8), ROUNDS_FOR_FACTORS);
+        let found = find_prime(random(bits)? | ends, &BoxedUint::from(2u8), ROUNDS_FOR_FACTORS);
         if let Some(prime) = found.filter(|prime| prime.bit_width() == bits) {
             return Ok(prime);
         }
@@ -61,12 +61,16 @@ struct Prime {
 
 impl Prime {
     fn new(bits: u32, exponent: &BoxedUint) -> Result<Self> {
-        Self::beside([factor(factor_bits(2 * bits))?, factor(factor_bits(2 * bits))?], bits, exponent)
+        Self::with_factors(
+            [auxiliary_prime(factor_bits(2 * bits))?, auxiliary_prime(factor_bits(2 * bits))?],
+            bits,
+            exponent,
+        )
     }
 
     /// Generates a prime p such that p - 1 and p + 1 have these prime factors (FIPS 186-4 C.9). `bits` is a multiple of
     /// 64.
-    fn beside(factors: [BoxedUint; 2], bits: u32, exponent: &BoxedUint) -> Result<Self> {
+    fn with_factors(factors: [BoxedUint; 2], bits: u32, exponent: &BoxedUint) -> Result<Self> {
         let one = BoxedUint::one_with_precision(bits);
         let [below, above] = factors.each_ref().map(|factor| factor.resize_unchecked(bits));
         let odd = Odd::new(factors[1].clone()).into_option().ok_or(Error::GeneralError)?;
@@ -86,7 +90,7 @@ impl Prime {
             }
             let ahead = residue.sub_mod(&start.rem(&modulus), &modulus);
             let first = start.checked_add(&ahead).into_option();
-            let found = first.and_then(|first| search(first, &step, ROUNDS));
+            let found = first.and_then(|first| find_prime(first, &step, ROUNDS));
             if let Some(value) = found.filter(|value| value.wrapping_sub(&one).gcd(exponent) == one) {
                 return Ok(Prime { value, start });
             }
@@ -94,7 +98,7 @@ impl Prime {
     }
 }
 
-fn far_apart(a: &BoxedUint, b: &BoxedUint) -> bool {
+fn are_far_apart(a: &BoxedUint, b: &BoxedUint) -> bool {
     let difference = if a > b { a.wrapping_sub(b) } else { b.wrapping_sub(a) };
     difference.bit_width() > a.bits_precision() - 100
 }
@@ -105,7 +109,7 @@ pub fn generate(bits: usize, public_exponent: &[u8]) -> Result<RsaParts> {
     let wide = exponent.clone().resize_unchecked(half);
     loop {
         let (one, other) = (Prime::new(half, &wide)?, Prime::new(half, &wide)?);
-        if !far_apart(&one.value, &other.value) || !far_apart(&one.start, &other.start) {
+        if !are_far_apart(&one.value, &other.value) || !are_far_apart(&one.start, &other.start) {
             continue;
         }
         let (p, q) = if one.value > other.value { (one, other) } else { (other, one) };
@@ -122,18 +126,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn primes_have_large_factors_beside_them() {
+    fn p_minus_1_and_p_plus_1_have_large_factors() {
         let exponent = BoxedUint::from(65537u32).resize_unchecked(1024);
         let one = BoxedUint::one_with_precision(1024);
-        let factors = [factor(factor_bits(2048)).unwrap(), factor(factor_bits(2048)).unwrap()];
-        let Prime { value, start } = Prime::beside(factors.clone(), 1024, &exponent).unwrap();
+        let factors =
+            [auxiliary_prime(factor_bits(2048)).unwrap(), auxiliary_prime(factor_bits(2048)).unwrap()];
+        let Prime { value, start } = Prime::with_factors(factors.clone(), 1024, &exponent).unwrap();
         assert!(value >= start && value.bit_width() == 1024);
         for (beside, factor) in [value.wrapping_sub(&one), value.wrapping_add(&one)].iter().zip(factors) {
             assert!(factor.bit_width() > 140 && crypto_primes::is_prime(Flavor::Any, &factor));
             let factor = NonZero::new(factor.resize_unchecked(1024)).unwrap();
             assert!(bool::from(beside.rem(&factor).is_zero()));
         }
-        assert!(far_apart(&value, &one) && !far_apart(&value, &value.wrapping_sub(&one)));
+        assert!(are_far_apart(&value, &one) && !are_far_apart(&value, &value.wrapping_sub(&one)));
     }
 
     #[test]

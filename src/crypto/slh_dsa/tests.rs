@@ -30,24 +30,24 @@ fn acvp_signature() {
     };
     let (message, random) = (bytes(vector, "message"), bytes(vector, "additionalRandomness"));
     let private = PrivateKey::new(Set::Shake128f, &bytes(vector, "sk")).unwrap();
-    let before = pure(&bytes(vector, "context")).unwrap();
+    let before = pure_prefix(&bytes(vector, "context")).unwrap();
     assert_eq!(private.key.sign(&[&before, &message], Some(&random)), bytes(vector, "signature"));
 }
 
 #[test]
-fn both_agree() {
+fn agrees_with_the_fips205_crate() {
     use fips205::slh_dsa_sha2_128f as theirs;
     let ours = PrivateKey::generate(Set::Sha2_128f).unwrap();
     let seed = |number: usize| ours.bytes()[16 * number..][..16].try_into().unwrap();
     let (their_public, theirs) = theirs::KG::keygen_from_seed::<16>(seed(0), seed(1), seed(2));
     let (public, message) = (PublicKey::new(Set::Sha2_128f, ours.public()).unwrap(), b"a message");
     let hedged = theirs.try_sign(message, b"context", true).unwrap();
-    assert_eq!(public.verify((&pure(b"context").unwrap(), message), &hedged), Ok(()));
+    assert_eq!(public.verify((&pure_prefix(b"context").unwrap(), message), &hedged), Ok(()));
     let mut signature = [0; 17088];
-    ours.sign((&pure(b"").unwrap(), message), true, &mut signature).unwrap();
+    ours.sign((&pure_prefix(b"").unwrap(), message), true, &mut signature).unwrap();
     assert_eq!(theirs.try_sign(message, b"", false).unwrap(), signature);
     let (before, digest) =
-        (hashed(b"c", PreHash::Plain(Hash::Sha256)).unwrap(), Hash::Sha256.digest(message));
+        (prehash_prefix(b"c", PreHash::Plain(Hash::Sha256)).unwrap(), Hash::Sha256.digest(message));
     ours.sign((&before, &digest), true, &mut signature).unwrap();
     assert!(their_public.hash_verify(&digest, &signature, b"c", &pre_hash::SHA2_256));
 }

@@ -4,31 +4,31 @@
 //! To add one, add a row here and check it where the rule is enforced: in `token/policy/attacks.rs`, or in the row of
 //! the mechanism that it enables.
 
-use super::Checked;
+use super::ConfigResult;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
 macro_rules! switches {
     ($($switch:ident = $name:literal: $lets:literal, $attack:literal;)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Switch { $(#[doc = $lets] $switch,)* }
+        pub enum AllowSwitch { $(#[doc = $lets] $switch,)* }
 
-        impl Switch {
-            pub const ALL: &[Switch] = &[$(Switch::$switch,)*];
+        impl AllowSwitch {
+            pub const ALL: &[AllowSwitch] = &[$(AllowSwitch::$switch,)*];
 
             /// The name in the configuration.
             pub const fn name(self) -> &'static str {
-                match self { $(Switch::$switch => $name,)* }
+                match self { $(AllowSwitch::$switch => $name,)* }
             }
 
             /// Describes what the switch allows, as the last clause of a sentence.
-            pub const fn lets(self) -> &'static str {
-                match self { $(Switch::$switch => $lets,)* }
+            pub const fn description(self) -> &'static str {
+                match self { $(AllowSwitch::$switch => $lets,)* }
             }
 
             /// The attack that becomes possible.
             pub const fn attack(self) -> &'static str {
-                match self { $(Switch::$switch => $attack,)* }
+                match self { $(AllowSwitch::$switch => $attack,)* }
             }
         }
     };
@@ -73,37 +73,37 @@ switches! {
         "unwrapped again, one decrypts or signs and tells what the first one unwrapped or derived";
 }
 
-impl Switch {
+impl AllowSwitch {
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts
     /// `approved_only`.
     pub const fn is_unapproved(self) -> bool {
         matches!(
             self,
-            Switch::UnauthenticatedWrap
-                | Switch::CallerNonceWrap
-                | Switch::WeakRsaKeys
-                | Switch::JoinedKeys
-                | Switch::TripleDes
+            AllowSwitch::UnauthenticatedWrap
+                | AllowSwitch::CallerNonceWrap
+                | AllowSwitch::WeakRsaKeys
+                | AllowSwitch::JoinedKeys
+                | AllowSwitch::TripleDes
         )
     }
 }
 
 /// The switches that are on, and `approved_only`, which is needed in the same places.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Allowed(u32);
+pub struct AllowedSwitches(u32);
 
 /// The bit of `approved_only`, above those of all switches.
 const APPROVED_ONLY: u32 = 1 << 31;
 
-impl Allowed {
+impl AllowedSwitches {
     /// Adds `approved_only`. Fails if a switch is on that allows something FIPS 140-3 does not approve.
-    pub(super) fn approved_only(self) -> Checked<Allowed> {
+    pub(super) fn approved_only(self) -> ConfigResult<AllowedSwitches> {
         match self.switches().find(|switch| switch.is_unapproved()) {
-            None => Ok(Allowed(self.0 | APPROVED_ONLY)),
+            None => Ok(AllowedSwitches(self.0 | APPROVED_ONLY)),
             Some(switch) => Err(format!(
                 "approved_only = true and allow.{} = true contradict each other: {}",
                 switch.name(),
-                switch.lets(),
+                switch.description(),
             )),
         }
     }
@@ -112,27 +112,27 @@ impl Allowed {
         self.0 & APPROVED_ONLY != 0
     }
 
-    pub const fn and(self, switch: Switch) -> Allowed {
-        Allowed(self.0 | 1 << switch as u32)
+    pub const fn and(self, switch: AllowSwitch) -> AllowedSwitches {
+        AllowedSwitches(self.0 | 1 << switch as u32)
     }
 
-    pub const fn has(self, switch: Switch) -> bool {
+    pub const fn has(self, switch: AllowSwitch) -> bool {
         self.0 >> switch as u32 & 1 == 1
     }
 
-    pub fn switches(self) -> impl Iterator<Item = Switch> {
-        Switch::ALL.iter().copied().filter(move |switch| self.has(*switch))
+    pub fn switches(self) -> impl Iterator<Item = AllowSwitch> {
+        AllowSwitch::ALL.iter().copied().filter(move |switch| self.has(*switch))
     }
 
     /// The names of the switches that are on, separated by blanks. Empty if all rules hold.
     pub fn names(self) -> String {
-        self.switches().map(Switch::name).collect::<Vec<_>>().join(" ")
+        self.switches().map(AllowSwitch::name).collect::<Vec<_>>().join(" ")
     }
 
     /// The names of the switches that are on, and `approved_only` if it is, as the audit log has them.
     pub fn rules(self) -> String {
         let approved = self.is_approved_only().then_some("approved_only");
-        approved.into_iter().chain(self.switches().map(Switch::name)).collect::<Vec<_>>().join(" ")
+        approved.into_iter().chain(self.switches().map(AllowSwitch::name)).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -142,10 +142,10 @@ impl Allowed {
 pub(super) struct FileAllow(BTreeMap<String, bool>);
 
 impl FileAllow {
-    pub fn checked(self) -> Checked<Allowed> {
-        self.0.into_iter().try_fold(Allowed::default(), |allowed, (name, on)| {
-            let switch = Switch::ALL.iter().find(|switch| switch.name() == name).ok_or_else(|| {
-                let known: Vec<_> = Switch::ALL.iter().map(|switch| switch.name()).collect();
+    pub fn validate(self) -> ConfigResult<AllowedSwitches> {
+        self.0.into_iter().try_fold(AllowedSwitches::default(), |allowed, (name, on)| {
+            let switch = AllowSwitch::ALL.iter().find(|switch| switch.name() == name).ok_or_else(|| {
+                let known: Vec<_> = AllowSwitch::ALL.iter().map(|switch| switch.name()).collect();
                 let known = known.join(", ");
                 format!("allow: there is no {name:?}; there are {known}")
             })?;

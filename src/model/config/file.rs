@@ -3,11 +3,11 @@
 use super::address::ListenAddress;
 use super::allow::FileAllow;
 use super::kms::FileKms;
-use super::place::{data_folder, located, variable};
+use super::paths::{data_directory, resolve_path, variable};
 use super::service::{Addresses, FileService};
 use super::{
-    Address, Checked, ClusterConfig, Config, Defaults, Durability, KdfCost, PassphraseSource, RemoteSlot,
-    ResetPolicy, SealConfig, SlotConfig,
+    Address, ClusterConfig, Config, ConfigResult, Defaults, Durability, KdfCost, PassphraseSource,
+    RemoteSlot, ResetPolicy, SealConfig, SlotConfig,
 };
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -30,28 +30,28 @@ pub(super) struct File {
 }
 
 impl File {
-    pub fn parse(text: &str) -> Checked<File> {
+    pub fn parse(text: &str) -> ConfigResult<File> {
         toml::from_str(text).map_err(|error| {
-            let mut said = error.to_string().trim_end().to_owned();
+            let mut message = error.to_string().trim_end().to_owned();
             let file = text.parse::<toml::Table>().unwrap_or_default();
             if file.get("slot").is_some_and(Value::is_table) {
-                said += "\nWrite `[[slot]]` above the tables of a slot, and not [slot].";
+                message += "\nWrite `[[slot]]` above the tables of a slot, and not [slot].";
             }
-            said
+            message
         })
     }
 }
 
 impl Config {
     /// Builds the configuration from a parsed file. Relative paths are resolved against `directory`.
-    pub(super) fn from_file(file: File, folder: &Path) -> Checked<Config> {
+    pub(super) fn from_file(file: File, directory: &Path) -> ConfigResult<Config> {
         let (mut slots, mut remote) = (Vec::new(), Vec::new());
         let has_usual_slot = file.slot.is_empty();
         let given = if has_usual_slot { vec![FileSlot::default()] } else { file.slot };
         for (position, slot) in given.into_iter().enumerate() {
-            match slot.remote(position, folder)? {
+            match slot.remote(position, directory)? {
                 Some(slot) => remote.push(slot),
-                None => slots.push(slot.checked(position, folder)?),
+                None => slots.push(slot.validate(position, directory)?),
             }
         }
         slots.sort_by_key(|slot: &SlotConfig| slot.id);
@@ -62,21 +62,23 @@ impl Config {
         if ids.len() < remote.len() || slots.iter().any(|slot| ids.contains(&slot.id)) {
             return Err("two slots have the same id".into());
         }
-        if remote.len() > MOST_REMOTE {
-            return Err(format!("more than {MOST_REMOTE} slots have a service"));
+        if remote.len() > MAX_REMOTE_SLOTS {
+            return Err(format!("more than {MAX_REMOTE_SLOTS} slots have a service"));
         }
         Ok(Config {
-            log: file.log.map(|path| located(Path::new(""), Path::new(&path)).to_string_lossy().into_owned()),
+            log: file
+                .log
+                .map(|path| resolve_path(Path::new(""), Path::new(&path)).to_string_lossy().into_owned()),
             // Paths are relative to the file's directory. `stderr` is not a path.
             trace: file
                 .trace
-                .map(|path| if path == Path::new("stderr") { path } else { located(folder, &path) }),
+                .map(|path| if path == Path::new("stderr") { path } else { resolve_path(directory, &path) }),
             log_level: file.log_level.unwrap_or(log::LevelFilter::Warn),
             slots,
-            has_usual_slot,
+            has_default_slot: has_usual_slot,
             remote,
-            service: file.service.checked(folder)?,
-            kms: file.kms.checked(folder)?,
+            service: file.service.validate(directory)?,
+            kms: file.kms.validate(directory)?,
         })
     }
 }
@@ -132,39 +134,47 @@ struct FileCluster {
 }
 
 /// Validates the `metrics` address of a table: it must be a loopback address unless `from_network` is set.
-pub(super) fn monitored(
+pub(super) fn metrics_address(
     table: &str,
     metrics: Option<ListenAddress>,
     from_network: bool,
-) -> Checked<Option<SocketAddr>> {
+) -> ConfigResult<Option<SocketAddr>> {
     let metrics = metrics.map(|address| address.0);
     if metrics.is_some_and(|at| !at.ip().is_loopback()) && !from_network {
-        return Err(format!("{table}: metrics must be a loopback address, unless metrics_from_network = true"));
+        return Err(format!(
+            "{table}: metrics must be a loopback address, unless metrics_from_network = true"
+        ));
     }
     Ok(metrics)
 }
 
 impl FileCluster {
-    fn checked(self, folder: &Path) -> Checked<ClusterConfig> {
+    fn validate(self, directory: &Path) -> ConfigResult<ClusterConfig> {
         let wrong = |why: &str| format!("cluster: {why}");
         if self.endpoints.is_empty() || !self.endpoints.iter().all(|at| at.starts_with("https://")) {
             return Err(wrong("endpoints must begin with https://"));
         }
         let user = match (self.user, self.password_file) {
-            (Some(user), Some(file)) => Some((user, located(folder, &file))),
+            (Some(user), Some(file)) => Some((user, resolve_path(directory, &file))),
             (None, None) => None,
             _ => return Err(wrong("user and password_file must be set together")),
         };
         Ok(ClusterConfig {
             endpoints: self.endpoints,
-            ca: located(folder, &self.ca),
-            certificate: located(folder, &self.certificate),
-            key: located(folder, &self.key),
+            ca: resolve_path(directory, &self.ca),
+            certificate: resolve_path(directory, &self.certificate),
+            key: resolve_path(directory, &self.key),
             user,
             prefix: self.prefix.unwrap_or_else(|| "strongroom/".into()),
             durability: self.durability.unwrap_or(Durability::Quorum),
-            quorum_timeout_ms: within("quorum_timeout_ms", self.quorum_timeout_ms, 5000, 100, 600_000)?,
-            metrics: monitored("cluster", self.metrics, self.metrics_from_network)?,
+            quorum_timeout_ms: value_in_range(
+                "quorum_timeout_ms",
+                self.quorum_timeout_ms,
+                5000,
+                100,
+                600_000,
+            )?,
+            metrics: metrics_address("cluster", self.metrics, self.metrics_from_network)?,
             background: self.background.unwrap_or(true),
         })
     }
@@ -178,11 +188,13 @@ enum PolicyName {
     Destroys,
 }
 
-fn reset_policy(name: Option<PolicyName>, threshold: Option<u32>) -> Checked<ResetPolicy> {
+fn reset_policy(name: Option<PolicyName>, threshold: Option<u32>) -> ConfigResult<ResetPolicy> {
     match (name, threshold) {
         (Some(PolicyName::Quorum), threshold) => {
-            let (least, most) = (*ResetPolicy::THRESHOLDS.start(), *ResetPolicy::THRESHOLDS.end());
-            Ok(ResetPolicy::Quorum { threshold: within("reset_threshold", threshold, least, least, most)? })
+            let (min, max) = (*ResetPolicy::THRESHOLDS.start(), *ResetPolicy::THRESHOLDS.end());
+            Ok(ResetPolicy::Quorum {
+                threshold: value_in_range("reset_threshold", threshold, min, min, max)?,
+            })
         }
         (_, Some(_)) => Err("reset_threshold needs reset_policy = \"quorum\"".into()),
         (Some(PolicyName::Destroys), None) => Ok(ResetPolicy::Destroys),
@@ -206,27 +218,27 @@ struct FileKdf {
 }
 
 /// Returns the value, or the default if absent. Fails if it is outside `min..=max`.
-pub(super) fn within<T: PartialOrd + std::fmt::Display>(
+pub(super) fn value_in_range<T: PartialOrd + std::fmt::Display>(
     name: &str,
     value: Option<T>,
     default: T,
-    least: T,
-    most: T,
-) -> Checked<T> {
+    min: T,
+    max: T,
+) -> ConfigResult<T> {
     let value = value.unwrap_or(default);
-    if value < least || value > most {
-        return Err(format!("{name} is {value}, it must be {least} to {most}"));
+    if value < min || value > max {
+        return Err(format!("{name} is {value}, it must be {min} to {max}"));
     }
     Ok(value)
 }
 
 impl FileSeal {
-    fn checked(self, token: &Path, folder: &Path) -> Checked<SealConfig> {
+    fn validate(self, token: &Path, directory: &Path) -> ConfigResult<SealConfig> {
         match (self.key_file, self.credential, self.passphrase_file) {
-            (Some(key), None, None) => Ok(SealConfig::KeyFile(located(folder, &key))),
+            (Some(key), None, None) => Ok(SealConfig::KeyFile(resolve_path(directory, &key))),
             (None, Some(name), None) => SealConfig::credential(&name),
             (None, None, Some(file)) => {
-                Ok(SealConfig::Passphrase(PassphraseSource::File(located(folder, &file))))
+                Ok(SealConfig::Passphrase(PassphraseSource::File(resolve_path(directory, &file))))
             }
             (None, None, None) if variable("STRONGROOM_SEAL_PASSPHRASE").is_some() => {
                 Ok(SealConfig::Passphrase(PassphraseSource::Environment))
@@ -238,11 +250,11 @@ impl FileSeal {
 }
 
 /// The number of remote slots that a session handle can encode.
-const MOST_REMOTE: usize = 100;
+const MAX_REMOTE_SLOTS: usize = 100;
 
 impl FileSlot {
     /// The slot, if its token is at a service. Everything else about the token is configured there.
-    fn remote(&self, position: usize, folder: &Path) -> Checked<Option<RemoteSlot>> {
+    fn remote(&self, position: usize, directory: &Path) -> ConfigResult<Option<RemoteSlot>> {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {
                 (None, None, None) => Ok(None),
@@ -258,11 +270,9 @@ impl FileSlot {
             ..FileSlot::default()
         };
         if *self != only {
-            return Err(
-                "a slot with service accepts only id and the options that begin with service".into()
-            );
+            return Err("a slot with service accepts only id and the options that begin with service".into());
         }
-        let service = service.checked(folder)?;
+        let service = service.validate(directory)?;
         match (&service[..], &self.service_identity, &self.service_account) {
             ([Address::Unix(_)], None, _) | ([Address::Tls(_), ..], Some(_), None) => {}
             ([Address::Unix(_)], ..) => return Err("service_identity is for hosts, not for a socket".into()),
@@ -272,22 +282,22 @@ impl FileSlot {
             _ => return Err("service_account is for a socket, not for hosts".into()),
         }
         Ok(Some(RemoteSlot {
-            id: within("slot id", self.id, position as u64, 0, i32::MAX as u64)?,
+            id: value_in_range("slot id", self.id, position as u64, 0, i32::MAX as u64)?,
             service,
-            identity: self.service_identity.as_ref().map(|file| located(folder, file)),
+            identity: self.service_identity.as_ref().map(|file| resolve_path(directory, file)),
             account: self.service_account.clone(),
-            theirs: within("service_slot", self.service_slot, 0, 0, i32::MAX as u64)?,
+            service_slot: value_in_range("service_slot", self.service_slot, 0, 0, i32::MAX as u64)?,
         }))
     }
 
-    fn checked(self, position: usize, folder: &Path) -> Checked<SlotConfig> {
-        let id = within("slot id", self.id, position as u64, 0, i32::MAX as u64)?;
+    fn validate(self, position: usize, directory: &Path) -> ConfigResult<SlotConfig> {
+        let id = value_in_range("slot id", self.id, position as u64, 0, i32::MAX as u64)?;
         let path = match self.path {
-            Some(path) => located(folder, &path),
-            None => data_folder().join(format!("token-{id}.db")),
+            Some(path) => resolve_path(directory, &path),
+            None => data_directory().join(format!("token-{id}.db")),
         };
-        let seal = self.seal.checked(&path, folder)?;
-        let allow = self.allow.checked()?;
+        let seal = self.seal.validate(&path, directory)?;
+        let allow = self.allow.validate()?;
         Ok(SlotConfig {
             id,
             path,
@@ -295,17 +305,17 @@ impl FileSlot {
             seal,
             default_user: self.default_user.unwrap_or_else(|| "user".into()),
             default_officer: self.default_officer.unwrap_or_else(|| "so".into()),
-            max_failures: within("max_failures", self.max_failures, 5, 1, 1000)?,
-            cluster: self.cluster.map(|cluster| cluster.checked(folder)).transpose()?,
+            max_failures: value_in_range("max_failures", self.max_failures, 5, 1, 1000)?,
+            cluster: self.cluster.map(|cluster| cluster.validate(directory)).transpose()?,
             defaults: self.defaults,
             // Without `token_ivs`, a slot with `approved_only` could not encrypt with AES-GCM by C_Encrypt.
             token_ivs: self.token_ivs || self.approved_only,
             allow: if self.approved_only { allow.approved_only()? } else { allow },
-            audit_syslog: self.audit_syslog.map(|socket| located(folder, &socket)),
-            min_pin_length: within("min_pin_length", self.min_pin_length, 4, 4, 255)?,
+            audit_syslog: self.audit_syslog.map(|socket| resolve_path(directory, &socket)),
+            min_pin_length: value_in_range("min_pin_length", self.min_pin_length, 4, 4, 255)?,
             kdf: KdfCost {
-                memory_kib: within("kdf.memory_kib", self.kdf.memory_kib, 65536, 8192, 4 << 20)?,
-                passes: within("kdf.passes", self.kdf.passes, 3, 1, 64)?,
+                memory_kib: value_in_range("kdf.memory_kib", self.kdf.memory_kib, 65536, 8192, 4 << 20)?,
+                passes: value_in_range("kdf.passes", self.kdf.passes, 3, 1, 64)?,
             },
             reset_policy: reset_policy(self.reset_policy, self.reset_threshold)?,
         })

@@ -1,9 +1,9 @@
 //! The `[kms]` table: the listen address, TLS settings and users of `strongroom kms serve`, the proxy for AWS KMS.
 
-use super::Checked;
+use super::ConfigResult;
 use super::address::ListenAddress;
-use super::file::monitored;
-use super::place::located;
+use super::file::metrics_address;
+use super::paths::resolve_path;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub struct KmsConfig {
     /// `[[kms.user]]`: whose key stores are served. None: those of the user who starts it.
     pub users: Vec<KmsUser>,
     /// `[[kms.allow]]`: which callers of KMS may use a key. If empty, any caller that KMS authorises.
-    pub allowed: Vec<KmsAllowed>,
+    pub allowed: Vec<KmsAccessRule>,
 }
 
 /// One `[[kms.user]]`.
@@ -43,7 +43,7 @@ pub struct KmsUser {
 /// One `[[kms.allow]]`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct KmsAllowed {
+pub struct KmsAccessRule {
     /// `store`: the key store's name.
     store: String,
     /// `key`: the key's id there. Absent: every key of the store.
@@ -52,13 +52,13 @@ pub struct KmsAllowed {
     principals: Vec<String>,
 }
 
-impl KmsAllowed {
+impl KmsAccessRule {
     /// Whether this rule applies to the key.
     fn is_for(&self, store: &str, key: &str) -> bool {
         self.store == store && self.key.as_ref().is_none_or(|own| own == key)
     }
 
-    fn names(&self, principal: &str) -> bool {
+    fn matches_principal(&self, principal: &str) -> bool {
         self.principals.iter().any(|one| match one.strip_suffix('*') {
             Some(start) => principal.starts_with(start),
             None => one == principal,
@@ -67,8 +67,8 @@ impl KmsAllowed {
 }
 
 /// Whether a caller of KMS may use a key. Each entry about the key must name them.
-pub fn may_use(allowed: &[KmsAllowed], (store, key): (&str, &str), principal: &str) -> bool {
-    allowed.iter().filter(|one| one.is_for(store, key)).all(|one| one.names(principal))
+pub fn may_use(allowed: &[KmsAccessRule], (store, key): (&str, &str), principal: &str) -> bool {
+    allowed.iter().filter(|one| one.is_for(store, key)).all(|one| one.matches_principal(principal))
 }
 
 impl Default for KmsConfig {
@@ -115,19 +115,19 @@ pub(super) struct FileKms {
     #[serde(default)]
     user: Vec<KmsUser>,
     #[serde(default)]
-    allow: Vec<KmsAllowed>,
+    allow: Vec<KmsAccessRule>,
 }
 
 impl FileKms {
-    pub fn checked(self, folder: &Path) -> Checked<KmsConfig> {
+    pub fn validate(self, directory: &Path) -> ConfigResult<KmsConfig> {
         let client_names = match self.client_name {
             Names::One(name) => vec![name],
-            Names::Several(names) => names,
+            Names::Several(matches_principal) => matches_principal,
         };
         if !client_names.is_empty() && self.client_ca.is_none() {
             return Err("kms: client_name needs client_ca".into());
         }
-        let place = |path: Option<PathBuf>| path.map(|path| located(folder, &path));
+        let place = |path: Option<PathBuf>| path.map(|path| resolve_path(directory, &path));
         let user = |user: KmsUser| KmsUser { password_file: place(user.password_file), ..user };
         Ok(KmsConfig {
             address: self.address.map_or(KmsConfig::default().address, |address| address.0),
@@ -135,7 +135,7 @@ impl FileKms {
             private_key: place(self.private_key),
             client_ca: place(self.client_ca),
             client_names,
-            metrics: monitored("kms", self.metrics, self.metrics_from_network)?,
+            metrics: metrics_address("kms", self.metrics, self.metrics_from_network)?,
             users: self.user.into_iter().map(user).collect(),
             allowed: self.allow,
         })

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 /// The maximum number of hosts per slot.
-pub const MOST_HOSTS: usize = 16;
+pub const MAX_HOSTS: usize = 16;
 
 /// Where a service listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,28 +56,28 @@ impl fmt::Display for Address {
 pub struct RemoteSlot {
     /// `id`: the slot number that programs see.
     pub id: u64,
-    /// `service`: one socket, or 1 to [`MOST_HOSTS`] hosts.
+    /// `service`: one socket, or 1 to [`MAX_HOSTS`] hosts.
     pub service: Vec<Address>,
     /// `service_account`: the Unix account that a socket's service runs as, by name or number. Absent: any.
     pub account: Option<String>,
     /// `service_identity`: the file that `strongroom enroll` wrote. Slots at hosts have one, and slots at sockets none.
     pub identity: Option<PathBuf>,
     /// `service_slot`: the slot ID at the service. Default 0.
-    pub theirs: u64,
+    pub service_slot: u64,
 }
 
 impl RemoteSlot {
-    pub fn is_at_hosts(&self) -> bool {
+    pub fn uses_tls(&self) -> bool {
         self.identity.is_some()
     }
 
     /// Returns the addresses as a comma-separated list, for messages.
-    pub fn place(&self) -> String {
+    pub fn display_addresses(&self) -> String {
         self.service.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
     }
 
     /// A copy of this slot that has only this address.
-    pub fn only_at(&self, address: &Address) -> RemoteSlot {
+    pub fn with_single_address(&self, address: &Address) -> RemoteSlot {
         RemoteSlot { service: vec![address.clone()], ..self.clone() }
     }
 }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_has_a_name_or_a_number_and_a_port() {
+    fn tls_address_requires_host_and_port() {
         for right in ["hsm-a:9466", "hsm.example.org:1", "192.0.2.1:9466", "[2001:db8::1]:9466"] {
             assert_eq!(
                 Address::tls(right).map(|address| address.with_scheme()),

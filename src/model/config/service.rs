@@ -1,10 +1,10 @@
 //! The `[service]` table: the addresses, limits and permitted clients of `strongroom serve`.
 
-use super::Checked;
+use super::ConfigResult;
 use super::address::ListenAddress;
-use super::file::{monitored, within};
-use super::place::located;
-use crate::config::{Address, MOST_HOSTS};
+use super::file::{metrics_address, value_in_range};
+use super::paths::resolve_path;
+use crate::config::{Address, MAX_HOSTS};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -68,11 +68,11 @@ pub(super) enum Addresses {
 }
 
 impl Addresses {
-    pub fn checked(&self, folder: &Path) -> Checked<Vec<Address>> {
+    pub fn validate(&self, directory: &Path) -> ConfigResult<Vec<Address>> {
         let address = |text: &String| {
             let address = match text.split_once(':') {
                 Some(("unix", path)) if !path.is_empty() => {
-                    Some(Address::Unix(located(folder, Path::new(path))))
+                    Some(Address::Unix(resolve_path(directory, Path::new(path))))
                 }
                 Some(("tls", host)) => Address::tls(host),
                 _ => None,
@@ -85,11 +85,11 @@ impl Addresses {
         };
         let all: Vec<Address> = match self {
             Addresses::One(text) => vec![address(text)?],
-            Addresses::Several(texts) => texts.iter().map(address).collect::<Checked<_>>()?,
+            Addresses::Several(texts) => texts.iter().map(address).collect::<ConfigResult<_>>()?,
         };
         let are_hosts = all.iter().all(|address| matches!(address, Address::Tls(_)));
-        if !(1..=if are_hosts { MOST_HOSTS } else { 1 }).contains(&all.len()) {
-            return Err(format!("service must name one socket, or 1 to {MOST_HOSTS} hosts"));
+        if !(1..=if are_hosts { MAX_HOSTS } else { 1 }).contains(&all.len()) {
+            return Err(format!("service must name one socket, or 1 to {MAX_HOSTS} hosts"));
         }
         match all.iter().enumerate().find(|(place, address)| all[..*place].contains(address)) {
             Some((_, twice)) => Err(format!("service names {twice} twice")),
@@ -115,19 +115,31 @@ pub(super) struct FileService {
 }
 
 impl FileService {
-    pub fn checked(self, folder: &Path) -> Checked<ServiceConfig> {
-        let usual = ServiceConfig::default();
-        let optional = |name, given: Option<u32>, least, most| {
-            given.map(|given| within(name, Some(given), given, least, most)).transpose()
+    pub fn validate(self, directory: &Path) -> ConfigResult<ServiceConfig> {
+        let defaults = ServiceConfig::default();
+        let optional = |name, given: Option<u32>, min, max| {
+            given.map(|given| value_in_range(name, Some(given), given, min, max)).transpose()
         };
         Ok(ServiceConfig {
-            socket: self.socket.map_or(usual.socket, |socket| located(folder, &socket)),
+            socket: self.socket.map_or(defaults.socket, |socket| resolve_path(directory, &socket)),
             listen: self.listen.map(|address| address.0),
-            connections: within("service.connections", self.connections, usual.connections, 1, 100_000)?,
-            request_mib: within("service.request_mib", self.request_mib, usual.request_mib, 1, 1024)?,
+            connections: value_in_range(
+                "service.connections",
+                self.connections,
+                defaults.connections,
+                1,
+                100_000,
+            )?,
+            request_mib: value_in_range(
+                "service.request_mib",
+                self.request_mib,
+                defaults.request_mib,
+                1,
+                1024,
+            )?,
             memory_mib: optional("service.memory_mib", self.memory_mib, 256, 1 << 20)?,
             login_hours: optional("service.login_hours", self.login_hours, 1, 8760)?,
-            metrics: monitored("service", self.metrics, self.metrics_from_network)?,
+            metrics: metrics_address("service", self.metrics, self.metrics_from_network)?,
             clients: self.client,
         })
     }

@@ -1,7 +1,7 @@
 //! Tests of configuration parsing and validation.
 
 use super::file::File;
-use super::place::find;
+use super::paths::find;
 use super::*;
 
 fn parse(text: &str) -> Result<Config> {
@@ -10,7 +10,7 @@ fn parse(text: &str) -> Result<Config> {
 }
 
 #[test]
-fn nothing_said_is_one_slot() {
+fn empty_config_has_one_default_slot() {
     let config = parse("").unwrap();
     assert_eq!((config.slots.len(), config.slots[0].id), (1, 0));
     assert_eq!(config.slots[0].seal, SealConfig::KeyFile(config.slots[0].path.with_extension("seal")));
@@ -26,7 +26,7 @@ fn paths_are_relative_to_the_file() {
 }
 
 #[test]
-fn reset_policies() {
+fn reset_policies_are_parsed() {
     let policy = |text: &str| parse(&format!("[[slot]]\n{text}")).unwrap().slots[0].reset_policy;
     assert_eq!(policy(""), ResetPolicy::Keeps);
     assert_eq!(policy("reset_policy = 'destroys'"), ResetPolicy::Destroys);
@@ -36,7 +36,7 @@ fn reset_policies() {
 }
 
 #[test]
-fn one_seal_of_three_kinds() {
+fn exactly_one_seal_source_is_accepted() {
     let seal = |text: &str| parse(&format!("[[slot]]\n[slot.seal]\n{text}")).map(|c| c.slots[0].seal.clone());
     assert_eq!(seal("key_file = 'k'"), Ok(SealConfig::KeyFile("/base/k".into())));
     let file = PassphraseSource::File("/base/p".into());
@@ -54,7 +54,7 @@ fn one_seal_of_three_kinds() {
 }
 
 #[test]
-fn mistakes_are_named() {
+fn invalid_options_are_rejected() {
     for wrong in [
         "slots = 1",
         "[[slot]]\nid = -1",
@@ -77,17 +77,17 @@ fn mistakes_are_named() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
-    let said =
+fn error_messages_explain_the_mistake() {
+    let message =
         |text: &str| File::parse(text).and_then(|file| Config::from_file(file, Path::new(""))).unwrap_err();
-    assert!(said("[slot.allow]\nloosening = true").contains("Write `[[slot]]`"));
-    assert!(!said("[slot").contains("Write"));
-    let both = said("[[slot]]\napproved_only = true\n[slot.allow]\ntriple_des = true");
+    assert!(message("[slot.allow]\nloosening = true").contains("Write `[[slot]]`"));
+    assert!(!message("[slot").contains("Write"));
+    let both = message("[[slot]]\napproved_only = true\n[slot.allow]\ntriple_des = true");
     assert!(both.contains("contradict each other"), "{both}");
 }
 
 #[test]
-fn a_cluster_is_mutual_tls_and_quorum() {
+fn cluster_requires_tls_and_defaults_to_quorum() {
     let text =
         "[[slot]]\n[slot.cluster]\nendpoints = ['https://a:1']\nca = 'ca'\ncertificate = '/c'\nkey = 'k'\n";
     let cluster = parse(text).unwrap().slots[0].cluster.clone().unwrap();
@@ -119,7 +119,7 @@ fn foreign_parameters_are_ignored() {
 
 /// The example in the manual is valid, and names every option.
 #[test]
-fn the_page_shows_every_option() {
+fn manual_shows_every_option() {
     let page = include_str!("../../../docs/configuration.md");
     let blocks: String =
         page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
@@ -135,8 +135,8 @@ fn the_page_shows_every_option() {
     ]) {
         let table = if place.starts_with("[slot.") { format!("[[slot]]\n{place}") } else { place.to_owned() };
         // The error for an unknown option lists all known ones.
-        let said = toml::from_str::<File>(&format!("{table}nonsense = 1")).err().unwrap().to_string();
-        let known = said.split("expected").nth(1).unwrap();
+        let message = toml::from_str::<File>(&format!("{table}nonsense = 1")).err().unwrap().to_string();
+        let known = message.split("expected").nth(1).unwrap();
         for option in known.split('`').skip(1).step_by(2) {
             let shown = [format!("{option} = "), format!("[slot.{option}]"), format!("[[{option}]]")];
             let tables = ["", "service.", "kms."].map(|table| format!("[[{table}{option}]]"));
@@ -149,42 +149,46 @@ fn the_page_shows_every_option() {
 }
 
 #[test]
-fn defaults_are_those_of_a_known_token() {
+fn defaults_option_must_name_a_known_token() {
     let defaults = |text: &str| parse(&format!("[[slot]]\n{text}")).map(|config| config.slots[0].defaults);
     assert_eq!(defaults("").unwrap(), None);
     for token in Defaults::ALL {
         assert_eq!(defaults(&format!("defaults = '{}'", token.name())).unwrap(), Some(token));
     }
-    let said = File::parse("[[slot]]\ndefaults = 'luna'").err().unwrap();
-    assert!(said.contains("`luna`") && said.contains("`cloudhsm` or `softhsm2`"), "{said}");
+    let message = File::parse("[[slot]]\ndefaults = 'luna'").err().unwrap();
+    assert!(message.contains("`luna`") && message.contains("`cloudhsm` or `softhsm2`"), "{message}");
 }
 
 #[test]
-fn nothing_is_allowed_that_is_not_named() {
+fn allow_switches_are_off_unless_set() {
     let allow = |text: &str| parse(&format!("[[slot]]\n{text}")).map(|config| config.slots[0].allow);
-    assert_eq!(allow("").unwrap(), Allowed::default());
-    assert_eq!(allow("[slot.allow]\nwrap_stronger = false").unwrap(), Allowed::default());
+    assert_eq!(allow("").unwrap(), AllowedSwitches::default());
+    assert_eq!(allow("[slot.allow]\nwrap_stronger = false").unwrap(), AllowedSwitches::default());
     let two = allow("[slot.allow]\nloosening = true\nwrap_stronger = true").unwrap();
-    assert!(two.has(Switch::WrapStronger) && two.has(Switch::Loosening) && !two.has(Switch::TripleDes));
+    assert!(
+        two.has(AllowSwitch::WrapStronger)
+            && two.has(AllowSwitch::Loosening)
+            && !two.has(AllowSwitch::TripleDes)
+    );
     assert_eq!(two.names(), "wrap_stronger loosening");
     assert_eq!(allow("[slot.allow]\neverything = true").err(), Some(Error::ArgumentsBad));
 }
 
 #[test]
-fn approved_only_contradicts_what_is_not_approved() {
+fn approved_only_conflicts_with_unapproved_switches() {
     let slot = |text: &str| parse(&format!("[[slot]]\n{text}")).map(|config| config.slots[0].clone());
     assert!(!slot("approved_only = false").unwrap().allow.is_approved_only());
     let strict = slot("approved_only = true\n[slot.allow]\nloosening = true").unwrap();
-    assert!(strict.allow.is_approved_only() && strict.allow.has(Switch::Loosening) && strict.token_ivs);
+    assert!(strict.allow.is_approved_only() && strict.allow.has(AllowSwitch::Loosening) && strict.token_ivs);
     assert_eq!((&*strict.allow.names(), &*strict.allow.rules()), ("loosening", "approved_only loosening"));
-    for switch in Switch::ALL {
+    for switch in AllowSwitch::ALL {
         let both = slot(&format!("approved_only = true\n[slot.allow]\n{} = true", switch.name()));
         assert_eq!(both.is_err(), switch.is_unapproved(), "{}", switch.name());
     }
 }
 
 #[test]
-fn a_key_for_certain_callers_is_for_nobody_else() {
+fn kms_access_rules_deny_unlisted_principals() {
     let text = "[kms]\n[[kms.allow]]\nstore = 'nile'\nkey = 'pay'\nprincipals = ['arn:a:role/pay', 'arn:a:assumed-role/pay/*']\n\
                 [[kms.allow]]\nstore = 'nile'\nprincipals = ['arn:a:*']";
     let allowed = parse(text).unwrap().kms.allowed;

@@ -7,37 +7,40 @@ use strongroom_base::text;
 /// The name under which Windows knows the key storage provider.
 pub const PROVIDER: &str = "Strongroom Key Storage Provider";
 
-fn below(variable: &str) -> Option<PathBuf> {
+fn config_path_under(variable: &str) -> Option<PathBuf> {
     let folder = std::env::var_os(variable).filter(|folder| !folder.is_empty())?;
     Some(PathBuf::from(folder).join("Strongroom").join("config.toml"))
 }
 
 /// The path of the per-user configuration file.
-pub fn of_account() -> Option<PathBuf> {
-    below("APPDATA")
+pub fn user_config_path() -> Option<PathBuf> {
+    config_path_under("APPDATA")
 }
 
 /// The path of the machine-wide configuration file. The install script creates its directory, accessible only to
 /// administrators and the system.
-pub fn of_machine() -> Option<PathBuf> {
-    below("ProgramData")
+pub fn machine_config_path() -> Option<PathBuf> {
+    config_path_under("ProgramData")
 }
 
 /// The file to read, if there is one. As a last resort that is a file to which this account is denied access, so that the caller
 /// reports the denial and not a missing configuration.
 pub fn find() -> Option<PathBuf> {
-    let is_denied = |file: &PathBuf| file.metadata().is_err_and(|error| is_denial(&error));
-    find_accessible().or_else(|| [of_machine(), of_account()].into_iter().flatten().find(is_denied))
+    let is_denied = |file: &PathBuf| file.metadata().is_err_and(|error| is_access_denied(&error));
+    find_accessible()
+        .or_else(|| [machine_config_path(), user_config_path()].into_iter().flatten().find(is_denied))
 }
 
 /// As [`find`], without the files that this account cannot see. A service may be denied access to its own `%APPDATA%`.
 pub fn find_accessible() -> Option<PathBuf> {
     let named = std::env::var_os("STRONGROOM_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from);
-    named.or_else(|| [of_account(), of_machine()].into_iter().flatten().find(|file| file.is_file()))
+    named.or_else(|| {
+        [user_config_path(), machine_config_path()].into_iter().flatten().find(|file| file.is_file())
+    })
 }
 
 /// Whether the error is "access denied".
-pub fn is_denial(error: &io::Error) -> bool {
+pub fn is_access_denied(error: &io::Error) -> bool {
     error.kind() == ErrorKind::PermissionDenied
 }
 

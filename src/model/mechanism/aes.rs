@@ -1,10 +1,10 @@
 //! AES (PKCS#11 3.2 §6.13, §6.14): block modes, CMAC, key wrap; GCM is in `gcm`.
 
-use super::blocks::{BlockMode, Blocks};
-use super::gcm::{gcm, gcm_of_data};
-use super::operation::{MacVerify, Stream, Whole, run};
-use super::{Key, Mechanism, MessageShape, Params, Shape, Transform, cmac::cmac, row, secret};
-use crate::config::Switch;
+use super::blocks::{BlockMode, BufferedBlockCipher};
+use super::gcm::{gcm, gcm_for_data};
+use super::operation::{BufferedTransform, MacVerify, Stream, run};
+use super::{Key, Mechanism, MessageShape, ParamShape, Params, Transform, cmac::cmac, row, secret};
+use crate::config::AllowSwitch;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -22,17 +22,21 @@ impl BlockMode<BLOCK> for BlockCipher {
 }
 
 fn ecb(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    Ok(Blocks::start(BlockCipher::new(Mode::Ecb, direction, key.value(), &[])?, direction))
+    Ok(BufferedBlockCipher::start(BlockCipher::new(Mode::Ecb, direction, key.value(), &[])?, direction))
 }
 
 fn cbc(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
-    Ok(Blocks::start(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction))
+    Ok(BufferedBlockCipher::start(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction))
 }
 
 fn cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
-    Ok(Blocks::start_padded(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction, iv))
+    Ok(BufferedBlockCipher::start_padded(
+        BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?,
+        direction,
+        iv,
+    ))
 }
 
 fn ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
@@ -50,19 +54,19 @@ fn key_wrap(
     direction: Direction,
 ) -> Result<Box<dyn Transform>> {
     check_iv(params, padded)?;
-    let copy = |made: &[u8], out: &mut [u8]| {
-        out.get_mut(..made.len()).ok_or(Error::GeneralError)?.copy_from_slice(made);
-        Ok(made.len())
+    let copy = |output: &[u8], out: &mut [u8]| {
+        out.get_mut(..output.len()).ok_or(Error::GeneralError)?.copy_from_slice(output);
+        Ok(output.len())
     };
     Ok(match direction {
-        Direction::Encrypt => Box::new(Whole::new(
+        Direction::Encrypt => Box::new(BufferedTransform::new(
             |input| input.next_multiple_of(8) + 8,
-            move |input, out| copy(&key.wrapping()?.wrap(padded, input)?, out),
+            move |input, out| copy(&key.aes_key_wrap()?.wrap(padded, input)?, out),
         )),
-        Direction::Decrypt => Box::new(Whole::unpadding(
+        Direction::Decrypt => Box::new(BufferedTransform::unpadding(
             if padded { 7 } else { 0 },
             |input| input.saturating_sub(8),
-            move |input, out| copy(&key.wrapping()?.unwrap(padded, input)?, out),
+            move |input, out| copy(&key.aes_key_wrap()?.unwrap(padded, input)?, out),
         )),
     })
 }
@@ -76,11 +80,11 @@ pub(super) fn wrap_plain(key: Arc<Key>, params: Params, direction: Direction) ->
 pub(super) fn wrap_key_plain(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
     check_iv(&params, false)?;
     if plain.len() >= 16 && plain.len().is_multiple_of(8) {
-        return key.wrapping()?.wrap(false, plain);
+        return key.aes_key_wrap()?.wrap(false, plain);
     }
     let mut filled = Secret::zeroed(plain.len().max(9).next_multiple_of(8));
     filled[..plain.len()].copy_from_slice(plain);
-    key.wrapping()?.wrap(false, &filled)
+    key.aes_key_wrap()?.wrap(false, &filled)
 }
 
 /// Fails for a parameter other than the standard's initial value.
@@ -95,12 +99,12 @@ fn check_iv(params: &Params, padded: bool) -> Result<()> {
 
 fn wrap_key_padded(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
     check_iv(&params, true)?;
-    key.wrapping()?.wrap(true, plain)
+    key.aes_key_wrap()?.wrap(true, plain)
 }
 
 fn unwrap_key(key: &Arc<Key>, params: &Params, padded: bool, wrapped: &[u8]) -> Result<Secret> {
     check_iv(params, padded)?;
-    key.wrapping()?.unwrap(padded, wrapped)
+    key.aes_key_wrap()?.unwrap(padded, wrapped)
 }
 
 pub(super) fn wrap_padded(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
@@ -109,11 +113,11 @@ pub(super) fn wrap_padded(key: Arc<Key>, params: Params, direction: Direction) -
 
 /// RFC 3394 over data with PKCS#7 padding: 1 to 8 bytes, up to a multiple of 8. Unwrapped data is authentic, so a
 /// padding error reveals nothing. `max_padding` is the longest padding that unwrapping accepts.
-fn key_wrap_filled(
+fn key_wrap_pkcs7(
     key: Arc<Key>,
     params: &Params,
     direction: Direction,
-    longest: usize,
+    max_padding: usize,
 ) -> Result<Box<dyn Transform>> {
     match params {
         Params::None => {}
@@ -121,28 +125,28 @@ fn key_wrap_filled(
         _ => return Err(Error::MechanismParamInvalid),
     }
     Ok(match direction {
-        Direction::Encrypt => Box::new(Whole::new(
+        Direction::Encrypt => Box::new(BufferedTransform::new(
             |input| input / 8 * 8 + 16,
             move |input, out| {
                 let fill = 8 - input.len() % 8;
                 let filled = Secret::from([input, &[fill as u8; 8][..fill]].concat());
-                let made = key.wrapping()?.wrap(false, &filled)?;
-                out[..made.len()].copy_from_slice(&made);
-                Ok(made.len())
+                let output = key.aes_key_wrap()?.wrap(false, &filled)?;
+                out[..output.len()].copy_from_slice(&output);
+                Ok(output.len())
             },
         )),
-        Direction::Decrypt => Box::new(Whole::unpadding(
-            longest - 1,
+        Direction::Decrypt => Box::new(BufferedTransform::unpadding(
+            max_padding - 1,
             |input| input.saturating_sub(9),
             move |input, out| {
-                let filled = key.wrapping()?.unwrap(false, input)?;
+                let filled = key.aes_key_wrap()?.unwrap(false, input)?;
                 let fill = filled.last().map_or(0, |last| usize::from(*last));
                 let (plain, rest) = filled
                     .len()
                     .checked_sub(fill)
                     .and_then(|length| filled.split_at_checked(length))
                     .ok_or(Error::EncryptedDataInvalid)?;
-                if !(1..=longest).contains(&fill) || rest.iter().any(|byte| usize::from(*byte) != fill) {
+                if !(1..=max_padding).contains(&fill) || rest.iter().any(|byte| usize::from(*byte) != fill) {
                     return Err(Error::EncryptedDataInvalid);
                 }
                 out[..plain.len()].copy_from_slice(plain);
@@ -152,18 +156,18 @@ fn key_wrap_filled(
     })
 }
 
-pub(super) fn wrap_filled(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    key_wrap_filled(key, &params, direction, 8)
+pub(super) fn wrap_pkcs7(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    key_wrap_pkcs7(key, &params, direction, 8)
 }
 
 /// Wraps and unwraps like AWS CloudHSM's mechanism. Its documentation says that it adds "at least 8 bytes", so up to
 /// 16 are removed.
-pub(super) fn wrap_filled_more(
+pub(super) fn wrap_pkcs5_cloudhsm(
     key: Arc<Key>,
     params: Params,
     direction: Direction,
 ) -> Result<Box<dyn Transform>> {
-    key_wrap_filled(key, &params, direction, 16)
+    key_wrap_pkcs7(key, &params, direction, 16)
 }
 
 /// A row of a cipher that may also wrap keys.
@@ -181,34 +185,34 @@ macro_rules! wrapping {
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_AES_KEY_GEN, Shape::None, KEYS, SIZES, true, generate: |_, template| {
+    row!(CKM_AES_KEY_GEN, ParamShape::None, KEYS, SIZES, true, generate: |_, template| {
         secret::generate(template, |length| matches!(length, 16 | 24 | 32))
     }),
-    row!(CKM_AES_ECB, Shape::None, KEYS, SIZES, true, cipher: ecb),
-    wrapping!(CKM_AES_CBC, Shape::Iv(BLOCK), true, cbc,
-        wrap_needs: Switch::UnauthenticatedWrap, unwrap_needs: Switch::UnauthenticatedWrap),
-    wrapping!(CKM_AES_CBC_PAD, Shape::Iv(BLOCK), true, cbc_pad,
-        wrap_needs: Switch::UnauthenticatedWrap, unwrap_needs: Switch::UnauthenticatedWrap),
-    row!(CKM_AES_CTR, Shape::Ctr, KEYS, SIZES, true, cipher: ctr),
-    wrapping!(CKM_AES_GCM, Shape::Gcm, true, gcm, gcm_of_data,
-        message: MessageShape::Gcm, wrap_needs: Switch::CallerNonceWrap),
-    row!(CKM_AES_CMAC, Shape::None, KEYS, SIZES, true,
+    row!(CKM_AES_ECB, ParamShape::None, KEYS, SIZES, true, cipher: ecb),
+    wrapping!(CKM_AES_CBC, ParamShape::Iv(BLOCK), true, cbc,
+        wrap_needs: AllowSwitch::UnauthenticatedWrap, unwrap_needs: AllowSwitch::UnauthenticatedWrap),
+    wrapping!(CKM_AES_CBC_PAD, ParamShape::Iv(BLOCK), true, cbc_pad,
+        wrap_needs: AllowSwitch::UnauthenticatedWrap, unwrap_needs: AllowSwitch::UnauthenticatedWrap),
+    row!(CKM_AES_CTR, ParamShape::Ctr, KEYS, SIZES, true, cipher: ctr),
+    wrapping!(CKM_AES_GCM, ParamShape::Gcm, true, gcm, gcm_for_data,
+        message: MessageShape::Gcm, wrap_needs: AllowSwitch::CallerNonceWrap),
+    row!(CKM_AES_CMAC, ParamShape::None, KEYS, SIZES, true,
         sign: |key, params| cmac(key, params, false),
         verify: |key, params| Ok(Box::new(MacVerify(cmac(key, params, false)?)))),
-    row!(CKM_AES_CMAC_GENERAL, Shape::MacLength, KEYS, SIZES, true,
+    row!(CKM_AES_CMAC_GENERAL, ParamShape::MacLength, KEYS, SIZES, true,
         sign: |key, params| cmac(key, params, true),
         verify: |key, params| Ok(Box::new(MacVerify(cmac(key, params, true)?)))),
-    row!(CKM_AES_KEY_WRAP, Shape::OptionalIv(8), KEYS, SIZES, true,
+    row!(CKM_AES_KEY_WRAP, ParamShape::OptionalIv(8), KEYS, SIZES, true,
         cipher: wrap_plain,
         wrap: wrap_key_plain,
         unwrap: |key, params, wrapped| unwrap_key(key, &params, false, wrapped)),
-    row!(CKM_AES_KEY_WRAP_KWP, Shape::OptionalIv(4), KEYS, SIZES, true,
+    row!(CKM_AES_KEY_WRAP_KWP, ParamShape::OptionalIv(4), KEYS, SIZES, true,
         cipher: wrap_padded,
         wrap: wrap_key_padded,
         unwrap: |key, params, wrapped| unwrap_key(key, &params, true, wrapped)),
-    row!(CKM_AES_KEY_WRAP_PAD, Shape::OptionalIv(4), KEYS, SIZES, true,
+    row!(CKM_AES_KEY_WRAP_PAD, ParamShape::OptionalIv(4), KEYS, SIZES, true,
         cipher: wrap_padded,
         wrap: wrap_key_padded,
         unwrap: |key, params, wrapped| unwrap_key(key, &params, true, wrapped)),
-    wrapping!(CKM_AES_KEY_WRAP_PKCS7, Shape::OptionalIv(8), true, wrap_filled),
+    wrapping!(CKM_AES_KEY_WRAP_PKCS7, ParamShape::OptionalIv(8), true, wrap_pkcs7),
 ];

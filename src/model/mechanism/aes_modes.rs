@@ -1,9 +1,9 @@
 //! Less common modes of AES (PKCS#11 3.2 §6.10, §6.13): CFB, OFB, CCM, GMAC.
 
 use super::gcm::check_gcm;
-use super::operation::{MacVerify, Stream, Whole, run};
-use super::{Key, Mechanism, MessageShape, Params, Shape, Transform, row};
-use crate::config::Switch;
+use super::operation::{BufferedTransform, MacVerify, Stream, run};
+use super::{Key, Mechanism, MessageShape, ParamShape, Params, Transform, row};
+use crate::config::AllowSwitch;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -29,18 +29,18 @@ fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> 
         return Err(Error::MechanismParamInvalid);
     }
     // The nonce leaves 15 - n bytes for the length (SP 800-38C, appendix A.1).
-    let longest = 1_u64.checked_shl(8 * (15 - nonce.len() as u32)).map_or(u64::MAX, |more| more - 1);
-    if !wraps && data_length as u64 > longest {
+    let max_length = 1_u64.checked_shl(8 * (15 - nonce.len() as u32)).map_or(u64::MAX, |more| more - 1);
+    if !wraps && data_length as u64 > max_length {
         let length = nonce.len();
         return Err(Error::MechanismParamInvalid
-            .because(format_args!("AES-CCM with a nonce of {length} bytes takes up to {longest} bytes")));
+            .because(format_args!("AES-CCM with a nonce of {length} bytes takes up to {max_length} bytes")));
     }
-    let as_said = move |length: usize| wraps || length == data_length;
+    let is_declared_length = move |length: usize| wraps || length == data_length;
     Ok(match direction {
-        Direction::Encrypt => Box::new(Whole::new(
+        Direction::Encrypt => Box::new(BufferedTransform::new(
             move |input| input + tag_length,
             move |input, out| {
-                if !as_said(input.len()) {
+                if !is_declared_length(input.len()) {
                     return Err(Error::DataLenRange);
                 }
                 let out = &mut out[..input.len() + tag_length];
@@ -48,10 +48,10 @@ fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> 
                 Ok(out.len())
             },
         )),
-        Direction::Decrypt => Box::new(Whole::new(
+        Direction::Decrypt => Box::new(BufferedTransform::new(
             move |input| input.saturating_sub(tag_length),
             move |input, out| {
-                if !input.len().checked_sub(tag_length).is_some_and(as_said) {
+                if !input.len().checked_sub(tag_length).is_some_and(is_declared_length) {
                     return Err(Error::EncryptedDataLenRange);
                 }
                 let plain = ccm::open(key.value(), &nonce, &aad, tag_length, input)?;
@@ -70,7 +70,7 @@ fn gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
         return Err(Error::MechanismParamInvalid);
     }
     let length = tag_bits / 8;
-    Ok(Box::new(Whole::new(
+    Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {
             key.gcm()?.seal(&iv, data, length, &[], &mut out[..length])?;
@@ -81,7 +81,7 @@ fn gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
 
 macro_rules! stream {
     ($id:ident, $mode:ident) => {
-        row!($id, Shape::Iv(16), KEYS, SIZES, true,
+        row!($id, ParamShape::Iv(16), KEYS, SIZES, true,
             cipher: |key, params, direction| stream(&key, params, Mode::$mode, direction))
     };
 }
@@ -91,16 +91,16 @@ pub const ROWS: &[Mechanism] = &[
     stream!(CKM_AES_CFB8, Cfb8),
     stream!(CKM_AES_CFB1, Cfb1),
     stream!(CKM_AES_OFB, Ofb),
-    row!(CKM_AES_CCM, Shape::Ccm, KEYS, SIZES, true,
+    row!(CKM_AES_CCM, ParamShape::Ccm, KEYS, SIZES, true,
         message: MessageShape::Ccm,
-        wrap_needs: Switch::CallerNonceWrap,
+        wrap_needs: AllowSwitch::CallerNonceWrap,
     cipher: |key, params, direction| aes_ccm(key, params, direction, false),
     wrap: |key, params, plain| run(aes_ccm(Arc::clone(key), params, Direction::Encrypt, true)?, plain),
     unwrap: |key, params, wrapped| {
         run(aes_ccm(Arc::clone(key), params, Direction::Decrypt, true)?, wrapped)
     }),
     // GMAC is approved under nonces that the token makes; here the caller chooses them.
-    row!(CKM_AES_GMAC, Shape::Gcm, KEYS, SIZES, false,
+    row!(CKM_AES_GMAC, ParamShape::Gcm, KEYS, SIZES, false,
         sign: gmac,
         verify: |key, params| Ok(Box::new(MacVerify(gmac(key, params)?)))),
 ];

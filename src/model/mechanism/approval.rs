@@ -6,17 +6,17 @@
 //! AWS-LC's FIPS module does the computing.
 
 use super::{Key, Mechanism, Params, key, strength};
-use crate::mechanism::params::{Prf, TlsKeys, TlsSecret};
+use crate::mechanism::params::{Prf, TlsKeys, TlsSecretParams};
 use crate::object::Object;
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
-use strongroom_crypto::derive::Agreement;
+use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::{Curve, Edwards, Hash};
 
 /// Bits of security that a key needs to protect something new (SP 800-131A).
-const PROTECTS: u64 = 112;
+const MIN_STRENGTH_TO_PROTECT: u64 = 112;
 /// Bits of security that a key needs to read or verify what was protected earlier.
-const READS: u64 = 80;
+const MIN_LEGACY_STRENGTH: u64 = 80;
 
 /// The error for something that is not approved, and the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,20 +32,20 @@ impl Unapproved {
 type Verdict = Result<(), Unapproved>;
 
 /// An operation to check for approval (a "service" in FIPS 140-3).
-pub struct Service<'a> {
+pub struct FipsService<'a> {
     pub mechanism: &'a Mechanism,
     /// The CKA_ flag that its key needs; 0 without a key.
     pub usage: u64,
     pub params: &'a Params,
     pub key: Option<&'a Key>,
     /// CKA_KEY_TYPE of the key that the call derives.
-    pub makes: Option<u64>,
+    pub derived_key_type: Option<u64>,
 }
 
-impl Service<'_> {
+impl FipsService<'_> {
     pub fn check(&self) -> Verdict {
         mechanism(self.mechanism)?;
-        parameter(self.params, self.usage)?;
+        check_params(self.params, self.usage)?;
         if let Some(key) = self.key {
             self.check_key(key)?;
         }
@@ -54,25 +54,26 @@ impl Service<'_> {
             Params::Ecdh { kdf, .. } => kdf.is_none(),
             _ => self.mechanism.id == CKM_DH_PKCS_DERIVE,
         };
-        if raw && !matches!(self.makes, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
-            let why = "a key agreed without a KDF must be a generic secret or an HKDF key";
-            return Err(Unapproved(Error::TemplateInconsistent, why));
+        if raw && !matches!(self.derived_key_type, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
+            let reason = "a key agreed without a KDF must be a generic secret or an HKDF key";
+            return Err(Unapproved(Error::TemplateInconsistent, reason));
         }
         Ok(())
     }
 
     /// Checks the key, and what depends on it.
     fn check_key(&self, key: &Key) -> Verdict {
-        kind(key.object()).map_err(|why| Unapproved(Error::KeyFunctionNotPermitted, why))?;
+        check_key_type(key.object()).map_err(|reason| Unapproved(Error::KeyFunctionNotPermitted, reason))?;
         let bits = strength::bits(key);
-        if bits < if protects(self.usage) { PROTECTS } else { READS } {
+        if bits < if applies_protection(self.usage) { MIN_STRENGTH_TO_PROTECT } else { MIN_LEGACY_STRENGTH } {
             return Err(Unapproved(Error::KeySizeRange, "the key is too weak for this"));
         }
         // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
-        if protects(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits) {
+        if applies_protection(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits)
+        {
             return Err(Unapproved(Error::KeySizeRange, "the hash is weaker than the key"));
         }
-        let refused = |why| Err(Unapproved(Error::MechanismParamInvalid, why));
+        let refused = |reason| Err(Unapproved(Error::MechanismParamInvalid, reason));
         match self.params {
             // FIPS 186-5 has Ed25519, Ed25519ph, Ed448 and Ed448ph, but no Ed25519ctx.
             Params::Eddsa { prehash: false, context } if key.size() == 255 && !context.is_empty() => {
@@ -81,7 +82,7 @@ impl Service<'_> {
             Params::SignContext { deterministic: true, .. }
                 if strongroom_crypto::IS_FIPS_BUILD
                     && key.key_type() == Some(CKK_ML_DSA)
-                    && protects(self.usage) =>
+                    && applies_protection(self.usage) =>
             {
                 refused("the FIPS module does not support deterministic ML-DSA signatures")
             }
@@ -91,7 +92,7 @@ impl Service<'_> {
 }
 
 /// Whether this use of a key protects something new, or makes a key that does.
-fn protects(usage: u64) -> bool {
+fn applies_protection(usage: u64) -> bool {
     matches!(usage, CKA_ENCRYPT | CKA_SIGN | CKA_SIGN_RECOVER | CKA_WRAP | CKA_DERIVE | CKA_ENCAPSULATE)
 }
 
@@ -100,7 +101,7 @@ pub fn mechanism(row: &Mechanism) -> Verdict {
     if !row.approved {
         return Err(Unapproved(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
     }
-    let outside = |kind: &u64| matches!(*kind, CKK_SLH_DSA | CKK_HSS);
+    let outside = |check_key_type: &u64| matches!(*check_key_type, CKK_SLH_DSA | CKK_HSS);
     // CKM_PUB_KEY_FROM_PRIV_KEY computes nothing, so it does not need the module.
     let outside = row.public_half.is_none() && row.keys.iter().any(outside)
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
@@ -123,19 +124,19 @@ fn hash_strength(mechanism: u64) -> Option<u64> {
 
 /// Whether the hash is approved for key derivation and transport. SHA-1 is still approved for everything but new
 /// signatures.
-fn makes_keys(hash: Hash) -> bool {
+fn is_approved_kdf_hash(hash: Hash) -> bool {
     hash.is_nist() || hash == Hash::Sha1
 }
 
 /// SP 800-135 §4.2.2.
-fn makes_tls_keys(hash: Hash) -> bool {
+fn is_approved_tls_hash(hash: Hash) -> bool {
     matches!(hash, Hash::Sha256 | Hash::Sha384 | Hash::Sha512)
 }
 
 /// Checks a parameter, whatever the key.
-fn parameter(params: &Params, usage: u64) -> Verdict {
-    let new = protects(usage);
-    let (right, why) = match params {
+fn check_params(params: &Params, usage: u64) -> Verdict {
+    let new = applies_protection(usage);
+    let (right, reason) = match params {
         Params::MacLength(length) => (*length >= 4, "a MAC must have at least 32 bits"),
         Params::Pss { hash, mgf, .. } if new && !(hash.is_nist() && mgf.is_nist()) => {
             (false, "signatures must use SHA-2 or SHA-3")
@@ -144,45 +145,48 @@ fn parameter(params: &Params, usage: u64) -> Verdict {
             (*salt_length <= hash.length(), "the salt is longer than the hash")
         }
         Params::Oaep { hash, mgf, .. } | Params::RsaAes { hash, mgf, .. } => {
-            (makes_keys(*hash) && makes_keys(*mgf), "this hash is not approved")
+            (is_approved_kdf_hash(*hash) && is_approved_kdf_hash(*mgf), "this hash is not approved")
         }
         // IG C.H: the module must make the nonce.
-        Params::Gcm { iv, .. } if new && !iv.is_empty() && !iv.is_made() => {
-            (false, "the token must generate AES-GCM nonces: pass an IV of 12 zero bytes, or use the message-based \
-             functions")
+        Params::Gcm { iv, .. } if new && !iv.is_empty() && !iv.is_generated() => (
+            false,
+            "the token must generate AES-GCM nonces: pass an IV of 12 zero bytes, or use the message-based \
+             functions",
+        ),
+        Params::Gcm { tag_bits, .. } => {
+            (!new || *tag_bits >= 96, "an AES-GCM tag must have at least 96 bits")
         }
-        Params::Gcm { tag_bits, .. } => (!new || *tag_bits >= 96, "an AES-GCM tag must have at least 96 bits"),
         Params::EcdhAes { kdf: None, .. } => (false, "a shared secret needs a KDF to become a key"),
         Params::Ecdh { kdf: Some(kdf), .. } | Params::EcdhAes { kdf: Some(kdf), .. } => {
-            let (Agreement::X963(hash) | Agreement::OneStep(hash)) = kdf;
-            (makes_keys(*hash), "this hash is not approved")
+            let (AgreementKdf::X963(hash) | AgreementKdf::OneStep(hash)) = kdf;
+            (is_approved_kdf_hash(*hash), "this hash is not approved")
         }
-        Params::Hkdf { hash, .. } => (makes_keys(*hash), "this hash is not approved"),
+        Params::Hkdf { hash, .. } => (is_approved_kdf_hash(*hash), "this hash is not approved"),
         Params::Kdf(kdf) => match kdf.prf {
-            Prf::Hmac(hash) => (makes_keys(hash), "this hash is not approved"),
+            Prf::Hmac(hash) => (is_approved_kdf_hash(hash), "this hash is not approved"),
             _ => return Ok(()),
         },
         // SP 800-135 §4.1 has IKE only with HMAC.
         Params::Ike(ike) => match ike.prf {
-            Prf::Hmac(hash) => (makes_keys(hash), "this hash is not approved"),
+            Prf::Hmac(hash) => (is_approved_kdf_hash(hash), "this hash is not approved"),
             _ => (false, "IKE key derivation must use HMAC"),
         },
-        Params::TlsSecret(TlsSecret { hash, .. })
+        Params::TlsSecret(TlsSecretParams { hash, .. })
         | Params::TlsKeys(TlsKeys { hash, .. })
         | Params::TlsMac { hash, .. } => {
-            (makes_tls_keys(*hash), "TLS 1.2 key derivation must use SHA-256, SHA-384 or SHA-512")
+            (is_approved_tls_hash(*hash), "TLS 1.2 key derivation must use SHA-256, SHA-384 or SHA-512")
         }
         Params::Pbkdf2 { hash, password, salt, iterations } => (
-            makes_keys(*hash) && password.len() >= 14 && salt.len() >= 16 && *iterations >= 1000,
+            is_approved_kdf_hash(*hash) && password.len() >= 14 && salt.len() >= 16 && *iterations >= 1000,
             "PBKDF2 needs at least a 14-byte password, a 16-byte salt and 1000 iterations",
         ),
         _ => return Ok(()),
     };
-    if right { Ok(()) } else { Err(Unapproved(Error::MechanismParamInvalid, why)) }
+    if right { Ok(()) } else { Err(Unapproved(Error::MechanismParamInvalid, reason)) }
 }
 
 /// The reason why a key of this type is never approved, whatever its use.
-fn kind(object: &Object) -> Result<(), &'static str> {
+fn check_key_type(object: &Object) -> Result<(), &'static str> {
     let right = match object.key_type() {
         Some(CKK_EC) => {
             let nist = [Curve::P224, Curve::P256, Curve::P384, Curve::P521];
@@ -209,9 +213,9 @@ pub fn object(object: &Object) -> Verdict {
     if object.key_type().is_none() {
         return Ok(());
     }
-    kind(object).map_err(|why| Unapproved(Error::AttributeValueInvalid, why))?;
-    let least = if object.class() == CKO_PUBLIC_KEY { READS } else { PROTECTS };
-    if strength::of(object) < least {
+    check_key_type(object).map_err(|reason| Unapproved(Error::AttributeValueInvalid, reason))?;
+    let least = if object.class() == CKO_PUBLIC_KEY { MIN_LEGACY_STRENGTH } else { MIN_STRENGTH_TO_PROTECT };
+    if strength::of_object(object) < least {
         return Err(Unapproved(Error::KeySizeRange, "the key is too weak"));
     }
     Ok(())

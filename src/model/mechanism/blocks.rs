@@ -12,20 +12,20 @@ pub trait BlockMode<const BLOCK: usize> {
 }
 
 /// A multi-part ECB or CBC operation. Whole blocks are processed at once, and the remainder is buffered.
-pub struct Blocks<C, const BLOCK: usize> {
+pub struct BufferedBlockCipher<C, const BLOCK: usize> {
     cipher: C,
     direction: Direction,
     /// The IV of a cipher with padding, which is CBC; `None` without padding.
     iv: Option<Vec<u8>>,
-    waiting: Zeroizing<[u8; BLOCK]>,
+    buffer: Zeroizing<[u8; BLOCK]>,
     /// The number of bytes in the buffer.
-    held: usize,
+    buffered: usize,
     /// Whether the buffered block is already decrypted. It is the latest block of a padded decryption, decrypted early
     /// so that the exact final length is known and a buffer of that length suffices.
-    opened: bool,
+    is_decrypted: bool,
 }
 
-impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> {
+impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> BufferedBlockCipher<C, BLOCK> {
     pub fn start(cipher: C, direction: Direction) -> Box<dyn Transform> {
         Box::new(Self::new(cipher, direction, None))
     }
@@ -36,8 +36,8 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> 
     }
 
     fn new(cipher: C, direction: Direction, iv: Option<Vec<u8>>) -> Self {
-        let waiting = Zeroizing::new([0; BLOCK]);
-        Self { cipher, direction, iv, waiting, held: 0, opened: false }
+        let buffer = Zeroizing::new([0; BLOCK]);
+        Self { cipher, direction, iv, buffer, buffered: 0, is_decrypted: false }
     }
 
     fn is_unpadding(&self) -> bool {
@@ -45,35 +45,35 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> 
     }
 
     /// Appends bytes to the buffer. They fit, because all others are processed at once (`output_length`).
-    fn wait(&mut self, bytes: &[u8]) {
-        self.waiting[self.held..self.held + bytes.len()].copy_from_slice(bytes);
-        self.held += bytes.len();
+    fn append_to_buffer(&mut self, bytes: &[u8]) {
+        self.buffer[self.buffered..self.buffered + bytes.len()].copy_from_slice(bytes);
+        self.buffered += bytes.len();
     }
 
     /// Processes the buffered block into `out`.
-    fn release(&mut self, out: &mut [u8]) -> Result<()> {
-        if self.opened {
-            out.copy_from_slice(&self.waiting[..]);
+    fn flush_block(&mut self, out: &mut [u8]) -> Result<()> {
+        if self.is_decrypted {
+            out.copy_from_slice(&self.buffer[..]);
         } else {
-            self.cipher.update(&self.waiting[..], out)?;
+            self.cipher.update(&self.buffer[..], out)?;
         }
-        (self.held, self.opened) = (0, false);
+        (self.buffered, self.is_decrypted) = (0, false);
         Ok(())
     }
 
     /// Decrypts a full block that is held back because it may contain the padding.
-    fn open(&mut self) -> Result<()> {
-        if self.is_unpadding() && self.held == BLOCK && !self.opened {
-            let sealed = self.waiting.clone();
-            self.cipher.update(&sealed[..], &mut self.waiting[..])?;
-            self.opened = true;
+    fn decrypt_held_block(&mut self) -> Result<()> {
+        if self.is_unpadding() && self.buffered == BLOCK && !self.is_decrypted {
+            let sealed = self.buffer.clone();
+            self.cipher.update(&sealed[..], &mut self.buffer[..])?;
+            self.is_decrypted = true;
         }
         Ok(())
     }
 
     /// Returns how many bytes can be output now. A padded decryption holds the last block back.
-    fn through(&self, input: usize) -> usize {
-        let all = self.held + input;
+    fn output_length(&self, input: usize) -> usize {
+        let all = self.buffered + input;
         let kept = usize::from(self.is_unpadding() && all > 0);
         (all - kept) / BLOCK * BLOCK
     }
@@ -86,57 +86,57 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> 
     }
 }
 
-impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Transform for Blocks<C, BLOCK> {
+impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Transform for BufferedBlockCipher<C, BLOCK> {
     fn update_length(&self, input: usize) -> usize {
-        self.through(input)
+        self.output_length(input)
     }
 
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
-        let through = self.through(input.len());
-        if through == 0 {
-            self.wait(input);
-            self.open()?;
+        let output_length = self.output_length(input.len());
+        if output_length == 0 {
+            self.append_to_buffer(input);
+            self.decrypt_held_block()?;
             return Ok(0);
         }
         let (mut done, mut rest) = (0, input);
-        if self.held > 0 {
-            let (first, after) = input.split_at(BLOCK - self.held);
-            self.wait(first);
-            self.release(&mut out[..BLOCK])?;
+        if self.buffered > 0 {
+            let (first, after) = input.split_at(BLOCK - self.buffered);
+            self.append_to_buffer(first);
+            self.flush_block(&mut out[..BLOCK])?;
             (done, rest) = (BLOCK, after);
         }
-        let (whole, after) = rest.split_at(through - done);
-        self.cipher.update(whole, &mut out[done..through])?;
-        self.wait(after);
-        self.open()?;
-        Ok(through)
+        let (whole, after) = rest.split_at(output_length - done);
+        self.cipher.update(whole, &mut out[done..output_length])?;
+        self.append_to_buffer(after);
+        self.decrypt_held_block()?;
+        Ok(output_length)
     }
 
     fn finish_length(&self) -> usize {
         match (self.iv.is_some(), self.direction) {
             (true, Direction::Encrypt) => BLOCK,
             // An incomplete block or invalid padding will be rejected, which needs no output space.
-            (true, Direction::Decrypt) if self.opened => unpadded(&self.waiting).unwrap_or(0),
+            (true, Direction::Decrypt) if self.is_decrypted => unpadded_length(&self.buffer).unwrap_or(0),
             _ => 0,
         }
     }
 
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
         match (self.iv.is_some(), self.direction) {
-            (false, _) if self.held == 0 => Ok(0),
+            (false, _) if self.buffered == 0 => Ok(0),
             (false, _) => Err(self.length_error()),
             (true, Direction::Encrypt) => {
-                let fill = BLOCK - self.held;
-                self.waiting[self.held..].fill(fill as u8);
-                self.cipher.update(&self.waiting[..], &mut out[..BLOCK])?;
+                let fill = BLOCK - self.buffered;
+                self.buffer[self.buffered..].fill(fill as u8);
+                self.cipher.update(&self.buffer[..], &mut out[..BLOCK])?;
                 Ok(BLOCK)
             }
             (true, Direction::Decrypt) => {
-                if !self.opened {
+                if !self.is_decrypted {
                     return Err(self.length_error());
                 }
-                let kept = unpadded(&self.waiting)?;
-                out[..kept].copy_from_slice(&self.waiting[..kept]);
+                let kept = unpadded_length(&self.buffer)?;
+                out[..kept].copy_from_slice(&self.buffer[..kept]);
                 Ok(kept)
             }
         }
@@ -153,18 +153,18 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Transform for Blo
         if self.is_unpadding() { BLOCK } else { 0 }
     }
 
-    fn begin_anew(&mut self) -> Result<()> {
+    fn rewind(&mut self) -> Result<()> {
         if let (Some(iv), Direction::Decrypt) = (&self.iv, self.direction) {
             // CBC chains on the previous ciphertext block, so feeding it the IV restores the initial state.
-            self.cipher.update(iv, &mut self.waiting[..])?;
-            (self.held, self.opened) = (0, false);
+            self.cipher.update(iv, &mut self.buffer[..])?;
+            (self.buffered, self.is_decrypted) = (0, false);
         }
         Ok(())
     }
 }
 
 /// How much of the last block is data (PKCS#7 padding), found in constant time.
-fn unpadded<const BLOCK: usize>(block: &[u8; BLOCK]) -> Result<usize> {
+fn unpadded_length<const BLOCK: usize>(block: &[u8; BLOCK]) -> Result<usize> {
     let fill = block[BLOCK - 1];
     let mut good = fill.ct_gt(&0) & !fill.ct_gt(&(BLOCK as u8));
     for (position, byte) in block.iter().rev().enumerate() {

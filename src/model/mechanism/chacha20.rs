@@ -1,7 +1,7 @@
 //! ChaCha20 and ChaCha20-Poly1305 (PKCS#11 3.2 §6.58, §6.61; RFC 8439): keys of 32 bytes.
 
-use super::operation::{Stream, Whole};
-use super::{Key, Mechanism, MessageShape, Params, Shape, Transform, row, secret};
+use super::operation::{BufferedTransform, Stream};
+use super::{Key, Mechanism, MessageShape, ParamShape, Params, Transform, row, secret};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -27,14 +27,14 @@ fn stream(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
 fn aead(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::ChaCha20Poly1305 { nonce, aad } = params else { return Err(Error::MechanismParamInvalid) };
     Ok(match direction {
-        Direction::Encrypt => Box::new(Whole::new(
+        Direction::Encrypt => Box::new(BufferedTransform::new(
             |input| input + TAG,
             move |input, out| {
                 seal(value(&key)?, &nonce, &aad, input, &mut out[..input.len() + TAG])?;
                 Ok(input.len() + TAG)
             },
         )),
-        Direction::Decrypt => Box::new(Whole::new(
+        Direction::Decrypt => Box::new(BufferedTransform::new(
             |input| input.saturating_sub(TAG),
             move |input, out| {
                 let length = input.len().checked_sub(TAG).ok_or(Error::EncryptedDataLenRange)?;
@@ -47,14 +47,14 @@ fn aead(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn T
 
 pub const ROWS: &[Mechanism] = &[
     // The length is fixed and may be left out.
-    row!(CKM_CHACHA20_KEY_GEN, Shape::None, KEYS, SIZES, false, generate: |_, template| {
+    row!(CKM_CHACHA20_KEY_GEN, ParamShape::None, KEYS, SIZES, false, generate: |_, template| {
         match template.number(CKA_VALUE_LEN) {
             None => Secret::random(LENGTH),
             Some(_) => secret::generate(template, |length| length == LENGTH as u64),
         }
     }),
-    row!(CKM_CHACHA20, Shape::ChaCha20, KEYS, SIZES, false, cipher: |key, params, _| stream(&key, &params)),
-    row!(CKM_CHACHA20_POLY1305, Shape::ChaCha20Poly1305, KEYS, SIZES, false,
+    row!(CKM_CHACHA20, ParamShape::ChaCha20, KEYS, SIZES, false, cipher: |key, params, _| stream(&key, &params)),
+    row!(CKM_CHACHA20_POLY1305, ParamShape::ChaCha20Poly1305, KEYS, SIZES, false,
         message: MessageShape::ChaCha20Poly1305,
         cipher: aead),
 ];

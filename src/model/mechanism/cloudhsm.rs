@@ -2,10 +2,10 @@
 //! standard mechanisms. Two differ from the standard: AES-GCM prepends a token-generated IV to the ciphertext, and SP
 //! 800-108 has a different parameter structure.
 
-use super::aes::{wrap_filled_more, wrap_key_plain, wrap_padded, wrap_plain};
-use super::kdf::{BASES, SIZES, sp800_108_of_any};
-use super::operation::{Whole, run};
-use super::{Key, Mechanism, Params, Shape, Transform, UNUSED, edwards, ml_dsa};
+use super::aes::{wrap_key_plain, wrap_padded, wrap_pkcs5_cloudhsm, wrap_plain};
+use super::kdf::{BASE_KEY_TYPES, SIZES, sp800_108_any_key_type};
+use super::operation::{BufferedTransform, run};
+use super::{EMPTY_ROW, Key, Mechanism, ParamShape, Params, Transform, edwards, ml_dsa};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -24,7 +24,7 @@ fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Tr
     }
     let tag = tag_bits / 8;
     Ok(match direction {
-        Direction::Encrypt => Box::new(Whole::new(
+        Direction::Encrypt => Box::new(BufferedTransform::new(
             move |input| IV + input + tag,
             move |input, out| {
                 let length = IV + input.len() + tag;
@@ -35,7 +35,7 @@ fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Tr
                 Ok(length)
             },
         )),
-        Direction::Decrypt => Box::new(Whole::new(
+        Direction::Decrypt => Box::new(BufferedTransform::new(
             move |input| input.saturating_sub(IV + tag),
             move |input, out| {
                 let length = input.len().checked_sub(IV + tag).ok_or(Error::EncryptedDataLenRange)?;
@@ -63,30 +63,30 @@ macro_rules! wrapping {
             unwrap: Some(|key, params, wrapped| {
                 run($cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped)
             }),
-            ..UNUSED
+            ..EMPTY_ROW
         }
     };
 }
 
 pub const ROWS: &[Mechanism] = &[
-    wrapping!(0x1087, "CKM_CLOUDHSM_AES_GCM", Shape::Gcm, gcm),
+    wrapping!(0x1087, "CKM_CLOUDHSM_AES_GCM", ParamShape::Gcm, gcm),
     Mechanism {
         id: KEY_WRAP_NO_PAD,
         wrap: Some(wrap_key_plain),
-        ..wrapping!(0x2109, "CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD", Shape::OptionalIv(8), wrap_plain)
+        ..wrapping!(0x2109, "CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD", ParamShape::OptionalIv(8), wrap_plain)
     },
-    wrapping!(0x210a, "CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD", Shape::OptionalIv(8), wrap_filled_more),
-    wrapping!(0x216f, "CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD", Shape::OptionalIv(4), wrap_padded),
+    wrapping!(0x210a, "CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD", ParamShape::OptionalIv(8), wrap_pkcs5_cloudhsm),
+    wrapping!(0x216f, "CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD", ParamShape::OptionalIv(4), wrap_padded),
     Mechanism {
         id: CKM_VENDOR_DEFINED | 0x1057,
         name: "CKM_CLOUDHSM_EDDSA",
-        params: Shape::Eddsa,
+        params: ParamShape::Eddsa,
         keys: edwards::KEYS,
         sizes: edwards::SIZES,
         approved: true,
         sign: Some(edwards::sign),
         verify: Some(edwards::verify),
-        ..UNUSED
+        ..EMPTY_ROW
     },
     Mechanism {
         id: CKM_VENDOR_DEFINED | 0x1c,
@@ -95,16 +95,16 @@ pub const ROWS: &[Mechanism] = &[
         sizes: ml_dsa::SIZES,
         approved: true,
         generate_pair: Some(ml_dsa::generate_pair),
-        ..UNUSED
+        ..EMPTY_ROW
     },
     Mechanism {
         id: CKM_VENDOR_DEFINED | 1,
         name: "CKM_CLOUDHSM_SP800_108_COUNTER_KDF",
-        params: Shape::CloudHsmKdf,
-        keys: BASES,
+        params: ParamShape::CloudHsmKdf,
+        keys: BASE_KEY_TYPES,
         sizes: SIZES,
         approved: true,
-        derive: Some(|key, params, length| sp800_108_of_any(key, params, length, |_| Mode::Counter)),
-        ..UNUSED
+        derive: Some(|key, params, length| sp800_108_any_key_type(key, params, length, |_| Mode::Counter)),
+        ..EMPTY_ROW
     },
 ];

@@ -21,20 +21,21 @@ struct Mac {
     length: usize,
     /// The last block of input so far, which may be partial.
     last: Block,
-    held: usize,
+    last_length: usize,
     /// Whether anything came before `last`.
-    more: bool,
+    has_earlier_blocks: bool,
 }
 
 impl Mac {
-    fn remember(&mut self, input: &[u8]) {
-        let all = self.held + input.len();
-        let held = if all == 0 { 0 } else { (all - 1) % BLOCK + 1 };
-        match input.len().checked_sub(held) {
-            Some(start) => self.last[..held].copy_from_slice(&input[start..]),
-            None => self.last[self.held..all].copy_from_slice(input),
+    fn track_last_block(&mut self, input: &[u8]) {
+        let all = self.last_length + input.len();
+        let last_length = if all == 0 { 0 } else { (all - 1) % BLOCK + 1 };
+        match input.len().checked_sub(last_length) {
+            Some(start) => self.last[..last_length].copy_from_slice(&input[start..]),
+            None => self.last[self.last_length..all].copy_from_slice(input),
         }
-        (self.held, self.more) = (held, self.more || all > held);
+        (self.last_length, self.has_earlier_blocks) =
+            (last_length, self.has_earlier_blocks || all > last_length);
     }
 
     fn run(&self, direction: Direction, block: &mut Block) -> Result<()> {
@@ -43,12 +44,12 @@ impl Mac {
     }
 
     /// Computes the single block that is equivalent to all data before the last block. Consumes the running state.
-    fn before(&mut self) -> Result<Block> {
+    fn equivalent_prefix_block(&mut self) -> Result<Block> {
         let mut subkey = Block::default();
         self.run(Direction::Encrypt, &mut subkey)?;
         let mut last = self.last.clone();
-        last[self.held..].fill(0);
-        if let Some(end) = last.get_mut(self.held) {
+        last[self.last_length..].fill(0);
+        if let Some(end) = last.get_mut(self.last_length) {
             *end = 0x80;
             subkey = doubled(&subkey);
         }
@@ -68,7 +69,7 @@ fn doubled(block: &Block) -> Block {
 
 impl Transform for Mac {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
-        self.remember(input);
+        self.track_last_block(input);
         self.state.update(input).map(|()| 0)
     }
     fn finish_length(&self) -> usize {
@@ -90,10 +91,10 @@ impl Transform for Mac {
 impl Resumable for Mac {
     fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
         let mut saved = Zeroizing::new(Vec::with_capacity(2 * BLOCK));
-        if self.more {
-            saved.extend_from_slice(&self.before()?[..]);
+        if self.has_earlier_blocks {
+            saved.extend_from_slice(&self.equivalent_prefix_block()?[..]);
         }
-        saved.extend_from_slice(&self.last[..self.held]);
+        saved.extend_from_slice(&self.last[..self.last_length]);
         self.load(&saved)?;
         Ok(saved)
     }
@@ -102,20 +103,20 @@ impl Resumable for Mac {
         if saved.len() > 2 * BLOCK {
             return Err(Error::SavedStateInvalid);
         }
-        (self.state, self.held, self.more) = (Cmac::new(self.key.value())?, 0, false);
+        (self.state, self.last_length, self.has_earlier_blocks) = (Cmac::new(self.key.value())?, 0, false);
         self.update(saved, &mut []).map(drop)
     }
 }
 
 /// Starts a CMAC. With `truncate`, the parameter specifies the MAC's length.
-pub(super) fn cmac(key: Arc<Key>, params: Params, cut: bool) -> Result<Box<dyn Transform>> {
+pub(super) fn cmac(key: Arc<Key>, params: Params, truncate: bool) -> Result<Box<dyn Transform>> {
     let length = match params {
-        Params::None if !cut => BLOCK,
-        Params::MacLength(length) if cut && (1..=BLOCK).contains(&length) => length,
+        Params::None if !truncate => BLOCK,
+        Params::MacLength(length) if truncate && (1..=BLOCK).contains(&length) => length,
         _ => return Err(Error::MechanismParamInvalid),
     };
     let (state, last) = (Cmac::new(key.value())?, Block::default());
-    Ok(Box::new(Mac { key, state, length, last, held: 0, more: false }))
+    Ok(Box::new(Mac { key, state, length, last, last_length: 0, has_earlier_blocks: false }))
 }
 
 #[cfg(test)]
@@ -125,7 +126,7 @@ mod tests {
     use cryptoki_sys::*;
 
     #[test]
-    fn a_saved_cmac_goes_on_at_every_length() {
+    fn saved_cmac_resumes_at_every_length() {
         let data: Vec<u8> = (0..70).collect();
         for size in [16, 24, 32] {
             let value = (CKA_VALUE, Value::Secret(vec![7; size].into()));

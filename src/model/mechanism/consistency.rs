@@ -25,12 +25,18 @@ pub fn check(public: &Object, private: &Object) -> Result<()> {
     };
     let [public, private] = [public, private].map(|half| Arc::new(Key::new(half.clone())));
     let row = find(by)?;
-    let together =
-        if row.encapsulate.is_some() { agrees(row, &public, &private) } else { signs(row, public, private) };
-    together.map_err(|error| Error::DeviceError.because(format_args!("the new key pair failed the pairwise consistency test: {error}")))
+    let together = if row.encapsulate.is_some() {
+        check_encapsulation(row, &public, &private)
+    } else {
+        check_sign_verify(row, public, private)
+    };
+    together.map_err(|error| {
+        Error::DeviceError
+            .because(format_args!("the new key pair failed the pairwise consistency test: {error}"))
+    })
 }
 
-fn signs(row: &Mechanism, public: Arc<Key>, private: Arc<Key>) -> Result<()> {
+fn check_sign_verify(row: &Mechanism, public: Arc<Key>, private: Arc<Key>) -> Result<()> {
     let (sign, verify) = row.sign.zip(row.verify).ok_or(Error::GeneralError)?;
     let mut signing = sign(private, Params::None)?;
     let mut signature = vec![0; signing.one_shot_length(MESSAGE.len())];
@@ -40,7 +46,7 @@ fn signs(row: &Mechanism, public: Arc<Key>, private: Arc<Key>) -> Result<()> {
 
 const MESSAGE: &[u8] = b"pairwise consistency";
 
-fn agrees(row: &Mechanism, public: &Arc<Key>, private: &Arc<Key>) -> Result<()> {
+fn check_encapsulation(row: &Mechanism, public: &Arc<Key>, private: &Arc<Key>) -> Result<()> {
     let (encapsulate, decapsulate) = row.encapsulate.zip(row.decapsulate).ok_or(Error::GeneralError)?;
     let (ciphertext, secret) = encapsulate(public, Params::None)?;
     if decapsulate(private, Params::None, &ciphertext)? == secret {

@@ -1,10 +1,10 @@
 //! Diffie-Hellman of PKCS #3 (PKCS#11 3.2 §6.4) in the groups of RFC 7919 and RFC 3526. Both sides name a group by its
 //! prime and the generator 2.
 
-use super::ec::shortened;
-use super::key::{bits, digits};
-use super::params::Input;
-use super::{Key, Material, Mechanism, Params, Shape, row, strength};
+use super::ec::truncate_shared_secret;
+use super::key::{bit_length, strip_leading_zeros};
+use super::params::BytesOrKey;
+use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, row, strength};
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const SIZES: (u64, u64) = (2048, 8192);
 
 /// The group of a key. `DomainParamsInvalid` for a group that is not supported.
 pub(super) fn group(object: &Object) -> Result<Group> {
-    Group::new(digits(object.bytes(CKA_PRIME)), digits(object.bytes(CKA_BASE)))
+    Group::new(strip_leading_zeros(object.bytes(CKA_PRIME)), strip_leading_zeros(object.bytes(CKA_BASE)))
 }
 
 fn public_info(group: &Group, public: &[u8]) -> (u64, Value) {
@@ -26,52 +26,52 @@ fn public_info(group: &Group, public: &[u8]) -> (u64, Value) {
 }
 
 /// The attributes of a private key, its group included.
-fn private_material(group: &Group, private: Secret) -> Result<Material> {
+fn private_material(group: &Group, private: Secret) -> Result<KeyMaterial> {
     let public = group.public(&private)?;
     Ok(vec![
         (CKA_PRIME, Value::Bytes(group.prime().to_vec())),
         (CKA_BASE, Value::Bytes(vec![2])),
-        (CKA_VALUE_BITS, Value::Ulong(bits(&private))),
+        (CKA_VALUE_BITS, Value::Ulong(bit_length(&private))),
         (CKA_VALUE, Value::Secret(private)),
         public_info(group, &public),
     ])
 }
 
 /// Checks an imported key, and returns the attributes that follow from it.
-pub(super) fn examine(object: &Object) -> Result<Material> {
-    let (group, value) = (group(object)?, digits(object.bytes(CKA_VALUE)));
+pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
+    let (group, value) = (group(object)?, strip_leading_zeros(object.bytes(CKA_VALUE)));
     if object.class() == CKO_PRIVATE_KEY {
         return private_material(&group, Secret::from(value));
     }
-    group.check(value).map_err(|_| Error::AttributeValueInvalid)?;
+    group.validate_public(value).map_err(|_| Error::AttributeValueInvalid)?;
     Ok(vec![(CKA_VALUE, Value::Bytes(value.to_vec())), public_info(&group, value)])
 }
 
 /// The attributes of an unwrapped private key.
-pub(super) fn unwrapped(group: &Group, private: Secret) -> Result<Material> {
+pub(super) fn unwrapped_material(group: &Group, private: Secret) -> Result<KeyMaterial> {
     private_material(group, private)
 }
 
 /// Bits of the new private key: CKA_VALUE_BITS, or [`PRIVATE_BITS`]. They must be at least twice the group's strength
 /// (SP 800-56A §5.6.1.1.1), and fewer than those of q, which has one bit less than the prime.
 fn private_bits(group: &Group, private: &Object) -> Result<usize> {
-    let Some(said) = private.number(CKA_VALUE_BITS) else { return Ok(PRIVATE_BITS) };
+    let Some(requested) = private.number(CKA_VALUE_BITS) else { return Ok(PRIVATE_BITS) };
     let size = 8 * group.length() as u64;
     let allowed = 2 * strength::of_modulus(size)..=size - 2;
-    if allowed.contains(&said) { Ok(said as usize) } else { Err(Error::KeySizeRange) }
+    if allowed.contains(&requested) { Ok(requested as usize) } else { Err(Error::KeySizeRange) }
 }
 
-fn generate_pair(_: Params, public: &Object, private: &Object) -> Result<(Material, Material)> {
+fn generate_pair(_: Params, public: &Object, private: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let group = group(public)?;
     let secret = group.generate(private_bits(&group, private)?)?;
-    let value = digits(&group.public(&secret)?).to_vec();
+    let value = strip_leading_zeros(&group.public(&secret)?).to_vec();
     let info = public_info(&group, &value);
     Ok((vec![(CKA_VALUE, Value::Bytes(value)), info], private_material(&group, secret)?))
 }
 
 /// The shared secret. For a shorter key, the secret's leading bytes are left out, as the standard says.
 fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let Params::Other(Input::Bytes(peer)) = params else { return Err(Error::MechanismParamInvalid) };
+    let Params::Other(BytesOrKey::Bytes(peer)) = params else { return Err(Error::MechanismParamInvalid) };
     if key.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
     }
@@ -79,10 +79,10 @@ fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret
         Error::PublicKeyInvalid => Error::MechanismParamInvalid,
         other => other,
     })?;
-    shortened(secret, length)
+    truncate_shared_secret(secret, length)
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_DH_PKCS_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_DH_PKCS_DERIVE, Shape::PublicValue, KEYS, SIZES, true, derive: agree),
+    row!(CKM_DH_PKCS_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_DH_PKCS_DERIVE, ParamShape::PublicValue, KEYS, SIZES, true, derive: agree),
 ];

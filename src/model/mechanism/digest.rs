@@ -1,6 +1,6 @@
 //! Digests: SHA-1, SHA-2, SHA-3, BLAKE2b (PKCS#11 3.2 §6.19 to §6.35).
 
-use super::{Mechanism, Params, Shape, Transform, row};
+use super::{Mechanism, ParamShape, Params, Transform, row};
 use strongroom_base::error::Result;
 use strongroom_crypto::hash::{Context, Hash};
 use strongroom_crypto::resumable::Resumable;
@@ -23,7 +23,7 @@ impl Transform for Digest {
         self.context.finish(&mut out[..length]);
         Ok(length)
     }
-    fn rest(&mut self) -> bool {
+    fn clear(&mut self) -> bool {
         self.context = Context::new(self.hash);
         true
     }
@@ -37,7 +37,7 @@ impl Transform for Digest {
 
 macro_rules! digest {
     ($id:ident, $hash:ident, $approved:expr) => {
-        row!($id, Shape::None, &[], (0, 0), $approved, digest: |_| Ok(Box::new(Digest { hash: Hash::$hash, context: Context::new(Hash::$hash) })))
+        row!($id, ParamShape::None, &[], (0, 0), $approved, digest: |_| Ok(Box::new(Digest { hash: Hash::$hash, context: Context::new(Hash::$hash) })))
     };
 }
 

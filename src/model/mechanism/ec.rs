@@ -1,8 +1,8 @@
 //! Short Weierstrass curves (PKCS#11 3.2 §6.3): key pairs and ECDSA. ECDH is here too, also for X25519 and X448.
 
-use super::import::{ec_private_material, pair, point_octets};
-use super::operation::{HashThen, HashThenVerify, Whole, WholeVerify};
-use super::{Key, Material, Mechanism, Params, Shape, Transform, Verifier, key, montgomery, row};
+use super::import::{ec_private_material, key_pair_material, point_octets};
+use super::operation::{BufferedTransform, BufferedVerifier, HashThenSign, HashThenVerify};
+use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, key, montgomery, row};
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use strongroom_crypto::{Hash, Secret, ec};
 const KEYS: &[u64] = &[CKK_EC];
 const SIZES: (u64, u64) = (224, 521);
 /// The types of key that ECDH takes.
-const AGREEING: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
+const ECDH_KEY_TYPES: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
 
-fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let curve = key::curve(public)?;
-    Ok(pair(public, ec_private_material(curve, &ec::PrivateKey::generate(curve)?)?))
+    Ok(key_pair_material(public, ec_private_material(curve, &ec::PrivateKey::generate(curve)?)?))
 }
 
 fn signature_length(key: &Key) -> Result<usize> {
@@ -26,7 +26,7 @@ fn signature_length(key: &Key) -> Result<usize> {
 fn sign_raw(key: Arc<Key>, _: Params) -> Result<Box<dyn Transform>> {
     let length = signature_length(&key)?;
     key.ec_private()?;
-    Ok(Box::new(Whole::new(
+    Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {
             key.ec_private()?.sign(data, &mut out[..length])?;
@@ -51,13 +51,13 @@ fn verify(key: &Key, digest: &[u8], signature: &[u8]) -> Result<()> {
 
 fn verify_raw(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     key.ec_public()?;
-    Ok(Box::new(WholeVerify::new(move |data, signature| verify(&key, data, signature))))
+    Ok(Box::new(BufferedVerifier::new(move |data, signature| verify(&key, data, signature))))
 }
 
 fn sign_hashed(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Transform>> {
     let length = signature_length(&key)?;
     key.ec_private()?;
-    Ok(Box::new(HashThen::new(hash, length, move |digest, out| key.ec_private()?.sign(digest, out))))
+    Ok(Box::new(HashThenSign::new(hash, length, move |digest, out| key.ec_private()?.sign(digest, out))))
 }
 
 fn verify_hashed(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
@@ -83,27 +83,27 @@ fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret
     match kdf {
         Some(kdf) => Ok(kdf.derive(&secret, &shared, length)),
         None if !shared.is_empty() => Err(Error::MechanismParamInvalid),
-        None => shortened(secret, length),
+        None => truncate_shared_secret(secret, length),
     }
 }
 
 /// The last `length` bytes of a shared secret, or all of it.
-pub(super) fn shortened(secret: Secret, length: Option<usize>) -> Result<Secret> {
+pub(super) fn truncate_shared_secret(secret: Secret, length: Option<usize>) -> Result<Secret> {
     let cut = secret.len().checked_sub(length.unwrap_or(secret.len())).ok_or(Error::KeySizeRange)?;
     Ok(if cut == 0 { secret } else { Secret::from(&secret[cut..]) })
 }
 
 macro_rules! hashed {
     ($id:ident, $hash:ident, $approved:expr) => {
-        row!($id, Shape::None, KEYS, SIZES, $approved,
+        row!($id, ParamShape::None, KEYS, SIZES, $approved,
             sign: |key, _| sign_hashed(key, Hash::$hash),
             verify: |key, _| verify_hashed(key, Hash::$hash))
     };
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_EC_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_ECDSA, Shape::None, KEYS, SIZES, false, sign: sign_raw, verify: verify_raw),
+    row!(CKM_EC_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_ECDSA, ParamShape::None, KEYS, SIZES, false, sign: sign_raw, verify: verify_raw),
     hashed!(CKM_ECDSA_SHA1, Sha1, false),
     hashed!(CKM_ECDSA_SHA224, Sha224, true),
     hashed!(CKM_ECDSA_SHA256, Sha256, true),
@@ -113,6 +113,6 @@ pub const ROWS: &[Mechanism] = &[
     hashed!(CKM_ECDSA_SHA3_256, Sha3_256, true),
     hashed!(CKM_ECDSA_SHA3_384, Sha3_384, true),
     hashed!(CKM_ECDSA_SHA3_512, Sha3_512, true),
-    row!(CKM_ECDH1_DERIVE, Shape::Ecdh, AGREEING, SIZES, true, derive: agree),
-    row!(CKM_ECDH1_COFACTOR_DERIVE, Shape::Ecdh, AGREEING, SIZES, true, derive: agree),
+    row!(CKM_ECDH1_DERIVE, ParamShape::Ecdh, ECDH_KEY_TYPES, SIZES, true, derive: agree),
+    row!(CKM_ECDH1_COFACTOR_DERIVE, ParamShape::Ecdh, ECDH_KEY_TYPES, SIZES, true, derive: agree),
 ];

@@ -2,15 +2,15 @@
 //! which wraps the target key (RFC 5649). The ephemeral public point precedes the wrapped key: raw, or in an OCTET
 //! STRING for CKM_ECDH_COF_AES_KEY_WRAP.
 
-use super::import::{plain_octets, point_octets};
-use super::{Key, Mechanism, Params, Shape, montgomery, row};
+use super::import::{point_octets, raw_point_octets};
+use super::{Key, Mechanism, ParamShape, Params, montgomery, row};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::der::{self, OCTET_STRING, Reader};
 use strongroom_crypto::{Secret, aes, ec};
 
-const ANY: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
+const ECDH_KEY_TYPES: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
 const SIZES: (u64, u64) = (224, 521);
 
 /// Bytes of a point as it stands before a wrapped key.
@@ -22,7 +22,7 @@ fn point_length(key: &Key) -> Result<usize> {
 }
 
 /// Generates an ephemeral key pair, and returns its public point and its shared secret with `key`.
-fn fresh(key: &Key) -> Result<(Vec<u8>, Secret)> {
+fn ephemeral_agreement(key: &Key) -> Result<(Vec<u8>, Secret)> {
     if key.class() != CKO_PUBLIC_KEY {
         return Err(Error::KeyTypeInconsistent);
     }
@@ -30,7 +30,10 @@ fn fresh(key: &Key) -> Result<(Vec<u8>, Secret)> {
     if key.key_type() == Some(CKK_EC_MONTGOMERY) {
         let curve = montgomery::curve(key.object())?;
         let private = Secret::random(curve.length())?;
-        return Ok((curve.public(&private)?, curve.agree(&private, plain_octets(curve.length(), point)?)?));
+        return Ok((
+            curve.public(&private)?,
+            curve.agree(&private, raw_point_octets(curve.length(), point)?)?,
+        ));
     }
     let curve = key.curve()?;
     let private = ec::PrivateKey::new(curve, &ec::PrivateKey::generate(curve)?)?;
@@ -39,7 +42,7 @@ fn fresh(key: &Key) -> Result<(Vec<u8>, Secret)> {
 
 /// The intermediate AES key. Without a KDF, the shared secret must have exactly its length: implementations differ in
 /// which end of a longer one they take.
-fn between(params: Params, secret: &Secret) -> Result<Secret> {
+fn derive_kek(params: Params, secret: &Secret) -> Result<Secret> {
     let Params::EcdhAes { key_bits: bits @ (128 | 192 | 256), kdf, shared } = params else {
         return Err(Error::MechanismParamInvalid);
     };
@@ -51,12 +54,12 @@ fn between(params: Params, secret: &Secret) -> Result<Secret> {
 }
 
 fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
-    let (point, secret) = fresh(key)?;
-    let wrapped = aes::key_wrap::wrap(&between(params, &secret)?, true, plain)?;
+    let (point, secret) = ephemeral_agreement(key)?;
+    let wrapped = aes::key_wrap::wrap(&derive_kek(params, &secret)?, true, plain)?;
     Ok(Secret::from([&point[..], &wrapped].concat()))
 }
 
-fn wrap_after_octets(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+fn wrap_with_der_point(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
     let plainly = wrap(key, params, plain)?;
     let (point, wrapped) = plainly.split_at(point_length(key)?);
     Ok(Secret::from([&der::element(OCTET_STRING, &[point]), wrapped].concat()))
@@ -68,7 +71,7 @@ fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
     open(key, params, point, wrapped)
 }
 
-fn unwrap_after_octets(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
+fn unwrap_with_der_point(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
     let mut reader = Reader::new(wrapped);
     let point = reader.take(OCTET_STRING).ok_or(Error::EncryptedDataInvalid)?;
     open(key, params, point, reader.rest())
@@ -86,14 +89,14 @@ fn open(key: &Arc<Key>, params: Params, point: &[u8], wrapped: &[u8]) -> Result<
         Some(CKK_EC_MONTGOMERY) => montgomery::agree(key, point),
         _ => key.ec_private()?.agree(point),
     };
-    let between = between(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
-    aes::key_wrap::unwrap(&between, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
+    let derive_kek = derive_kek(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
+    aes::key_wrap::unwrap(&derive_kek, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_ECDH_AES_KEY_WRAP, Shape::EcdhAes, ANY, SIZES, true, wrap: wrap, unwrap: unwrap),
-    row!(CKM_ECDH_COF_AES_KEY_WRAP, Shape::EcdhAes, &[CKK_EC], SIZES, true,
-        wrap: wrap_after_octets, unwrap: unwrap_after_octets),
-    row!(CKM_ECDH_X_AES_KEY_WRAP, Shape::EcdhAes, &[CKK_EC_MONTGOMERY], (255, 448), false,
+    row!(CKM_ECDH_AES_KEY_WRAP, ParamShape::EcdhAes, ECDH_KEY_TYPES, SIZES, true, wrap: wrap, unwrap: unwrap),
+    row!(CKM_ECDH_COF_AES_KEY_WRAP, ParamShape::EcdhAes, &[CKK_EC], SIZES, true,
+        wrap: wrap_with_der_point, unwrap: unwrap_with_der_point),
+    row!(CKM_ECDH_X_AES_KEY_WRAP, ParamShape::EcdhAes, &[CKK_EC_MONTGOMERY], (255, 448), false,
         wrap: wrap, unwrap: unwrap),
 ];

@@ -1,9 +1,11 @@
 //! Ed25519 and Ed448 (PKCS#11 3.2 §6.3, RFC 8032). CKM_EDDSA is pure without a parameter, or with phFlag false and no
 //! context. With a context it is Ed25519ctx, or Ed448 in that context; with phFlag it is Ed25519ph or Ed448ph.
 
-use super::import::{beside_point, pair, plain_octets, public_half, unknown_curve};
-use super::operation::{Whole, WholeVerify};
-use super::{Key, Material, Mechanism, Params, Shape, Transform, Verifier, row};
+use super::import::{
+    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve,
+};
+use super::operation::{BufferedTransform, BufferedVerifier};
+use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row};
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -34,26 +36,26 @@ fn scheme(curve: Edwards, params: Params) -> Result<EdScheme> {
     }
 }
 
-fn private_material(curve: Edwards, seed: Secret) -> Result<Material> {
-    let mut material = public_half(curve.oid_der(), &PrivateKey::new(curve, &seed)?.public());
+fn private_material(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
+    let mut material = raw_public_material(curve.oid_der(), &PrivateKey::new(curve, &seed)?.public());
     material.push((CKA_VALUE, Value::Secret(seed)));
     Ok(material)
 }
 
 /// Checks an imported key, and returns the attributes that follow from it.
-pub(super) fn examine(object: &Object) -> Result<Material> {
+pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {
-        let point = plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
+        let point = raw_point_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
         PublicKey::new(curve, point)?;
-        return Ok(public_half(curve.oid_der(), point));
+        return Ok(raw_public_material(curve.oid_der(), point));
     }
     let material = private_material(curve, Secret::from(object.bytes(CKA_VALUE)))?;
-    beside_point(object, curve.length(), material)
+    check_supplied_point(object, curve.length(), material)
 }
 
 /// The attributes of an unwrapped private key.
-pub(super) fn unwrapped(curve: Edwards, seed: Secret) -> Result<Material> {
+pub(super) fn unwrapped_material(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
     let mut material = private_material(curve, seed)?;
     material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
     Ok(material)
@@ -61,26 +63,26 @@ pub(super) fn unwrapped(curve: Edwards, seed: Secret) -> Result<Material> {
 
 pub(super) fn public_key(object: &Object) -> Result<PublicKey> {
     let curve = curve(object)?;
-    PublicKey::new(curve, plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?)
+    PublicKey::new(curve, raw_point_octets(curve.length(), object.bytes(CKA_EC_POINT))?)
 }
 
-fn generate_pair(params: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+fn generate_pair(params: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let curve = curve(public)?;
     if scheme(curve, params)? != EdScheme::Pure {
         return Err(Error::MechanismParamInvalid);
     }
-    Ok(pair(public, private_material(curve, PrivateKey::generate(curve)?)?))
+    Ok(key_pair_material(public, private_material(curve, PrivateKey::generate(curve)?)?))
 }
 
-fn of(key: &Key, params: Params) -> Result<(usize, EdScheme)> {
+fn length_and_scheme(key: &Key, params: Params) -> Result<(usize, EdScheme)> {
     let curve = curve(key.object()).map_err(|_| Error::KeyTypeInconsistent)?;
     Ok((curve.signature_length(), scheme(curve, params)?))
 }
 
 pub(super) fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     key.ed_private()?;
-    let (length, scheme) = of(&key, params)?;
-    Ok(Box::new(Whole::new(
+    let (length, scheme) = length_and_scheme(&key, params)?;
+    Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {
             key.ed_private()?.sign_as(&scheme, data, &mut out[..length])?;
@@ -91,14 +93,14 @@ pub(super) fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> 
 
 pub(super) fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     key.ed_public()?;
-    let (_, scheme) = of(&key, params)?;
-    Ok(Box::new(WholeVerify::new(move |data, signature| {
+    let (_, scheme) = length_and_scheme(&key, params)?;
+    Ok(Box::new(BufferedVerifier::new(move |data, signature| {
         key.ed_public()?.verify_as(&scheme, data, signature)
     })))
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
     // This row also generates: GnuTLS before 3.8 asks for Ed25519 keys by the mechanism that signs.
-    row!(CKM_EDDSA, Shape::Eddsa, KEYS, SIZES, true, generate_pair: generate_pair, sign: sign, verify: verify),
+    row!(CKM_EDDSA, ParamShape::Eddsa, KEYS, SIZES, true, generate_pair: generate_pair, sign: sign, verify: verify),
 ];

@@ -1,6 +1,6 @@
 //! AES-GCM (PKCS#11 3.2 §6.13.4).
 
-use super::operation::collect;
+use super::operation::buffer_input;
 use super::params::Iv;
 use super::{Key, Params, Transform};
 use std::sync::Arc;
@@ -20,20 +20,20 @@ struct GcmSeal {
     /// Kept from one message to the next.
     stream: Option<GcmStream>,
     /// Whether the stream has been initialised for the current message.
-    begun: bool,
+    is_started: bool,
     /// This is not the first message.
-    again: bool,
+    is_restarted: bool,
 }
 
 impl GcmSeal {
     fn stream(&mut self) -> Result<&mut GcmStream> {
         let key = self.key.gcm()?;
         match &mut self.stream {
-            Some(_) if self.begun => {}
+            Some(_) if self.is_started => {}
             Some(stream) => key.restart_seal(stream, &self.iv, &self.aad)?,
             none => *none = Some(key.start_seal(&self.iv, &self.aad)?),
         }
-        self.begun = true;
+        self.is_started = true;
         self.stream.as_mut().ok_or(Error::GeneralError)
     }
 }
@@ -60,26 +60,26 @@ impl Transform for GcmSeal {
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
         let length = input.len() + self.tag_length;
         let out = &mut out[..length];
-        if self.again {
+        if self.is_restarted {
             self.stream()?.seal(input, out)?;
         } else {
             self.key.gcm()?.seal(&self.iv, &self.aad, self.tag_length, input, out)?;
         }
         Ok(length)
     }
-    fn rest(&mut self) -> bool {
-        (self.begun, self.aad) = (false, Vec::new());
+    fn clear(&mut self) -> bool {
+        (self.is_started, self.aad) = (false, Vec::new());
         true
     }
     fn restart(&mut self, params: &mut Params) -> bool {
         let Params::Gcm { iv, aad, tag_bits } = params else { return false };
-        if check_gcm(iv, *tag_bits).is_err() || iv.is_blank() {
+        if check_gcm(iv, *tag_bits).is_err() || iv.is_zero() {
             return false;
         }
         self.iv.set(iv);
         self.aad = std::mem::take(aad);
         self.tag_length = *tag_bits / 8;
-        self.again = true;
+        self.is_restarted = true;
         true
     }
 }
@@ -99,26 +99,32 @@ struct GcmOpen {
     aad: Vec<u8>,
     tag_length: usize,
     parts: Zeroizing<Vec<u8>>,
-    twice: Option<Box<Twice>>,
+    two_pass: Option<Box<TwoPassDecryption>>,
 }
 
 /// A two-pass decryption: the first pass verifies the tag, and the second returns the plaintext.
-struct Twice {
+struct TwoPassDecryption {
     /// Encrypts zeros to produce the key stream.
     stream: GcmStream,
     /// Encrypts the plaintext again, which gives the tag.
-    again: GcmStream,
+    tag_stream: GcmStream,
     /// The hashes of the parts from the first pass.
     hashes: Vec<Vec<u8>>,
     /// The number of parts decrypted in the second pass.
-    given: usize,
-    is_right: bool,
+    parts_decrypted: usize,
+    is_verified: bool,
 }
 
-impl Twice {
-    fn new(key: &Key, iv: &Iv, aad: &[u8]) -> Result<Twice> {
+impl TwoPassDecryption {
+    fn new(key: &Key, iv: &Iv, aad: &[u8]) -> Result<TwoPassDecryption> {
         let (stream, again) = (key.gcm()?.start_seal(iv, aad)?, key.gcm()?.start_seal(iv, aad)?);
-        Ok(Twice { stream, again, hashes: Vec::new(), given: 0, is_right: false })
+        Ok(TwoPassDecryption {
+            stream,
+            tag_stream: again,
+            hashes: Vec::new(),
+            parts_decrypted: 0,
+            is_verified: false,
+        })
     }
 
     fn decrypt(&mut self, part: &[u8], out: &mut [u8]) -> Result<()> {
@@ -133,37 +139,40 @@ impl Twice {
     fn check(&mut self, part: &[u8]) -> Result<()> {
         let (mut plain, mut sealed) = (Secret::zeroed(part.len()), vec![0; part.len()]);
         self.decrypt(part, &mut plain)?;
-        self.again.update(&plain, &mut sealed)?;
+        self.tag_stream.update(&plain, &mut sealed)?;
         self.hashes.push(Hash::Sha256.digest(part));
         Ok(())
     }
 
-    fn give(&mut self, part: &[u8], out: &mut [u8]) -> Result<()> {
-        let is_same = self.hashes.get(self.given).is_some_and(|hash| *hash == Hash::Sha256.digest(part));
-        if !(self.is_right && is_same) {
+    fn decrypt_verified_part(&mut self, part: &[u8], out: &mut [u8]) -> Result<()> {
+        let is_same =
+            self.hashes.get(self.parts_decrypted).is_some_and(|hash| *hash == Hash::Sha256.digest(part));
+        if !(self.is_verified && is_same) {
             return Err(Error::EncryptedDataInvalid);
         }
-        self.given += 1;
+        self.parts_decrypted += 1;
         self.decrypt(part, out)
     }
 }
 
 impl Transform for GcmOpen {
     fn update_length(&self, input: usize) -> usize {
-        if self.twice.is_some() { input } else { 0 }
+        if self.two_pass.is_some() { input } else { 0 }
     }
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
-        match &mut self.twice {
-            Some(twice) => twice.give(input, &mut out[..input.len()]).map(|()| input.len()),
-            None => collect(&mut self.parts, input).map(|()| 0),
+        match &mut self.two_pass {
+            Some(two_pass) => {
+                two_pass.decrypt_verified_part(input, &mut out[..input.len()]).map(|()| input.len())
+            }
+            None => buffer_input(&mut self.parts, input).map(|()| 0),
         }
     }
     fn finish_length(&self) -> usize {
         self.one_shot_length(self.parts.len())
     }
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
-        match &self.twice {
-            Some(twice) if twice.given == twice.hashes.len() => Ok(0),
+        match &self.two_pass {
+            Some(two_pass) if two_pass.parts_decrypted == two_pass.hashes.len() => Ok(0),
             Some(_) => Err(Error::EncryptedDataLenRange),
             None => {
                 let parts = std::mem::take(&mut self.parts);
@@ -179,23 +188,23 @@ impl Transform for GcmOpen {
         self.key.gcm()?.open(&self.iv, &self.aad, self.tag_length, input, &mut out[..length])?;
         Ok(length)
     }
-    fn check(&mut self, part: &[u8]) -> Result<()> {
-        if !self.parts.is_empty() || self.twice.as_ref().is_some_and(|twice| twice.is_right) {
+    fn authenticate_part(&mut self, part: &[u8]) -> Result<()> {
+        if !self.parts.is_empty() || self.two_pass.as_ref().is_some_and(|two_pass| two_pass.is_verified) {
             return Err(Error::OperationActive);
         }
-        if self.twice.is_none() {
-            self.twice = Some(Box::new(Twice::new(&self.key, &self.iv, &self.aad)?));
+        if self.two_pass.is_none() {
+            self.two_pass = Some(Box::new(TwoPassDecryption::new(&self.key, &self.iv, &self.aad)?));
         }
-        self.twice.as_mut().map_or(Err(Error::GeneralError), |twice| twice.check(part))
+        self.two_pass.as_mut().map_or(Err(Error::GeneralError), |two_pass| two_pass.check(part))
     }
-    fn checked(&mut self, tag: &[u8]) -> Result<()> {
-        let twice = self.twice.as_mut().ok_or(Error::OperationNotInitialized)?;
-        let right = twice.again.tag()?;
+    fn verify_tag(&mut self, tag: &[u8]) -> Result<()> {
+        let two_pass = self.two_pass.as_mut().ok_or(Error::OperationNotInitialized)?;
+        let right = two_pass.tag_stream.tag()?;
         if tag.len() != self.tag_length || !bool::from(right[..self.tag_length].ct_eq(tag)) {
             return Err(Error::EncryptedDataInvalid);
         }
-        self.key.gcm()?.restart_seal(&mut twice.stream, &self.iv, &self.aad)?;
-        twice.is_right = true;
+        self.key.gcm()?.restart_seal(&mut two_pass.stream, &self.iv, &self.aad)?;
+        two_pass.is_verified = true;
         Ok(())
     }
 }
@@ -205,20 +214,30 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
     check_gcm(&iv, tag_bits)?;
     let tag_length = tag_bits / 8;
     Ok(match direction {
-        Direction::Encrypt => {
-            Box::new(GcmSeal { key, iv, aad, tag_length, stream: None, begun: false, again: false })
-        }
+        Direction::Encrypt => Box::new(GcmSeal {
+            key,
+            iv,
+            aad,
+            tag_length,
+            stream: None,
+            is_started: false,
+            is_restarted: false,
+        }),
         Direction::Decrypt => {
-            Box::new(GcmOpen { key, iv, aad, tag_length, parts: Zeroizing::default(), twice: None })
+            Box::new(GcmOpen { key, iv, aad, tag_length, parts: Zeroizing::default(), two_pass: None })
         }
     })
 }
 
 /// GCM for data rather than keys. Programs written for AWS CloudHSM pass zeros and expect the token to generate the IV.
 /// Using the zeros as the IV would reuse the nonce for every message, so they are accepted once at most.
-pub(super) fn gcm_of_data(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    if direction == Direction::Encrypt && params.has_blank_iv() {
-        key.encrypt_under_zeros()?;
+pub(super) fn gcm_for_data(
+    key: Arc<Key>,
+    params: Params,
+    direction: Direction,
+) -> Result<Box<dyn Transform>> {
+    if direction == Direction::Encrypt && params.has_zero_iv() {
+        key.claim_zero_iv()?;
     }
     gcm(key, params, direction)
 }

@@ -2,8 +2,8 @@
 //! HMAC. With BLAKE2b it is HMAC too, as the names and the next standard's drafts say, and not BLAKE2b's keyed form.
 
 use super::operation::MacVerify;
-use super::secret::LONGEST;
-use super::{Key, Mechanism, Params, Shape, Transform, row};
+use super::secret::MAX_SECRET_LENGTH;
+use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -16,16 +16,16 @@ struct Mac {
     hash: Hash,
     length: usize,
     /// Whether the parameter gives the MAC's length.
-    cut: bool,
+    truncate: bool,
     /// The running HMAC, once data came in parts.
     parts: Option<Box<Hmac>>,
 }
 
 /// The MAC's length; `None` if the parameter does not fit the mechanism.
-fn length(hash: Hash, cut: bool, params: &Params) -> Option<usize> {
+fn length(hash: Hash, truncate: bool, params: &Params) -> Option<usize> {
     match params {
-        Params::MacLength(length) if cut && (1..=hash.length()).contains(length) => Some(*length),
-        Params::None if !cut => Some(hash.length()),
+        Params::MacLength(length) if truncate && (1..=hash.length()).contains(length) => Some(*length),
+        Params::None if !truncate => Some(hash.length()),
         _ => None,
     }
 }
@@ -36,7 +36,7 @@ impl Mac {
     }
 
     /// Shortens the MAC that `finish` writes.
-    fn cut(&self, out: &mut [u8], finish: impl FnOnce(&mut [u8])) -> usize {
+    fn truncate(&self, out: &mut [u8], finish: impl FnOnce(&mut [u8])) -> usize {
         let mut mac = [0; 64];
         finish(&mut mac[..self.hash.length()]);
         out[..self.length].copy_from_slice(&mac[..self.length]);
@@ -55,39 +55,39 @@ impl Transform for Mac {
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
         self.parts();
         let parts = self.parts.take().ok_or(Error::GeneralError)?;
-        Ok(self.cut(out, |mac| parts.finish(mac)))
+        Ok(self.truncate(out, |mac| parts.finish(mac)))
     }
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
         let mut state = self.key.hmac(self.hash);
         state.update(input);
-        Ok(self.cut(out, |mac| state.finish(mac)))
+        Ok(self.truncate(out, |mac| state.finish(mac)))
     }
-    fn rest(&mut self) -> bool {
+    fn clear(&mut self) -> bool {
         self.parts = None;
         true
     }
     fn restart(&mut self, params: &mut Params) -> bool {
-        length(self.hash, self.cut, params) == Some(self.length)
+        length(self.hash, self.truncate, params) == Some(self.length)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         Some(self.parts())
     }
 }
 
-fn start(hash: Hash, cut: bool, key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
-    let length = length(hash, cut, &params).ok_or(Error::MechanismParamInvalid)?;
-    Ok(Box::new(Mac { key, hash, length, cut, parts: None }))
+fn start(hash: Hash, truncate: bool, key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+    let length = length(hash, truncate, &params).ok_or(Error::MechanismParamInvalid)?;
+    Ok(Box::new(Mac { key, hash, length, truncate, parts: None }))
 }
 
-const SIZES: (u64, u64) = (1, LONGEST);
+const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 macro_rules! hmac {
     ($whole:ident, $general:ident, $hash:ident, $key_type:ident, $approved:expr) => {
         [
-            row!($whole, Shape::None, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
+            row!($whole, ParamShape::None, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
                 sign: |key, params| start(Hash::$hash, false, key, params),
                 verify: |key, params| Ok(Box::new(MacVerify(start(Hash::$hash, false, key, params)?)))),
-            row!($general, Shape::MacLength, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
+            row!($general, ParamShape::MacLength, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
                 sign: |key, params| start(Hash::$hash, true, key, params),
                 verify: |key, params| Ok(Box::new(MacVerify(start(Hash::$hash, true, key, params)?)))),
         ]

@@ -1,21 +1,21 @@
 //! HSS/LMS signature verification (PKCS#11 3.2 §6.65, RFC 8554), for firmware and similar data that is signed
 //! elsewhere. Signing is not supported.
 
-use super::operation::WholeVerify;
-use super::{Material, Mechanism, Shape, row};
+use super::operation::BufferedVerifier;
+use super::{KeyMaterial, Mechanism, ParamShape, row};
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
-use strongroom_crypto::hss::{PUBLIC, PublicKey};
+use strongroom_crypto::hss::{PUBLIC_KEY_LENGTH, PublicKey};
 use strongroom_crypto::pkcs8;
 
-const LENGTH: u64 = PUBLIC as u64;
+const LENGTH: u64 = PUBLIC_KEY_LENGTH as u64;
 
 /// id-alg-hss-lms-hashsig (RFC 9708).
 const OID: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x10, 0x03, 0x11];
 
 /// Checks an imported public key, and returns the attributes that follow from it.
-pub(super) fn examine(object: &Object) -> Result<Material> {
+pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let value = object.bytes(CKA_VALUE);
     let key = PublicKey::new(value)?;
     Ok(vec![
@@ -27,9 +27,9 @@ pub(super) fn examine(object: &Object) -> Result<Material> {
 }
 
 pub const ROWS: &[Mechanism] = &[row!(
-    CKM_HSS, Shape::None, &[CKK_HSS], (LENGTH, LENGTH), true,
+    CKM_HSS, ParamShape::None, &[CKK_HSS], (LENGTH, LENGTH), true,
     verify: |key, _| {
         let public = PublicKey::new(key.value())?;
-        Ok(Box::new(WholeVerify::new(move |data, signature| public.verify(data, signature))))
+        Ok(Box::new(BufferedVerifier::new(move |data, signature| public.verify(data, signature))))
     }
 )];

@@ -3,33 +3,33 @@
 //! CKM_EXTRACT_KEY_FROM_KEY, which needs the switch `joined_keys`. Without a seed, IKEv1 truncates the base key; if
 //! that key is unreadable, this needs the switch too.
 
-use super::kdf::{BASES, SIZES};
+use super::kdf::{BASE_KEY_TYPES, SIZES};
 use super::params::{Ike, Prf};
-use super::{Key, Mechanism, Params, Shape, row};
+use super::{Key, Mechanism, ParamShape, Params, row};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::Hmac;
-use strongroom_crypto::sp800_108::{Field, Mode, Number, Prf as Keyed, derive};
+use strongroom_crypto::sp800_108::{Field, IntegerFormat, Mode, Prf as Keyed, derive};
 use strongroom_crypto::xcbc::BLOCK;
 
 /// Converts a key of any length to the 16 bytes that AES-CMAC and AES-XCBC need, by running the PRF over it with an
 /// all-zero key (RFC 4434 §2, RFC 4615 §3).
-fn fitted(key: &[u8], of_zeros: &Keyed) -> Result<Secret> {
+fn normalize_aes_key(key: &[u8], of_zeros: &Keyed) -> Result<Secret> {
     if key.len() == BLOCK { Ok(key.into()) } else { of_zeros.run(key) }
 }
 
 /// Calls `f` with the PRF initialised with `key`.
-fn under<T>(prf: Prf, key: &[u8], work: impl FnOnce(&Keyed) -> Result<T>) -> Result<T> {
+fn with_prf<T>(prf: Prf, key: &[u8], f: impl FnOnce(&Keyed) -> Result<T>) -> Result<T> {
     match prf {
-        Prf::Hmac(hash) => work(&Keyed::Hmac(Hmac::new(hash, key))),
-        Prf::AesCmac => work(&Keyed::Cmac(&fitted(key, &Keyed::Cmac(&[0; BLOCK]))?)),
+        Prf::Hmac(hash) => f(&Keyed::Hmac(Hmac::new(hash, key))),
+        Prf::AesCmac => f(&Keyed::Cmac(&normalize_aes_key(key, &Keyed::Cmac(&[0; BLOCK]))?)),
         Prf::AesXcbc if key.len() < BLOCK => {
             let mut filled = Secret::zeroed(BLOCK);
             filled[..key.len()].copy_from_slice(key);
-            work(&Keyed::Xcbc(&filled))
+            f(&Keyed::Xcbc(&filled))
         }
-        Prf::AesXcbc => work(&Keyed::Xcbc(&fitted(key, &Keyed::Xcbc(&[0; BLOCK]))?)),
+        Prf::AesXcbc => f(&Keyed::Xcbc(&normalize_aes_key(key, &Keyed::Xcbc(&[0; BLOCK]))?)),
     }
 }
 
@@ -43,39 +43,39 @@ fn parameter_and_data(params: Params) -> Result<(Ike, Secret)> {
 }
 
 /// SKEYID or SKEYSEED: exactly as long as the function's result.
-fn first(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_skeyid(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, whole) = parameter_and_data(params)?;
     let (key, data) = if ike.data_as_key { (&whole[..], key.value()) } else { (key.value(), &whole[..]) };
-    let made = under(ike.prf, key, |prf| prf.run(data))?;
-    if length.is_none_or(|length| length == made.len()) { Ok(made) } else { Err(Error::KeySizeRange) }
+    let output = with_prf(ike.prf, key, |prf| prf.run(data))?;
+    if length.is_none_or(|length| length == output.len()) { Ok(output) } else { Err(Error::KeySizeRange) }
 }
 
 /// SKEYID_d, SKEYID_a and SKEYID_e: at most as long as the function's result.
-fn next(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_skeyid_subkey(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, whole) = parameter_and_data(params)?;
-    let mut made = under(ike.prf, key.value(), |prf| prf.run(&whole))?;
-    if length.is_some_and(|length| length > made.len()) {
+    let mut output = with_prf(ike.prf, key.value(), |prf| prf.run(&whole))?;
+    if length.is_some_and(|length| length > output.len()) {
         return Err(Error::KeySizeRange);
     }
-    made.truncate(length.unwrap_or(made.len()));
-    Ok(made)
+    output.truncate(length.unwrap_or(output.len()));
+    Ok(output)
 }
 
 /// RFC 7296 §2.13 (prf+).
-fn extended_2(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, seed) = parameter_and_data(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;
-    let counter = Number { little: false, bytes: 1 };
+    let counter = IntegerFormat { little_endian: false, bytes: 1 };
     let fields = [Field::Chain, Field::Data(&seed), Field::Counter(counter)];
-    under(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
+    with_prf(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
 }
 
 /// RFC 2409 §5.5 and appendix B. Without a seed, a base key that is long enough is cut; if it is too short, the chain
 /// begins with a zero byte.
-fn extended_1(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, seed) = parameter_and_data(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;
-    under(ike.prf, key.value(), |prf| {
+    with_prf(ike.prf, key.value(), |prf| {
         if length > 255 * prf.length() {
             return Err(Error::KeySizeRange);
         }
@@ -90,10 +90,10 @@ fn extended_1(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<S
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_IKE_PRF_DERIVE, Shape::IkePrf, BASES, SIZES, true, derive: first),
-    row!(CKM_IKE1_PRF_DERIVE, Shape::Ike1Prf, BASES, SIZES, true, derive: next),
-    row!(CKM_IKE1_EXTENDED_DERIVE, Shape::Ike1Extended, BASES, SIZES, true, derive: extended_1),
-    row!(CKM_IKE2_PRF_PLUS_DERIVE, Shape::Ike2PrfPlus, BASES, SIZES, true, derive: extended_2),
+    row!(CKM_IKE_PRF_DERIVE, ParamShape::IkePrf, BASE_KEY_TYPES, SIZES, true, derive: derive_skeyid),
+    row!(CKM_IKE1_PRF_DERIVE, ParamShape::Ike1Prf, BASE_KEY_TYPES, SIZES, true, derive: derive_skeyid_subkey),
+    row!(CKM_IKE1_EXTENDED_DERIVE, ParamShape::Ike1Extended, BASE_KEY_TYPES, SIZES, true, derive: derive_ike1_extended),
+    row!(CKM_IKE2_PRF_PLUS_DERIVE, ParamShape::Ike2PrfPlus, BASE_KEY_TYPES, SIZES, true, derive: derive_prf_plus),
 ];
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
 
     /// RFC 4434 §4.1 and RFC 4615 §4: one message under keys of three lengths.
     #[test]
-    fn functions_of_aes_take_keys_of_any_length() {
+    fn aes_prfs_accept_any_key_length() {
         let key = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 0xed, 0xcb];
         let message: Vec<u8> = (0..20).collect();
         for (length, by_xcbc, by_cmac) in [
@@ -111,8 +111,8 @@ mod tests {
             (18, 0x8cd3_c93a_e598_a980_3006_ffb6_7c40_e9e4, 0x84a3_48a4_a45d_235b_abff_fc0d_2b4d_a09a),
         ] {
             for (prf, expected) in [(Prf::AesXcbc, by_xcbc), (Prf::AesCmac, by_cmac)] {
-                let made = under(prf, &key[..length], |prf| prf.run(&message)).unwrap();
-                assert_eq!(made[..], u128::to_be_bytes(expected), "{prf:?} {length}");
+                let output = with_prf(prf, &key[..length], |prf| prf.run(&message)).unwrap();
+                assert_eq!(output[..], u128::to_be_bytes(expected), "{prf:?} {length}");
             }
         }
     }

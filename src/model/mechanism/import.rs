@@ -1,16 +1,16 @@
 //! Validates imported, unwrapped and derived key material by class and key type, and computes the attributes that
 //! depend on it.
 
-use super::key::{bits, curve, digits, rsa_parts, rsa_public};
-use super::secret::LONGEST;
-use super::{Material, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, seeded, slh_dsa};
+use super::key::{bit_length, curve, rsa_parts, rsa_public, strip_leading_zeros};
+use super::secret::MAX_SECRET_LENGTH;
+use super::{KeyMaterial, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, seeded, slh_dsa};
 use crate::object::{AttributeType, Object, Value, rules};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::der::{self, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{
-    self as crypto, Curve, RsaParts, RsaPublic, Secret, ec, parts, power, rsa, triple_des,
+    self as crypto, Curve, RsaParts, RsaPublic, Secret, ec, power, rsa, triple_des, types,
 };
 
 const PRINTABLE_STRING: u8 = 0x13;
@@ -18,39 +18,45 @@ const PRINTABLE_STRING: u8 = 0x13;
 /// Validates key material passed to C_CreateObject: lengths, curves, and the consistency of its components. Returns the
 /// computed attributes: CKA_MODULUS_BITS, missing CRT values, CKA_VALUE_LEN, CKA_PUBLIC_KEY_INFO, CKA_CHECK_VALUE.
 /// Returns none for an object that is not a key.
-pub fn examine(object: &Object) -> Result<Material> {
-    let Some(key_type) = object.key_type() else { return certificate_hash(object).map(|()| Vec::new()) };
+pub fn validate_import(object: &Object) -> Result<KeyMaterial> {
+    let Some(key_type) = object.key_type() else {
+        return check_certificate_hash(object).map(|()| Vec::new());
+    };
     let material = material_of(object, key_type)?;
-    let given = object.bytes(CKA_PUBLIC_KEY_INFO);
+    let supplied = object.bytes(CKA_PUBLIC_KEY_INFO);
     let own = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO).and_then(|(_, own)| own.bytes());
     match own {
-        Some(own) if !given.is_empty() && !same_info(given, own) => Err(Error::AttributeValueInvalid),
+        Some(own) if !supplied.is_empty() && !public_key_info_matches(supplied, own) => {
+            Err(Error::AttributeValueInvalid)
+        }
         _ => Ok(material),
     }
 }
 
 /// Whether a CKA_PUBLIC_KEY_INFO that came with a key is that key's. Its algorithm may be encoded in another way, and
 /// its point may be compressed.
-fn same_info(given: &[u8], own: &[u8]) -> bool {
-    let (Some(given), Some(own)) = (pkcs8::public_bits(given), pkcs8::public_bits(own)) else { return false };
+fn public_key_info_matches(supplied: &[u8], own: &[u8]) -> bool {
+    let (Some(supplied), Some(own)) = (pkcs8::public_bits(supplied), pkcs8::public_bits(own)) else {
+        return false;
+    };
     let compressed = || {
-        let ([sign @ (2 | 3), x @ ..], [4, point @ ..]) = (given, own) else { return false };
+        let ([sign @ (2 | 3), x @ ..], [4, point @ ..]) = (supplied, own) else { return false };
         let last = point.last().copied().unwrap_or_default();
         point.len() == 2 * x.len() && point.starts_with(x) && *sign == 2 + (last & 1)
     };
-    given == own || compressed()
+    supplied == own || compressed()
 }
 
-fn material_of(object: &Object, key_type: u64) -> Result<Material> {
+fn material_of(object: &Object, key_type: u64) -> Result<KeyMaterial> {
     match (object.class(), key_type) {
-        (CKO_SECRET_KEY, _) => secret(key_type, Secret::from(object.bytes(CKA_VALUE))).map(Material::from),
+        (CKO_SECRET_KEY, _) => secret(key_type, Secret::from(object.bytes(CKA_VALUE))).map(KeyMaterial::from),
         (CKO_PUBLIC_KEY, CKK_RSA) => {
             let public = rsa_public(object);
             rsa::PublicKey::new(&public)?;
             Ok(rsa_public_material(&public))
         }
         (CKO_PRIVATE_KEY, CKK_RSA) => {
-            let parts = completed(rsa_parts(object))?;
+            let parts = complete_rsa_key(rsa_parts(object))?;
             rsa::PrivateKey::new(&parts)?;
             Ok(rsa_private_material(parts))
         }
@@ -62,27 +68,27 @@ fn material_of(object: &Object, key_type: u64) -> Result<Material> {
         (CKO_PRIVATE_KEY, CKK_EC) => {
             let curve = curve(object)?;
             let material = ec_private_material(curve, object.bytes(CKA_VALUE))?;
-            let given = object.bytes(CKA_EC_POINT);
-            if !given.is_empty() {
-                let public = ec::PublicKey::new(curve, point_octets(curve, given)?)?;
-                same_point(&material, &public.point())?;
+            let supplied = object.bytes(CKA_EC_POINT);
+            if !supplied.is_empty() {
+                let public = ec::PublicKey::new(curve, point_octets(curve, supplied)?)?;
+                check_point_matches(&material, &public.point())?;
             }
             Ok(material)
         }
-        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_EC_EDWARDS) => edwards::examine(object),
-        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_EC_MONTGOMERY) => montgomery::examine(object),
-        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_DH) => dh::examine(object),
-        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_ML_DSA) => ml_dsa::examine(object),
-        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_SLH_DSA) => slh_dsa::examine(object),
-        (CKO_PUBLIC_KEY, CKK_HSS) => hss::examine(object),
-        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_ML_KEM) => ml_kem::examine(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_EC_EDWARDS) => edwards::validate_import(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_EC_MONTGOMERY) => montgomery::validate_import(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_DH) => dh::validate_import(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_ML_DSA) => ml_dsa::validate_import(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_SLH_DSA) => slh_dsa::validate_import(object),
+        (CKO_PUBLIC_KEY, CKK_HSS) => hss::validate_import(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_ML_KEM) => ml_kem::validate_import(object),
         _ => Err(Error::AttributeValueInvalid),
     }
 }
 
 /// Fails if the length of CKA_HASH_OF_CERTIFICATE does not match its hash algorithm. An unsupported algorithm is
 /// accepted.
-fn certificate_hash(object: &Object) -> Result<()> {
+fn check_certificate_hash(object: &Object) -> Result<()> {
     let (hash, algorithm) = (object.bytes(CKA_HASH_OF_CERTIFICATE), object.number(CKA_NAME_HASH_ALGORITHM));
     let digest = algorithm.and_then(|id| super::find(id).ok()).and_then(|row| row.digest);
     match digest {
@@ -95,24 +101,24 @@ fn certificate_hash(object: &Object) -> Result<()> {
 
 /// Completes an imported RSA key by computing missing CRT values from n, e and d. Any primes that the caller supplied
 /// must match.
-fn completed(mut parts: RsaParts) -> Result<RsaParts> {
+fn complete_rsa_key(mut parts: RsaParts) -> Result<RsaParts> {
     if parts.public.public_exponent.is_empty() {
         parts.public.public_exponent = public_exponent(&parts)?;
     }
-    let given = [&parts.prime_1, &parts.prime_2];
+    let supplied = [&parts.prime_1, &parts.prime_2];
     let rest = [&parts.exponent_1, &parts.exponent_2, &parts.coefficient];
-    if given.iter().chain(&rest).all(|part| !part.is_empty()) {
+    if supplied.iter().chain(&rest).all(|part| !part.is_empty()) {
         return Ok(parts);
     }
     let whole = rsa::PrivateKey::complete(&parts.public, &parts.private_exponent)?;
     let stray = |prime: &Secret| !prime.is_empty() && *prime != whole.prime_1 && *prime != whole.prime_2;
-    if given.into_iter().any(stray) { Err(Error::AttributeValueInvalid) } else { Ok(whole) }
+    if supplied.into_iter().any(stray) { Err(Error::AttributeValueInvalid) } else { Ok(whole) }
 }
 
 /// Recovers the public exponent of a key imported without it (the standard requires only n and d). Tries the common
 /// exponents for one that inverts d, and returns `TemplateIncomplete` if none does.
 fn public_exponent(parts: &RsaParts) -> Result<Vec<u8>> {
-    const USUAL: [&[u8]; 5] = [&[1, 0, 1], &[3], &[17], &[5], &[1, 1]];
+    const COMMON_EXPONENTS: [&[u8]; 5] = [&[1, 0, 1], &[3], &[17], &[5], &[1, 1]];
     let modulus = &parts.public.modulus;
     if modulus.last().is_none_or(|last| last & 1 == 0) || !(128..=1024).contains(&modulus.len()) {
         return Err(Error::AttributeValueInvalid);
@@ -120,13 +126,13 @@ fn public_exponent(parts: &RsaParts) -> Result<Vec<u8>> {
     let signed = power::power(&[2], &parts.private_exponent, modulus)?;
     let fits = |exponent: &&[u8]| {
         let opened = power::power(&signed, exponent, modulus);
-        opened.is_ok_and(|opened| digits(&opened) == [2])
+        opened.is_ok_and(|opened| strip_leading_zeros(&opened) == [2])
     };
-    USUAL.into_iter().find(fits).map(<[u8]>::to_vec).ok_or(Error::TemplateIncomplete)
+    COMMON_EXPONENTS.into_iter().find(fits).map(<[u8]>::to_vec).ok_or(Error::TemplateIncomplete)
 }
 
 /// Fails if the public point supplied with a private key does not match that key.
-fn same_point(material: &Material, point: &[u8]) -> Result<()> {
+fn check_point_matches(material: &KeyMaterial, point: &[u8]) -> Result<()> {
     let own = (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point])));
     if material.contains(&own) { Ok(()) } else { Err(Error::AttributeValueInvalid) }
 }
@@ -134,10 +140,10 @@ fn same_point(material: &Material, point: &[u8]) -> Result<()> {
 /// Strips the zero padding that CKM_AES_KEY_WRAP appended to reach a multiple of 8. A private key's encoding contains
 /// its length; for a secret key the template may specify it (`declared_length`). Any other trailing bytes are kept, and
 /// make the key invalid.
-pub fn without_fill(class: u64, mut bytes: Secret, said: Option<usize>) -> Secret {
+pub fn strip_zero_padding(class: u64, mut bytes: Secret, declared_length: Option<usize>) -> Secret {
     let length = match class {
-        CKO_PRIVATE_KEY => Reader::new(&bytes).take_whole(SEQUENCE).map(<[u8]>::len),
-        _ => said,
+        CKO_PRIVATE_KEY => Reader::new(&bytes).take_tlv(SEQUENCE).map(<[u8]>::len),
+        _ => declared_length,
     };
     let fill = length.and_then(|length| bytes.get(length..));
     if let (Some(length), true) = (length, fill.is_some_and(|fill| fill.iter().all(|byte| *byte == 0))) {
@@ -151,14 +157,14 @@ pub fn without_fill(class: u64, mut bytes: Secret, said: Option<usize>) -> Secre
 
 /// Parses unwrapped or derived bytes into the key material of a class and key type. Returns `WrappedKeyInvalid` if they
 /// are not such a key.
-pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<Material> {
+pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMaterial> {
     if class == CKO_SECRET_KEY {
-        return secret(key_type, bytes.clone()).map(Material::from);
+        return secret(key_type, bytes.clone()).map(KeyMaterial::from);
     }
     if class != CKO_PRIVATE_KEY {
         return Err(Error::TemplateInconsistent);
     }
-    let checked = |result: Result<Material>| result.map_err(|_| Error::WrappedKeyInvalid);
+    let checked = |result: Result<KeyMaterial>| result.map_err(|_| Error::WrappedKeyInvalid);
     match (pkcs8::decode_wrapped(bytes)?, key_type) {
         (PrivateKey::Rsa(parts), CKK_RSA) => {
             rsa::PrivateKey::new(&parts).map_err(|_| Error::WrappedKeyInvalid)?;
@@ -168,16 +174,18 @@ pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<Material>
             let mut material = checked(ec_private_material(curve, &scalar))?;
             if let Some(point) = point {
                 let public = ec::PublicKey::new(curve, &point).map_err(|_| Error::WrappedKeyInvalid)?;
-                same_point(&material, &public.point()).map_err(|_| Error::WrappedKeyInvalid)?;
+                check_point_matches(&material, &public.point()).map_err(|_| Error::WrappedKeyInvalid)?;
             }
             material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
             Ok(material)
         }
-        (PrivateKey::Edwards(curve, seed), CKK_EC_EDWARDS) => checked(edwards::unwrapped(curve, seed)),
-        (PrivateKey::Montgomery(curve, value), CKK_EC_MONTGOMERY) => {
-            checked(montgomery::unwrapped(curve, value))
+        (PrivateKey::Edwards(curve, seed), CKK_EC_EDWARDS) => {
+            checked(edwards::unwrapped_material(curve, seed))
         }
-        (PrivateKey::Dh(group, private), CKK_DH) => checked(dh::unwrapped(&group, private)),
+        (PrivateKey::Montgomery(curve, value), CKK_EC_MONTGOMERY) => {
+            checked(montgomery::unwrapped_material(curve, value))
+        }
+        (PrivateKey::Dh(group, private), CKK_DH) => checked(dh::unwrapped_material(&group, private)),
         (PrivateKey::MlDsa(set, parts), CKK_ML_DSA) => {
             checked(seeded::private_key::<crypto::ml_dsa::PrivateKey>(set, parts))
         }
@@ -192,12 +200,12 @@ pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<Material>
 }
 
 /// The lengths in bytes that a secret key of a type can have; empty if any length will do.
-pub fn lengths(key_type: u64) -> &'static [usize] {
+pub fn valid_key_lengths(key_type: u64) -> &'static [usize] {
     match key_type {
         CKK_AES => &[16, 24, 32],
         CKK_AES_XTS => &[32, 64],
         CKK_CHACHA20 => &[32],
-        CKK_DES3 => &[triple_des::KEY],
+        CKK_DES3 => &[triple_des::KEY_LENGTH],
         _ => &[],
     }
 }
@@ -212,17 +220,18 @@ pub fn secret(key_type: u64, value: Secret) -> Result<[(AttributeType, Value); 2
 pub fn check_secret(key_type: u64, value: &Secret) -> Result<()> {
     let valid = match key_type {
         CKK_AES => matches!(value.len(), 16 | 24 | 32),
-        CKK_DES3 => triple_des::is_key(value),
+        CKK_DES3 => triple_des::is_valid_key(value),
         CKK_CHACHA20 => value.len() == 32,
-        CKK_AES_XTS => parts::is_xts_key(value),
+        CKK_AES_XTS => types::is_xts_key(value),
         CKK_GENERIC_SECRET | CKK_HKDF => true,
         other => rules::HMAC_KEY_TYPES.contains(&other),
     };
-    if key_type == CKK_DES3 && !valid && value.len() == triple_des::KEY {
-        let why = "a triple DES key whose first two or last two parts are equal is equivalent to single DES";
-        return Err(Error::AttributeValueInvalid.because(why));
+    if key_type == CKK_DES3 && !valid && value.len() == triple_des::KEY_LENGTH {
+        let reason =
+            "a triple DES key whose first two or last two parts are equal is equivalent to single DES";
+        return Err(Error::AttributeValueInvalid.because(reason));
     }
-    if !valid || !(1..=LONGEST).contains(&(value.len() as u64)) {
+    if !valid || !(1..=MAX_SECRET_LENGTH).contains(&(value.len() as u64)) {
         return Err(Error::AttributeValueInvalid);
     }
     Ok(())
@@ -232,16 +241,16 @@ fn public_info(info: Vec<u8>) -> (u64, Value) {
     (CKA_PUBLIC_KEY_INFO, Value::Bytes(info))
 }
 
-pub(super) fn rsa_public_material(public: &RsaPublic) -> Material {
+pub(super) fn rsa_public_material(public: &RsaPublic) -> KeyMaterial {
     vec![
-        (CKA_MODULUS_BITS, Value::Ulong(bits(&public.modulus))),
+        (CKA_MODULUS_BITS, Value::Ulong(bit_length(&public.modulus))),
         (CKA_MODULUS, Value::Bytes(public.modulus.clone())),
         (CKA_PUBLIC_EXPONENT, Value::Bytes(public.public_exponent.clone())),
         public_info(pkcs8::rsa_public_info(public)),
     ]
 }
 
-pub(super) fn rsa_private_material(parts: RsaParts) -> Material {
+pub(super) fn rsa_private_material(parts: RsaParts) -> KeyMaterial {
     let info = public_info(pkcs8::rsa_public_info(&parts.public));
     vec![
         (CKA_MODULUS, Value::Bytes(parts.public.modulus)),
@@ -256,7 +265,7 @@ pub(super) fn rsa_private_material(parts: RsaParts) -> Material {
     ]
 }
 
-pub(super) fn ec_public_material(curve: Curve, point: &[u8]) -> Material {
+pub(super) fn ec_public_material(curve: Curve, point: &[u8]) -> KeyMaterial {
     vec![
         (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point]))),
         public_info(pkcs8::ec_public_info(curve, point)),
@@ -264,9 +273,9 @@ pub(super) fn ec_public_material(curve: Curve, point: &[u8]) -> Material {
 }
 
 /// Returns the attributes of an EC private key. The scalar is padded to the length of a field element.
-pub(super) fn ec_private_material(curve: Curve, scalar: &[u8]) -> Result<Material> {
+pub(super) fn ec_private_material(curve: Curve, scalar: &[u8]) -> Result<KeyMaterial> {
     let point = ec::PrivateKey::new(curve, scalar)?.public_point()?;
-    let (digits, mut value) = (digits(scalar), Secret::zeroed(curve.field_length()));
+    let (digits, mut value) = (strip_leading_zeros(scalar), Secret::zeroed(curve.field_length()));
     let start = value.len().checked_sub(digits.len()).ok_or(Error::AttributeValueInvalid)?;
     value[start..].copy_from_slice(digits);
     let mut material = ec_public_material(curve, &point);
@@ -276,7 +285,7 @@ pub(super) fn ec_private_material(curve: Curve, scalar: &[u8]) -> Result<Materia
 
 /// The public attributes of an Edwards or Montgomery key: its point, and its CKA_PUBLIC_KEY_INFO with the OID of the
 /// curve.
-pub(super) fn public_half(oid: &[u8], point: &[u8]) -> Material {
+pub(super) fn raw_public_material(oid: &[u8], point: &[u8]) -> KeyMaterial {
     vec![
         (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point]))),
         public_info(pkcs8::public_info(&[oid], point)),
@@ -285,18 +294,22 @@ pub(super) fn public_half(oid: &[u8], point: &[u8]) -> Material {
 
 /// Returns the material of an Edwards or Montgomery private key, after checking that a point in its template matches
 /// the key.
-pub(super) fn beside_point(object: &Object, length: usize, material: Material) -> Result<Material> {
-    let given = object.bytes(CKA_EC_POINT);
-    if !given.is_empty() {
-        same_point(&material, plain_octets(length, given)?)?;
+pub(super) fn check_supplied_point(
+    object: &Object,
+    length: usize,
+    material: KeyMaterial,
+) -> Result<KeyMaterial> {
+    let supplied = object.bytes(CKA_EC_POINT);
+    if !supplied.is_empty() {
+        check_point_matches(&material, raw_point_octets(length, supplied)?)?;
     }
     Ok(material)
 }
 
 /// Returns the (public, private) material of a new key pair on the curve that the public template names.
-pub(super) fn pair(public: &Object, mut private: Material) -> (Material, Material) {
-    let tells = |kind| matches!(kind, CKA_EC_POINT | CKA_PUBLIC_KEY_INFO);
-    let half = private.iter().filter(|(kind, _)| tells(*kind)).cloned().collect();
+pub(super) fn key_pair_material(public: &Object, mut private: KeyMaterial) -> (KeyMaterial, KeyMaterial) {
+    let is_public = |kind| matches!(kind, CKA_EC_POINT | CKA_PUBLIC_KEY_INFO);
+    let half = private.iter().filter(|(kind, _)| is_public(*kind)).cloned().collect();
     private.push((CKA_EC_PARAMS, Value::Bytes(public.bytes(CKA_EC_PARAMS).to_vec())));
     (half, private)
 }
@@ -317,7 +330,7 @@ pub(super) fn unknown_curve(params: &[u8]) -> Error {
 
 /// The point of an Edwards or Montgomery curve, `length` bytes. It comes in a DER OCTET STRING (the standard's form) or
 /// bare.
-pub(super) fn plain_octets(length: usize, bytes: &[u8]) -> Result<&[u8]> {
+pub(super) fn raw_point_octets(length: usize, bytes: &[u8]) -> Result<&[u8]> {
     let inner = bytes.strip_prefix(&[OCTET_STRING, length as u8]).filter(|rest| rest.len() == length);
     Some(inner.unwrap_or(bytes)).filter(|point| point.len() == length).ok_or(Error::AttributeValueInvalid)
 }

@@ -2,20 +2,20 @@
 //! RFC 8018). None of them reveals its base key.
 
 use super::params::{Kdf, KdfField, Prf};
-use super::secret::{self, LONGEST};
-use super::{Key, Mechanism, Params, Shape, import, row};
+use super::secret::{self, MAX_SECRET_LENGTH};
+use super::{Key, Mechanism, ParamShape, Params, import, row};
 use crate::object::Object;
 use crate::object::rules::HMAC_KEY_TYPES;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::sp800_108::{self, Field, Mode};
-use strongroom_crypto::{Secret, client, derive};
+use strongroom_crypto::{Secret, cancellation, derive};
 
-pub(super) const SIZES: (u64, u64) = (1, LONGEST);
+pub(super) const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 /// The types of key that HKDF and SP 800-108 derive from: keys for HMAC. AES keys, the last, are for the PRF AES-CMAC.
-pub(super) const BASES: &[u64] = &{
+pub(super) const BASE_KEY_TYPES: &[u64] = &{
     let mut bases = [CKK_GENERIC_SECRET; HMAC_KEY_TYPES.len() + 3];
     bases[1] = CKK_HKDF;
     bases.split_at_mut(2).1.split_at_mut(HMAC_KEY_TYPES.len()).0.copy_from_slice(HMAC_KEY_TYPES);
@@ -23,7 +23,7 @@ pub(super) const BASES: &[u64] = &{
     bases
 };
 
-const HMAC_KEYS: &[u64] = BASES.split_at(BASES.len() - 1).0;
+const HMAC_KEYS: &[u64] = BASE_KEY_TYPES.split_at(BASE_KEY_TYPES.len() - 1).0;
 
 /// Extract alone gives exactly the hash's length; with expand, the template must give the length.
 fn hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
@@ -83,12 +83,12 @@ fn sp800_108(
         Params::Kdf(Kdf { prf: Prf::Hmac(_), .. }) if key.key_type() == Some(CKK_AES) => {
             Err(Error::KeyTypeInconsistent)
         }
-        params => sp800_108_of_any(key, params, length, mode),
+        params => sp800_108_any_key_type(key, params, length, mode),
     }
 }
 
 /// Like `sp800_108`, but also accepts AES keys for HMAC.
-pub(super) fn sp800_108_of_any(
+pub(super) fn sp800_108_any_key_type(
     key: &Arc<Key>,
     params: Params,
     length: Option<usize>,
@@ -109,7 +109,7 @@ pub(super) fn sp800_108_of_any(
 
 /// The PBKDF2 iteration limit for clients of a service. It amounts to a few seconds, and the computation is not
 /// cancelled if the client disconnects.
-const MOST_FOR_CLIENTS: u64 = 1 << 24;
+const MAX_CLIENT_PBKDF2_ITERATIONS: u64 = 1 << 24;
 
 fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
     let Params::Pbkdf2 { hash, password, salt, iterations } = params else {
@@ -117,14 +117,14 @@ fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
     };
     let key_type = template.key_type().ok_or(Error::TemplateIncomplete)?;
     let length = template.number(CKA_VALUE_LEN).ok_or(Error::TemplateIncomplete)?;
-    let longest = if key_type == CKK_AES { 32 } else { LONGEST };
-    if !(1..=longest).contains(&length) {
+    let max_length = if key_type == CKK_AES { 32 } else { MAX_SECRET_LENGTH };
+    if !(1..=max_length).contains(&length) {
         return Err(Error::KeySizeRange);
     }
     let blocks = length.div_ceil(hash.length() as u64);
-    if client::is_there() && u64::from(iterations) * blocks > MOST_FOR_CLIENTS {
-        let why = "a service computes no more than 16,777,216 iterations of PBKDF2, for all blocks of the key together";
-        return Err(Error::MechanismParamInvalid.because(why));
+    if cancellation::has_client() && u64::from(iterations) * blocks > MAX_CLIENT_PBKDF2_ITERATIONS {
+        let reason = "a service computes no more than 16,777,216 iterations of PBKDF2, for all blocks of the key together";
+        return Err(Error::MechanismParamInvalid.because(reason));
     }
     let derived = derive::pbkdf2(hash, &password, &salt, iterations, length as usize)?;
     import::check_secret(key_type, &derived).map_err(|_| Error::KeySizeRange)?;
@@ -132,16 +132,16 @@ fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_HKDF_KEY_GEN, Shape::None, &[CKK_HKDF], SIZES, true, generate: |_, template| {
-        secret::generate(template, |length| (1..=LONGEST).contains(&length))
+    row!(CKM_HKDF_KEY_GEN, ParamShape::None, &[CKK_HKDF], SIZES, true, generate: |_, template| {
+        secret::generate(template, |length| (1..=MAX_SECRET_LENGTH).contains(&length))
     }),
-    row!(CKM_HKDF_DERIVE, Shape::Hkdf, HMAC_KEYS, SIZES, true, derive: hkdf),
-    row!(CKM_HKDF_DATA, Shape::Hkdf, HMAC_KEYS, SIZES, true, derive_data: hkdf),
-    row!(CKM_SP800_108_COUNTER_KDF, Shape::Kdf, BASES, SIZES, true,
+    row!(CKM_HKDF_DERIVE, ParamShape::Hkdf, HMAC_KEYS, SIZES, true, derive: hkdf),
+    row!(CKM_HKDF_DATA, ParamShape::Hkdf, HMAC_KEYS, SIZES, true, derive_data: hkdf),
+    row!(CKM_SP800_108_COUNTER_KDF, ParamShape::Kdf, BASE_KEY_TYPES, SIZES, true,
         derive: |key, params, length| sp800_108(key, params, length, |_| Mode::Counter)),
-    row!(CKM_SP800_108_FEEDBACK_KDF, Shape::FeedbackKdf, BASES, SIZES, true,
+    row!(CKM_SP800_108_FEEDBACK_KDF, ParamShape::FeedbackKdf, BASE_KEY_TYPES, SIZES, true,
         derive: |key, params, length| sp800_108(key, params, length, |kdf| Mode::Feedback(&kdf.initial))),
-    row!(CKM_SP800_108_DOUBLE_PIPELINE_KDF, Shape::Kdf, BASES, SIZES, true,
+    row!(CKM_SP800_108_DOUBLE_PIPELINE_KDF, ParamShape::Kdf, BASE_KEY_TYPES, SIZES, true,
         derive: |key, params, length| sp800_108(key, params, length, |_| Mode::DoublePipeline)),
-    row!(CKM_PKCS5_PBKD2, Shape::Pbkdf2, BASES, SIZES, true, generate: pbkdf2),
+    row!(CKM_PKCS5_PBKD2, ParamShape::Pbkdf2, BASE_KEY_TYPES, SIZES, true, generate: pbkdf2),
 ];

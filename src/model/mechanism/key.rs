@@ -1,6 +1,6 @@
 //! [`Key`]: a decrypted object together with its key material, which is parsed on first use and cached.
 
-use super::nonces::Nonces;
+use super::nonces::NonceUsage;
 use crate::mechanism::import::{point_octets, unknown_curve};
 use crate::mechanism::{dh, edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, seeded, slh_dsa as slh};
 use crate::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, bit};
@@ -22,16 +22,16 @@ use strongroom_crypto::{
 /// `Key`.
 pub struct Key {
     object: Object,
-    facts: Facts,
-    ready: OnceCell<Box<Ready>>,
+    cached: CachedAttributes,
+    parsed: OnceCell<Box<ParsedKey>>,
     gcm: OnceCell<aes::GcmKey>,
-    keyed: OnceCell<Box<Keyed>>,
-    nonces: OnceCell<Arc<Nonces>>,
+    cached_hmac: OnceCell<Box<CachedHmac>>,
+    nonces: OnceCell<Arc<NonceUsage>>,
 }
 
 /// Attributes that every use of a key needs, cached because searching for them each time cost more than encrypting a
 /// kilobyte.
-struct Facts {
+struct CachedAttributes {
     class: u64,
     key_type: Option<u64>,
     size: u64,
@@ -41,11 +41,11 @@ struct Facts {
     flags: u32,
 }
 
-impl Facts {
-    fn new(object: &Object) -> Facts {
+impl CachedAttributes {
+    fn new(object: &Object) -> CachedAttributes {
         let restricted =
             matches!(object.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if !list.is_empty());
-        Facts {
+        CachedAttributes {
             class: object.class(),
             key_type: object.key_type(),
             size: size(object),
@@ -57,14 +57,14 @@ impl Facts {
 }
 
 /// A keyed HMAC state, cached for the hash that the key was first used with.
-enum Keyed {
+enum CachedHmac {
     Named(Hash, Hmac),
     /// With SHA-512/t, and t in bits.
     Sha512T(usize, sha512_t::Hmac),
 }
 
 /// Key material in the form that its implementation works with.
-enum Ready {
+enum ParsedKey {
     RsaPrivate(rsa::PrivateKey),
     RsaPublic(rsa::PublicKey),
     EcPrivate(ec::PrivateKey),
@@ -82,25 +82,25 @@ enum Ready {
 }
 
 /// A big-endian number without its leading zeros.
-pub(super) fn digits(bytes: &[u8]) -> &[u8] {
+pub(super) fn strip_leading_zeros(bytes: &[u8]) -> &[u8] {
     &bytes[bytes.iter().take_while(|b| **b == 0).count()..]
 }
 
 /// How many bits a big-endian number has.
-pub(super) fn bits(number: &[u8]) -> u64 {
-    let number = digits(number);
+pub(super) fn bit_length(number: &[u8]) -> u64 {
+    let number = strip_leading_zeros(number);
     8 * number.len() as u64 - number.first().map_or(0, |b| u64::from(b.leading_zeros()))
 }
 
 /// Returns the RSA public key of an object.
 pub(super) fn rsa_public(object: &Object) -> RsaPublic {
-    let plain = |kind| digits(object.bytes(kind)).to_vec();
+    let plain = |kind| strip_leading_zeros(object.bytes(kind)).to_vec();
     RsaPublic { modulus: plain(CKA_MODULUS), public_exponent: plain(CKA_PUBLIC_EXPONENT) }
 }
 
 /// All parts of an RSA private key object, unchecked; those that it lacks are empty.
 pub(super) fn rsa_parts(object: &Object) -> RsaParts {
-    let part = |kind| Secret::from(digits(object.bytes(kind)));
+    let part = |kind| Secret::from(strip_leading_zeros(object.bytes(kind)));
     RsaParts {
         public: rsa_public(object),
         private_exponent: part(CKA_PRIVATE_EXPONENT),
@@ -123,8 +123,8 @@ pub(super) fn curve(object: &Object) -> Result<Curve> {
 /// ML-KEM: of the public key).
 pub(super) fn size(object: &Object) -> u64 {
     match object.key_type() {
-        Some(CKK_RSA) => bits(object.bytes(CKA_MODULUS)),
-        Some(CKK_DH) => bits(object.bytes(CKA_PRIME)),
+        Some(CKK_RSA) => bit_length(object.bytes(CKA_MODULUS)),
+        Some(CKK_DH) => bit_length(object.bytes(CKA_PRIME)),
         Some(CKK_EC) => curve(object).map_or(0, |curve| u64::from(curve.bits())),
         Some(CKK_EC_EDWARDS) => ed::curve(object).map_or(0, |curve| u64::from(curve.bits())),
         Some(CKK_EC_MONTGOMERY) => montgomery::curve(object).map_or(0, |curve| u64::from(curve.bits())),
@@ -138,25 +138,25 @@ pub(super) fn size(object: &Object) -> u64 {
 impl Key {
     pub fn new(object: Object) -> Key {
         Key {
-            facts: Facts::new(&object),
+            cached: CachedAttributes::new(&object),
             object,
-            ready: OnceCell::new(),
+            parsed: OnceCell::new(),
             gcm: OnceCell::new(),
-            keyed: OnceCell::new(),
+            cached_hmac: OnceCell::new(),
             nonces: OnceCell::new(),
         }
     }
 
     /// Returns the same key with different attributes. Both share the nonce counter.
-    pub fn changed(&self, object: Object) -> Key {
+    pub fn with_attributes(&self, object: Object) -> Key {
         Key { nonces: OnceCell::with_value(Arc::clone(self.shared_nonces())), ..Key::new(object) }
     }
 
-    fn shared_nonces(&self) -> &Arc<Nonces> {
+    fn shared_nonces(&self) -> &Arc<NonceUsage> {
         self.nonces.get_or_init(Arc::default)
     }
 
-    pub(super) fn nonces(&self) -> &Nonces {
+    pub(super) fn nonces(&self) -> &NonceUsage {
         self.shared_nonces()
     }
 
@@ -184,7 +184,7 @@ impl Key {
 
     /// Its start and end dates, if it has any.
     pub fn validity(&self) -> Option<Validity> {
-        self.facts.validity
+        self.cached.validity
     }
 
     /// CKA_VALUE: the bytes of a secret key.
@@ -193,16 +193,16 @@ impl Key {
     }
 
     pub fn class(&self) -> u64 {
-        self.facts.class
+        self.cached.class
     }
 
     pub fn key_type(&self) -> Option<u64> {
-        self.facts.key_type
+        self.cached.key_type
     }
 
     /// Size in the unit of `Mechanism::sizes`.
     pub fn size(&self) -> u64 {
-        self.facts.size
+        self.cached.size
     }
 
     /// CKA_PRIVATE.
@@ -223,104 +223,104 @@ impl Key {
     /// A CK_BBOOL attribute, as [`Object::flag`].
     #[inline]
     pub fn flag(&self, kind: u64) -> bool {
-        self.facts.flags & bit(kind) != 0
+        self.cached.flags & bit(kind) != 0
     }
 
     /// Whether one of the CKA_ usage flags is set.
-    pub fn may(&self, usage: u64) -> bool {
+    pub fn has_usage(&self, usage: u64) -> bool {
         self.flag(usage)
     }
 
     /// Whether CKA_ALLOWED_MECHANISMS lets a mechanism use this key.
-    pub fn allows(&self, mechanism: u64) -> bool {
-        !self.facts.restricted
+    pub fn allows_mechanism(&self, mechanism: u64) -> bool {
+        !self.cached.restricted
             || matches!(self.object.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if list.contains(&mechanism))
     }
 
-    fn ready(&self) -> Result<&Ready> {
-        self.ready.get_or_try_init(|| parse(&self.object).map(Box::new)).map(|ready| &**ready)
+    fn parsed(&self) -> Result<&ParsedKey> {
+        self.parsed.get_or_try_init(|| parse(&self.object).map(Box::new)).map(|parsed| &**parsed)
     }
 
     pub fn rsa_private(&self) -> Result<&rsa::PrivateKey> {
-        match self.ready()? {
-            Ready::RsaPrivate(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::RsaPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn rsa_public(&self) -> Result<&rsa::PublicKey> {
-        match self.ready()? {
-            Ready::RsaPublic(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::RsaPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ec_private(&self) -> Result<&ec::PrivateKey> {
-        match self.ready()? {
-            Ready::EcPrivate(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::EcPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ec_public(&self) -> Result<&ec::PublicKey> {
-        match self.ready()? {
-            Ready::EcPublic(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::EcPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ed_private(&self) -> Result<&edwards::PrivateKey> {
-        match self.ready()? {
-            Ready::EdPrivate(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::EdPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ed_public(&self) -> Result<&edwards::PublicKey> {
-        match self.ready()? {
-            Ready::EdPublic(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::EdPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ml_dsa_private(&self) -> Result<&ml_dsa::PrivateKey> {
-        match self.ready()? {
-            Ready::MlDsaPrivate(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::MlDsaPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ml_dsa_public(&self) -> Result<&ml_dsa::PublicKey> {
-        match self.ready()? {
-            Ready::MlDsaPublic(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::MlDsaPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn slh_dsa_private(&self) -> Result<&slh_dsa::PrivateKey> {
-        match self.ready()? {
-            Ready::SlhDsaPrivate(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::SlhDsaPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn slh_dsa_public(&self) -> Result<&slh_dsa::PublicKey> {
-        match self.ready()? {
-            Ready::SlhDsaPublic(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::SlhDsaPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ml_kem_private(&self) -> Result<&ml_kem::PrivateKey> {
-        match self.ready()? {
-            Ready::MlKemPrivate(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::MlKemPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn ml_kem_public(&self) -> Result<&ml_kem::PublicKey> {
-        match self.ready()? {
-            Ready::MlKemPublic(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::MlKemPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
@@ -335,16 +335,16 @@ impl Key {
     }
 
     /// The AES key schedules for key wrap, made once.
-    pub fn wrapping(&self) -> Result<&aes::key_wrap::WrappingKey> {
-        match self.ready()? {
-            Ready::AesWrapping(key) => Ok(key),
+    pub fn aes_key_wrap(&self) -> Result<&aes::key_wrap::WrappingKey> {
+        match self.parsed()? {
+            ParsedKey::AesWrapping(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
     pub fn triple_des(&self) -> Result<&triple_des::Schedule> {
-        match self.ready()? {
-            Ready::TripleDes(key) => Ok(key),
+        match self.parsed()? {
+            ParsedKey::TripleDes(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
@@ -352,8 +352,8 @@ impl Key {
     /// Returns an HMAC state initialised with this key.
     pub fn hmac(&self, hash: Hash) -> Hmac {
         let make = || Hmac::new(hash, self.value());
-        match &**self.keyed.get_or_init(|| Box::new(Keyed::Named(hash, make()))) {
-            Keyed::Named(kept, state) if *kept == hash => state.clone(),
+        match &**self.cached_hmac.get_or_init(|| Box::new(CachedHmac::Named(hash, make()))) {
+            CachedHmac::Named(kept, state) if *kept == hash => state.clone(),
             _ => make(),
         }
     }
@@ -361,59 +361,59 @@ impl Key {
     /// Returns an HMAC-SHA-512/t state initialised with this key. `bits` is t.
     pub fn sha512_t_hmac(&self, bits: usize) -> Result<sha512_t::Hmac> {
         let make = || sha512_t::hmac(bits, self.value());
-        let keyed = || make().map(|state| Box::new(Keyed::Sha512T(bits, state)));
-        match &**self.keyed.get_or_try_init(keyed)? {
-            Keyed::Sha512T(kept, state) if *kept == bits => Ok(state.clone()),
+        let keyed = || make().map(|state| Box::new(CachedHmac::Sha512T(bits, state)));
+        match &**self.cached_hmac.get_or_try_init(keyed)? {
+            CachedHmac::Sha512T(kept, state) if *kept == bits => Ok(state.clone()),
             _ => make(),
         }
     }
 }
 
-fn parse(object: &Object) -> Result<Ready> {
+fn parse(object: &Object) -> Result<ParsedKey> {
     Ok(match (object.class(), object.key_type()) {
-        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => Ready::RsaPrivate(rsa::PrivateKey::new(&rsa_parts(object))?),
-        (CKO_PUBLIC_KEY, Some(CKK_RSA)) => Ready::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
+        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => ParsedKey::RsaPrivate(rsa::PrivateKey::new(&rsa_parts(object))?),
+        (CKO_PUBLIC_KEY, Some(CKK_RSA)) => ParsedKey::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
         (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
-            Ready::EcPrivate(ec::PrivateKey::new(curve(object)?, object.bytes(CKA_VALUE))?)
+            ParsedKey::EcPrivate(ec::PrivateKey::new(curve(object)?, object.bytes(CKA_VALUE))?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_EC)) => {
             let curve = curve(object)?;
-            Ready::EcPublic(ec::PublicKey::new(curve, point_octets(curve, object.bytes(CKA_EC_POINT))?)?)
+            ParsedKey::EcPublic(ec::PublicKey::new(curve, point_octets(curve, object.bytes(CKA_EC_POINT))?)?)
         }
         (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
-            Ready::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, object.bytes(CKA_VALUE))?)
+            ParsedKey::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, object.bytes(CKA_VALUE))?)
         }
-        (CKO_PUBLIC_KEY, Some(CKK_EC_EDWARDS)) => Ready::EdPublic(ed::public_key(object)?),
+        (CKO_PUBLIC_KEY, Some(CKK_EC_EDWARDS)) => ParsedKey::EdPublic(ed::public_key(object)?),
         (CKO_PRIVATE_KEY, Some(CKK_ML_DSA)) => {
             let key =
                 ml_dsa::PrivateKey::from_expanded(dsa::parameter_set(object)?, object.bytes(CKA_VALUE))?;
-            Ready::MlDsaPrivate(Box::new(key))
+            ParsedKey::MlDsaPrivate(Box::new(key))
         }
         (CKO_PUBLIC_KEY, Some(CKK_ML_DSA)) => {
             let key = ml_dsa::PublicKey::new(dsa::parameter_set(object)?, object.bytes(CKA_VALUE))?;
-            Ready::MlDsaPublic(Box::new(key))
+            ParsedKey::MlDsaPublic(Box::new(key))
         }
         (CKO_PRIVATE_KEY, Some(CKK_SLH_DSA)) => {
             let set = slh::parameter_set(object)?;
-            Ready::SlhDsaPrivate(slh_dsa::PrivateKey::from_checked(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::SlhDsaPrivate(slh_dsa::PrivateKey::from_checked(set, object.bytes(CKA_VALUE))?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_SLH_DSA)) => {
             let set = slh::parameter_set(object)?;
-            Ready::SlhDsaPublic(slh_dsa::PublicKey::new(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::SlhDsaPublic(slh_dsa::PublicKey::new(set, object.bytes(CKA_VALUE))?)
         }
         (CKO_PRIVATE_KEY, Some(CKK_ML_KEM)) => {
             let set = kem::parameter_set(object)?;
-            Ready::MlKemPrivate(ml_kem::PrivateKey::from_expanded(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::MlKemPrivate(ml_kem::PrivateKey::from_expanded(set, object.bytes(CKA_VALUE))?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_ML_KEM)) => {
             let set = kem::parameter_set(object)?;
-            Ready::MlKemPublic(ml_kem::PublicKey::new(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::MlKemPublic(ml_kem::PublicKey::new(set, object.bytes(CKA_VALUE))?)
         }
         (CKO_SECRET_KEY, Some(CKK_AES)) => {
-            Ready::AesWrapping(aes::key_wrap::WrappingKey::new(object.bytes(CKA_VALUE))?)
+            ParsedKey::AesWrapping(aes::key_wrap::WrappingKey::new(object.bytes(CKA_VALUE))?)
         }
         (CKO_SECRET_KEY, Some(CKK_DES3)) => {
-            Ready::TripleDes(Box::new(triple_des::Schedule::new(object.bytes(CKA_VALUE))?))
+            ParsedKey::TripleDes(Box::new(triple_des::Schedule::new(object.bytes(CKA_VALUE))?))
         }
         _ => return Err(Error::KeyTypeInconsistent),
     })
@@ -421,7 +421,7 @@ fn parse(object: &Object) -> Result<Ready> {
 
 /// The bytes that C_WrapKey wraps: CKA_VALUE of a secret key, PKCS#8 of a private one. `KeyNotWrappable` for anything
 /// else. The caller has checked the permissions.
-pub fn to_wrap(key: &Key) -> Result<Secret> {
+pub fn encode_for_wrapping(key: &Key) -> Result<Secret> {
     let object = key.object();
     match (object.class(), object.key_type()) {
         (CKO_SECRET_KEY, _) => Ok(Secret::from(key.value())),

@@ -18,7 +18,7 @@ pub enum MessageShape {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct MessageParams {
     pub shape: MessageShape,
     pub nonce: Vec<u8>,
     /// If set, the token makes the nonce, except for its first `fixed_bits` bits.
@@ -30,28 +30,29 @@ pub struct Message {
 }
 
 /// The minimum number of random bits in a generated nonce (SP 800-38D §8.2.2).
-const RANDOM_BITS: usize = 96;
+const MIN_RANDOM_BITS: usize = 96;
 /// The minimum for CCM, whose nonces can be as short as 7 bytes. Such a nonce is fully random, and a key may use fewer
 /// of them.
-const CCM_BITS: usize = 56;
+const MIN_CCM_RANDOM_BITS: usize = 56;
 
-impl Message {
+impl MessageParams {
     /// Generates the random part of the nonce. Unlike a stored counter, random nonces stay unique across threads,
     /// processes and cluster members, and after restarts, forks and restores. Returns `MechanismParamInvalid` for fewer
     /// random bits than [`MIN_RANDOM_BITS`] ([`MIN_CCM_RANDOM_BITS`]).
     ///
     /// `count` charges nonces against the key's limit. Two fewer random bits halve the number of nonces that are
     /// unlikely to collide, so a short nonce counts as several.
-    pub fn make_nonce(&mut self, count: impl FnOnce(u64) -> Result<()>) -> Result<()> {
+    pub fn generate_nonce(&mut self, count: impl FnOnce(u64) -> Result<()>) -> Result<()> {
         let Some(fixed) = self.fixed_bits else { return Ok(()) };
-        let least = if self.shape == MessageShape::Ccm && fixed == 0 { CCM_BITS } else { RANDOM_BITS };
-        let made = (8 * self.nonce.len()).checked_sub(fixed).filter(|bits| *bits >= least);
-        let missing = RANDOM_BITS.saturating_sub(made.ok_or(Error::MechanismParamInvalid)?);
+        let min_bits =
+            if self.shape == MessageShape::Ccm && fixed == 0 { MIN_CCM_RANDOM_BITS } else { MIN_RANDOM_BITS };
+        let made = (8 * self.nonce.len()).checked_sub(fixed).filter(|bits| *bits >= min_bits);
+        let missing = MIN_RANDOM_BITS.saturating_sub(made.ok_or(Error::MechanismParamInvalid)?);
         count(1 << missing.div_ceil(2))?;
         let mut fresh = vec![0; self.nonce.len()];
         random::fill(&mut fresh)?;
-        for (place, (byte, fresh)) in self.nonce.iter_mut().zip(fresh).enumerate() {
-            let kept = match fixed.saturating_sub(8 * place).min(8) {
+        for (index, (byte, fresh)) in self.nonce.iter_mut().zip(fresh).enumerate() {
+            let kept = match fixed.saturating_sub(8 * index).min(8) {
                 0 => 0,
                 bits => 0xff_u8 << (8 - bits),
             };
@@ -67,7 +68,7 @@ impl Message {
             MessageShape::Gcm => {
                 let mut iv = Iv::from(&nonce[..]);
                 if self.fixed_bits.is_some() {
-                    iv.set_made(nonce);
+                    iv.set_generated(nonce);
                 }
                 Params::Gcm { iv, aad, tag_bits: 8 * tag_length }
             }
@@ -86,23 +87,23 @@ impl Message {
 mod tests {
     use super::*;
 
-    fn made(length: usize, fixed: usize) -> Result<Vec<u8>> {
+    fn generated_nonce(length: usize, fixed: usize) -> Result<Vec<u8>> {
         let shape = MessageShape::Gcm;
-        let mut message = Message {
+        let mut message = MessageParams {
             shape,
             nonce: vec![0xa5; length],
             fixed_bits: Some(fixed),
             tag: vec![],
             data_length: 0,
         };
-        message.make_nonce(|_| Ok(())).map(|()| message.nonce)
+        message.generate_nonce(|_| Ok(())).map(|()| message.nonce)
     }
 
     #[test]
-    fn short_nonces_count_more() {
+    fn short_nonces_consume_more_of_the_limit() {
         let mut counted = Vec::new();
         for length in [13, 12, 11, 7] {
-            let mut message = Message {
+            let mut message = MessageParams {
                 shape: MessageShape::Ccm,
                 nonce: vec![0; length],
                 fixed_bits: Some(0),
@@ -113,29 +114,30 @@ mod tests {
                 counted.push(nonces);
                 Ok(())
             };
-            message.make_nonce(count).unwrap();
+            message.generate_nonce(count).unwrap();
             assert_ne!(message.nonce, vec![0; length]);
         }
         assert_eq!(counted, [1, 1, 1 << 4, 1 << 20]);
     }
 
     #[test]
-    fn the_fixed_part_stays_and_the_rest_is_random() {
+    fn nonce_keeps_fixed_bits_and_randomizes_the_rest() {
         for (length, fixed) in [(12, 0), (16, 32), (16, 29), (20, 3), (256, 0)] {
-            let (one, two) = (made(length, fixed).unwrap(), made(length, fixed).unwrap());
+            let (one, two) =
+                (generated_nonce(length, fixed).unwrap(), generated_nonce(length, fixed).unwrap());
             assert_ne!(one, two);
-            let bit = |nonce: &[u8], place: usize| nonce[place / 8] >> (7 - place % 8) & 1;
-            for place in 0..fixed {
-                assert_eq!(bit(&one, place), bit(&[0xa5; 256], place), "{length} {fixed} {place}");
+            let bit = |nonce: &[u8], index: usize| nonce[index / 8] >> (7 - index % 8) & 1;
+            for index in 0..fixed {
+                assert_eq!(bit(&one, index), bit(&[0xa5; 256], index), "{length} {fixed} {index}");
             }
-            let tries: Vec<_> = (0..64).map(|_| made(length, fixed).unwrap()).collect();
-            for place in fixed..8 * length {
-                assert!(tries.iter().any(|nonce| bit(nonce, place) == 0), "{length} {fixed} {place}");
-                assert!(tries.iter().any(|nonce| bit(nonce, place) == 1), "{length} {fixed} {place}");
+            let tries: Vec<_> = (0..64).map(|_| generated_nonce(length, fixed).unwrap()).collect();
+            for index in fixed..8 * length {
+                assert!(tries.iter().any(|nonce| bit(nonce, index) == 0), "{length} {fixed} {index}");
+                assert!(tries.iter().any(|nonce| bit(nonce, index) == 1), "{length} {fixed} {index}");
             }
         }
         for (length, fixed) in [(12, 1), (11, 0), (16, 33), (0, 0), (12, 97), (12, usize::MAX)] {
-            assert_eq!(made(length, fixed), Err(Error::MechanismParamInvalid), "{length} {fixed}");
+            assert_eq!(generated_nonce(length, fixed), Err(Error::MechanismParamInvalid), "{length} {fixed}");
         }
     }
 }

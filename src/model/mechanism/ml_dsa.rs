@@ -3,9 +3,9 @@
 //! deterministic. A mechanism number of Strongroom's own signs a message representative (μ) that the caller made, as
 //! AWS CloudHSM does (FIPS 204, Algorithm 7, step 6).
 
-use super::operation::{Whole, WholeVerify};
+use super::operation::{BufferedTransform, BufferedVerifier};
 use super::seeded;
-use super::{Key, Material, Mechanism, Params, Shape, Transform, UNUSED, Verifier, row};
+use super::{EMPTY_ROW, Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row};
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ pub(super) const SIZES: (u64, u64) = (1312, 2592);
 
 seeded::parameter_sets!(CKP_ML_DSA_44: MlDsa44, CKP_ML_DSA_65: MlDsa65, CKP_ML_DSA_87: MlDsa87);
 
-pub(super) fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+pub(super) fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
 }
 
 /// Returns the signing options in a parameter: (deterministic, context, hash).
-pub(super) fn choices(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
+pub(super) fn signing_options(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
     match params {
         Params::None => Ok((false, Vec::new(), None)),
         Params::SignContext { deterministic, context, hash } => Ok((deterministic, context, hash)),
@@ -36,9 +36,9 @@ pub(super) fn choices(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
 
 /// The running computation of the message representative; `Finished` once it has been taken.
 enum Message {
-    Pure(ml_dsa::Message),
+    Pure(ml_dsa::MuHasher),
     Hashed(PreHash, PreHasher),
-    Gone,
+    Finished,
 }
 
 impl Message {
@@ -46,7 +46,7 @@ impl Message {
         match self {
             Message::Pure(message) => message.update(data),
             Message::Hashed(_, hasher) => hasher.update(data),
-            Message::Gone => {}
+            Message::Finished => {}
         }
     }
 
@@ -59,10 +59,10 @@ impl Message {
         &mut self,
         of_digest: impl FnOnce(PreHash, &[u8]) -> Result<Representative>,
     ) -> Result<Representative> {
-        match std::mem::replace(self, Message::Gone) {
+        match std::mem::replace(self, Message::Finished) {
             Message::Pure(message) => Ok(message.finish()),
             Message::Hashed(hash, hasher) => of_digest(hash, &hasher.finish()),
-            Message::Gone => Err(Error::GeneralError),
+            Message::Finished => Err(Error::GeneralError),
         }
     }
 }
@@ -96,7 +96,7 @@ impl Transform for Signing {
 
 /// `hash`: the message is hashed first.
 fn sign(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn Transform>> {
-    let (deterministic, context, _) = choices(params)?;
+    let (deterministic, context, _) = signing_options(params)?;
     let private = key.ml_dsa_private()?;
     let pure = private.message(&context)?;
     let message = hash.map_or(Message::Pure(pure), |hash| Message::Hashed(hash, hash.start()));
@@ -126,19 +126,19 @@ impl Verifier for Verification {
 }
 
 fn verify(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn Verifier>> {
-    let (_, context, _) = choices(params)?;
+    let (_, context, _) = signing_options(params)?;
     let pure = key.ml_dsa_public()?.message(&context)?;
     let message = hash.map_or(Message::Pure(pure), |hash| Message::Hashed(hash, hash.start()));
     Ok(Box::new(Verification { key, message, context }))
 }
 
 /// Returns the pre-hash that the parameter names, or `MechanismParamInvalid` if there is none.
-pub(super) fn named(hash: Option<Hash>) -> Result<PreHash> {
+pub(super) fn required_prehash(hash: Option<Hash>) -> Result<PreHash> {
     hash.map(PreHash::Plain).ok_or(Error::MechanismParamInvalid)
 }
 
 /// Signs input that converts directly to the representative: a digest, or the representative itself.
-fn sign_short(
+fn sign_precomputed(
     key: Arc<Key>,
     deterministic: bool,
     representative: impl Fn(&PrivateKey, &[u8]) -> Result<Representative> + Send + 'static,
@@ -149,15 +149,15 @@ fn sign_short(
         key.sign(&representative(key, data)?, deterministic, &mut out[..length])?;
         Ok(length)
     };
-    Ok(Box::new(Whole::new(move |_| length, work)))
+    Ok(Box::new(BufferedTransform::new(move |_| length, work)))
 }
 
-fn verify_short(
+fn verify_precomputed(
     key: Arc<Key>,
     representative: impl Fn(&PublicKey, &[u8]) -> Result<Representative> + Send + 'static,
 ) -> Result<Box<dyn Verifier>> {
     key.ml_dsa_public()?;
-    Ok(Box::new(WholeVerify::new(move |data, signature| {
+    Ok(Box::new(BufferedVerifier::new(move |data, signature| {
         let key = key.ml_dsa_public()?;
         key.verify(&representative(key, data)?, signature)
     })))
@@ -169,20 +169,20 @@ fn check_digest(hash: PreHash, digest: &[u8]) -> Result<()> {
 
 /// CKM_HASH_ML_DSA: the data is the digest.
 fn sign_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
-    let (deterministic, context, hash) = choices(params)?;
-    let hash = named(hash)?;
+    let (deterministic, context, hash) = signing_options(params)?;
+    let hash = required_prehash(hash)?;
     key.ml_dsa_private()?.message(&context)?;
-    sign_short(key, deterministic, move |key, digest| {
+    sign_precomputed(key, deterministic, move |key, digest| {
         check_digest(hash, digest)?;
         key.of_digest(&context, hash, digest)
     })
 }
 
 fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
-    let (_, context, hash) = choices(params)?;
-    let hash = named(hash)?;
+    let (_, context, hash) = signing_options(params)?;
+    let hash = required_prehash(hash)?;
     key.ml_dsa_public()?.message(&context)?;
-    verify_short(key, move |key, digest| {
+    verify_precomputed(key, move |key, digest| {
         check_digest(hash, digest)?;
         key.of_digest(&context, hash, digest)
     })
@@ -190,43 +190,45 @@ fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
 
 /// Checks the parameter for a representative that the caller made ("external mu"), and returns whether the signature is
 /// deterministic. The context must be empty: it is already in the representative.
-fn external(params: Params) -> Result<bool> {
-    match choices(params)? {
+fn check_external_mu_params(params: Params) -> Result<bool> {
+    match signing_options(params)? {
         (deterministic, context, _) if context.is_empty() => Ok(deterministic),
         _ => Err(Error::MechanismParamInvalid),
     }
 }
 
-fn given(data: &[u8]) -> Result<Representative> {
+fn parse_mu(data: &[u8]) -> Result<Representative> {
     data.try_into().map_err(|_| Error::DataLenRange)
 }
 
 macro_rules! hashed {
     ($id:ident, $hash:expr, $approved:expr) => {
-        row!($id, Shape::SignContext, KEYS, SIZES, $approved,
+        row!($id, ParamShape::SignContext, KEYS, SIZES, $approved,
             sign: |key, params| sign(key, params, Some($hash)),
             verify: |key, params| verify(key, params, Some($hash)))
     };
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_ML_DSA_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_ML_DSA, Shape::SignContext, KEYS, SIZES, true,
+    row!(CKM_ML_DSA_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_ML_DSA, ParamShape::SignContext, KEYS, SIZES, true,
         sign: |key, params| sign(key, params, None),
         verify: |key, params| verify(key, params, None)),
-    row!(CKM_HASH_ML_DSA, Shape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
+    row!(CKM_HASH_ML_DSA, ParamShape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
     Mechanism {
         id: CKM_VENDOR_DEFINED | 0x5352_0001,
         name: "CKM_STRONGROOM_ML_DSA_MU",
-        params: Shape::SignContext,
+        params: ParamShape::SignContext,
         keys: KEYS,
         sizes: SIZES,
-        sign: Some(|key, params| sign_short(key, external(params)?, |_, data| given(data))),
-        verify: Some(|key, params| {
-            external(params)?;
-            verify_short(key, |_, data| given(data))
+        sign: Some(|key, params| {
+            sign_precomputed(key, check_external_mu_params(params)?, |_, data| parse_mu(data))
         }),
-        ..UNUSED
+        verify: Some(|key, params| {
+            check_external_mu_params(params)?;
+            verify_precomputed(key, |_, data| parse_mu(data))
+        }),
+        ..EMPTY_ROW
     },
     hashed!(CKM_HASH_ML_DSA_SHA224, PreHash::Plain(Hash::Sha224), false),
     hashed!(CKM_HASH_ML_DSA_SHA256, PreHash::Plain(Hash::Sha256), true),

@@ -2,7 +2,7 @@
 //! C_DecapsulateKey.
 
 use super::seeded;
-use super::{Material, Mechanism, Params, Shape, row};
+use super::{KeyMaterial, Mechanism, ParamShape, Params, row};
 use crate::object::Object;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -14,13 +14,13 @@ const SIZES: (u64, u64) = (800, 1568);
 
 seeded::parameter_sets!(CKP_ML_KEM_512: MlKem512, CKP_ML_KEM_768: MlKem768, CKP_ML_KEM_1024: MlKem1024);
 
-fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_ML_KEM_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_ML_KEM, Shape::None, KEYS, SIZES, true,
+    row!(CKM_ML_KEM_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_ML_KEM, ParamShape::None, KEYS, SIZES, true,
         encapsulate: |key, _| key.ml_kem_public()?.encapsulate(),
         decapsulate: |key, _, ciphertext| key.ml_kem_private()?.decapsulate(ciphertext)),
 ];

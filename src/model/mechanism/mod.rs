@@ -10,22 +10,23 @@ mod aes_modes;
 pub mod approval;
 mod blocks;
 mod chacha20;
+mod ciphertext_stealing;
 mod cloudhsm;
 mod cmac;
+mod concatenate;
 pub mod consistency;
 mod dh;
 mod digest;
 mod ec;
 mod ecdh_aes;
 mod edwards;
-mod encrypted;
+mod encrypt_data;
 mod gcm;
-mod hashed;
+mod hash_derive;
 mod hmac;
 mod hss;
 mod ike;
 pub mod import;
-mod joined;
 mod kdf;
 pub mod key;
 pub mod message;
@@ -45,7 +46,6 @@ mod secret;
 mod seeded;
 mod sha512_t;
 pub mod slh_dsa;
-mod stealing;
 pub mod strength;
 pub mod table;
 pub mod tls12;
@@ -54,11 +54,11 @@ pub mod weakness;
 mod xcbc;
 
 pub use key::Key;
-pub use message::{Message, MessageShape};
+pub use message::{MessageParams, MessageShape};
 pub use operation::{Transform, Verifier};
-pub use params::{Params, Shape};
+pub use params::{ParamShape, Params};
 
-use crate::config::{Allowed, Switch};
+use crate::config::{AllowSwitch, AllowedSwitches};
 use crate::object::{AttributeType, Object, Template, Value};
 use approval::Unapproved;
 use cryptoki_sys::*;
@@ -68,7 +68,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Edwards, Secret};
 
 /// The attributes that a mechanism contributes to a new object: key material, and values computed from it.
-pub type Material = Vec<(AttributeType, Value)>;
+pub type KeyMaterial = Vec<(AttributeType, Value)>;
 
 pub type StartDigest = fn(Params) -> Result<Box<dyn Transform>>;
 pub type StartCipher = fn(Arc<Key>, Params, Direction) -> Result<Box<dyn Transform>>;
@@ -79,20 +79,20 @@ pub type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
 /// Makes the value of a secret key from its checked template.
 pub type Generate = fn(Params, &Object) -> Result<Secret>;
 /// Makes (public, private) material from the checked public and private templates.
-pub type GeneratePair = fn(Params, &Object, &Object) -> Result<(Material, Material)>;
+pub type GeneratePair = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
 pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 /// Like [`Unwrap`], but with implicit rejection: invalid padding yields a synthetic key, always the same one for the
 /// same input. The slice lists the valid lengths of a secret key, and the synthetic key has one of them; an empty slice
 /// allows any.
-pub type UnwrapSilently = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
+pub type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
 /// `length` is how many bytes the new key needs; `None` asks for all that the mechanism yields. If a call makes several
 /// keys, their bytes follow those of the first.
 pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
 
 /// From a private key, two templates for its public key: the key material, and attributes that the caller's template
 /// may override.
-pub type PublicHalf = fn(&Key) -> Result<(Template, Template)>;
+pub type DerivePublicKey = fn(&Key) -> Result<(Template, Template)>;
 
 /// Encapsulates a new shared secret to a public key, and returns (ciphertext, secret).
 pub type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>;
@@ -105,7 +105,7 @@ pub struct Mechanism {
     pub id: u64,
     pub name: &'static str,
     /// What its parameter looks like in C.
-    pub params: Shape,
+    pub params: ParamShape,
     /// CKK_ of the keys it takes or makes; empty for digests.
     pub keys: &'static [u64],
     /// Smallest and largest key, in the unit that the standard names for the mechanism: bits for RSA and EC, bytes for
@@ -127,27 +127,27 @@ pub struct Mechanism {
     pub generate_pair: Option<GeneratePair>,
     pub wrap: Option<Wrap>,
     pub unwrap: Option<Unwrap>,
-    pub unwrap_silently: Option<UnwrapSilently>,
+    pub unwrap_silently: Option<UnwrapImplicitReject>,
     pub derive: Option<Derive>,
     /// Derives a data object rather than a secret key.
     pub derive_data: Option<Derive>,
     /// Makes the public key of a private key.
-    pub public_half: Option<PublicHalf>,
+    pub public_half: Option<DerivePublicKey>,
     pub encapsulate: Option<Encapsulate>,
     pub decapsulate: Option<Decapsulate>,
     /// The switch that must be on for this mechanism to be available.
-    pub needs: Option<Switch>,
+    pub needs: Option<AllowSwitch>,
     /// The switch that must be on to wrap keys with it.
-    pub wrap_needs: Option<Switch>,
+    pub wrap_needs: Option<AllowSwitch>,
     /// The switch that must be on to unwrap keys with it.
-    pub unwrap_needs: Option<Switch>,
+    pub unwrap_needs: Option<AllowSwitch>,
 }
 
 /// A row with no operations, used as the base of every other row.
-pub const UNUSED: Mechanism = Mechanism {
+pub const EMPTY_ROW: Mechanism = Mechanism {
     id: 0,
     name: "",
-    params: Shape::None,
+    params: ParamShape::None,
     keys: &[],
     sizes: (0, 0),
     approved: false,
@@ -183,7 +183,7 @@ macro_rules! row {
             sizes: $sizes,
             approved: $approved,
             $($field: Some($function),)+
-            ..$crate::mechanism::UNUSED
+            ..$crate::mechanism::EMPTY_ROW
         }
     };
 }
@@ -205,7 +205,7 @@ pub const FAMILIES: &[(&str, &[Mechanism])] = &[
     ("ML-KEM", ml_kem::ROWS),
     ("AES", aes::ROWS),
     ("Further modes of AES", aes_modes::ROWS),
-    ("AES with ciphertext stealing", stealing::ROWS),
+    ("AES with ciphertext stealing", ciphertext_stealing::ROWS),
     ("AES-XCBC-MAC", xcbc::ROWS),
     ("AWS CloudHSM's numbers", cloudhsm::ROWS),
     ("ChaCha20", chacha20::ROWS),
@@ -214,9 +214,9 @@ pub const FAMILIES: &[(&str, &[Mechanism])] = &[
     ("Key derivation", kdf::ROWS),
     ("Keys of TLS 1.2", tls12::ROWS),
     ("Keys of IKE", ike::ROWS),
-    ("Keys by a hash", hashed::ROWS),
-    ("Keys by encryption", encrypted::ROWS),
-    ("Keys joined and cut", joined::ROWS),
+    ("Keys by a hash", hash_derive::ROWS),
+    ("Keys by encryption", encrypt_data::ROWS),
+    ("Keys joined and cut", concatenate::ROWS),
     ("Triple DES", triple_des::ROWS),
     ("Digests", digest::ROWS),
     ("SHA-512/t", sha512_t::ROWS),
@@ -228,31 +228,31 @@ pub fn all() -> impl Iterator<Item = &'static Mechanism> {
 }
 
 /// The upper bound of standard mechanism numbers. Vendor numbers start far above it.
-const STANDARD: usize = 0x4200;
+const STANDARD_ID_LIMIT: usize = 0x4200;
 
 /// All rows, and a table from each standard mechanism number to its row's index plus one (0: no row).
-static PLACES: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD]>)> = Lazy::new(|| {
+static ROW_INDEX: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD_ID_LIMIT]>)> = Lazy::new(|| {
     let rows: Vec<_> = all().collect();
-    let mut places = Box::new([0; STANDARD]);
-    for (row, place) in rows.iter().zip(1..=u16::MAX) {
-        if let Some(entry) = places.get_mut(row.id as usize) {
-            *entry = place;
+    let mut indices = Box::new([0; STANDARD_ID_LIMIT]);
+    for (row, index) in rows.iter().zip(1..=u16::MAX) {
+        if let Some(entry) = indices.get_mut(row.id as usize) {
+            *entry = index;
         }
     }
-    (rows, places)
+    (rows, indices)
 });
 
 /// Returns the row of a mechanism, or `MechanismInvalid`. Every operation calls this, so it is a direct table lookup.
 pub fn find(id: u64) -> Result<&'static Mechanism> {
-    let (rows, places) = &*PLACES;
-    match usize::try_from(id).ok().and_then(|id| places.get(id)) {
+    let (rows, indices) = &*ROW_INDEX;
+    match usize::try_from(id).ok().and_then(|id| indices.get(id)) {
         Some(0) => Err(Error::MechanismInvalid),
-        Some(place) => Ok(rows[usize::from(*place) - 1]),
+        Some(index) => Ok(rows[usize::from(*index) - 1]),
         None => rows.iter().find(|row| row.id == id).copied().ok_or(Error::MechanismInvalid),
     }
 }
 
-fn on(needs: Option<Switch>, allowed: Allowed) -> bool {
+fn is_switch_on(needs: Option<AllowSwitch>, allowed: AllowedSwitches) -> bool {
     needs.is_none_or(|switch| allowed.has(switch))
 }
 
@@ -286,40 +286,42 @@ impl Mechanism {
     }
 
     /// The flags on a token with these switches; 0 if the token does not have this mechanism.
-    pub fn flags_where(&self, allowed: Allowed) -> u64 {
-        if !on(self.needs, allowed) || allowed.is_approved_only() && approval::mechanism(self).is_err() {
+    pub fn enabled_flags(&self, allowed: AllowedSwitches) -> u64 {
+        if !is_switch_on(self.needs, allowed)
+            || allowed.is_approved_only() && approval::mechanism(self).is_err()
+        {
             return 0;
         }
-        let off = |needs, flag| if on(needs, allowed) { 0 } else { flag };
+        let off = |needs, flag| if is_switch_on(needs, allowed) { 0 } else { flag };
         self.flags() & !off(self.wrap_needs, CKF_WRAP) & !off(self.unwrap_needs, CKF_UNWRAP)
     }
 
     /// Whether the mechanism pads a key with zeros before wrapping it.
-    pub fn fills_with_zeros(&self) -> bool {
+    pub fn pads_with_zeros(&self) -> bool {
         matches!(self.id, CKM_AES_KEY_WRAP | cloudhsm::KEY_WRAP_NO_PAD)
     }
 
     /// The key sizes that C_GetMechanismInfo reports. The standard's unit for a mechanism is not always that of its
     /// keys, and for some mechanisms the sizes are those of the keys that they make.
     pub fn reported_key_sizes(&self) -> (u64, u64) {
-        let (least, most) = self.sizes;
+        let (min, max) = self.sizes;
         match self.id {
             CKM_SP800_108_COUNTER_KDF
             | CKM_SP800_108_FEEDBACK_KDF
             | CKM_SP800_108_DOUBLE_PIPELINE_KDF
-            | CKM_CHACHA20 => (8 * least, 8 * most),
+            | CKM_CHACHA20 => (8 * min, 8 * max),
             CKM_TLS12_MASTER_KEY_DERIVE_DH | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH => {
-                (tls12::MASTER as u64, tls12::MASTER as u64)
+                (tls12::MASTER_SECRET_LENGTH as u64, tls12::MASTER_SECRET_LENGTH as u64)
             }
             CKM_HSS => (0, 0),
-            _ => (least, most),
+            _ => (min, max),
         }
     }
 
     /// Returns the mechanism that generates a key pair for this public template. Programs for AWS CloudHSM request
     /// Ed25519 keys with CKM_EC_KEY_PAIR_GEN; an Edwards curve in the template selects CKM_EC_EDWARDS_KEY_PAIR_GEN
     /// instead.
-    pub fn of_pair(&'static self, public: &Template) -> &'static Mechanism {
+    pub fn for_key_pair_template(&'static self, public: &Template) -> &'static Mechanism {
         let is_edwards = |(kind, value): &(AttributeType, Value)| {
             *kind == CKA_EC_PARAMS
                 && value.bytes().is_some_and(|params| Edwards::from_params(params).is_some())
@@ -332,7 +334,7 @@ impl Mechanism {
 
     /// `MechanismInvalid` if a switch is off that the mechanism needs for the use that `flag` (CKF_…) names, or if the
     /// token serves only approved mechanisms and this one is not approved.
-    pub fn check_on(&self, allowed: Allowed, flag: u64) -> Result<()> {
+    pub fn check_enabled(&self, allowed: AllowedSwitches, flag: u64) -> Result<()> {
         if allowed.is_approved_only() {
             approval::mechanism(self).map_err(Unapproved::refused)?;
         }
@@ -341,7 +343,7 @@ impl Mechanism {
             CKF_UNWRAP => self.unwrap_needs,
             _ => None,
         };
-        let off = |needs| if on(needs, allowed) { None } else { needs };
+        let off = |needs| if is_switch_on(needs, allowed) { None } else { needs };
         match off(self.needs).or_else(|| off(of_flag)) {
             None => Ok(()),
             Some(switch) => Err(Error::MechanismInvalid.because(format_args!(

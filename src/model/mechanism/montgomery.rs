@@ -1,7 +1,9 @@
 //! X25519 and X448 key agreement keys (PKCS#11 3.2 §6.3, RFC 7748). Their ECDH mechanism is in `ec`.
 
-use super::import::{beside_point, pair, plain_octets, public_half, unknown_curve};
-use super::{Key, Material, Mechanism, Params, Shape, row};
+use super::import::{
+    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve,
+};
+use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, row};
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -15,45 +17,45 @@ pub(super) fn curve(object: &Object) -> Result<Montgomery> {
     Montgomery::from_params(params).ok_or_else(|| unknown_curve(params))
 }
 
-fn private_material(curve: Montgomery, value: Secret) -> Result<Material> {
-    let mut material = public_half(curve.oid_der(), &curve.public(&value)?);
+fn private_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
+    let mut material = raw_public_material(curve.oid_der(), &curve.public(&value)?);
     material.push((CKA_VALUE, Value::Secret(value)));
     Ok(material)
 }
 
 /// Checks an imported key, and returns the attributes that follow from it.
-pub(super) fn examine(object: &Object) -> Result<Material> {
+pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {
-        let point = plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
+        let point = raw_point_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
         // Reject small-order points, which make every shared secret zero.
         curve.agree(&vec![9; curve.length()], point).map_err(|_| Error::AttributeValueInvalid)?;
-        return Ok(public_half(curve.oid_der(), point));
+        return Ok(raw_public_material(curve.oid_der(), point));
     }
     let material = private_material(curve, Secret::from(object.bytes(CKA_VALUE)))?;
-    beside_point(object, curve.length(), material)
+    check_supplied_point(object, curve.length(), material)
 }
 
 /// The attributes of an unwrapped private key.
-pub(super) fn unwrapped(curve: Montgomery, value: Secret) -> Result<Material> {
+pub(super) fn unwrapped_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
     let mut material = private_material(curve, value)?;
     material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
     Ok(material)
 }
 
-fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let curve = curve(public)?;
-    Ok(pair(public, private_material(curve, Secret::random(curve.length())?)?))
+    Ok(key_pair_material(public, private_material(curve, Secret::random(curve.length())?)?))
 }
 
 /// The secret shared with a peer, whose point comes bare or in an OCTET STRING.
 pub(super) fn agree(key: &Key, peer: &[u8]) -> Result<Secret> {
     let curve = curve(key.object())?;
-    let peer = plain_octets(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;
+    let peer = raw_point_octets(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;
     curve.agree(key.value(), peer)
 }
 
 pub const ROWS: &[Mechanism] = &[row!(
-    CKM_EC_MONTGOMERY_KEY_PAIR_GEN, Shape::None, KEYS, (255, 448), false,
+    CKM_EC_MONTGOMERY_KEY_PAIR_GEN, ParamShape::None, KEYS, (255, 448), false,
     generate_pair: generate_pair
 )];

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 
 /// The maximum number of random nonces per key, beyond which a collision is too likely (SP 800-38D §8.3).
-const MOST: u64 = 1 << 32;
+const MAX_NONCES_PER_KEY: u64 = 1 << 32;
 
 #[derive(Default)]
-pub struct Nonces {
-    made: AtomicU64,
-    zeros: AtomicBool,
+pub struct NonceUsage {
+    generated: AtomicU64,
+    zero_iv_used: AtomicBool,
 }
 
 impl Key {
@@ -21,20 +21,20 @@ impl Key {
 
     /// Counts a short nonce, which uses as much of the limit as `nonces` full-length ones.
     pub fn count_nonces(&self, nonces: u64) -> Result<()> {
-        let made = &self.nonces().made;
-        if made.fetch_add(nonces, Ordering::Relaxed) <= MOST - nonces {
+        let generated = &self.nonces().generated;
+        if generated.fetch_add(nonces, Ordering::Relaxed) <= MAX_NONCES_PER_KEY - nonces {
             return Ok(());
         }
         // The count stays at the limit, however often a program tries.
-        made.store(MOST, Ordering::Relaxed);
+        generated.store(MAX_NONCES_PER_KEY, Ordering::Relaxed);
         Err(Error::KeyFunctionNotPermitted
             .because(format_args!("key {} has reached its limit of 2^32 nonces: rotate it", self.id())))
     }
 
     /// Permits one encryption with an all-zero IV. Returns `MechanismParamInvalid` the second time, and always for a
     /// token object, because the first use is only remembered within this process.
-    pub fn encrypt_under_zeros(&self) -> Result<()> {
-        if !self.is_token() && !self.nonces().zeros.swap(true, Ordering::Relaxed) {
+    pub fn claim_zero_iv(&self) -> Result<()> {
+        if !self.is_token() && !self.nonces().zero_iv_used.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         Err(Error::MechanismParamInvalid.because(format_args!(
@@ -52,14 +52,14 @@ mod tests {
     use cryptoki_sys::*;
 
     #[test]
-    fn a_key_has_so_many_nonces_and_no_more() {
+    fn nonce_limit_is_enforced() {
         let key = Key::new(Object::new(vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))]));
-        key.nonces().made.store(MOST - 1, Ordering::Relaxed);
+        key.nonces().generated.store(MAX_NONCES_PER_KEY - 1, Ordering::Relaxed);
         assert_eq!(key.count_nonce(), Ok(()));
         for _ in 0..3 {
             assert_eq!(key.count_nonce(), Err(Error::KeyFunctionNotPermitted));
         }
-        key.nonces().made.store(MOST - 16, Ordering::Relaxed);
+        key.nonces().generated.store(MAX_NONCES_PER_KEY - 16, Ordering::Relaxed);
         assert_eq!(key.count_nonces(17), Err(Error::KeyFunctionNotPermitted));
     }
 }

@@ -38,20 +38,20 @@ pub trait Transform: Send {
         0
     }
     /// Undoes a `one_shot` whose output did not fit the caller's buffer.
-    fn begin_anew(&mut self) -> Result<()> {
+    fn rewind(&mut self) -> Result<()> {
         Ok(())
     }
     /// Authenticates a part in the first pass of a two-pass decryption. After [`Transform::verify_tag`], `update`
     /// decrypts the same parts.
-    fn check(&mut self, _part: &[u8]) -> Result<()> {
+    fn authenticate_part(&mut self, _part: &[u8]) -> Result<()> {
         Err(Error::FunctionNotSupported)
     }
     /// Verifies the tag, after the last part.
-    fn checked(&mut self, _tag: &[u8]) -> Result<()> {
+    fn verify_tag(&mut self, _tag: &[u8]) -> Result<()> {
         Err(Error::FunctionNotSupported)
     }
     /// Wipes the state of a finished operation, and returns whether [`Transform::restart`] may be tried.
-    fn rest(&mut self) -> bool {
+    fn clear(&mut self) -> bool {
         false
     }
     /// Restarts the operation after `clear`, with the same key. Returns false, leaving the parameters untouched, if it
@@ -103,10 +103,10 @@ impl<F: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for Stream<F> {
 }
 
 /// The maximum number of bytes buffered for a mechanism that needs its input in one piece.
-const COLLECT_AT_MOST: usize = 1 << 30;
+const MAX_BUFFERED_INPUT: usize = 1 << 30;
 
-pub(super) fn collect(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Result<()> {
-    if parts.len() + more.len() > COLLECT_AT_MOST {
+pub(super) fn buffer_input(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Result<()> {
+    if parts.len() + more.len() > MAX_BUFFERED_INPUT {
         return Err(Error::DataLenRange);
     }
     parts.try_reserve(more.len()).map_err(|_| Error::HostMemory)?;
@@ -116,42 +116,44 @@ pub(super) fn collect(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Result<()>
 
 /// Adapts a single-part function to multi-part input by buffering. `length` maps an input length to the output length,
 /// and `f` computes the output.
-pub struct Whole<L, W> {
+pub struct BufferedTransform<L, W> {
     length: L,
-    work: W,
+    f: W,
     parts: Zeroizing<Vec<u8>>,
     padding: usize,
 }
 
-impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> + Send> Whole<L, W> {
-    pub fn new(length: L, work: W) -> Self {
-        Self { length, work, parts: Zeroizing::default(), padding: 0 }
+impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> + Send>
+    BufferedTransform<L, W>
+{
+    pub fn new(length: L, f: W) -> Self {
+        Self { length, f, parts: Zeroizing::default(), padding: 0 }
     }
 
     /// Like `new`, for an `f` whose output may be up to `padding` bytes shorter than `length` says. It may run more
     /// than once.
-    pub fn unpadding(padding: usize, length: L, work: W) -> Self {
-        Self { padding, ..Self::new(length, work) }
+    pub fn unpadding(padding: usize, length: L, f: W) -> Self {
+        Self { padding, ..Self::new(length, f) }
     }
 }
 
 impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> + Send> Transform
-    for Whole<L, W>
+    for BufferedTransform<L, W>
 {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
-        collect(&mut self.parts, input).map(|()| 0)
+        buffer_input(&mut self.parts, input).map(|()| 0)
     }
     fn finish_length(&self) -> usize {
         (self.length)(self.parts.len())
     }
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
-        (self.work)(&self.parts, out)
+        (self.f)(&self.parts, out)
     }
     fn one_shot_length(&self, input: usize) -> usize {
         (self.length)(input)
     }
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
-        (self.work)(input, out)
+        (self.f)(input, out)
     }
     fn padding(&self) -> usize {
         self.padding
@@ -159,39 +161,39 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
 }
 
 /// A verification that takes its data in one piece.
-pub struct WholeVerify<W> {
-    work: W,
+pub struct BufferedVerifier<W> {
+    f: W,
     parts: Zeroizing<Vec<u8>>,
 }
 
-impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> WholeVerify<W> {
-    pub fn new(work: W) -> Self {
-        Self { work, parts: Zeroizing::default() }
+impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> BufferedVerifier<W> {
+    pub fn new(f: W) -> Self {
+        Self { f, parts: Zeroizing::default() }
     }
 }
 
-impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for WholeVerify<W> {
+impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for BufferedVerifier<W> {
     fn update(&mut self, data: &[u8]) -> Result<()> {
-        collect(&mut self.parts, data)
+        buffer_input(&mut self.parts, data)
     }
     fn finish(&mut self, signature: &[u8]) -> Result<()> {
-        (self.work)(&self.parts, signature)
+        (self.f)(&self.parts, signature)
     }
     fn one_shot(&mut self, data: &[u8], signature: &[u8]) -> Result<()> {
-        (self.work)(data, signature)
+        (self.f)(data, signature)
     }
 }
 
 /// A hash-then-sign operation: hashes the input, then passes the digest to `f`.
-pub struct HashThen<W> {
+pub struct HashThenSign<W> {
     context: Context,
     length: usize,
-    work: W,
+    f: W,
 }
 
-impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> HashThen<W> {
-    pub fn new(hash: Hash, length: usize, work: W) -> Self {
-        Self { context: Context::new(hash), length, work }
+impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> HashThenSign<W> {
+    pub fn new(hash: Hash, length: usize, f: W) -> Self {
+        Self { context: Context::new(hash), length, f }
     }
 }
 
@@ -202,7 +204,7 @@ fn digest(context: &mut Context) -> ([u8; 64], usize) {
     (digest, length)
 }
 
-impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThen<W> {
+impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThenSign<W> {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         self.context.update(input);
         Ok(0)
@@ -212,7 +214,7 @@ impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThen<W> 
     }
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
         let (digest, length) = digest(&mut self.context);
-        (self.work)(&digest[..length], &mut out[..self.length])?;
+        (self.f)(&digest[..length], &mut out[..self.length])?;
         Ok(self.length)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
@@ -223,12 +225,12 @@ impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThen<W> 
 /// The verification of a signature over a digest.
 pub struct HashThenVerify<W> {
     context: Context,
-    work: W,
+    f: W,
 }
 
 impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> HashThenVerify<W> {
-    pub fn new(hash: Hash, work: W) -> Self {
-        Self { context: Context::new(hash), work }
+    pub fn new(hash: Hash, f: W) -> Self {
+        Self { context: Context::new(hash), f }
     }
 }
 
@@ -239,7 +241,7 @@ impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for HashThenVerify<W>
     }
     fn finish(&mut self, signature: &[u8]) -> Result<()> {
         let (digest, length) = digest(&mut self.context);
-        (self.work)(&digest[..length], signature)
+        (self.f)(&digest[..length], signature)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         Some(&mut self.context)
@@ -247,7 +249,7 @@ impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for HashThenVerify<W>
 }
 
 /// Compares two MACs in constant time.
-fn same(expected: &[u8], signature: &[u8]) -> Result<()> {
+fn compare_macs(expected: &[u8], signature: &[u8]) -> Result<()> {
     if signature.len() != expected.len() {
         return Err(Error::SignatureLenRange);
     }
@@ -264,12 +266,12 @@ impl Verifier for MacVerify {
     fn finish(&mut self, signature: &[u8]) -> Result<()> {
         let mut expected = Secret::zeroed(self.0.finish_length());
         self.0.finish(&mut expected)?;
-        same(&expected, signature)
+        compare_macs(&expected, signature)
     }
     fn one_shot(&mut self, data: &[u8], signature: &[u8]) -> Result<()> {
         let mut expected = Secret::zeroed(self.0.finish_length());
         self.0.one_shot(data, &mut expected)?;
-        same(&expected, signature)
+        compare_macs(&expected, signature)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         self.0.resumable()

@@ -3,13 +3,13 @@
 
 use crate::object::Template;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::derive::Agreement;
-use strongroom_crypto::sp800_108::Number;
+use strongroom_crypto::derive::AgreementKdf;
+use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_crypto::{Hash, Secret};
 
 /// The C type of a mechanism's parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum ParamShape {
     /// No parameter. Whatever the caller passes in its place is ignored.
     None,
     /// Exactly this many bytes: an IV.
@@ -145,14 +145,14 @@ pub enum Params {
     },
     /// KDF (`None`: CKD_NULL), shared data, the peer's point (raw or in an OCTET STRING).
     Ecdh {
-        kdf: Option<Agreement>,
+        kdf: Option<AgreementKdf>,
         shared: Vec<u8>,
         public: Vec<u8>,
     },
     /// Bits of the intermediate AES key that wraps the key; KDF and shared data as for ECDH.
     EcdhAes {
         key_bits: usize,
-        kdf: Option<Agreement>,
+        kdf: Option<AgreementKdf>,
         shared: Vec<u8>,
     },
     Eddsa {
@@ -170,19 +170,19 @@ pub enum Params {
         extract: bool,
         expand: bool,
         hash: Hash,
-        salt: Option<Input>,
+        salt: Option<BytesOrKey>,
         info: Vec<u8>,
     },
     Kdf(Kdf),
     /// Data or a key to join to the base key, or the peer's public value for Diffie-Hellman.
-    Other(Input),
+    Other(BytesOrKey),
     /// An IV, and the data whose ciphertext becomes the key.
     CbcData {
         iv: [u8; 16],
         data: Vec<u8>,
     },
     BitPosition(usize),
-    TlsSecret(TlsSecret),
+    TlsSecret(TlsSecretParams),
     TlsKeys(TlsKeys),
     /// For the verify_data of a `finished` message: its length in bytes, and whether the server sends it.
     TlsMac {
@@ -201,31 +201,31 @@ pub enum Params {
 
 impl Params {
     /// Whether the AES-GCM IV is 12 zeros, which some programs use to ask the token to generate an IV.
-    pub fn has_blank_iv(&self) -> bool {
-        matches!(self, Params::Gcm { iv, .. } if iv.is_blank())
+    pub fn has_zero_iv(&self) -> bool {
+        matches!(self, Params::Gcm { iv, .. } if iv.is_zero())
     }
 
     /// Whether the token made the IV of AES-GCM.
-    pub fn has_made_iv(&self) -> bool {
-        matches!(self, Params::Gcm { iv, .. } if iv.is_made())
+    pub fn has_generated_iv(&self) -> bool {
+        matches!(self, Params::Gcm { iv, .. } if iv.is_generated())
     }
 
     /// Describes how key values are used as PRF input; `None` if they are not. If they are the only input
     /// (`keys_only`), the output is also an intermediate value of other derivations. If the PRF is a cipher-based MAC
     /// (`is_cipher_mac`), anyone with the cipher's key can recover the values from the output.
-    pub fn runs_over_keys(&self) -> Option<OverKeys> {
-        let (prf, keys, alone) = match self {
+    pub fn prf_key_input(&self) -> Option<PrfKeyInput> {
+        let (prf, keys, keys_only) = match self {
             Params::Ike(ike) => {
                 let keys = ike.data_as_key || !ike.keys.is_empty();
                 (ike.prf, keys, ike.data_as_key || ike.data.is_empty())
             }
             Params::Kdf(kdf) => {
-                let alone = kdf.fields.iter().all(|field| field.is_key() || field.is_nothing());
-                (kdf.prf, kdf.fields.iter().any(KdfField::is_key), alone && kdf.initial.is_empty())
+                let keys_only = kdf.fields.iter().all(|field| field.is_key() || field.is_empty());
+                (kdf.prf, kdf.fields.iter().any(KdfField::is_key), keys_only && kdf.initial.is_empty())
             }
             _ => return None,
         };
-        keys.then_some(OverKeys { alone, by_cipher: !matches!(prf, Prf::Hmac(_)) })
+        keys.then_some(PrfKeyInput { keys_only, is_cipher_mac: !matches!(prf, Prf::Hmac(_)) })
     }
 
     /// Bits of an authentication tag whose length the caller chooses.
@@ -238,7 +238,7 @@ impl Params {
     }
 
     /// Bits of the intermediate AES key between a wrapping key and the key it wraps, where the caller chooses them.
-    pub fn bits_between(&self) -> Option<u64> {
+    pub fn intermediate_key_bits(&self) -> Option<u64> {
         match self {
             Params::RsaAes { key_bits, .. } | Params::EcdhAes { key_bits, .. } => Some(*key_bits as u64),
             _ => None,
@@ -246,7 +246,7 @@ impl Params {
     }
 
     /// The inputs that may be keys, for the session to look up.
-    pub fn inputs<'a>(&'a mut self) -> Vec<&'a mut Input> {
+    pub fn inputs<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
         match self {
             Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().collect(),
             Params::Other(input) => vec![input],
@@ -264,39 +264,39 @@ impl Params {
 }
 
 /// How key values are used as PRF input. See [`Params::prf_key_input`].
-pub struct OverKeys {
-    pub alone: bool,
-    pub by_cipher: bool,
+pub struct PrfKeyInput {
+    pub keys_only: bool,
+    pub is_cipher_mac: bool,
 }
 
 /// Bytes that the caller gave, or the value of one of their keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum BytesOrKey {
     Bytes(Vec<u8>),
     /// A key by its handle, before the session has looked it up.
     Key(u64),
     Value(Secret),
 }
 
-impl Input {
+impl BytesOrKey {
     pub fn is_key(&self) -> bool {
-        !matches!(self, Input::Bytes(_))
+        !matches!(self, BytesOrKey::Bytes(_))
     }
 }
 
-impl Input {
+impl BytesOrKey {
     pub fn bytes(&self) -> Result<&[u8]> {
         match self {
-            Input::Bytes(bytes) => Ok(bytes),
-            Input::Value(value) => Ok(value),
-            Input::Key(_) => Err(Error::GeneralError),
+            BytesOrKey::Bytes(bytes) => Ok(bytes),
+            BytesOrKey::Value(value) => Ok(value),
+            BytesOrKey::Key(_) => Err(Error::GeneralError),
         }
     }
 }
 
 /// Parameters for deriving a secret with the TLS 1.2 PRF. `seed` begins with the label.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsSecret {
+pub struct TlsSecretParams {
     pub hash: Hash,
     pub seed: Vec<u8>,
     /// Whether it is a master secret.
@@ -310,19 +310,19 @@ pub struct TlsKeys {
     pub seed: Vec<u8>,
     pub mac: usize,
     pub key: usize,
-    pub vector: usize,
+    pub iv: usize,
 }
 
 /// Parameters of an IKE derivation. The PRF input is the values of `keys`, followed by `data`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ike {
     pub prf: Prf,
-    pub keys: Vec<Input>,
+    pub keys: Vec<BytesOrKey>,
     pub data: Vec<u8>,
     /// Swaps the roles: `keys` and `data` form the PRF key, and the base key is the PRF input.
     pub data_as_key: bool,
     /// Default attributes of the derived key. If empty, the template must name the key type.
-    pub makes: Template,
+    pub default_template: Template,
 }
 
 /// The parameter of the SP 800-108 mechanisms.
@@ -333,7 +333,7 @@ pub struct Kdf {
     /// The IV of feedback mode.
     pub initial: Vec<u8>,
     /// Templates of the keys that are derived after the first.
-    pub more: Vec<Template>,
+    pub additional_keys: Vec<Template>,
     /// Lengths of these further keys in bytes. The session fills them in.
     pub lengths: Vec<usize>,
 }
@@ -360,13 +360,13 @@ impl Prf {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KdfField {
     /// The iteration variable: a counter in counter mode, `None` in the others.
-    Iteration(Option<Number>),
-    Counter(Number),
+    Iteration(Option<IntegerFormat>),
+    Counter(IntegerFormat),
     Length {
-        format: Number,
+        format: IntegerFormat,
         segments: bool,
     },
-    Data(Input),
+    Data(BytesOrKey),
 }
 
 impl KdfField {
@@ -374,9 +374,9 @@ impl KdfField {
         matches!(self, KdfField::Data(input) if input.is_key())
     }
 
-    fn is_nothing(&self) -> bool {
+    fn is_empty(&self) -> bool {
         matches!(self, KdfField::Iteration(None))
-            || matches!(self, KdfField::Data(Input::Bytes(bytes)) if bytes.is_empty())
+            || matches!(self, KdfField::Data(BytesOrKey::Bytes(bytes)) if bytes.is_empty())
     }
 }
 
@@ -388,31 +388,31 @@ pub struct Iv {
     short: [u8; 16],
     length: u8,
     /// Whether the token made it, at random.
-    made: bool,
+    generated: bool,
 }
 
 impl Iv {
     /// Sets an IV that the token generated.
-    pub fn set_made(&mut self, bytes: &[u8]) {
+    pub fn set_generated(&mut self, bytes: &[u8]) {
         self.set(bytes);
-        self.made = true;
+        self.generated = true;
     }
 
-    pub fn is_made(&self) -> bool {
-        self.made
+    pub fn is_generated(&self) -> bool {
+        self.generated
     }
 
     /// Whether it is 12 zeros that the caller gave.
-    pub fn is_blank(&self) -> bool {
-        **self == [0; 12] && !self.made
+    pub fn is_zero(&self) -> bool {
+        **self == [0; 12] && !self.generated
     }
 
     /// Sets the bytes in place, because moving an IV that was just written byte by byte is slow.
     pub fn set(&mut self, bytes: &[u8]) {
-        self.made = false;
+        self.generated = false;
         match self.short.get_mut(..bytes.len()) {
-            Some(room) => {
-                room.copy_from_slice(bytes);
+            Some(inline) => {
+                inline.copy_from_slice(bytes);
                 (self.length, self.long) = (bytes.len() as u8, Vec::new());
             }
             None => self.long = bytes.to_vec(),

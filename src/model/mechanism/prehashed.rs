@@ -4,12 +4,12 @@ use super::Mechanism;
 use cryptoki_sys::*;
 use strongroom_crypto::Hash;
 
-/// An upper bound for input that [`digest_in`] recognises, in bytes.
+/// An upper bound for input that [`extract_digest`] recognises, in bytes.
 pub const MAX_INPUT_BYTES: usize = 128;
 
 /// The digest that `input` is, or holds as a DigestInfo (RFC 8017 §9.2). `None` if the mechanism takes a message, or if the
 /// input cannot be a digest.
-pub fn digest_in<'a>(mechanism: &Mechanism, input: &'a [u8]) -> Option<&'a [u8]> {
+pub fn extract_digest<'a>(mechanism: &Mechanism, input: &'a [u8]) -> Option<&'a [u8]> {
     Hash::ALL.into_iter().find_map(|hash| {
         let digest = match mechanism.id {
             CKM_ECDSA | CKM_RSA_PKCS_PSS | CKM_HASH_ML_DSA | CKM_HASH_SLH_DSA => input,

@@ -1,7 +1,7 @@
 //! CKM_PUB_KEY_FROM_PRIV_KEY (PKCS#11 3.2 §6.43): derives the public key of a private key that was imported without
 //! one, as from many key files. To add a key type, add an arm in [`public_key_templates`].
 
-use super::{Key, Mechanism, Shape, row};
+use super::{Key, Mechanism, ParamShape, row};
 use crate::object::{AttributeType, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -13,7 +13,7 @@ const KEYS: &[u64] =
 
 /// Attributes that a public key takes from its private key, unless the caller's template says otherwise: (public,
 /// private).
-const FOLLOWS: [(AttributeType, AttributeType); 11] = [
+const INHERITED_ATTRIBUTES: [(AttributeType, AttributeType); 11] = [
     (CKA_ENCRYPT, CKA_DECRYPT),
     (CKA_VERIFY, CKA_SIGN),
     (CKA_VERIFY_RECOVER, CKA_SIGN_RECOVER),
@@ -27,8 +27,8 @@ const FOLLOWS: [(AttributeType, AttributeType); 11] = [
     (CKA_ALLOWED_MECHANISMS, CKA_ALLOWED_MECHANISMS),
 ];
 
-/// Two templates for the public key of a private key: the key material, and the attributes in [`FOLLOWS`].
-fn half(key: &Key) -> Result<(Template, Template)> {
+/// Two templates for the public key of a private key: the key material, and the attributes in [`INHERITED_ATTRIBUTES`].
+fn public_key_templates(key: &Key) -> Result<(Template, Template)> {
     let object = key.object();
     let bytes = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
     let own = pkcs8::public_bits(object.bytes(CKA_PUBLIC_KEY_INFO)).ok_or(Error::GeneralError)?;
@@ -45,8 +45,9 @@ fn half(key: &Key) -> Result<(Template, Template)> {
         }
     };
     let same = |(public, private): (_, AttributeType)| Some((public, object.get(private)?.clone()));
-    Ok((material, FOLLOWS.into_iter().filter_map(same).collect()))
+    Ok((material, INHERITED_ATTRIBUTES.into_iter().filter_map(same).collect()))
 }
 
-pub const ROWS: &[Mechanism] =
-    &[row!(CKM_PUB_KEY_FROM_PRIV_KEY, Shape::None, KEYS, (0, 0), true, public_half: half)];
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_PUB_KEY_FROM_PRIV_KEY, ParamShape::None, KEYS, (0, 0), true, public_half: public_key_templates),
+];

@@ -2,10 +2,10 @@
 //! signatures and archives.
 
 use super::import::{rsa_private_material, rsa_public_material};
-use super::key::digits;
-use super::operation::{HashThen, HashThenVerify, Whole, WholeVerify, run};
-use super::{Key, Material, Mechanism, Params, Shape, Transform, Verifier, row, rsa_aes};
-use crate::config::Switch;
+use super::key::strip_leading_zeros;
+use super::operation::{BufferedTransform, BufferedVerifier, HashThenSign, HashThenVerify, run};
+use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row, rsa_aes};
+use crate::config::AllowSwitch;
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use strongroom_crypto::portable::x931;
 use strongroom_crypto::{Direction, Hash, RsaParts, Secret, rsa};
 
 const KEYS: &[u64] = &[CKK_RSA];
-const MADE: (u64, u64) = (2048, 8192);
+const GENERATED_SIZES: (u64, u64) = (2048, 8192);
 /// Sizes of generated keys must be multiples of this many bits, as AWS-LC requires.
-const STEP: u64 = 128;
-const USED: (u64, u64) = (1024, 8192);
+const KEY_SIZE_STEP: u64 = 128;
+const ACCEPTED_SIZES: (u64, u64) = (1024, 8192);
 
 type Generator = fn(usize, &[u8]) -> Result<RsaParts>;
 
-fn generate_pair(public: &Object, generator: Generator) -> Result<(Material, Material)> {
+fn generate_pair(public: &Object, generator: Generator) -> Result<(KeyMaterial, KeyMaterial)> {
     let bits = public.number(CKA_MODULUS_BITS).ok_or(Error::TemplateIncomplete)?;
-    if !(MADE.0..=MADE.1).contains(&bits) || !bits.is_multiple_of(STEP) {
+    if !(GENERATED_SIZES.0..=GENERATED_SIZES.1).contains(&bits) || !bits.is_multiple_of(KEY_SIZE_STEP) {
         return Err(Error::KeySizeRange);
     }
     let given = public.bytes(CKA_PUBLIC_EXPONENT);
-    let exponent = if given.is_empty() { &[1, 0, 1] } else { digits(given) };
+    let exponent = if given.is_empty() { &[1, 0, 1] } else { strip_leading_zeros(given) };
     let odd = exponent.last().is_some_and(|b| b & 1 == 1) && exponent != [1];
     if !odd || exponent.len() > 4 {
         return Err(Error::TemplateInconsistent);
@@ -50,13 +50,13 @@ fn generate_x931(bits: usize, exponent: &[u8]) -> Result<RsaParts> {
 /// A private operation that gives one block: sign or raw.
 fn private_block(
     key: Arc<Key>,
-    work: impl Fn(&rsa::PrivateKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
+    f: impl Fn(&rsa::PrivateKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
     let length = key.rsa_private()?.length();
-    Ok(Box::new(Whole::new(
+    Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {
-            work(key.rsa_private()?, data, &mut out[..length])?;
+            f(key.rsa_private()?, data, &mut out[..length])?;
             Ok(length)
         },
     )))
@@ -65,13 +65,13 @@ fn private_block(
 /// A public operation that gives one block: encrypt.
 fn public_block(
     key: Arc<Key>,
-    work: impl Fn(&rsa::PublicKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
+    f: impl Fn(&rsa::PublicKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
     let length = key.rsa_public()?.length();
-    Ok(Box::new(Whole::new(
+    Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {
-            work(key.rsa_public()?, data, &mut out[..length])?;
+            f(key.rsa_public()?, data, &mut out[..length])?;
             Ok(length)
         },
     )))
@@ -80,18 +80,18 @@ fn public_block(
 /// Starts a decryption whose output is at least `overhead` bytes shorter than a block.
 fn decryption(
     key: Arc<Key>,
-    spare: usize,
-    work: impl Fn(&rsa::PrivateKey, &[u8]) -> Result<Secret> + Send + 'static,
+    overhead: usize,
+    f: impl Fn(&rsa::PrivateKey, &[u8]) -> Result<Secret> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
     let length = key.rsa_private()?.length();
-    Ok(Box::new(Whole::unpadding(
+    Ok(Box::new(BufferedTransform::unpadding(
         length,
-        move |_| length.saturating_sub(spare),
+        move |_| length.saturating_sub(overhead),
         move |data, out| {
             if data.len() != length {
                 return Err(Error::EncryptedDataLenRange);
             }
-            let plain = work(key.rsa_private()?, data).map_err(encrypted)?;
+            let plain = f(key.rsa_private()?, data).map_err(to_ciphertext_error)?;
             out.get_mut(..plain.len()).ok_or(Error::GeneralError)?.copy_from_slice(&plain);
             Ok(plain.len())
         },
@@ -99,7 +99,7 @@ fn decryption(
 }
 
 /// Turns an error about data into the same error about ciphertext.
-fn encrypted(error: Error) -> Error {
+fn to_ciphertext_error(error: Error) -> Error {
     match error {
         Error::DataInvalid => Error::EncryptedDataInvalid,
         Error::DataLenRange => Error::EncryptedDataLenRange,
@@ -109,14 +109,14 @@ fn encrypted(error: Error) -> Error {
 
 fn verification(
     key: Arc<Key>,
-    work: impl Fn(&rsa::PublicKey, &[u8], &[u8]) -> Result<()> + Send + 'static,
+    f: impl Fn(&rsa::PublicKey, &[u8], &[u8]) -> Result<()> + Send + 'static,
 ) -> Result<Box<dyn Verifier>> {
     key.rsa_public()?;
-    Ok(Box::new(WholeVerify::new(move |data, signature| work(key.rsa_public()?, data, signature))))
+    Ok(Box::new(BufferedVerifier::new(move |data, signature| f(key.rsa_public()?, data, signature))))
 }
 
 /// Left-pads data with zeros to the length of the modulus, as CKM_RSA_X_509 requires.
-fn filled(data: &[u8], length: usize) -> Result<Vec<u8>> {
+fn pad_left(data: &[u8], length: usize) -> Result<Vec<u8>> {
     let start = length.checked_sub(data.len()).ok_or(Error::DataLenRange)?;
     let mut block = vec![0; length];
     block[start..].copy_from_slice(data);
@@ -135,12 +135,14 @@ fn pkcs1_unwrap(key: &Arc<Key>, wrapped: &[u8], lengths: &[usize]) -> Result<Sec
     if wrapped.len() != private.length() {
         return Err(Error::EncryptedDataLenRange);
     }
-    private.decrypt_pkcs1(wrapped, lengths).map_err(encrypted)
+    private.decrypt_pkcs1(wrapped, lengths).map_err(to_ciphertext_error)
 }
 
 fn raw_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     match direction {
-        Direction::Encrypt => public_block(key, |key, data, out| key.raw(&filled(data, key.length())?, out)),
+        Direction::Encrypt => {
+            public_block(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out))
+        }
         Direction::Decrypt => decryption(key, 0, |key, data| {
             let mut plain = Secret::zeroed(key.length());
             key.raw(data, &mut plain)?;
@@ -171,7 +173,7 @@ fn pkcs1_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
 }
 
 /// The block that a raw signature contains.
-fn raw_opened(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
+fn recover_raw(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
     if signature.len() != key.length() {
         return Err(Error::SignatureLenRange);
     }
@@ -182,23 +184,23 @@ fn raw_opened(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
 
 fn raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     verification(key, |key, data, signature| {
-        let opened = raw_opened(key, signature)?;
-        if opened == filled(data, key.length())? { Ok(()) } else { Err(Error::SignatureInvalid) }
+        let opened = recover_raw(key, signature)?;
+        if opened == pad_left(data, key.length())? { Ok(()) } else { Err(Error::SignatureInvalid) }
     })
 }
 
 /// Starts a verify-recover operation whose output is at least `overhead` bytes shorter than a block.
 fn recovery(
     key: Arc<Key>,
-    spare: usize,
-    work: fn(&rsa::PublicKey, &[u8]) -> Result<Vec<u8>>,
+    overhead: usize,
+    f: fn(&rsa::PublicKey, &[u8]) -> Result<Vec<u8>>,
 ) -> Result<Box<dyn Transform>> {
     let length = key.rsa_public()?.length();
-    Ok(Box::new(Whole::unpadding(
+    Ok(Box::new(BufferedTransform::unpadding(
         length,
-        move |_| length - spare,
+        move |_| length - overhead,
         move |signature, out| {
-            let data = work(key.rsa_public()?, signature)?;
+            let data = f(key.rsa_public()?, signature)?;
             out.get_mut(..data.len()).ok_or(Error::GeneralError)?.copy_from_slice(&data);
             Ok(data.len())
         },
@@ -206,10 +208,10 @@ fn recovery(
 }
 
 /// The parameters of PSS. `fixed` is the mechanism's hash, if it has one; the salt must fit the key.
-fn pss(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, Hash, usize)> {
+fn pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, Hash, usize)> {
     let Params::Pss { hash, mgf, salt_length } = params else { return Err(Error::MechanismParamInvalid) };
-    let room = key.size().saturating_sub(1).div_ceil(8) as usize;
-    let fits = salt_length.saturating_add(hash.length() + 2) <= room;
+    let encoded_length = key.size().saturating_sub(1).div_ceil(8) as usize;
+    let fits = salt_length.saturating_add(hash.length() + 2) <= encoded_length;
     if fits && fixed.is_none_or(|fixed| fixed == hash) {
         Ok((hash, mgf, salt_length))
     } else {
@@ -218,12 +220,12 @@ fn pss(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, Hash, us
 }
 
 fn pss_sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
-    let (hash, mgf, salt) = pss(&key, params, None)?;
+    let (hash, mgf, salt) = pss_params(&key, params, None)?;
     private_block(key, move |key, digest, out| key.sign_pss(hash, mgf, salt, digest, out))
 }
 
 fn pss_verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
-    let (hash, mgf, salt) = pss(&key, params, None)?;
+    let (hash, mgf, salt) = pss_params(&key, params, None)?;
     verification(key, move |key, digest, signature| key.verify_pss(hash, mgf, salt, digest, signature))
 }
 
@@ -237,7 +239,7 @@ fn digest_info(hash: Hash, digest: &[u8]) -> ([u8; 96], usize) {
 
 fn hashed_sign(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Transform>> {
     let length = key.rsa_private()?.length();
-    Ok(Box::new(HashThen::new(hash, length, move |digest, out| {
+    Ok(Box::new(HashThenSign::new(hash, length, move |digest, out| {
         let (info, size) = digest_info(hash, digest);
         key.rsa_private()?.sign_pkcs1(&info[..size], out)
     })))
@@ -252,15 +254,15 @@ fn hashed_verify(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
 }
 
 fn hashed_pss_sign(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dyn Transform>> {
-    let (_, mgf, salt) = pss(&key, params, Some(hash))?;
+    let (_, mgf, salt) = pss_params(&key, params, Some(hash))?;
     let length = key.rsa_private()?.length();
-    Ok(Box::new(HashThen::new(hash, length, move |digest, out| {
+    Ok(Box::new(HashThenSign::new(hash, length, move |digest, out| {
         key.rsa_private()?.sign_pss(hash, mgf, salt, digest, out)
     })))
 }
 
 fn hashed_pss_verify(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dyn Verifier>> {
-    let (_, mgf, salt) = pss(&key, params, Some(hash))?;
+    let (_, mgf, salt) = pss_params(&key, params, Some(hash))?;
     key.rsa_public()?;
     Ok(Box::new(HashThenVerify::new(hash, move |digest, signature| {
         key.rsa_public()?.verify_pss(hash, mgf, salt, digest, signature)
@@ -270,10 +272,10 @@ fn hashed_pss_verify(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dy
 macro_rules! hashed {
     ($pkcs1:ident, $pss:ident, $hash:ident, $approved:expr) => {
         [
-            row!($pkcs1, Shape::None, KEYS, USED, $approved,
+            row!($pkcs1, ParamShape::None, KEYS, ACCEPTED_SIZES, $approved,
                 sign: |key, _| hashed_sign(key, Hash::$hash),
                 verify: |key, _| hashed_verify(key, Hash::$hash)),
-            row!($pss, Shape::Pss, KEYS, USED, $approved,
+            row!($pss, ParamShape::Pss, KEYS, ACCEPTED_SIZES, $approved,
                 sign: |key, params| hashed_pss_sign(key, params, Hash::$hash),
                 verify: |key, params| hashed_pss_verify(key, params, Hash::$hash)),
         ]
@@ -281,32 +283,34 @@ macro_rules! hashed {
 }
 
 const PLAIN: [[Mechanism; 1]; 7] = [
-    [row!(CKM_RSA_PKCS_KEY_PAIR_GEN, Shape::None, KEYS, MADE, true,
+    [row!(CKM_RSA_PKCS_KEY_PAIR_GEN, ParamShape::None, KEYS, GENERATED_SIZES, true,
         generate_pair: |_, public, _| generate_pair(public, rsa::PrivateKey::generate))],
-    [row!(CKM_RSA_X9_31_KEY_PAIR_GEN, Shape::None, KEYS, MADE, true,
+    [row!(CKM_RSA_X9_31_KEY_PAIR_GEN, ParamShape::None, KEYS, GENERATED_SIZES, true,
         generate_pair: |_, public, _| generate_pair(public, generate_x931))],
-    [row!(CKM_RSA_PKCS, Shape::None, KEYS, USED, false,
+    [row!(CKM_RSA_PKCS, ParamShape::None, KEYS, ACCEPTED_SIZES, false,
         sign: |key, _| private_block(key, |key, data, out| key.sign_pkcs1(data, out)),
         verify: pkcs1_verify,
         recover: |key, _| recovery(key, 11, rsa::PublicKey::recover_pkcs1),
         cipher: pkcs1_cipher,
         wrap: |key, params, plain| run(pkcs1_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
         unwrap_silently: pkcs1_unwrap,
-        wrap_needs: Switch::UnauthenticatedWrap,
-        unwrap_needs: Switch::UnauthenticatedWrap)],
-    [row!(CKM_RSA_X_509, Shape::None, KEYS, USED, false,
-        sign: |key, _| private_block(key, |key, data, out| key.raw(&filled(data, key.length())?, out)),
+        wrap_needs: AllowSwitch::UnauthenticatedWrap,
+        unwrap_needs: AllowSwitch::UnauthenticatedWrap)],
+    [row!(CKM_RSA_X_509, ParamShape::None, KEYS, ACCEPTED_SIZES, false,
+        sign: |key, _| private_block(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out)),
         verify: raw_verify,
-        recover: |key, _| recovery(key, 0, raw_opened),
+        recover: |key, _| recovery(key, 0, recover_raw),
         cipher: raw_cipher)],
-    [row!(CKM_RSA_PKCS_OAEP, Shape::Oaep, KEYS, USED, true,
+    [row!(CKM_RSA_PKCS_OAEP, ParamShape::Oaep, KEYS, ACCEPTED_SIZES, true,
         cipher: oaep_cipher,
         wrap: |key, params, plain| run(oaep_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
         unwrap: |key, params, wrapped| run(oaep_cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped))],
     [
-        row!(CKM_RSA_AES_KEY_WRAP, Shape::RsaAes, KEYS, USED, true, wrap: rsa_aes::wrap, unwrap: rsa_aes::unwrap),
+        row!(CKM_RSA_AES_KEY_WRAP, ParamShape::RsaAes, KEYS, ACCEPTED_SIZES, true, wrap: rsa_aes::wrap, unwrap: rsa_aes::unwrap),
     ],
-    [row!(CKM_RSA_PKCS_PSS, Shape::Pss, KEYS, USED, false, sign: pss_sign, verify: pss_verify)],
+    [
+        row!(CKM_RSA_PKCS_PSS, ParamShape::Pss, KEYS, ACCEPTED_SIZES, false, sign: pss_sign, verify: pss_verify),
+    ],
 ];
 
 const HASHED: [[Mechanism; 2]; 9] = [

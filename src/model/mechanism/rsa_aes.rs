@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, aes};
 
 /// Bytes of the AES key, then OAEP's hash, MGF1's hash and the label.
-fn checked(params: Params) -> Result<(usize, Hash, Hash, Vec<u8>)> {
+fn parse_params(params: Params) -> Result<(usize, Hash, Hash, Vec<u8>)> {
     match params {
         Params::RsaAes { key_bits: bits @ (128 | 192 | 256), hash, mgf, label } => {
             Ok((bits / 8, hash, mgf, label))
@@ -18,31 +18,31 @@ fn checked(params: Params) -> Result<(usize, Hash, Hash, Vec<u8>)> {
 }
 
 pub fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
-    let (length, hash, mgf, label) = checked(params)?;
-    let (public, between) = (key.rsa_public()?, Secret::random(length)?);
+    let (length, hash, mgf, label) = parse_params(params)?;
+    let (public, aes_key) = (key.rsa_public()?, Secret::random(length)?);
     let mut wrapped = vec![0; public.length()];
-    public.encrypt_oaep(hash, mgf, &label, &between, &mut wrapped)?;
-    wrapped.extend_from_slice(&aes::key_wrap::wrap(&between, true, plain)?);
+    public.encrypt_oaep(hash, mgf, &label, &aes_key, &mut wrapped)?;
+    wrapped.extend_from_slice(&aes::key_wrap::wrap(&aes_key, true, plain)?);
     Ok(Secret::from(wrapped))
 }
 
 /// The AES key may have another length than the parameter says: clients pass any, and decryption shows the right one.
 pub fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
-    let (_, hash, mgf, label) = checked(params)?;
+    let (_, hash, mgf, label) = parse_params(params)?;
     let private = key.rsa_private()?;
     let (first, rest) = wrapped
         .split_at_checked(private.length())
         .filter(|(_, rest)| rest.len() >= 16 && rest.len().is_multiple_of(8))
         .ok_or(Error::EncryptedDataLenRange)?;
     // Every decryption failure returns the same error, to avoid an oracle.
-    let between = private.decrypt_oaep(hash, mgf, &label, first).map_err(inside)?;
-    if !matches!(between.len(), 16 | 24 | 32) {
+    let aes_key = private.decrypt_oaep(hash, mgf, &label, first).map_err(to_uniform_error)?;
+    if !matches!(aes_key.len(), 16 | 24 | 32) {
         return Err(Error::EncryptedDataInvalid);
     }
-    aes::key_wrap::unwrap(&between, true, rest).map_err(inside)
+    aes::key_wrap::unwrap(&aes_key, true, rest).map_err(to_uniform_error)
 }
 
-fn inside(error: Error) -> Error {
+fn to_uniform_error(error: Error) -> Error {
     match error {
         Error::DataInvalid | Error::DataLenRange | Error::EncryptedDataLenRange => {
             Error::EncryptedDataInvalid

@@ -1,13 +1,13 @@
 //! Generation of generic secrets (PKCS#11 3.2 §6.15) and hash-specific HMAC keys: CKA_VALUE_LEN random bytes.
 
-use super::{Mechanism, Shape, row};
+use super::{Mechanism, ParamShape, row};
 use crate::object::Object;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 /// The longest generic secret or HMAC key in bytes, made or imported.
-pub(super) const LONGEST: u64 = 1 << 20;
+pub(super) const MAX_SECRET_LENGTH: u64 = 1 << 20;
 
 /// A random key of the template's length; `TemplateIncomplete` without CKA_VALUE_LEN,
 /// `KeySizeRange` for one that is not `allowed`.
@@ -22,7 +22,7 @@ pub(super) fn length(template: &Object, allowed: fn(u64) -> bool) -> Result<usiz
 }
 
 fn any_length(length: u64) -> bool {
-    (1..=LONGEST).contains(&length)
+    (1..=MAX_SECRET_LENGTH).contains(&length)
 }
 
 /// Sizes are in the standard's units: bits for generic secrets, bytes for keys of one hash.
@@ -31,7 +31,7 @@ macro_rules! secret {
         secret!($id, $key_type, $unit, true)
     };
     ($id:ident, $key_type:ident, $unit:expr, $approved:expr) => {
-        row!($id, Shape::None, &[$key_type], ($unit, LONGEST * $unit), $approved,
+        row!($id, ParamShape::None, &[$key_type], ($unit, MAX_SECRET_LENGTH * $unit), $approved,
             generate: |_, template| generate(template, any_length))
     };
 }

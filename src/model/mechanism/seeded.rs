@@ -1,7 +1,7 @@
 //! Code shared by ML-DSA and ML-KEM, whose keys are expanded from a seed: object attributes and import validation. The
 //! seed, expanded key and public key of an import must be consistent, as far as they are present.
 
-use super::Material;
+use super::KeyMaterial;
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -9,7 +9,7 @@ use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, SeedAndValue};
 
 /// A private key that is expanded from a seed.
-pub(super) trait Seeded: Sized {
+pub(super) trait SeededKey: Sized {
     type Set: Copy;
     fn from_seed(set: Self::Set, seed: &[u8]) -> Result<Self>;
     fn from_expanded(set: Self::Set, expanded: &[u8]) -> Result<Self>;
@@ -39,7 +39,7 @@ macro_rules! parameter_sets {
             }
         }
 
-        impl $crate::mechanism::seeded::Seeded for PrivateKey {
+        impl $crate::mechanism::seeded::SeededKey for PrivateKey {
             type Set = Set;
             fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
                 PrivateKey::from_seed(set, seed)
@@ -59,7 +59,7 @@ macro_rules! parameter_sets {
         }
 
         /// Validates an imported key, and returns its computed attributes.
-        pub(super) fn examine(object: &Object) -> Result<Material> {
+        pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
             let set = parameter_set(object)?;
             if object.class() == CKO_PUBLIC_KEY {
                 let public = object.bytes(CKA_VALUE);
@@ -72,7 +72,7 @@ macro_rules! parameter_sets {
 }
 pub(super) use parameter_sets;
 
-pub(super) fn public_material(oid: &[u8], public: Vec<u8>) -> Material {
+pub(super) fn public_material(oid: &[u8], public: Vec<u8>) -> KeyMaterial {
     let info = pkcs8::public_info(&[oid], &public);
     vec![(CKA_PUBLIC_KEY_INFO, Value::Bytes(info)), (CKA_VALUE, Value::Bytes(public))]
 }
@@ -82,7 +82,7 @@ pub(super) fn private_material(
     value: Secret,
     public: &[u8],
     seed: Option<Secret>,
-) -> Material {
+) -> KeyMaterial {
     let mut material = vec![
         (CKA_PARAMETER_SET, Value::Ulong(number)),
         (CKA_VALUE, Value::Secret(value)),
@@ -99,7 +99,7 @@ pub(super) fn parts(object: &Object) -> SeedAndValue {
 
 /// Builds the material of a private key from its seed or expanded key. Returns `TemplateIncomplete` if both are
 /// missing, and `AttributeValueInvalid` if the components are inconsistent.
-pub(super) fn private_key<K: Seeded>(set: K::Set, parts: SeedAndValue) -> Result<Material> {
+pub(super) fn private_key<K: SeededKey>(set: K::Set, parts: SeedAndValue) -> Result<KeyMaterial> {
     let key = match (&parts.seed, &parts.value) {
         (Some(seed), _) => K::from_seed(set, seed)?,
         (None, Some(value)) => K::from_expanded(set, value)?,
@@ -115,7 +115,7 @@ pub(super) fn private_key<K: Seeded>(set: K::Set, parts: SeedAndValue) -> Result
 }
 
 /// A new pair from a random seed of `length` bytes: (public, private).
-pub(super) fn generate_pair<K: Seeded>(set: K::Set, length: usize) -> Result<(Material, Material)> {
+pub(super) fn generate_pair<K: SeededKey>(set: K::Set, length: usize) -> Result<(KeyMaterial, KeyMaterial)> {
     let seed = Secret::random(length)?;
     let key = K::from_seed(set, &seed)?;
     let public = key.public()?;

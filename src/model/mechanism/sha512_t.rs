@@ -1,15 +1,15 @@
 //! SHA-512/t (PKCS#11 3.2 §6.26): the parameter is t, in bits. Its HMAC with a chosen length is not here: the
 //! standard's parameter for it is one number, and it would need two, t and the length.
 
-use super::joined::cut;
-use super::kdf::BASES;
+use super::concatenate::truncate_to_key_length;
+use super::kdf::BASE_KEY_TYPES;
 use super::operation::MacVerify;
-use super::secret::LONGEST;
-use super::{Key, Mechanism, Params, Shape, Transform, row};
+use super::secret::MAX_SECRET_LENGTH;
+use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_crypto::sha512_t::{Context, Hmac, Running};
+use strongroom_crypto::sha512_t::{Context, Hmac, IncrementalHash};
 
 fn bits(params: &Params) -> Result<usize> {
     let Params::MacLength(bits) = params else { return Err(Error::MechanismParamInvalid) };
@@ -17,7 +17,7 @@ fn bits(params: &Params) -> Result<usize> {
 }
 
 /// A digest or MAC whose state is consumed when it finishes.
-struct Once<S> {
+struct SingleUseHash<S> {
     /// `None` after the end.
     state: Option<S>,
     length: usize,
@@ -25,7 +25,7 @@ struct Once<S> {
     finish: fn(S, &mut [u8]),
 }
 
-impl<S: Send> Transform for Once<S> {
+impl<S: Send> Transform for SingleUseHash<S> {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         (self.update)(self.state.as_mut().ok_or(Error::GeneralError)?, input);
         Ok(0)
@@ -44,13 +44,13 @@ fn digest(params: &Params) -> Result<Box<dyn Transform>> {
     let state = Context::new(bits(params)?)?;
     let length = state.length();
     let finish = |mut state: Context, out: &mut [u8]| state.finish(out);
-    Ok(Box::new(Once { state: Some(state), length, update: Context::update, finish }))
+    Ok(Box::new(SingleUseHash { state: Some(state), length, update: Context::update, finish }))
 }
 
 fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     let state = key.sha512_t_hmac(bits(params)?)?;
     let length = state.length();
-    Ok(Box::new(Once { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
+    Ok(Box::new(SingleUseHash { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
 }
 
 /// The digest of the base key's value.
@@ -59,17 +59,17 @@ fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let mut whole = Secret::zeroed(state.length());
     state.update(key.value());
     state.finish(&mut whole);
-    cut(whole, length)
+    truncate_to_key_length(whole, length)
 }
 
 const KEYS: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];
-const SIZES: (u64, u64) = (1, LONGEST);
+const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_SHA512_T, Shape::MacLength, &[], (0, 0), false, digest: |params| digest(&params)),
-    row!(CKM_SHA512_T_HMAC, Shape::MacLength, KEYS, SIZES, false,
+    row!(CKM_SHA512_T, ParamShape::MacLength, &[], (0, 0), false, digest: |params| digest(&params)),
+    row!(CKM_SHA512_T_HMAC, ParamShape::MacLength, KEYS, SIZES, false,
         sign: |key, params| hmac(&key, &params),
         verify: |key, params| Ok(Box::new(MacVerify(hmac(&key, &params)?)))),
-    row!(CKM_SHA512_T_KEY_DERIVATION, Shape::MacLength, BASES, SIZES, false,
+    row!(CKM_SHA512_T_KEY_DERIVATION, ParamShape::MacLength, BASE_KEY_TYPES, SIZES, false,
         derive: |key, params, length| derive(key, &params, length)),
 ];

@@ -2,9 +2,9 @@
 //! message that is hashed first. Signatures may have a context, and are hedged unless the caller wants them
 //! deterministic.
 
-use super::ml_dsa::{choices, named};
-use super::operation::{Whole, WholeVerify};
-use super::{Key, Material, Mechanism, Params, Shape, Transform, Verifier, row, seeded};
+use super::ml_dsa::{required_prehash, signing_options};
+use super::operation::{BufferedTransform, BufferedVerifier};
+use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row, seeded};
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -43,13 +43,13 @@ pub fn number(set: Set) -> u64 {
 }
 
 /// The attributes of a private key.
-pub(super) fn private_material(key: &PrivateKey) -> Material {
+pub(super) fn private_material(key: &PrivateKey) -> KeyMaterial {
     let (set, value) = (key.set(), key.bytes().clone());
     seeded::private_material((number(set), &set.oid_der()), value, key.public(), None)
 }
 
 /// Checks an imported key, and returns the attributes that follow from it.
-pub(super) fn examine(object: &Object) -> Result<Material> {
+pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let (set, value) = (parameter_set(object)?, object.bytes(CKA_VALUE));
     if object.class() == CKO_PUBLIC_KEY {
         PublicKey::new(set, value)?;
@@ -61,7 +61,7 @@ pub(super) fn examine(object: &Object) -> Result<Material> {
     PrivateKey::new(set, value).map(|key| private_material(&key))
 }
 
-fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let key = PrivateKey::generate(parameter_set(public)?)?;
     let half = seeded::public_material(&key.set().oid_der(), key.public().to_vec());
     Ok((half, private_material(&key)))
@@ -70,51 +70,51 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Ma
 /// Signs `prefix` followed by the data. If the data is a digest, `digest` is its required length.
 fn sign_whole(
     key: Arc<Key>,
-    before: Vec<u8>,
+    prefix: Vec<u8>,
     deterministic: bool,
     digest: Option<usize>,
 ) -> Result<Box<dyn Transform>> {
     let length = key.slh_dsa_private()?.set().signature_length();
     let work = move |data: &[u8], out: &mut [u8]| {
-        of_length(data, digest)?;
-        key.slh_dsa_private()?.sign((&before, data), deterministic, &mut out[..length])?;
+        check_digest_length(data, digest)?;
+        key.slh_dsa_private()?.sign((&prefix, data), deterministic, &mut out[..length])?;
         Ok(length)
     };
-    Ok(Box::new(Whole::new(move |_| length, work)))
+    Ok(Box::new(BufferedTransform::new(move |_| length, work)))
 }
 
-fn verify_whole(key: Arc<Key>, before: Vec<u8>, digest: Option<usize>) -> Result<Box<dyn Verifier>> {
+fn verify_whole(key: Arc<Key>, prefix: Vec<u8>, digest: Option<usize>) -> Result<Box<dyn Verifier>> {
     key.slh_dsa_public()?;
-    Ok(Box::new(WholeVerify::new(move |data, signature| {
-        of_length(data, digest)?;
-        key.slh_dsa_public()?.verify((&before, data), signature)
+    Ok(Box::new(BufferedVerifier::new(move |data, signature| {
+        check_digest_length(data, digest)?;
+        key.slh_dsa_public()?.verify((&prefix, data), signature)
     })))
 }
 
-fn of_length(data: &[u8], digest: Option<usize>) -> Result<()> {
+fn check_digest_length(data: &[u8], digest: Option<usize>) -> Result<()> {
     if digest.is_none_or(|length| length == data.len()) { Ok(()) } else { Err(Error::DataLenRange) }
 }
 
 fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
-    let (deterministic, context, _) = choices(params)?;
-    sign_whole(key, slh_dsa::pure(&context)?, deterministic, None)
+    let (deterministic, context, _) = signing_options(params)?;
+    sign_whole(key, slh_dsa::pure_prefix(&context)?, deterministic, None)
 }
 
 fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
-    verify_whole(key, slh_dsa::pure(&choices(params)?.1)?, None)
+    verify_whole(key, slh_dsa::pure_prefix(&signing_options(params)?.1)?, None)
 }
 
 /// CKM_HASH_SLH_DSA: the data is the digest.
 fn sign_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
-    let (deterministic, context, hash) = choices(params)?;
-    let hash = named(hash)?;
-    sign_whole(key, slh_dsa::hashed(&context, hash)?, deterministic, Some(hash.length()))
+    let (deterministic, context, hash) = signing_options(params)?;
+    let hash = required_prehash(hash)?;
+    sign_whole(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, Some(hash.length()))
 }
 
 fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
-    let (_, context, hash) = choices(params)?;
-    let hash = named(hash)?;
-    verify_whole(key, slh_dsa::hashed(&context, hash)?, Some(hash.length()))
+    let (_, context, hash) = signing_options(params)?;
+    let hash = required_prehash(hash)?;
+    verify_whole(key, slh_dsa::prehash_prefix(&context, hash)?, Some(hash.length()))
 }
 
 /// A message that is hashed before `then` signs or verifies the digest.
@@ -167,28 +167,28 @@ impl Verifier for Hashing<Box<dyn Verifier>> {
 }
 
 fn sign_hashed(key: Arc<Key>, params: Params, hash: PreHash) -> Result<Box<dyn Transform>> {
-    let (deterministic, context, _) = choices(params)?;
-    let then = sign_whole(key, slh_dsa::hashed(&context, hash)?, deterministic, None)?;
+    let (deterministic, context, _) = signing_options(params)?;
+    let then = sign_whole(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, None)?;
     Ok(Box::new(Hashing { hasher: Some(hash.start()), then }))
 }
 
 fn verify_hashed(key: Arc<Key>, params: Params, hash: PreHash) -> Result<Box<dyn Verifier>> {
-    let then = verify_whole(key, slh_dsa::hashed(&choices(params)?.1, hash)?, None)?;
+    let then = verify_whole(key, slh_dsa::prehash_prefix(&signing_options(params)?.1, hash)?, None)?;
     Ok(Box::new(Hashing { hasher: Some(hash.start()), then }))
 }
 
 macro_rules! hashed {
     ($id:ident, $hash:expr, $approved:expr) => {
-        row!($id, Shape::SignContext, KEYS, SIZES, $approved,
+        row!($id, ParamShape::SignContext, KEYS, SIZES, $approved,
             sign: |key, params| sign_hashed(key, params, $hash),
             verify: |key, params| verify_hashed(key, params, $hash))
     };
 }
 
 pub const ROWS: &[Mechanism] = &[
-    row!(CKM_SLH_DSA_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_SLH_DSA, Shape::SignContext, KEYS, SIZES, true, sign: sign, verify: verify),
-    row!(CKM_HASH_SLH_DSA, Shape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
+    row!(CKM_SLH_DSA_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_SLH_DSA, ParamShape::SignContext, KEYS, SIZES, true, sign: sign, verify: verify),
+    row!(CKM_HASH_SLH_DSA, ParamShape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
     hashed!(CKM_HASH_SLH_DSA_SHA224, PreHash::Plain(Hash::Sha224), false),
     hashed!(CKM_HASH_SLH_DSA_SHA256, PreHash::Plain(Hash::Sha256), true),
     hashed!(CKM_HASH_SLH_DSA_SHA384, PreHash::Plain(Hash::Sha384), true),

@@ -7,48 +7,48 @@ use crate::object::Object;
 use cryptoki_sys::*;
 
 /// The maximum security strength of any key, in bits.
-const MOST: u64 = 256;
+const MAX_STRENGTH: u64 = 256;
 
 /// The strength that a size reaches, from a table of (smallest size, strength).
-fn step(size: u64, table: &[(u64, u64)]) -> u64 {
+fn look_up(size: u64, table: &[(u64, u64)]) -> u64 {
     table.iter().rev().find(|(from, _)| size >= *from).map_or(0, |(_, bits)| *bits)
 }
 
 /// The strength of an RSA or Diffie-Hellman key, by the bits of its modulus.
 pub(super) fn of_modulus(size: u64) -> u64 {
-    step(size, &[(1024, 80), (2048, 112), (3072, 128), (7680, 192), (15360, 256)])
+    look_up(size, &[(1024, 80), (2048, 112), (3072, 128), (7680, 192), (15360, 256)])
 }
 
 /// The strength of a secret key, by its bytes. Not for XTS, whose keys are two in one.
 pub fn of_secret(size: u64) -> u64 {
-    (8 * size).min(MOST)
+    (8 * size).min(MAX_STRENGTH)
 }
 
 /// The strength of a key. An unknown type counts as the strongest, so that wrapping it is refused rather than allowed.
 pub fn bits(key: &Key) -> u64 {
-    known(key.class(), key.key_type(), key.size())
+    of_type_and_size(key.class(), key.key_type(), key.size())
 }
 
 /// The strength of an object that is not a key in use yet.
-pub fn of(object: &Object) -> u64 {
-    known(object.class(), object.key_type(), size(object))
+pub fn of_object(object: &Object) -> u64 {
+    of_type_and_size(object.class(), object.key_type(), size(object))
 }
 
-fn known(class: u64, key_type: Option<u64>, size: u64) -> u64 {
+fn of_type_and_size(class: u64, key_type: Option<u64>, size: u64) -> u64 {
     match key_type {
         Some(CKK_RSA | CKK_DH) => of_modulus(size),
         Some(CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY) => {
-            step(size, &[(160, 80), (224, 112), (255, 128), (384, 192), (448, 224), (512, 256)])
+            look_up(size, &[(160, 80), (224, 112), (255, 128), (384, 192), (448, 224), (512, 256)])
         }
         // By the length of the public key.
-        Some(CKK_ML_KEM) => step(size, &[(800, 128), (1184, 192), (1568, 256)]),
-        Some(CKK_ML_DSA) => step(size, &[(1312, 128), (1952, 192), (2592, 256)]),
+        Some(CKK_ML_KEM) => look_up(size, &[(800, 128), (1184, 192), (1568, 256)]),
+        Some(CKK_ML_DSA) => look_up(size, &[(1312, 128), (1952, 192), (2592, 256)]),
         Some(CKK_DES3) => 112,
         // XTS has two keys in one, and only the first hides the data.
         Some(CKK_AES_XTS) => 4 * size,
-        Some(CKK_SLH_DSA) => step(size, &[(32, 128), (48, 192), (64, 256)]),
+        Some(CKK_SLH_DSA) => look_up(size, &[(32, 128), (48, 192), (64, 256)]),
         _ if class == CKO_SECRET_KEY => of_secret(size),
-        _ => MOST,
+        _ => MAX_STRENGTH,
     }
 }
 
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_of_sp_800_57() {
+    fn strengths_match_sp_800_57() {
         assert_eq!([16, 24, 32].map(|length| secret(CKK_AES, length)), [128, 192, 256]);
         assert_eq!((secret(CKK_DES3, 24), secret(CKK_GENERIC_SECRET, 5)), (112, 40));
         assert_eq!(secret(CKK_GENERIC_SECRET, 1000), 256);

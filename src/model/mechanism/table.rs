@@ -14,7 +14,7 @@ const PEERS: [(&str, &str); 3] = [
 ];
 
 /// Why Strongroom lacks a mechanism that another product has, by the beginning of the mechanism's name.
-const LACKING: [(&str, &str); 9] = [
+const UNSUPPORTED_REASONS: [(&str, &str); 9] = [
     ("CKM_AES_MAC", "forged with ease where messages differ in length: CKM_AES_CMAC is what it should be"),
     ("CKM_DES2_", "two keys of DES are disallowed since 2015 (SP 800-131A)"),
     ("CKM_DES3_", "triple DES is there for old data, not to derive keys with"),
@@ -43,7 +43,7 @@ fn peers() -> BTreeMap<&'static str, Vec<&'static str>> {
 }
 
 /// Lists the operations that a mechanism supports, as text.
-pub fn abilities(row: &Mechanism) -> String {
+pub fn operations(row: &Mechanism) -> String {
     let words = [
         (CKF_GENERATE, "generate"),
         (CKF_GENERATE_KEY_PAIR, "generate pair"),
@@ -74,13 +74,13 @@ pub fn sizes(row: &Mechanism) -> String {
     };
     match row.reported_key_sizes() {
         (0, 0) => String::new(),
-        (least, most) if least == most => format!("{least}"),
-        (least, most) => format!("{least}–{most}{steps}"),
+        (min, max) if min == max => format!("{min}"),
+        (min, max) => format!("{min}–{max}{steps}"),
     }
 }
 
 /// The switch of `[slot.allow]` that the mechanism needs, and for which use if not for all.
-pub fn needs(row: &Mechanism) -> String {
+pub fn required_switch(row: &Mechanism) -> String {
     let of_wrap = match (row.wrap_needs, row.unwrap_needs) {
         (Some(switch), Some(_)) => Some((switch, " to wrap and unwrap")),
         (Some(switch), None) => Some((switch, " to wrap")),
@@ -107,7 +107,11 @@ pub fn markdown() -> String {
         let mut rows = Vec::new();
         for row in *family {
             let approved = if row.approved { "yes" } else { "" };
-            group(&mut rows, row.name, [abilities(row), sizes(row), approved.to_owned(), needs(row)]);
+            group(
+                &mut rows,
+                row.name,
+                [operations(row), sizes(row), approved.to_owned(), required_switch(row)],
+            );
         }
         for (names, cells) in rows {
             let _ = writeln!(text, "| {} | {} |", names.join(", "), cells.join(" | "));
@@ -116,11 +120,14 @@ pub fn markdown() -> String {
     text += "\nWhat others have and Strongroom has not:\n\n| mechanism | in | why not |\n|---|---|---|\n";
     let (mut rows, peers) = (Vec::new(), peers());
     for (name, products) in peers.iter().filter(|(name, _)| all().all(|row| row.name != **name)) {
-        let why = LACKING.iter().find(|(start, _)| name.starts_with(start)).map_or("", |(_, why)| why);
-        group(&mut rows, name, (products, why));
+        let reason = UNSUPPORTED_REASONS
+            .iter()
+            .find(|(start, _)| name.starts_with(start))
+            .map_or("", |(_, reason)| reason);
+        group(&mut rows, name, (products, reason));
     }
-    for (names, (products, why)) in rows {
-        let _ = writeln!(text, "| {} | {} | {why} |", names.join(", "), products.join(", "));
+    for (names, (products, reason)) in rows {
+        let _ = writeln!(text, "| {} | {} | {reason} |", names.join(", "), products.join(", "));
     }
     text
 }
@@ -128,7 +135,7 @@ pub fn markdown() -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_page_holds_the_table() {
+    fn documented_table_is_up_to_date() {
         let page = include_str!("../../../docs/reference/mechanisms.md");
         let inner = page
             .split("<!-- mechanisms -->\n")
@@ -138,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lacking_has_a_reason() {
+    fn every_unsupported_mechanism_has_a_reason() {
         let table = super::markdown();
         let (_, rows) = table.split_once("| why not |\n").expect("what others have");
         assert!(!rows.contains("|  |\n"), "say why in LACKING: {rows}");

@@ -1,9 +1,9 @@
 //! Triple DES (PKCS#11 3.2 §6.16), available only with the switch `triple_des`. It cannot wrap keys.
 
-use super::blocks::{BlockMode, Blocks};
+use super::blocks::{BlockMode, BufferedBlockCipher};
 use super::operation::MacVerify;
-use super::{Key, Mechanism, Params, Shape, Transform, row};
-use crate::config::Switch;
+use super::{Key, Mechanism, ParamShape, Params, Transform, row};
+use crate::config::AllowSwitch;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::triple_des::{self, BLOCK, BlockCipher, Cmac};
@@ -31,7 +31,11 @@ fn blocks(
         _ => return Err(Error::MechanismParamInvalid),
     };
     let cipher = BlockCipher::new(mode, direction, key.triple_des()?, &iv)?;
-    Ok(if padding { Blocks::start_padded(cipher, direction, iv) } else { Blocks::start(cipher, direction) })
+    Ok(if padding {
+        BufferedBlockCipher::start_padded(cipher, direction, iv)
+    } else {
+        BufferedBlockCipher::start(cipher, direction)
+    })
 }
 
 struct Mac {
@@ -54,10 +58,10 @@ impl Transform for Mac {
 }
 
 /// Starts a CMAC. With `truncate`, the parameter specifies the MAC's length.
-fn cmac(key: &Key, params: &Params, cut: bool) -> Result<Box<dyn Transform>> {
+fn cmac(key: &Key, params: &Params, truncate: bool) -> Result<Box<dyn Transform>> {
     let length = match params {
-        Params::None if !cut => BLOCK,
-        Params::MacLength(length) if cut && (1..=BLOCK).contains(length) => *length,
+        Params::None if !truncate => BLOCK,
+        Params::MacLength(length) if truncate && (1..=BLOCK).contains(length) => *length,
         _ => return Err(Error::MechanismParamInvalid),
     };
     Ok(Box::new(Mac { state: Cmac::new(key.triple_des()?), length }))
@@ -65,22 +69,22 @@ fn cmac(key: &Key, params: &Params, cut: bool) -> Result<Box<dyn Transform>> {
 
 macro_rules! of_switch {
     ($id:ident, $shape:expr $(, $field:ident: $function:expr)+) => {
-        row!($id, $shape, KEYS, SIZES, false, needs: Switch::TripleDes $(, $field: $function)+)
+        row!($id, $shape, KEYS, SIZES, false, needs: AllowSwitch::TripleDes $(, $field: $function)+)
     };
 }
 
 pub const ROWS: &[Mechanism] = &[
-    of_switch!(CKM_DES3_KEY_GEN, Shape::None, generate: |_, _| triple_des::generate()),
-    of_switch!(CKM_DES3_ECB, Shape::None,
+    of_switch!(CKM_DES3_KEY_GEN, ParamShape::None, generate: |_, _| triple_des::generate()),
+    of_switch!(CKM_DES3_ECB, ParamShape::None,
         cipher: |key, params, direction| blocks(&key, params, Mode::Ecb, direction, false)),
-    of_switch!(CKM_DES3_CBC, Shape::Iv(BLOCK),
+    of_switch!(CKM_DES3_CBC, ParamShape::Iv(BLOCK),
         cipher: |key, params, direction| blocks(&key, params, Mode::Cbc, direction, false)),
-    of_switch!(CKM_DES3_CBC_PAD, Shape::Iv(BLOCK),
+    of_switch!(CKM_DES3_CBC_PAD, ParamShape::Iv(BLOCK),
         cipher: |key, params, direction| blocks(&key, params, Mode::Cbc, direction, true)),
-    of_switch!(CKM_DES3_CMAC, Shape::None,
+    of_switch!(CKM_DES3_CMAC, ParamShape::None,
         sign: |key, params| cmac(&key, &params, false),
         verify: |key, params| Ok(Box::new(MacVerify(cmac(&key, &params, false)?)))),
-    of_switch!(CKM_DES3_CMAC_GENERAL, Shape::MacLength,
+    of_switch!(CKM_DES3_CMAC_GENERAL, ParamShape::MacLength,
         sign: |key, params| cmac(&key, &params, true),
         verify: |key, params| Ok(Box::new(MacVerify(cmac(&key, &params, true)?)))),
 ];

@@ -1,6 +1,6 @@
 //! Detects weak RSA keys: small exponents, ROCA moduli and close primes.
 
-use super::key::{bits, digits, rsa_public};
+use super::key::{bit_length, rsa_public, strip_leading_zeros};
 use crate::object::Object;
 use cryptoki_sys::*;
 
@@ -9,12 +9,12 @@ use cryptoki_sys::*;
 const ROCA_PRIMES: [u32; 17] = [11, 13, 17, 19, 37, 53, 61, 71, 73, 79, 97, 103, 107, 109, 127, 151, 157];
 
 /// Describes the weakness of an RSA key. Returns `None` if none is found, or if the object is not an RSA key.
-pub fn of(object: &Object) -> Option<&'static str> {
+pub fn find_weakness(object: &Object) -> Option<&'static str> {
     if object.key_type() != Some(CKK_RSA) {
         return None;
     }
     let public = rsa_public(object);
-    if bits(&public.public_exponent) < 17 {
+    if bit_length(&public.public_exponent) < 17 {
         return Some("its public exponent is below 65537");
     }
     if is_roca(&public.modulus) {
@@ -23,12 +23,12 @@ pub fn of(object: &Object) -> Option<&'static str> {
     if object.class() != CKO_PRIVATE_KEY {
         return None;
     }
-    let half = bits(&public.modulus) / 2;
-    if bits(object.bytes(CKA_PRIVATE_EXPONENT)) <= half {
+    let half = bit_length(&public.modulus) / 2;
+    if bit_length(object.bytes(CKA_PRIVATE_EXPONENT)) <= half {
         return Some("its private exponent is small (Wiener)");
     }
     // FIPS 186-5 A.1.3.
-    let apart = bits(&difference(object.bytes(CKA_PRIME_1), object.bytes(CKA_PRIME_2)));
+    let apart = bit_length(&difference(object.bytes(CKA_PRIME_1), object.bytes(CKA_PRIME_2)));
     (apart + 100 <= half).then_some("its primes are close together (Fermat)")
 }
 
@@ -48,12 +48,12 @@ fn is_roca(modulus: &[u8]) -> bool {
 
 /// |a - b|, big-endian.
 fn difference(a: &[u8], b: &[u8]) -> Vec<u8> {
-    let (a, b) = (digits(a), digits(b));
+    let (a, b) = (strip_leading_zeros(a), strip_leading_zeros(b));
     let (large, small) = if (a.len(), a) >= (b.len(), b) { (a, b) } else { (b, a) };
     let mut result = large.to_vec();
     let mut borrow = 0;
-    for (place, byte) in result.iter_mut().rev().enumerate() {
-        let taken = small.len().checked_sub(place + 1).map_or(0, |at| i16::from(small[at])) + borrow;
+    for (index, byte) in result.iter_mut().rev().enumerate() {
+        let taken = small.len().checked_sub(index + 1).map_or(0, |at| i16::from(small[at])) + borrow;
         let left = i16::from(*byte) - taken;
         borrow = i16::from(left < 0);
         *byte = left as u8;
@@ -69,10 +69,10 @@ mod tests {
     use strongroom_crypto::rsa::PrivateKey;
 
     #[test]
-    fn differences() {
+    fn difference_is_absolute() {
         assert_eq!(difference(&[1, 0, 0], &[0xff]), [0, 0xff, 1]);
         assert_eq!(difference(&[0, 0xff], &[1, 0, 0]), [0, 0xff, 1]);
-        assert_eq!(bits(&difference(&[7, 7], &[7, 7])), 0);
+        assert_eq!(bit_length(&difference(&[7, 7], &[7, 7])), 0);
     }
 
     fn key(exponent: &[u8], change: impl FnOnce(&mut Object)) -> Option<&'static str> {
@@ -81,11 +81,11 @@ mod tests {
         object.set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY));
         object.set(CKA_KEY_TYPE, Value::Ulong(CKK_RSA));
         change(&mut object);
-        of(&object)
+        find_weakness(&object)
     }
 
     #[test]
-    fn a_fresh_key_is_sound_and_what_is_broken_is_named() {
+    fn generated_key_passes_and_each_weakness_is_detected() {
         assert_eq!(key(&[1, 0, 1], |_| {}), None);
         assert!(key(&[3], |_| {}).unwrap().contains("65537"));
         let small = |object: &mut Object| object.set(CKA_PRIVATE_EXPONENT, Value::Bytes(vec![0xff; 128]));

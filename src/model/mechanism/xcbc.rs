@@ -2,7 +2,7 @@
 //! CBC-MAC (CKM_AES_MAC) is not here: from the MACs of messages of two lengths, anybody can forge a third.
 
 use super::operation::MacVerify;
-use super::{Key, Mechanism, Params, Shape, Transform, row};
+use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::xcbc::{BLOCK, Xcbc};
@@ -38,7 +38,7 @@ impl Transform for Mac {
 
 macro_rules! xcbc {
     ($id:ident, $length:expr) => {
-        row!($id, Shape::None, &[CKK_AES], (16, 16), false,
+        row!($id, ParamShape::None, &[CKK_AES], (16, 16), false,
             sign: |key, params| Ok(Box::new(Mac::new(&key, &params, $length)?)),
             verify: |key, params| Ok(Box::new(MacVerify(Box::new(Mac::new(&key, &params, $length)?)))))
     };

@@ -12,7 +12,7 @@ pub type AttributeType = u64;
 
 /// The data type of an attribute's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum AttributeShape {
     Bool,
     Ulong,
     Bytes,
@@ -68,13 +68,13 @@ pub const CKA_STRONGROOM_GIVEN_BY: AttributeType = CKA_VENDOR_DEFINED as Attribu
 macro_rules! attributes {
     (Bool: $($flag:ident),+; $($shape:ident: $($name:ident),+;)*) => {
         /// Every known attribute: type, name, shape.
-        pub const KNOWN: &[(AttributeType, &str, Shape)] =
-            &[$(($flag, stringify!($flag), Shape::Bool),)+ $($(($name, stringify!($name), Shape::$shape),)+)*];
+        pub const KNOWN_ATTRIBUTES: &[(AttributeType, &str, AttributeShape)] =
+            &[$(($flag, stringify!($flag), AttributeShape::Bool),)+ $($(($name, stringify!($name), AttributeShape::$shape),)+)*];
 
-        fn row(kind: AttributeType) -> Option<(&'static str, Shape)> {
+        fn row(kind: AttributeType) -> Option<(&'static str, AttributeShape)> {
             match kind {
-                $($flag => Some((stringify!($flag), Shape::Bool)),)+
-                $($($name => Some((stringify!($name), Shape::$shape)),)+)*
+                $($flag => Some((stringify!($flag), AttributeShape::Bool)),)+
+                $($($name => Some((stringify!($name), AttributeShape::$shape)),)+)*
                 _ => None,
             }
         }
@@ -128,7 +128,7 @@ attributes! {
 }
 
 /// The shape of an attribute; `None` if it is unknown.
-pub fn shape(kind: AttributeType) -> Option<Shape> {
+pub fn shape(kind: AttributeType) -> Option<AttributeShape> {
     row(kind).map(|(_, shape)| shape)
 }
 
@@ -139,7 +139,7 @@ pub fn name(kind: AttributeType) -> Option<&'static str> {
 
 /// Strips the leading zeros of big integer attributes, and returns other attributes unchanged. Numbers copied from a
 /// certificate have a sign byte, and some programs pad to whole words.
-pub fn plain(kind: AttributeType, bytes: &[u8]) -> &[u8] {
+pub fn normalize(kind: AttributeType, bytes: &[u8]) -> &[u8] {
     let is_number = matches!(
         kind,
         CKA_MODULUS
@@ -153,12 +153,12 @@ pub fn plain(kind: AttributeType, bytes: &[u8]) -> &[u8] {
             | CKA_PRIME
             | CKA_BASE
     );
-    if is_number { digits(bytes) } else { bytes }
+    if is_number { trim_integer(bytes) } else { bytes }
 }
 
 /// A big-endian number without leading zeros. Zero keeps one byte, because an empty value means that there is no
 /// number.
-pub fn digits(bytes: &[u8]) -> &[u8] {
+pub fn trim_integer(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     &bytes[zeros.min(bytes.len().saturating_sub(1))..]
 }
@@ -175,15 +175,15 @@ impl Value {
     pub fn from_c(kind: AttributeType, bytes: &[u8]) -> Result<Value> {
         let invalid = Error::AttributeValueInvalid;
         Ok(match shape(kind).ok_or(Error::AttributeTypeInvalid)? {
-            Shape::Bool => match bytes {
+            AttributeShape::Bool => match bytes {
                 [byte] => Value::Bool(*byte != 0),
                 _ => return Err(invalid),
             },
-            Shape::Ulong => Value::Ulong(ulong(bytes).ok_or(invalid)?),
-            Shape::Bytes => Value::Bytes(plain(kind, bytes).to_vec()),
-            Shape::Secret => Value::Secret(Secret::from(plain(kind, bytes))),
-            Shape::Date if bytes.is_empty() => Value::Date(None),
-            Shape::Date => {
+            AttributeShape::Ulong => Value::Ulong(ulong(bytes).ok_or(invalid)?),
+            AttributeShape::Bytes => Value::Bytes(normalize(kind, bytes).to_vec()),
+            AttributeShape::Secret => Value::Secret(Secret::from(normalize(kind, bytes))),
+            AttributeShape::Date if bytes.is_empty() => Value::Date(None),
+            AttributeShape::Date => {
                 let date: [u8; 8] = bytes.try_into().map_err(|_| invalid)?;
                 if date.iter().all(u8::is_ascii_digit) {
                     Value::Date(Some(date))
@@ -191,11 +191,11 @@ impl Value {
                     return Err(invalid);
                 }
             }
-            Shape::Mechanisms => {
+            AttributeShape::Mechanisms => {
                 let numbers = bytes.chunks(size_of::<CK_ULONG>()).map(ulong).collect::<Option<Vec<_>>>();
                 Value::Mechanisms(numbers.ok_or(invalid)?)
             }
-            Shape::Template => return Err(invalid),
+            AttributeShape::Template => return Err(invalid),
         })
     }
 
@@ -224,7 +224,7 @@ impl Value {
     }
 
     /// Whether both have the same value, no matter whether the bytes are held as a secret.
-    pub fn same(&self, other: &Value) -> bool {
+    pub fn has_same_value(&self, other: &Value) -> bool {
         match (self.bytes(), other.bytes()) {
             (Some(mine), Some(theirs)) => mine == theirs,
             _ => self == other,
@@ -237,26 +237,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_flag_has_a_bit_of_its_own() {
-        let flags = KNOWN.iter().filter(|(.., shape)| *shape == Shape::Bool);
+    fn each_flag_has_a_distinct_bit() {
+        let flags = KNOWN_ATTRIBUTES.iter().filter(|(.., shape)| *shape == AttributeShape::Bool);
         let bits = flags.clone().fold(0, |bits, (kind, ..)| bits | bit(*kind));
         assert_eq!(bits.count_ones() as usize, flags.count());
         assert_eq!(bit(CKA_LABEL), 0);
         assert!(FLAGS.is_sorted());
-        assert!(FLAGS.iter().enumerate().all(|(place, kind)| bit(*kind) == 1 << place));
+        assert!(FLAGS.iter().enumerate().all(|(index, kind)| bit(*kind) == 1 << index));
     }
 
     #[test]
-    fn every_attribute_is_known_once() {
-        for (place, (kind, label, _)) in KNOWN.iter().enumerate() {
-            assert!(KNOWN[..place].iter().all(|(earlier, _, _)| earlier != kind), "{label}");
+    fn attribute_table_has_no_duplicates() {
+        for (index, (kind, label, _)) in KNOWN_ATTRIBUTES.iter().enumerate() {
+            assert!(KNOWN_ATTRIBUTES[..index].iter().all(|(earlier, _, _)| earlier != kind), "{label}");
             assert_eq!(name(*kind), Some(*label));
         }
         assert_eq!((shape(0x7777_7777), name(0x7777_7777)), (None, None));
     }
 
     #[test]
-    fn what_c_gives_is_what_c_gets() {
+    fn values_round_trip_through_c() {
         let ulong = 7u64.to_ne_bytes();
         let list: Vec<u8> = [1u64, 2].iter().flat_map(|number| number.to_ne_bytes()).collect();
         for (kind, bytes, value) in [
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn big_integers_are_numbers() {
+    fn big_integers_lose_leading_zeros() {
         let read = |kind, bytes| Value::from_c(kind, bytes).unwrap().to_c().to_vec();
         for kind in
             [CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_PRIVATE_EXPONENT, CKA_PRIME, CKA_BASE, CKA_COEFFICIENT]
@@ -302,8 +302,8 @@ mod tests {
             (CKA_ALLOWED_MECHANISMS, 12),
             (CKA_WRAP_TEMPLATE, 0),
         ] {
-            let answer = Value::from_c(kind, &vec![0; length]);
-            assert_eq!(answer, Err(Error::AttributeValueInvalid), "{:?} {length}", name(kind));
+            let result = Value::from_c(kind, &vec![0; length]);
+            assert_eq!(result, Err(Error::AttributeValueInvalid), "{:?} {length}", name(kind));
         }
         assert_eq!(Value::from_c(0x7777_7777, &[]), Err(Error::AttributeTypeInvalid));
     }

@@ -11,7 +11,7 @@ use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, Reade
 /// they are absent or empty. An empty check value stays empty, because the caller declined it. If the value is not an
 /// X.509 certificate, only the check value is set. Returns `TemplateIncomplete` without a value, unless CKA_URL and
 /// both key hashes locate it (§4.6.3).
-pub fn fill(object: &mut Object) -> Result<()> {
+pub fn fill_attributes(object: &mut Object) -> Result<()> {
     let value = object.bytes(CKA_VALUE).to_vec();
     if value.is_empty() {
         let instead = [CKA_URL, CKA_HASH_OF_SUBJECT_PUBLIC_KEY, CKA_HASH_OF_ISSUER_PUBLIC_KEY];
@@ -19,8 +19,8 @@ pub fn fill(object: &mut Object) -> Result<()> {
         return if missing { Err(Error::TemplateIncomplete) } else { Ok(()) };
     }
     let x509 = object.number(CKA_CERTIFICATE_TYPE) == Some(CKC_X_509);
-    if let Some(parts) = parts(&value).filter(|_| x509) {
-        for (kind, bytes) in parts {
+    if let Some(parse_attributes) = parse_attributes(&value).filter(|_| x509) {
+        for (kind, bytes) in parse_attributes {
             if object.bytes(kind).is_empty() {
                 object.set(kind, Value::Bytes(bytes.to_vec()));
             }
@@ -34,36 +34,38 @@ pub fn fill(object: &mut Object) -> Result<()> {
 
 /// The validity status of a certificate at a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Period {
+pub enum CertificateStatus {
     NotYetValid,
     Valid,
     Expired,
 }
 
-impl Period {
+impl CertificateStatus {
     /// Returns the status at `now`, or `None` if this is not an X.509 certificate.
-    pub fn of(der: &[u8], now: SystemTime) -> Option<Period> {
+    pub fn of(der: &[u8], now: SystemTime) -> Option<CertificateStatus> {
         let [begins, ends] = validity(der)?;
         Some(match timestamp(now) {
-            now if now < begins => Period::NotYetValid,
-            now if now > ends => Period::Expired,
-            _ => Period::Valid,
+            now if now < begins => CertificateStatus::NotYetValid,
+            now if now > ends => CertificateStatus::Expired,
+            _ => CertificateStatus::Valid,
         })
     }
 
     /// What is appended to the label of a certificate that is stored beside a valid one.
     pub fn label_suffix(self) -> &'static str {
         match self {
-            Period::NotYetValid => ".upcoming",
-            Period::Valid => "",
-            Period::Expired => ".expired",
+            CertificateStatus::NotYetValid => ".upcoming",
+            CertificateStatus::Valid => "",
+            CertificateStatus::Expired => ".expired",
         }
     }
 }
 
-/// A certificate's label without [`Period::label_suffix`].
+/// A certificate's label without [`CertificateStatus::label_suffix`].
 pub fn without_period_suffix(label: &str) -> &str {
-    let mut suffixes = [Period::NotYetValid, Period::Expired].into_iter().map(Period::label_suffix);
+    let mut suffixes = [CertificateStatus::NotYetValid, CertificateStatus::Expired]
+        .into_iter()
+        .map(CertificateStatus::label_suffix);
     suffixes.find_map(|suffix| label.strip_suffix(suffix)).unwrap_or(label)
 }
 
@@ -105,7 +107,7 @@ pub fn validity(der: &[u8]) -> Option<[Vec<u8>; 2]> {
     if body.peek() == Some(0xa0) {
         body.take(0xa0)?;
     }
-    body.take_whole(INTEGER)?;
+    body.take_tlv(INTEGER)?;
     body.take(SEQUENCE)?;
     body.take(SEQUENCE)?;
     let mut times = body.sequence()?;
@@ -122,18 +124,18 @@ pub fn validity(der: &[u8]) -> Option<[Vec<u8>; 2]> {
 }
 
 /// Parses a TBSCertificate (RFC 5280 §4.1) up to the public key.
-fn parts(der: &[u8]) -> Option<[(u64, &[u8]); 4]> {
+fn parse_attributes(der: &[u8]) -> Option<[(u64, &[u8]); 4]> {
     let mut certificate = Reader::new(der).sequence()?;
     let mut body = certificate.sequence()?;
     if body.peek() == Some(0xa0) {
         body.take(0xa0)?;
     }
-    let serial = body.take_whole(INTEGER)?;
+    let serial = body.take_tlv(INTEGER)?;
     body.take(SEQUENCE)?;
-    let issuer = body.take_whole(SEQUENCE)?;
+    let issuer = body.take_tlv(SEQUENCE)?;
     body.take(SEQUENCE)?;
-    let subject = body.take_whole(SEQUENCE)?;
-    let key = body.take_whole(SEQUENCE)?;
+    let subject = body.take_tlv(SEQUENCE)?;
+    let key = body.take_tlv(SEQUENCE)?;
     Some([
         (CKA_SERIAL_NUMBER, serial),
         (CKA_ISSUER, issuer),

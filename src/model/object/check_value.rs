@@ -23,7 +23,7 @@ fn compute(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// The check value that an object without this attribute has: empty, unless it is a secret key.
-pub fn of(object: &Object) -> Value {
+pub fn default_for(object: &Object) -> Value {
     let value = object.bytes(CKA_VALUE);
     if object.class() != CKO_SECRET_KEY || value.is_empty() {
         return Value::Bytes(Vec::new());
@@ -33,14 +33,16 @@ pub fn of(object: &Object) -> Value {
 
 /// Validates or sets the check value of a new object. Returns `AttributeValueInvalid` if the caller supplied a wrong
 /// one for a secret key. An empty one stays empty, because the caller declined it.
-pub fn complete(object: &mut Object) -> Result<()> {
+pub fn validate_or_set(object: &mut Object) -> Result<()> {
     let given = object.get(CKA_CHECK_VALUE);
     if object.class() != CKO_SECRET_KEY || given.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {
         return Ok(());
     }
     match given {
-        Some(given) if !given.same(&of(object)) => return Err(Error::AttributeValueInvalid),
-        None if object.is_token() => object.set(CKA_CHECK_VALUE, of(object)),
+        Some(given) if !given.has_same_value(&default_for(object)) => {
+            return Err(Error::AttributeValueInvalid);
+        }
+        None if object.is_token() => object.set(CKA_CHECK_VALUE, default_for(object)),
         _ => {}
     }
     Ok(())

@@ -14,8 +14,8 @@ use cryptoki_sys::*;
 
 /// How an object must be created for a row to apply.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Made {
-    Anyhow,
+enum Creation {
+    Any,
     /// By C_GenerateKey or C_GenerateKeyPair.
     Generated,
     /// By C_CreateObject, C_UnwrapKey or C_DeriveKey.
@@ -26,8 +26,8 @@ struct Row {
     class: u64,
     /// Empty if the class is not one of keys.
     key_types: &'static [u64],
-    made: Made,
-    gives: &'static [(AttributeType, bool)],
+    creation: Creation,
+    defaults: &'static [(AttributeType, bool)],
 }
 
 const CLOUDHSM_SECRETS: &[u64] = &[CKK_AES, CKK_DES3, CKK_GENERIC_SECRET];
@@ -37,8 +37,8 @@ const CLOUDHSM: &[Row] = &[
     Row {
         class: CKO_SECRET_KEY,
         key_types: CLOUDHSM_SECRETS,
-        made: Made::Anyhow,
-        gives: &[
+        creation: Creation::Any,
+        defaults: &[
             (CKA_SENSITIVE, true),
             (CKA_EXTRACTABLE, true),
             (CKA_ENCRYPT, false),
@@ -51,20 +51,20 @@ const CLOUDHSM: &[Row] = &[
     Row {
         class: CKO_SECRET_KEY,
         key_types: CLOUDHSM_SECRETS,
-        made: Made::Generated,
-        gives: &[(CKA_SIGN, true), (CKA_VERIFY, true)],
+        creation: Creation::Generated,
+        defaults: &[(CKA_SIGN, true), (CKA_VERIFY, true)],
     },
     Row {
         class: CKO_SECRET_KEY,
         key_types: CLOUDHSM_SECRETS,
-        made: Made::Otherwise,
-        gives: &[(CKA_SIGN, false), (CKA_VERIFY, false)],
+        creation: Creation::Otherwise,
+        defaults: &[(CKA_SIGN, false), (CKA_VERIFY, false)],
     },
     Row {
         class: CKO_PRIVATE_KEY,
         key_types: CLOUDHSM_PAIRS,
-        made: Made::Anyhow,
-        gives: &[
+        creation: Creation::Any,
+        defaults: &[
             (CKA_SENSITIVE, true),
             (CKA_EXTRACTABLE, true),
             (CKA_DECRYPT, false),
@@ -76,8 +76,8 @@ const CLOUDHSM: &[Row] = &[
     Row {
         class: CKO_PUBLIC_KEY,
         key_types: CLOUDHSM_PAIRS,
-        made: Made::Anyhow,
-        gives: &[
+        creation: Creation::Any,
+        defaults: &[
             (CKA_PRIVATE, true),
             (CKA_ENCRYPT, false),
             (CKA_VERIFY, false),
@@ -103,8 +103,8 @@ const SOFTHSM2: &[Row] = &[
     Row {
         class: CKO_SECRET_KEY,
         key_types: SOFTHSM2_SECRETS,
-        made: Made::Anyhow,
-        gives: &[
+        creation: Creation::Any,
+        defaults: &[
             (CKA_SENSITIVE, false),
             (CKA_EXTRACTABLE, false),
             (CKA_ENCRYPT, true),
@@ -119,8 +119,8 @@ const SOFTHSM2: &[Row] = &[
     Row {
         class: CKO_PRIVATE_KEY,
         key_types: SOFTHSM2_PAIRS,
-        made: Made::Anyhow,
-        gives: &[
+        creation: Creation::Any,
+        defaults: &[
             (CKA_SENSITIVE, false),
             (CKA_EXTRACTABLE, false),
             (CKA_DECRYPT, true),
@@ -133,8 +133,8 @@ const SOFTHSM2: &[Row] = &[
     Row {
         class: CKO_PUBLIC_KEY,
         key_types: SOFTHSM2_PAIRS,
-        made: Made::Anyhow,
-        gives: &[
+        creation: Creation::Any,
+        defaults: &[
             (CKA_ENCRYPT, true),
             (CKA_VERIFY, true),
             (CKA_VERIFY_RECOVER, true),
@@ -142,7 +142,7 @@ const SOFTHSM2: &[Row] = &[
             (CKA_DERIVE, false),
         ],
     },
-    Row { class: CKO_DATA, key_types: &[], made: Made::Anyhow, gives: &[(CKA_PRIVATE, true)] },
+    Row { class: CKO_DATA, key_types: &[], creation: Creation::Any, defaults: &[(CKA_PRIVATE, true)] },
 ];
 
 fn rows(token: Defaults) -> &'static [Row] {
@@ -153,26 +153,26 @@ fn rows(token: Defaults) -> &'static [Row] {
 }
 
 /// Whether the emulated token has this default for any kind of object.
-pub fn gives(token: Defaults, default: (AttributeType, bool)) -> bool {
-    rows(token).iter().any(|row| row.gives.contains(&default))
+pub fn has_default(token: Defaults, default: (AttributeType, bool)) -> bool {
+    rows(token).iter().any(|row| row.defaults.contains(&default))
 }
 
 /// The defaults of that token for a new object of a class and key type. `generated`: it is made by C_GenerateKey or
 /// C_GenerateKeyPair. The attributes that protect a key come first, then its uses, with those that programs need
 /// most at the front.
-pub fn of(
+pub fn for_object(
     token: Defaults,
     class: u64,
     key_type: Option<u64>,
     generated: bool,
 ) -> impl Iterator<Item = (AttributeType, bool)> {
-    let made = if generated { Made::Generated } else { Made::Otherwise };
+    let creation = if generated { Creation::Generated } else { Creation::Otherwise };
     let is_of_type = move |row: &Row| match key_type {
         Some(key_type) => row.key_types.contains(&key_type),
         None => row.key_types.is_empty(),
     };
     let rows = rows(token).iter().filter(move |row| {
-        row.class == class && is_of_type(row) && (row.made == Made::Anyhow || row.made == made)
+        row.class == class && is_of_type(row) && (row.creation == Creation::Any || row.creation == creation)
     });
-    rows.flat_map(|row| row.gives).copied()
+    rows.flat_map(|row| row.defaults).copied()
 }

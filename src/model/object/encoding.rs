@@ -16,7 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 /// The maximum nesting depth of templates. Anything deeper is corruption or an attack.
-const DEEPEST: usize = 4;
+const MAX_DEPTH: usize = 4;
 
 impl Object {
     pub fn encode(&self) -> Secret {
@@ -97,7 +97,7 @@ fn value(tag: u8, body: &[u8], depth: usize) -> Option<Value> {
             let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
             Value::Mechanisms(body.chunks(8).map(number).collect::<Option<_>>()?)
         }
-        (7, _) if depth < DEEPEST => Value::Template(decode(body, depth + 1)?),
+        (7, _) if depth < MAX_DEPTH => Value::Template(decode(body, depth + 1)?),
         _ => return None,
     })
 }
@@ -123,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn objects_come_back(attributes in prop::collection::vec((any::<u64>(), any_value()), 0..12)) {
+        fn objects_round_trip(attributes in prop::collection::vec((any::<u64>(), any_value()), 0..12)) {
             let object = Object::new(attributes);
             let bytes = object.encode();
             prop_assert_eq!(Object::decode(&bytes).unwrap(), object);
@@ -134,7 +134,7 @@ mod tests {
 
         /// A corrupted byte is either rejected, or decodes to an object that round-trips.
         #[test]
-        fn what_is_read_can_be_written(
+        fn decoded_objects_can_be_reencoded(
             attributes in prop::collection::vec((any::<u64>(), any_value()), 1..4),
             (at, byte) in any::<(prop::sample::Index, u8)>(),
         ) {

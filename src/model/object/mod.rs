@@ -18,8 +18,8 @@ pub mod unique_id;
 pub mod validity;
 pub mod version;
 
-pub use attribute::{AttributeType, Shape, Value};
-use rules::Rule;
+pub use attribute::{AttributeShape, AttributeType, Value};
+use rules::AttributeRule;
 
 use cryptoki_sys::{CKA_CLASS, CKA_EXTRACTABLE, CKA_KEY_TYPE, CKA_PRIVATE, CKA_SENSITIVE, CKA_TOKEN};
 
@@ -33,7 +33,7 @@ pub type Template = Vec<(AttributeType, Value)>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     /// A bit mask of the CK_BBOOL attributes that are present. [`attribute::bit`] assigns the bits.
-    flags: u32,
+    present_flags: u32,
     /// A bit mask of the CK_BBOOL attributes that are true.
     set: u32,
     /// All other attributes, sorted by type.
@@ -44,20 +44,20 @@ pub struct Object {
 
 impl Object {
     /// Creates an empty object with capacity for `others` non-boolean attributes.
-    fn with_room(others: usize) -> Self {
-        Object { flags: 0, set: 0, others: Vec::with_capacity(others), id_in_memory: None }
+    fn with_capacity(others: usize) -> Self {
+        Object { present_flags: 0, set: 0, others: Vec::with_capacity(others), id_in_memory: None }
     }
 
     /// Creates an object from a list of attributes. If a type occurs twice, the last value wins. Attribute rules are
     /// not checked here, but in `template`.
     pub fn new(attributes: Vec<(AttributeType, Value)>) -> Self {
-        let mut object = Object::with_room(attributes.len());
+        let mut object = Object::with_capacity(attributes.len());
         attributes.into_iter().for_each(|(kind, value)| object.set(kind, value));
         object
     }
 
     /// Clones the object, reusing the allocation of `others` and reserving capacity for more attributes.
-    fn copied_to(&self, mut others: Template) -> Self {
+    fn clone_into_buffer(&self, mut others: Template) -> Self {
         others.clear();
         others.reserve(self.others.len() + 3);
         others.extend_from_slice(&self.others);
@@ -67,22 +67,26 @@ impl Object {
     /// Returns `Ok` with the index of an attribute, or `Err` with the index at which to insert it. The list is short,
     /// so a linear search is faster than a binary one.
     #[inline]
-    fn place(&self, kind: AttributeType) -> std::result::Result<usize, usize> {
-        let place = self.others.iter().position(|(other, _)| *other >= kind).unwrap_or(self.others.len());
-        if self.others.get(place).is_some_and(|(other, _)| *other == kind) { Ok(place) } else { Err(place) }
+    fn index_of(&self, kind: AttributeType) -> std::result::Result<usize, usize> {
+        let index_of = self.others.iter().position(|(other, _)| *other >= kind).unwrap_or(self.others.len());
+        if self.others.get(index_of).is_some_and(|(other, _)| *other == kind) {
+            Ok(index_of)
+        } else {
+            Err(index_of)
+        }
     }
 
     #[inline]
     pub fn get(&self, kind: AttributeType) -> Option<&Value> {
         let bit = attribute::bit(kind);
-        if self.flags & bit != 0 {
+        if self.present_flags & bit != 0 {
             return Some(if self.set & bit != 0 { &Value::Bool(true) } else { &Value::Bool(false) });
         }
         self.other(kind)
     }
 
     fn other(&self, kind: AttributeType) -> Option<&Value> {
-        self.place(kind).ok().map(|place| &self.others[place].1)
+        self.index_of(kind).ok().map(|index| &self.others[index].1)
     }
 
     pub fn set(&mut self, kind: AttributeType, value: Value) {
@@ -91,38 +95,38 @@ impl Object {
         {
             return self.set_flag(bit, flag);
         }
-        match self.place(kind) {
-            Ok(place) => self.others[place].1 = value,
-            Err(place) => self.others.insert(place, (kind, value)),
+        match self.index_of(kind) {
+            Ok(index) => self.others[index].1 = value,
+            Err(index) => self.others.insert(index, (kind, value)),
         }
     }
 
     fn set_flag(&mut self, bit: u32, flag: bool) {
-        self.flags |= bit;
+        self.present_flags |= bit;
         if flag { self.set |= bit } else { self.set &= !bit }
     }
 
     /// Checks whether the object has the attribute that `rule` applies to.
-    fn has(&self, rule: &Rule) -> bool {
-        if rule.bit != 0 { self.flags & rule.bit != 0 } else { self.place(rule.kind).is_ok() }
+    fn has(&self, rule: &AttributeRule) -> bool {
+        if rule.bit != 0 { self.present_flags & rule.bit != 0 } else { self.index_of(rule.kind).is_ok() }
     }
 
     /// Adds the CK_BBOOL attributes in the mask `all` that the object does not have yet. `set` is the mask of those
     /// that are true.
     fn add_flags(&mut self, (all, set): (u32, u32)) {
-        self.set |= set & !self.flags;
-        self.flags |= all;
+        self.set |= set & !self.present_flags;
+        self.present_flags |= all;
     }
 
     /// Removes an attribute and returns its value.
     pub fn take(&mut self, kind: AttributeType) -> Option<Value> {
         let bit = attribute::bit(kind);
-        if self.flags & bit != 0 {
+        if self.present_flags & bit != 0 {
             let value = Value::Bool(self.set & bit != 0);
-            (self.flags, self.set) = (self.flags & !bit, self.set & !bit);
+            (self.present_flags, self.set) = (self.present_flags & !bit, self.set & !bit);
             return Some(value);
         }
-        self.place(kind).ok().map(|place| self.others.remove(place).1)
+        self.index_of(kind).ok().map(|index| self.others.remove(index).1)
     }
 
     /// Returns the value of a CK_BBOOL attribute, or false if it is absent.

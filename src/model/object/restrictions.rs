@@ -11,12 +11,12 @@
 //! To add a restriction, add a row to [`RULES`].
 
 mod history;
-mod own_values;
+mod legacy_attributes;
 #[cfg(test)]
 mod tests;
 
 pub use history::ActiveVersion;
-pub use own_values::{has_liftable, impose};
+pub use legacy_attributes::{apply_changes, has_liftable_restriction};
 
 use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
@@ -24,14 +24,14 @@ use super::attribute::{
 };
 use super::{Object, Template, Value, version};
 use cryptoki_sys::*;
-use own_values::WRITTEN_TO_VERSIONS;
+use legacy_attributes::WRITTEN_TO_VERSIONS;
 use std::collections::BTreeMap;
 
 /// The id of a user, a version or a host.
-pub type Name = [u8; 16];
+pub type RawId = [u8; 16];
 
 /// The wildcard ID: all users or all versions.
-const ALL: Name = [0; 16];
+const ALL: RawId = [0; 16];
 
 /// Which value of an attribute is more restrictive. Dates compare as digit strings, and an empty date means no limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,11 +47,11 @@ struct Rule {
     kind: AttributeType,
     stricter: Stricter,
     /// No owner can lift it.
-    stays: bool,
+    is_permanent: bool,
 }
 
-const fn rule(kind: AttributeType, stricter: Stricter, stays: bool) -> Rule {
-    Rule { kind, stricter, stays }
+const fn rule(kind: AttributeType, stricter: Stricter, is_permanent: bool) -> Rule {
+    Rule { kind, stricter, is_permanent }
 }
 
 /// The restrictions that owners put on keys.
@@ -68,12 +68,12 @@ const RULES: &[Rule] = &[
 ];
 
 /// Whether an attribute is a restriction, and therefore applies to all versions of a key.
-pub fn is_one(kind: AttributeType) -> bool {
+pub fn is_restriction(kind: AttributeType) -> bool {
     RULES.iter().any(|rule| rule.kind == kind)
 }
 
 impl Stricter {
-    fn of<'a>(self, one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
+    fn pick<'a>(self, one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
         match self {
             Stricter::Greater => one.max(other),
             Stricter::Less if one.is_empty() || other.is_empty() => one.max(other),
@@ -95,11 +95,11 @@ fn set(object: &mut Object, kind: AttributeType, value: &[u8]) {
 }
 
 /// Copies each restriction from one version of a key to another, where it is stricter.
-pub fn keep(from: &Object, to: &mut Object) {
+pub fn copy_stricter(from: &Object, to: &mut Object) {
     for rule in RULES {
         let (one, other) = (bytes(from, rule.kind), bytes(to, rule.kind));
         if !one.is_empty() {
-            set(to, rule.kind, rule.stricter.of(&one, &other));
+            set(to, rule.kind, rule.stricter.pick(&one, &other));
         }
     }
 }
@@ -109,46 +109,46 @@ pub fn keep(from: &Object, to: &mut Object) {
 struct Subject {
     kind: AttributeType,
     /// With CKA_STRONGROOM_SHARED_WITH: the user who may use the key, or may not.
-    user: Name,
+    user: RawId,
     /// [`ALL`], or the id of the one version that is meant.
-    version: Name,
+    version: RawId,
 }
 
 impl Subject {
-    fn of_all(kind: AttributeType, user: Name) -> Subject {
+    fn of_all(kind: AttributeType, user: RawId) -> Subject {
         Subject { kind, user, version: ALL }
     }
 }
 
 /// The active version as recorded by a rotation. In a conflict the higher number wins, then the greater ID.
-struct InPlace {
+struct ActiveRecord {
     number: u64,
-    version: Name,
+    version: RawId,
     /// Versions below this number can no longer sign.
-    ended: u64,
+    ended_below: u64,
 }
 
 /// A value for a restriction, with the host that wrote it and a number that increases monotonically on that host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Statement {
     subject: Subject,
-    author: Name,
+    author: RawId,
     number: u64,
     value: Vec<u8>,
     /// Versions exempt from this all-versions statement, because the owner set a different value for them.
-    except: Vec<Name>,
+    except: Vec<RawId>,
 }
 
 /// Returns the initial exception list of a new statement.
-fn new_exceptions(kind: AttributeType) -> Vec<Name> {
-    is_one(kind).then_some(WRITTEN_TO_VERSIONS).into_iter().collect()
+fn new_exceptions(kind: AttributeType) -> Vec<RawId> {
+    is_restriction(kind).then_some(WRITTEN_TO_VERSIONS).into_iter().collect()
 }
 
 /// The host that writes a statement, and its time in milliseconds. Numbering by time keeps a host from reusing numbers
 /// after its file is rolled back.
 #[derive(Clone, Copy, Debug)]
-pub struct Speaker {
-    pub host: Name,
+pub struct StatementAuthor {
+    pub host: RawId,
     pub now: u64,
 }
 
@@ -158,14 +158,14 @@ pub struct Restrictions {
     /// Sorted.
     statements: Vec<Statement>,
     /// The version vector: the highest statement number seen from each author.
-    heard: BTreeMap<Name, u64>,
+    version_vector: BTreeMap<RawId, u64>,
 }
 
 impl Restrictions {
-    fn add(&mut self, speaker: Speaker, subject: Subject, value: &[u8], except: Vec<Name>) {
-        let last = self.heard.entry(speaker.host).or_default();
-        *last = speaker.now.max(*last + 1);
-        let (author, number, value) = (speaker.host, *last, value.to_vec());
+    fn add(&mut self, writer: StatementAuthor, subject: Subject, value: &[u8], except: Vec<RawId>) {
+        let last = self.version_vector.entry(writer.host).or_default();
+        *last = writer.now.max(*last + 1);
+        let (author, number, value) = (writer.host, *last, value.to_vec());
         self.statements.push(Statement { subject, author, number, value, except });
         self.statements.sort_unstable();
     }
@@ -180,140 +180,159 @@ impl Restrictions {
 
     /// Returns the strictest value that applies to a version, if any is set.
     fn in_force(&self, stricter: Stricter, subject: Subject) -> Option<&[u8]> {
-        self.statements_for(subject).map(|one| &one.value[..]).reduce(|one, other| stricter.of(one, other))
+        self.statements_for(subject).map(|one| &one.value[..]).reduce(|one, other| stricter.pick(one, other))
     }
 
-    fn is_about(&self, kind: AttributeType, user: Name) -> bool {
+    fn has_statement_for(&self, kind: AttributeType, user: RawId) -> bool {
         self.statements.iter().any(|one| (one.subject.kind, one.subject.user) == (kind, user))
     }
 
     /// Sets a value for all versions, including those created concurrently on other hosts or restored from a backup.
-    fn say_of_all(&mut self, speaker: Speaker, (kind, user): (AttributeType, Name), value: &[u8]) {
+    fn set_for_all_versions(
+        &mut self,
+        writer: StatementAuthor,
+        (kind, user): (AttributeType, RawId),
+        value: &[u8],
+    ) {
         self.statements.retain(|one| (one.subject.kind, one.subject.user) != (kind, user));
-        self.add(speaker, Subject::of_all(kind, user), value, new_exceptions(kind));
+        self.add(writer, Subject::of_all(kind, user), value, new_exceptions(kind));
     }
 
     /// Reissues the all-versions statements that match `filter`, with an exception for this version.
-    fn except(&mut self, speaker: Speaker, version: Name, is_meant: impl Fn(&Statement) -> bool) {
+    fn except(&mut self, writer: StatementAuthor, version: RawId, filter: impl Fn(&Statement) -> bool) {
         let applies = |one: &Statement| one.subject.version == ALL && !one.except.contains(&version);
-        let again: Vec<_> = self.statements.extract_if(.., |one| applies(one) && is_meant(one)).collect();
+        let again: Vec<_> = self.statements.extract_if(.., |one| applies(one) && filter(one)).collect();
         for Statement { subject, value, mut except, .. } in again {
             except.push(version);
-            self.add(speaker, subject, &value, except);
+            self.add(writer, subject, &value, except);
         }
     }
 
     /// Sets a value for one version. All-versions statements still apply to the others.
-    fn say_of_one(
+    fn set_for_version(
         &mut self,
-        speaker: Speaker,
-        (kind, user): (AttributeType, Name),
-        version: Name,
+        writer: StatementAuthor,
+        (kind, user): (AttributeType, RawId),
+        version: RawId,
         value: &[u8],
     ) {
-        self.except(speaker, version, |one| (one.subject.kind, one.subject.user) == (kind, user));
+        self.except(writer, version, |one| (one.subject.kind, one.subject.user) == (kind, user));
         let subject = Subject { kind, user, version };
         self.statements.retain(|one| one.subject != subject);
-        self.add(speaker, subject, value, new_exceptions(kind));
+        self.add(writer, subject, value, new_exceptions(kind));
     }
 
     /// Makes a new version inherit the exemptions of its predecessor.
-    pub fn follow(&mut self, speaker: Speaker, old: Name, new: Name) {
-        self.except(speaker, new, |one| one.except.contains(&old));
+    pub fn inherit_exceptions(&mut self, writer: StatementAuthor, old: RawId, new: RawId) {
+        self.except(writer, new, |one| one.except.contains(&old));
     }
 
-    fn say(&mut self, speaker: Speaker, subject: (AttributeType, Name), version: Option<Name>, value: &[u8]) {
+    fn set_value(
+        &mut self,
+        writer: StatementAuthor,
+        subject: (AttributeType, RawId),
+        version: Option<RawId>,
+        value: &[u8],
+    ) {
         match version {
-            None => self.say_of_all(speaker, subject, value),
-            Some(version) => self.say_of_one(speaker, subject, version, value),
+            None => self.set_for_all_versions(writer, subject, value),
+            Some(version) => self.set_for_version(writer, subject, version, value),
         }
     }
 
     /// An owner changed attributes of a key. `version`: `None` for all versions, or the id of the one that was meant.
     /// The caller writes the changes to those versions, too.
-    pub fn change(&mut self, speaker: Speaker, changes: &Template, version: Option<Name>) {
-        for (kind, value) in changes.iter().filter(|(kind, _)| is_one(*kind)) {
-            self.say(speaker, (*kind, ALL), version, &value.to_c());
+    pub fn change(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
+        for (kind, value) in changes.iter().filter(|(kind, _)| is_restriction(*kind)) {
+            self.set_value(writer, (*kind, ALL), version, &value.to_c());
         }
     }
 
     /// Records that the owner shared or unshared the key with a user. Sharing needs no statement unless it was revoked
     /// before.
-    pub fn share(&mut self, speaker: Speaker, user: Name, shared: bool, version: Option<Name>) {
+    pub fn share(&mut self, writer: StatementAuthor, user: RawId, shared: bool, version: Option<RawId>) {
         let subject = (CKA_STRONGROOM_SHARED_WITH, user);
-        if !shared || self.is_about(subject.0, user) {
-            self.say(speaker, subject, version, &[u8::from(shared)]);
+        if !shared || self.has_statement_for(subject.0, user) {
+            self.set_value(writer, subject, version, &[u8::from(shared)]);
         }
     }
 
     /// Whether the owner revoked a user's access to this version.
-    pub fn is_ended(&self, user: Name, version: Name) -> bool {
+    pub fn is_share_revoked(&self, user: RawId, version: RawId) -> bool {
         let subject = Subject { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
         self.in_force(Stricter::Less, subject) == Some(&[0])
     }
 
     /// A pending version became active. The version before it has a grace period.
-    pub fn finish_rotation(&mut self, speaker: Speaker, active: ActiveVersion) {
-        self.say_place(speaker, active.number, active.id, self.place().map_or(0, |place| place.ended));
+    pub fn finish_rotation(&mut self, writer: StatementAuthor, active: ActiveVersion) {
+        self.set_active_record(
+            writer,
+            active.number,
+            active.id,
+            self.active_record().map_or(0, |active_record| active_record.ended_below),
+        );
     }
 
-    fn say_place(&mut self, speaker: Speaker, number: u64, version: Name, ended: u64) {
-        let value = [&number.to_be_bytes()[..], &version, &ended.to_be_bytes()].concat();
-        self.say_of_all(speaker, (CKA_STRONGROOM_VERSION, ALL), &value);
+    fn set_active_record(&mut self, writer: StatementAuthor, number: u64, version: RawId, ended_below: u64) {
+        let value = [&number.to_be_bytes()[..], &version, &ended_below.to_be_bytes()].concat();
+        self.set_for_all_versions(writer, (CKA_STRONGROOM_VERSION, ALL), &value);
     }
 
     /// Returns the recorded active version, if there was a rotation.
-    fn place(&self) -> Option<InPlace> {
-        let said = self.in_force(Stricter::Greater, Subject::of_all(CKA_STRONGROOM_VERSION, ALL))?;
-        let (number, rest) = said.split_first_chunk()?;
-        let (version, ended) = rest.split_first_chunk()?;
-        let [number, ended] = [*number, ended.try_into().ok()?].map(u64::from_be_bytes);
-        Some(InPlace { number, version: *version, ended })
+    fn active_record(&self) -> Option<ActiveRecord> {
+        let recorded = self.in_force(Stricter::Greater, Subject::of_all(CKA_STRONGROOM_VERSION, ALL))?;
+        let (number, rest) = recorded.split_first_chunk()?;
+        let (version, ended_below) = rest.split_first_chunk()?;
+        let [number, ended_below] = [*number, ended_below.try_into().ok()?].map(u64::from_be_bytes);
+        Some(ActiveRecord { number, version: *version, ended_below })
     }
 
     /// Returns the ID of the version that the latest rotation activated.
-    pub fn in_place(&self) -> Option<Name> {
-        self.place().map(|place| place.version)
+    pub fn active_version_id(&self) -> Option<RawId> {
+        self.active_record().map(|active_record| active_record.version)
     }
 
     /// Forgets the active version, so that only the versions' own records say which are retired.
-    pub fn lose_place(&mut self) {
+    pub fn clear_active_version(&mut self) {
         self.statements.retain(|one| one.subject.kind != CKA_STRONGROOM_VERSION);
     }
 
     /// Records a new version's attributes as per-version values where they differ from the restrictions in force.
-    pub fn agree(&mut self, speaker: Speaker, object: &Object, version: Name) {
+    pub fn adopt_version_attributes(&mut self, writer: StatementAuthor, object: &Object, version: RawId) {
         for rule in RULES {
             let own = bytes(object, rule.kind);
-            if self.value(rule, version).is_some_and(|said| said != own) {
-                self.say_of_one(speaker, (rule.kind, ALL), version, &own);
+            if self.value(rule, version).is_some_and(|recorded| recorded != own) {
+                self.set_for_version(writer, (rule.kind, ALL), version, &own);
             }
         }
     }
 
     /// Whether another version has superseded this one. If two hosts rotated a key concurrently, one new version
     /// supersedes the other.
-    fn is_replaced(&self, object: &Object, id: Name) -> bool {
-        self.place().is_some_and(|place| {
+    fn is_replaced(&self, object: &Object, id: RawId) -> bool {
+        self.active_record().is_some_and(|active_record| {
             let own = version::number(object);
-            let other = own < place.number || own == place.number && place.version != id;
-            other && (!version::is_retired(object) || version::is_relieved(object) && own < place.ended)
+            let other =
+                own < active_record.number || own == active_record.number && active_record.version != id;
+            other
+                && (!version::is_retired(object)
+                    || version::is_in_grace_period(object) && own < active_record.ended_below)
         })
     }
 
     /// Returns the value of a restriction for a version, if one is set.
-    fn value(&self, rule: &Rule, version: Name) -> Option<&[u8]> {
+    fn value(&self, rule: &Rule, version: RawId) -> Option<&[u8]> {
         self.in_force(rule.stricter, Subject { kind: rule.kind, user: ALL, version })
     }
 
     /// Whether the owner suspended this version.
-    pub fn is_suspended(&self, version: Name) -> bool {
+    pub fn is_suspended(&self, version: RawId) -> bool {
         let rule = RULES.iter().find(|rule| rule.kind == CKA_STRONGROOM_SUSPENDED);
         rule.and_then(|rule| self.value(rule, version)) == Some(&[1])
     }
 
     /// Applies the end date that the owner set for this version, if there is one.
-    pub fn apply_last_day(&self, object: &mut Object, id: Name) {
+    pub fn apply_end_date(&self, object: &mut Object, id: RawId) {
         let subject = Subject { kind: CKA_END_DATE, user: ALL, version: id };
         if let Some(last) = self.in_force(Stricter::Less, subject).filter(|last| !last.is_empty()) {
             set(object, CKA_END_DATE, last);
@@ -321,32 +340,32 @@ impl Restrictions {
     }
 
     /// Applies the restrictions in force to a version of the key. `id` is its CKA_UNIQUE_ID.
-    pub fn apply(&self, object: &mut Object, id: Name) {
+    pub fn apply(&self, object: &mut Object, id: RawId) {
         for rule in RULES {
-            let Some(said) = self.value(rule, id) else { continue };
+            let Some(recorded) = self.value(rule, id) else { continue };
             // The grace period of a retired version is never extended.
-            let stays = rule.stays || rule.kind == CKA_END_DATE && version::is_retired(object);
+            let is_permanent = rule.is_permanent || rule.kind == CKA_END_DATE && version::is_retired(object);
             let own = bytes(object, rule.kind);
-            set(object, rule.kind, if stays { rule.stricter.of(said, &own) } else { said });
+            set(object, rule.kind, if is_permanent { rule.stricter.pick(recorded, &own) } else { recorded });
         }
         if self.is_replaced(object, id) || self.is_marked_retired(id) && !version::is_retired(object) {
-            *object = version::retired(object);
+            *object = version::retire(object);
         }
     }
 
     /// Merges another host's restrictions into these.
-    pub fn join(&mut self, other: &Restrictions) {
+    pub fn merge(&mut self, other: &Restrictions) {
         let new = |one: &Statement, to: &Restrictions| {
-            to.heard.get(&one.author).is_none_or(|heard| one.number > *heard)
+            to.version_vector.get(&one.author).is_none_or(|version_vector| one.number > *version_vector)
         };
         let mine = self.statements.iter().filter(|one| other.statements.contains(one) || new(one, other));
         let theirs = other.statements.iter().filter(|one| !self.statements.contains(one) && new(one, self));
         let mut all: Vec<_> = mine.chain(theirs).cloned().collect();
         all.sort_unstable();
         self.statements = all;
-        for (author, number) in &other.heard {
-            let heard = self.heard.entry(*author).or_default();
-            *heard = (*heard).max(*number);
+        for (author, number) in &other.version_vector {
+            let version_vector = self.version_vector.entry(*author).or_default();
+            *version_vector = (*version_vector).max(*number);
         }
     }
 
@@ -356,8 +375,8 @@ impl Restrictions {
     /// [`Restrictions::set_active_record`] or `history.rs` writes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
-        out.extend_from_slice(&(self.heard.len() as u32).to_le_bytes());
-        for (author, number) in &self.heard {
+        out.extend_from_slice(&(self.version_vector.len() as u32).to_le_bytes());
+        for (author, number) in &self.version_vector {
             out.extend_from_slice(author);
             out.extend_from_slice(&number.to_le_bytes());
         }
@@ -384,7 +403,7 @@ impl Restrictions {
         let mut rest = rest;
         let mut read = Restrictions::default();
         for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
-            read.heard.insert(take(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
+            read.version_vector.insert(take(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
         }
         while !rest.is_empty() {
             let kind = u64::from_le_bytes(take(&mut rest)?);

@@ -1,7 +1,7 @@
 //! Search terms: which attributes are indexed, and whether an object matches a template.
 
-use super::attribute::{CKA_STRONGROOM_SERIES, digits, plain};
-use super::rules::Rules;
+use super::attribute::{CKA_STRONGROOM_SERIES, normalize, trim_integer};
+use super::rules::AttributeRules;
 use super::{AttributeType, Object, Template, Value};
 use cryptoki_sys::*;
 use std::borrow::Cow;
@@ -9,7 +9,7 @@ use strongroom_crypto::der::{self, OCTET_STRING, Reader};
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
 /// The value of an indexed attribute. The store keeps a keyed hash of it, and finds objects by that hash.
-pub type Term = (AttributeType, Vec<u8>);
+pub type SearchTerm = (AttributeType, Vec<u8>);
 
 /// The indexed attributes, the most selective first. CKA_UNIQUE_ID is the record's id, and needs no index.
 const INDEXED: &[AttributeType] = &[
@@ -29,7 +29,7 @@ const INDEXED: &[AttributeType] = &[
 
 /// A point of an elliptic curve in the form that keys hold: a DER OCTET STRING. A search may also give the bare
 /// point.
-fn point(bytes: &[u8]) -> Cow<'_, [u8]> {
+fn canonical_point(bytes: &[u8]) -> Cow<'_, [u8]> {
     let mut reader = Reader::new(bytes);
     let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
     // A bare uncompressed point begins with 4, the tag of an OCTET STRING, and its second byte may look like a
@@ -47,46 +47,46 @@ fn point(bytes: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Converts the bytes of an attribute to the canonical form in which keys store them.
-fn held(kind: AttributeType, bytes: &[u8]) -> Cow<'_, [u8]> {
-    if kind == CKA_EC_POINT { point(bytes) } else { Cow::Borrowed(plain(kind, bytes)) }
+fn canonical(kind: AttributeType, bytes: &[u8]) -> Cow<'_, [u8]> {
+    if kind == CKA_EC_POINT { canonical_point(bytes) } else { Cow::Borrowed(normalize(kind, bytes)) }
 }
 
-fn term(kind: AttributeType, value: &Value) -> Option<Term> {
+fn term(kind: AttributeType, value: &Value) -> Option<SearchTerm> {
     match value {
         Value::Ulong(number) => Some((kind, number.to_le_bytes().to_vec())),
-        Value::Bytes(bytes) if !bytes.is_empty() => Some((kind, held(kind, bytes).into_owned())),
+        Value::Bytes(bytes) if !bytes.is_empty() => Some((kind, canonical(kind, bytes).into_owned())),
         _ => None,
     }
 }
 
 /// The terms under which an object is found.
-pub fn terms(object: &Object) -> Vec<Term> {
+pub fn terms(object: &Object) -> Vec<SearchTerm> {
     INDEXED.iter().filter_map(|kind| term(*kind, object.get(*kind)?)).collect()
 }
 
 /// The terms of a search template, the most selective first. They only narrow the search down; [`matches`] decides.
-pub fn query(template: &Template) -> Vec<Term> {
+pub fn query(template: &Template) -> Vec<SearchTerm> {
     let given = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);
     INDEXED.iter().filter_map(|kind| given(kind).and_then(|(kind, value)| term(*kind, value))).collect()
 }
 
 /// Whether two different encodings represent the same number or point.
-fn means_the_same(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
+fn is_equivalent(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
     // CKA_VALUE is a number in Diffie-Hellman and elliptic curve keys, and in no others.
     if kind == CKA_VALUE && matches!(object.key_type(), Some(CKK_DH | CKK_EC)) {
-        return digits(value) == digits(wanted);
+        return trim_integer(value) == trim_integer(wanted);
     }
-    held(kind, value) == held(kind, wanted)
+    canonical(kind, value) == canonical(kind, wanted)
 }
 
 /// Whether the object has every attribute of the template with the same value. An attribute that may not be
 /// revealed (sensitive) never matches.
 pub fn matches(object: &Object, template: &Template) -> bool {
-    let Ok(rows) = Rules::of(object) else { return template.is_empty() };
+    let Ok(rows) = AttributeRules::of(object) else { return template.is_empty() };
     template.iter().all(|(kind, wanted)| {
-        let Ok(value) = rows.look(object, *kind) else { return false };
+        let Ok(value) = rows.read_borrowed(object, *kind) else { return false };
         match (value.bytes(), wanted.bytes()) {
-            (Some(value), Some(wanted)) => value == wanted || means_the_same(object, *kind, value, wanted),
+            (Some(value), Some(wanted)) => value == wanted || is_equivalent(object, *kind, value, wanted),
             _ => *value == *wanted,
         }
     })
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_what_it_says() {
+    fn template_matches_by_value_and_default() {
         let object = Object::new(vec![
             (CKA_CLASS, Value::Ulong(CKO_DATA)),
             (CKA_LABEL, Value::Bytes(b"name".to_vec())),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_modulus_is_a_number() {
+    fn modulus_matches_despite_leading_zeros() {
         let key = Object::new(vec![
             (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
             (CKA_KEY_TYPE, Value::Ulong(CKK_RSA)),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_is_found_in_both_forms() {
+    fn ec_point_matches_raw_and_der() {
         // The last one begins like an OCTET STRING of 63 bytes, but is a point of P-256.
         for raw in [
             vec![7; 32],
@@ -142,13 +142,13 @@ mod tests {
             [&[4][..], &[7; 96]].concat(),
             [&[4, 63][..], &[7; 63]].concat(),
         ] {
-            let held = der::element(OCTET_STRING, &[&raw]);
+            let canonical = der::element(OCTET_STRING, &[&raw]);
             let key = Object::new(vec![
                 (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
                 (CKA_KEY_TYPE, Value::Ulong(CKK_EC)),
-                (CKA_EC_POINT, Value::Bytes(held.clone())),
+                (CKA_EC_POINT, Value::Bytes(canonical.clone())),
             ]);
-            for wanted in [&raw, &held] {
+            for wanted in [&raw, &canonical] {
                 let search = vec![(CKA_EC_POINT, Value::Bytes(wanted.clone()))];
                 assert!(matches(&key, &search), "{wanted:?}");
                 assert!(terms(&key).contains(&query(&search)[0]), "{wanted:?}");
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_learnt_of_a_sensitive_value() {
+    fn search_does_not_leak_sensitive_values() {
         let key = |sensitive| {
             Object::new(vec![
                 (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),

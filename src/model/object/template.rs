@@ -3,7 +3,7 @@
 //! An [`ObjectBuilder`] is a validated template with its defaults, but no key material yet. [`ObjectBuilder::complete`]
 //! adds the material, which comes from the mechanism or from validating an imported key.
 
-mod recent;
+mod cache;
 #[cfg(test)]
 mod tests;
 
@@ -11,12 +11,12 @@ use super::attribute::{
     CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
 };
-use super::rules::{self, Default, Rule, Rules};
+use super::rules::{self, AttributeRule, AttributeRules, Default};
 use super::{
     AttributeType, Object, Template, Value, attribute, certificate, check_value, trust, validity, version,
 };
+use cache::{CacheKey, CreationContext};
 use cryptoki_sys::*;
-use recent::{Made, Wanted};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, pkcs8};
 
@@ -36,7 +36,7 @@ pub enum Origin {
 
 /// The role of the caller that creates or changes an object. Only officers may set some attributes (CKA_TRUSTED).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asker {
+pub enum CallerRole {
     Public,
     User,
     Officer,
@@ -44,37 +44,43 @@ pub enum Asker {
 
 /// A checked template without key material.
 #[derive(Debug)]
-pub struct Draft {
+pub struct ObjectBuilder {
     object: Object,
     origin: Origin,
 }
 
 /// Returns a function that adds the attribute's name to an error, for the log and the call trace.
-fn about(kind: AttributeType) -> impl Fn(Error) -> Error {
-    move |error| error.because(format_args!("{} in the template", named(kind)))
+fn with_attribute_name(kind: AttributeType) -> impl Fn(Error) -> Error {
+    move |error| error.because(format_args!("{} in the template", attribute_label(kind)))
 }
 
 /// The class or key type of a new object. The mechanism and the template may both name one, but must agree.
-fn agree(made: Option<u64>, template: &Template, kind: AttributeType) -> Result<Option<u64>> {
-    let said = match template.iter().find(|(found, _)| *found == kind) {
+fn resolve_class_or_type(
+    from_mechanism: Option<u64>,
+    template: &Template,
+    kind: AttributeType,
+) -> Result<Option<u64>> {
+    let from_template = match template.iter().find(|(found, _)| *found == kind) {
         Some((_, Value::Ulong(number))) => Some(*number),
-        Some(_) => return Err(about(kind)(Error::AttributeValueInvalid)),
+        Some(_) => return Err(with_attribute_name(kind)(Error::AttributeValueInvalid)),
         None => None,
     };
-    match (made, said) {
-        (Some(made), Some(said)) if made != said => Err(about(kind)(Error::TemplateInconsistent)),
-        (made, said) => Ok(made.or(said)),
+    match (from_mechanism, from_template) {
+        (Some(from_mechanism), Some(from_template)) if from_mechanism != from_template => {
+            Err(with_attribute_name(kind)(Error::TemplateInconsistent))
+        }
+        (from_mechanism, from_template) => Ok(from_mechanism.or(from_template)),
     }
 }
 
-fn may_give(rule: &Rule, value: &Value, origin: Origin, asker: Asker) -> Result<()> {
+fn check_settable(rule: &AttributeRule, value: &Value, origin: Origin, caller: CallerRole) -> Result<()> {
     if rule.has(rules::COMPUTED) {
         return Err(Error::AttributeReadOnly);
     }
-    if rule.has(rules::MADE) && origin != Origin::Created {
+    if rule.has(rules::SET_BY_MECHANISM) && origin != Origin::Created {
         return Err(Error::TemplateInconsistent);
     }
-    if rule.has(rules::OFFICER) && *value == Value::Bool(true) && asker != Asker::Officer {
+    if rule.has(rules::OFFICER_ONLY) && *value == Value::Bool(true) && caller != CallerRole::Officer {
         return Err(Error::AttributeReadOnly);
     }
     // The enumerated attributes of certificates (§4.6) have the values 0 to 3. Classes and key types are checked
@@ -88,24 +94,24 @@ fn may_give(rule: &Rule, value: &Value, origin: Origin, asker: Asker) -> Result<
 
 /// The initial attribute capacity. Most secret keys have no more non-boolean attributes than this, and allocation is
 /// slower from 256 bytes on.
-const USUAL: usize = 6;
+const INITIAL_CAPACITY: usize = 6;
 
 /// Sets the default of each omitted attribute. Returns `TemplateIncomplete` if a required one is missing.
-fn fill(object: &mut Object, rows: Rules, origin: Origin) -> Result<()> {
+fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> Result<()> {
     let needs = match origin {
-        Origin::Created => rules::CREATE,
-        Origin::Generated => rules::GENERATE,
+        Origin::Created => rules::REQUIRED_ON_CREATE,
+        Origin::Generated => rules::REQUIRED_ON_GENERATE,
         Origin::Unwrapped | Origin::Derived { .. } => 0,
     };
     object.add_flags(rows.fixed_flags());
     for rule in rows.other_defaults() {
-        let needed = rule.has(needs) && !(origin == Origin::Generated && rule.has(rules::MADE));
+        let needed = rule.has(needs) && !(origin == Origin::Generated && rule.has(rules::SET_BY_MECHANISM));
         if rule.default == Default::Absent && !needed || object.has(rule) {
             continue;
         }
         let value = match rule.default {
             _ if needed => {
-                let missing = format_args!("the template lacks {}", named(rule.kind)).to_string();
+                let missing = format_args!("the template lacks {}", attribute_label(rule.kind)).to_string();
                 return Err(Error::TemplateIncomplete.because(missing));
             }
             Default::Flag(flag) => Value::Bool(flag),
@@ -122,16 +128,16 @@ fn fill(object: &mut Object, rows: Rules, origin: Origin) -> Result<()> {
 /// Defaults CKA_PRIVATE to false for a session key when nobody is logged in, since it could not be private. The
 /// standard leaves this default to the token, and OpenSSL's provider imports keys this way to derive from them.
 /// Generated keys still need a login, because the program may simply have forgotten to log in.
-fn public_unless_said(object: &mut Object, origin: Origin, asker: Asker) {
+fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
     let said = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
-    if asker == Asker::Public && origin != Origin::Generated && !object.is_token() && !said {
+    if caller == CallerRole::Public && origin != Origin::Generated && !object.is_token() && !said {
         object.set(CKA_PRIVATE, Value::Bool(false));
     }
 }
 
 /// Makes a secret session key that is imported for derivation readable, unless the template protects it. The program
 /// knows the value anyway, and could not read keys derived from an unreadable key.
-fn open_unless_protected(object: &mut Object) {
+fn default_to_readable(object: &mut Object) {
     let protects = [(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, false), (CKA_WRAP_WITH_TRUSTED, true)]
         .iter()
         .any(|(kind, protecting)| object.get(*kind) == Some(&Value::Bool(*protecting)));
@@ -143,7 +149,7 @@ fn open_unless_protected(object: &mut Object) {
 
 /// Gives a public or private token key a default CKA_ID: the SHA-1 of the public key, as for certificates. Many
 /// programs find a certificate's key by that alone.
-fn name_pair(object: &mut Object) {
+fn set_default_key_id(object: &mut Object) {
     let is_half = matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
     if is_half
         && object.bytes(CKA_ID).is_empty()
@@ -153,72 +159,76 @@ fn name_pair(object: &mut Object) {
     }
 }
 
-impl Draft {
+impl ObjectBuilder {
     /// Validates a template with [`ObjectBuilder::validate`], or reuses the cached result for a recent identical one.
     pub fn new(
         origin: Origin,
         class: Option<u64>,
         key_type: Option<u64>,
         template: Template,
-        asker: Asker,
-    ) -> Result<Draft> {
-        let made = (origin, class, key_type, asker);
-        if !recent::is_plain(&template) {
-            return Draft::checked(made, template);
+        caller: CallerRole,
+    ) -> Result<ObjectBuilder> {
+        let made = (origin, class, key_type, caller);
+        if !cache::is_cacheable(&template) {
+            return ObjectBuilder::validate(made, template);
         }
-        let wanted = match recent::again(Wanted { made, template }) {
-            Ok(draft) => return Ok(draft),
+        let wanted = match cache::lookup(CacheKey { context: made, template }) {
+            Ok(builder) => return Ok(builder),
             Err(wanted) => wanted,
         };
-        let draft = Draft::checked(made, wanted.template.clone())?;
-        recent::keep(wanted, &draft);
-        Ok(draft)
+        let builder = ObjectBuilder::validate(made, wanted.template.clone())?;
+        cache::insert(wanted, &builder);
+        Ok(builder)
     }
 
     /// `class` and `key_type` are what the mechanism makes. The template may repeat them but not contradict them
     /// (`TemplateInconsistent`). For `Created` both are `None`, and the template names them. Errors:
     /// `TemplateIncomplete`, `TemplateInconsistent`, `AttributeReadOnly`, `AttributeTypeInvalid`,
     /// `AttributeValueInvalid`.
-    fn checked((origin, class, key_type, asker): Made, template: Template) -> Result<Draft> {
-        let class = agree(class, &template, CKA_CLASS)?
+    fn validate(
+        (origin, class, key_type, caller): CreationContext,
+        template: Template,
+    ) -> Result<ObjectBuilder> {
+        let class = resolve_class_or_type(class, &template, CKA_CLASS)?
             .ok_or_else(|| Error::TemplateIncomplete.because("the template lacks CKA_CLASS"))?;
-        let key_type = agree(key_type, &template, CKA_KEY_TYPE)?;
+        let key_type = resolve_class_or_type(key_type, &template, CKA_KEY_TYPE)?;
         if matches!(class, CKO_PROFILE | CKO_VALIDATION) {
             return Err(Error::AttributeValueInvalid);
         }
-        let rows = Rules::new(class, key_type).map_err(|error| match error {
+        let rows = AttributeRules::new(class, key_type).map_err(|error| match error {
             Error::TemplateIncomplete => error.because("the template lacks CKA_KEY_TYPE"),
             other => other.because("unsupported object type: check CKA_CLASS and CKA_KEY_TYPE"),
         })?;
-        let mut object = Object::with_room(USUAL);
+        let mut object = Object::with_capacity(INITIAL_CAPACITY);
         object.set(CKA_CLASS, Value::Ulong(class));
         if let Some(key_type) = key_type {
             object.set(CKA_KEY_TYPE, Value::Ulong(key_type));
         }
         for (position, (kind, value)) in template.iter().enumerate() {
-            let rule = rows.find(*kind).ok_or_else(|| about(*kind)(Error::AttributeTypeInvalid))?;
+            let rule =
+                rows.find(*kind).ok_or_else(|| with_attribute_name(*kind)(Error::AttributeTypeInvalid))?;
             if template[..position].iter().any(|(earlier, _)| earlier == kind) {
-                return Err(about(*kind)(Error::TemplateInconsistent));
+                return Err(with_attribute_name(*kind)(Error::TemplateInconsistent));
             }
-            may_give(rule, value, origin, asker).map_err(about(*kind))?;
+            check_settable(rule, value, origin, caller).map_err(with_attribute_name(*kind))?;
         }
         template.into_iter().for_each(|(kind, value)| object.set(kind, value));
         if matches!(class, CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
-            public_unless_said(&mut object, origin, asker);
+            default_to_public(&mut object, origin, caller);
         }
         if class == CKO_SECRET_KEY && origin == Origin::Created {
-            open_unless_protected(&mut object);
+            default_to_readable(&mut object);
         }
         if class == CKO_TRUST {
-            trust::fill(&mut object, asker);
+            trust::fill(&mut object, caller);
         }
-        fill(&mut object, rows, origin)?;
-        let mut draft = Draft { object, origin };
-        draft.set_derived(class)?;
+        fill_defaults(&mut object, rows, origin)?;
+        let mut builder = ObjectBuilder { object, origin };
+        builder.set_derived(class)?;
         if class == CKO_TRUST {
-            trust::check(&draft.object, asker)?;
+            trust::check(&builder.object, caller)?;
         }
-        Ok(draft)
+        Ok(builder)
     }
 
     /// Sets the computed attributes: those parsed from a certificate, and the flags that the token maintains. The
@@ -232,7 +242,7 @@ impl Draft {
             object.set(CKA_VALUE, Value::Bytes(plain));
         }
         if class == CKO_CERTIFICATE {
-            certificate::fill(object)?;
+            certificate::fill_attributes(object)?;
         }
         if !matches!(class, CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
             return Ok(());
@@ -272,62 +282,72 @@ impl Draft {
             let empty = given.and_then(Value::bytes).is_some_and(<[u8]>::is_empty);
             let bound = self.origin != Origin::Created
                 || matches!(kind, CKA_VALUE_LEN | CKA_VALUE_BITS | CKA_MODULUS_BITS);
-            if bound && !empty && given.is_some_and(|given| !given.same(&value)) {
-                return Err(about(kind)(Error::AttributeValueInvalid));
+            if bound && !empty && given.is_some_and(|given| !given.has_same_value(&value)) {
+                return Err(with_attribute_name(kind)(Error::AttributeValueInvalid));
             }
             self.object.set(kind, value);
         }
-        check_value::complete(&mut self.object).map_err(about(CKA_CHECK_VALUE))?;
-        name_pair(&mut self.object);
+        check_value::validate_or_set(&mut self.object).map_err(with_attribute_name(CKA_CHECK_VALUE))?;
+        set_default_key_id(&mut self.object);
         Ok(self.object)
     }
 }
 
 /// Whether the caller cannot modify an object: CKA_MODIFIABLE is false, or it is a trusted certificate and the caller
 /// is not an officer (§4.6.2).
-fn fixed(object: &Object, asker: Asker) -> bool {
+fn is_read_only(object: &Object, caller: CallerRole) -> bool {
     let trusted = object.class() == CKO_CERTIFICATE && object.flag(CKA_TRUSTED);
-    !object.flag(CKA_MODIFIABLE) || trusted && asker != Asker::Officer
+    !object.flag(CKA_MODIFIABLE) || trusted && caller != CallerRole::Officer
 }
 
-/// Checks whether one attribute may change to a new value. `how`: [`rules::CHANGE`] or [`rules::COPY`].
-fn may_change(object: &Object, rule: &Rule, how: u32, to: &Value, asker: Asker) -> Result<()> {
+/// Checks whether one attribute may change to a new value. `how`: [`rules::MODIFIABLE`] or [`rules::MODIFIABLE_ON_COPY`].
+fn check_change(
+    object: &Object,
+    rule: &AttributeRule,
+    how: u32,
+    to: &Value,
+    caller: CallerRole,
+) -> Result<()> {
     // Refused before any comparison, so that nobody can find out a hidden value by guessing.
     if rule.has(rules::HIDDEN) {
         return Err(Error::AttributeReadOnly);
     }
-    let from = Rules::of(object)?.look(object, rule.kind)?;
-    if from.same(to) {
+    let from = AttributeRules::of(object)?.read_borrowed(object, rule.kind)?;
+    if from.has_same_value(to) {
         return Ok(());
     }
-    let officer = asker == Asker::Officer;
+    let officer = caller == CallerRole::Officer;
     let one_way = rule.has(rules::STAYS_TRUE) && *to == Value::Bool(true)
         || rule.has(rules::STAYS_FALSE) && *to == Value::Bool(false);
     let back = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
-    let erased = rule.has(rules::ERASE) && to.bytes().is_some_and(<[u8]>::is_empty);
+    let erased = rule.has(rules::ERASABLE) && to.bytes().is_some_and(<[u8]>::is_empty);
     // An officer's trust covers only the usages that the key had at the time. A retired key can gain no usages at all.
-    let new_use = rule.has(rules::USE) && *to == Value::Bool(true);
+    let new_use = rule.has(rules::USAGE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
     // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may only be stored elsewhere or be more
     // strictly protected.
-    let around = fixed(object, asker) && rule.has(rules::CHANGE | rules::ERASE) && !one_way;
-    let officers = rule.has(rules::OFFICER) || new_use && trusted;
-    let longer = rule.kind == CKA_END_DATE && !version::may_end(object, to);
+    let bypasses_modifiable =
+        is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::ERASABLE) && !one_way;
+    let officers = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
+    let longer = rule.kind == CKA_END_DATE && !version::can_set_end_date(object, to);
     // A copy must not escape the auditing of the original.
-    let unseen = rule.kind == CKA_STRONGROOM_AUDIT_USE && how == rules::COPY && *to == Value::Bool(false);
-    let refused = back || around || new_use && retired || longer || unseen || !officer && officers;
+    let escapes_audit = rule.kind == CKA_STRONGROOM_AUDIT_USE
+        && how == rules::MODIFIABLE_ON_COPY
+        && *to == Value::Bool(false);
+    let refused =
+        back || bypasses_modifiable || new_use && retired || longer || escapes_audit || !officer && officers;
     if refused || !(rule.has(how) || erased) { Err(Error::AttributeReadOnly) } else { Ok(()) }
 }
 
-fn changed(object: &Object, changes: Template, how: u32, asker: Asker) -> Result<Object> {
-    let rows = Rules::of(object)?;
+fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRole) -> Result<Object> {
+    let rows = AttributeRules::of(object)?;
     let mut result = object.clone();
     for (position, (kind, value)) in changes.iter().enumerate() {
-        let rule = rows.find(*kind).ok_or_else(|| about(*kind)(Error::AttributeTypeInvalid))?;
+        let rule = rows.find(*kind).ok_or_else(|| with_attribute_name(*kind)(Error::AttributeTypeInvalid))?;
         if changes[..position].iter().any(|(earlier, _)| earlier == kind) {
-            return Err(about(*kind)(Error::TemplateInconsistent));
+            return Err(with_attribute_name(*kind)(Error::TemplateInconsistent));
         }
-        may_change(object, rule, how, value, asker).map_err(about(*kind))?;
+        check_change(object, rule, how, value, caller).map_err(with_attribute_name(*kind))?;
         // A modifiable attribute is never key material. CKA_VALUE of a data object arrives as a secret, and is stored
         // as plain bytes.
         result.set(
@@ -343,7 +363,7 @@ fn changed(object: &Object, changes: Template, how: u32, asker: Asker) -> Result
         validity::check(&result)?;
     }
     if object.class() == CKO_TRUST {
-        trust::check(&result, asker)?;
+        trust::check(&result, caller)?;
     }
     Ok(result)
 }
@@ -351,21 +371,21 @@ fn changed(object: &Object, changes: Template, how: u32, asker: Asker) -> Result
 /// The object after C_SetAttributeValue: all changes or none. `ActionProhibited` if it may not be modified (only an
 /// officer may modify a trusted certificate). `AttributeReadOnly` for an attribute that never changes, or only in
 /// the other direction.
-pub fn modify(object: &Object, changes: Template, asker: Asker) -> Result<Object> {
-    if fixed(object, asker) {
+pub fn modify(object: &Object, changes: Template, caller: CallerRole) -> Result<Object> {
+    if is_read_only(object, caller) {
         return Err(Error::ActionProhibited);
     }
-    changed(object, changes, rules::CHANGE, asker)
+    apply_changes(object, changes, rules::MODIFIABLE, caller)
 }
 
 /// Returns the object that C_CopyObject creates. Returns `ActionProhibited` if CKA_COPYABLE is false, and for a
 /// suspended key, because another user could resume the copy. A copy is not a version of the key. A copy of a retired
 /// key can do no more than the original.
-pub fn copy(object: &Object, changes: Template, asker: Asker) -> Result<Object> {
+pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Object> {
     if !object.flag(CKA_COPYABLE) || object.flag(CKA_STRONGROOM_SUSPENDED) {
         return Err(Error::ActionProhibited);
     }
-    let mut copy = changed(object, changes, rules::COPY, asker)?;
+    let mut copy = apply_changes(object, changes, rules::MODIFIABLE_ON_COPY, caller)?;
     copy.take(CKA_STRONGROOM_SERIES);
     copy.take(CKA_STRONGROOM_VERSION);
     Ok(copy)
@@ -376,8 +396,8 @@ pub fn copy(object: &Object, changes: Template, asker: Asker) -> Result<Object> 
 pub fn merge(mut given: Template, imposed: &Template) -> Result<Template> {
     for (kind, value) in imposed {
         match given.iter().find(|(found, _)| found == kind) {
-            Some((_, said)) if said.same(value) => {}
-            Some(_) => return Err(about(*kind)(Error::TemplateInconsistent)),
+            Some((_, said)) if said.has_same_value(value) => {}
+            Some(_) => return Err(with_attribute_name(*kind)(Error::TemplateInconsistent)),
             None => given.push((*kind, value.clone())),
         }
     }
@@ -385,6 +405,6 @@ pub fn merge(mut given: Template, imposed: &Template) -> Result<Template> {
 }
 
 /// The attribute's name, or its number if it has none: for logs.
-pub fn named(kind: AttributeType) -> String {
+pub fn attribute_label(kind: AttributeType) -> String {
     attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned)
 }

@@ -5,12 +5,12 @@
 //! does. A user's trust object applies only to that user: it defaults to private, although the standard's default is
 //! public.
 
-use super::template::Asker;
+use super::template::CallerRole;
 use super::{AttributeType, Object, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
-const USES: [AttributeType; 7] = [
+const TRUST_PURPOSES: [AttributeType; 7] = [
     CKA_TRUST_SERVER_AUTH,
     CKA_TRUST_CLIENT_AUTH,
     CKA_TRUST_CODE_SIGNING,
@@ -23,28 +23,30 @@ const USES: [AttributeType; 7] = [
 const UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
 const DISTRUST: u64 = CKT_NOT_TRUSTED as u64;
 /// The greatest CK_TRUST.
-const LAST: u64 = CKT_TRUST_MUST_VERIFY_TRUST as u64;
+const MAX_TRUST_VALUE: u64 = CKT_TRUST_MUST_VERIFY_TRUST as u64;
 
 /// Sets CKA_PRIVATE if the template leaves it out.
-pub fn fill(object: &mut Object, asker: Asker) {
-    if object.get(CKA_PRIVATE).is_none() && object.is_token() && asker != Asker::Officer {
+pub fn fill(object: &mut Object, caller: CallerRole) {
+    if object.get(CKA_PRIVATE).is_none() && object.is_token() && caller != CallerRole::Officer {
         object.set(CKA_PRIVATE, Value::Bool(true));
     }
 }
 
 /// Validates a trust object. Returns `AttributeValueInvalid` if a value is not a CK_TRUST, `TemplateIncomplete` if it
 /// grants trust without a certificate hash, and `AttributeReadOnly` if a non-officer makes a public token object.
-pub fn check(object: &Object, asker: Asker) -> Result<()> {
-    let said = USES.map(|kind| object.number(kind).unwrap_or(UNKNOWN));
-    if said.iter().any(|trust| *trust > LAST) {
+pub fn check(object: &Object, caller: CallerRole) -> Result<()> {
+    let levels = TRUST_PURPOSES.map(|kind| object.number(kind).unwrap_or(UNKNOWN));
+    if levels.iter().any(|trust| *trust > MAX_TRUST_VALUE) {
         return Err(Error::AttributeValueInvalid);
     }
-    let doubts = said.iter().all(|trust| matches!(*trust, UNKNOWN | DISTRUST));
-    if !doubts && object.bytes(CKA_HASH_OF_CERTIFICATE).is_empty() {
+    let grants_no_trust = levels.iter().all(|trust| matches!(*trust, UNKNOWN | DISTRUST));
+    if !grants_no_trust && object.bytes(CKA_HASH_OF_CERTIFICATE).is_empty() {
         return Err(Error::TemplateIncomplete);
     }
-    if object.is_token() && !object.is_private() && asker != Asker::Officer {
-        return Err(Error::AttributeReadOnly.because("only an officer can set trust that is visible to everyone"));
+    if object.is_token() && !object.is_private() && caller != CallerRole::Officer {
+        return Err(
+            Error::AttributeReadOnly.because("only an officer can set trust that is visible to everyone")
+        );
     }
     Ok(())
 }

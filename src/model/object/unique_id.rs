@@ -11,11 +11,11 @@ use std::borrow::Cow;
 pub fn text(id: &[u8; 16]) -> [u8; 36] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     /// Where the digits of each byte begin.
-    const PLACES: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
+    const DIGIT_OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let mut text = [b'-'; 36];
-    for (byte, place) in id.iter().zip(PLACES) {
-        text[place] = DIGITS[usize::from(byte >> 4)];
-        text[place + 1] = DIGITS[usize::from(byte & 15)];
+    for (byte, index) in id.iter().zip(DIGIT_OFFSETS) {
+        text[index] = DIGITS[usize::from(byte >> 4)];
+        text[index + 1] = DIGITS[usize::from(byte & 15)];
     }
     text
 }
@@ -53,8 +53,8 @@ mod tests {
     use cryptoki_sys::*;
 
     #[test]
-    fn an_object_in_memory_and_one_in_the_file_read_alike() {
-        let id = std::array::from_fn(|place| 0x11 * place as u8);
+    fn session_and_token_objects_format_the_id_alike() {
+        let id = std::array::from_fn(|index| 0x11 * index as u8);
         let text = Value::Bytes(b"00112233-4455-6677-8899-aabbccddeeff".to_vec());
         let class = (CKA_CLASS, Value::Ulong(CKO_DATA));
         let mut in_file = Object::new(vec![class, (CKA_TOKEN, Value::Bool(true))]);

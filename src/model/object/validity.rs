@@ -20,14 +20,14 @@ pub struct Validity {
 }
 
 /// The uses that continue after the last day.
-const RECIPIENT: [AttributeType; 5] =
+const RECIPIENT_USAGES: [AttributeType; 5] =
     [CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DECRYPT, CKA_UNWRAP, CKA_DECAPSULATE];
 
 /// Why a key cannot be used today.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outside {
-    NotYet,
-    Over,
+pub enum ValidityError {
+    NotYetValid,
+    Expired,
 }
 
 impl Validity {
@@ -48,11 +48,11 @@ impl Validity {
     }
 
     /// Checks whether `usage` (a CKA_ flag, or 0 for any other use) is possible today.
-    pub fn allows(&self, usage: AttributeType, today: Day) -> std::result::Result<(), Outside> {
+    pub fn allows(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
         if today < self.from {
-            Err(Outside::NotYet)
-        } else if today > self.until && !RECIPIENT.contains(&usage) {
-            Err(Outside::Over)
+            Err(ValidityError::NotYetValid)
+        } else if today > self.until && !RECIPIENT_USAGES.contains(&usage) {
+            Err(ValidityError::Expired)
         } else {
             Ok(())
         }
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn days_are_counted_as_everybody_counts_them() {
+    fn day_numbers_match_unix_time() {
         for (date, seconds) in [
             (b"19700101", 0),
             (b"19691231", -86_400),
@@ -124,17 +124,17 @@ mod tests {
     }
 
     #[test]
-    fn both_days_count_and_reading_goes_on() {
+    fn dates_are_inclusive_and_recipient_usages_outlast_them() {
         let validity = Validity::of(&key(Some(b"20300101"), Some(b"20300131"))).unwrap();
         let on = |date| day(date).unwrap();
         for usage in [CKA_SIGN, CKA_ENCRYPT, CKA_WRAP, CKA_DERIVE, CKA_SIGN_RECOVER, 0] {
-            assert_eq!(validity.allows(usage, on(b"20291231")), Err(Outside::NotYet));
+            assert_eq!(validity.allows(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
             assert_eq!(validity.allows(usage, on(b"20300101")), Ok(()));
             assert_eq!(validity.allows(usage, on(b"20300131")), Ok(()));
-            assert_eq!(validity.allows(usage, on(b"20300201")), Err(Outside::Over));
+            assert_eq!(validity.allows(usage, on(b"20300201")), Err(ValidityError::Expired));
         }
-        for usage in RECIPIENT {
-            assert_eq!(validity.allows(usage, on(b"20291231")), Err(Outside::NotYet));
+        for usage in RECIPIENT_USAGES {
+            assert_eq!(validity.allows(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
             assert_eq!(validity.allows(usage, on(b"20300201")), Ok(()));
         }
         let open_ended = Validity::of(&key(Some(b"20300101"), None)).unwrap();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_day_lets_nothing_through_and_is_not_stored() {
+    fn invalid_date_blocks_use_and_is_rejected() {
         for broken in [key(Some(b"20301301"), None), key(None, Some(b"00000000"))] {
             let validity = Validity::of(&broken).unwrap();
             assert!(validity.allows(CKA_SIGN, day(b"20300101").unwrap()).is_err());

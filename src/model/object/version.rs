@@ -11,7 +11,7 @@
 use super::attribute::{
     AttributeType, CKA_NSS_DB, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
-use super::rules::{COMPUTED, HIDDEN, MADE, OFFICER, Rules};
+use super::rules::{AttributeRules, COMPUTED, HIDDEN, OFFICER_ONLY, SET_BY_MECHANISM};
 use super::{Object, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -19,10 +19,11 @@ use strongroom_base::error::Result;
 /// The usages that a retired version loses: those that protect new data. CKA_DERIVE stays for private and secret keys,
 /// because ECDH needs it to decrypt old data, and data keys are derived from a master key with it. It cannot be limited
 /// to such uses, and a removed usage can never be restored.
-const NEW_WORK: [AttributeType; 5] = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
+const ORIGINATOR_USAGES: [AttributeType; 5] =
+    [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
 /// Attributes that the next version does not inherit.
-const OWN: [AttributeType; 3] = [CKA_ID, CKA_PUBLIC_KEY_INFO, CKA_NSS_DB];
+const PER_VERSION_ATTRIBUTES: [AttributeType; 3] = [CKA_ID, CKA_PUBLIC_KEY_INFO, CKA_NSS_DB];
 
 /// Whether an object is a versioned key: a private or secret token object. The versions of a public key follow those of
 /// its private key.
@@ -36,7 +37,7 @@ pub fn number(object: &Object) -> u64 {
 }
 
 /// Returns CKA_END_DATE, if it is set.
-fn last_day(object: &Object) -> Option<[u8; 8]> {
+fn end_date(object: &Object) -> Option<[u8; 8]> {
     match object.get(CKA_END_DATE) {
         Some(Value::Date(date)) => *date,
         _ => None,
@@ -44,22 +45,22 @@ fn last_day(object: &Object) -> Option<[u8; 8]> {
 }
 
 /// Whether a key's end date is before `today`. Dates compare as digit strings.
-pub fn is_over(object: &Object, today: [u8; 8]) -> bool {
-    last_day(object).is_some_and(|last| last < today)
+pub fn is_expired(object: &Object, today: [u8; 8]) -> bool {
+    end_date(object).is_some_and(|last| last < today)
 }
 
 /// Returns the key with its end date removed if that has passed.
 pub fn without_past_end(object: &Object, today: [u8; 8]) -> Object {
     let mut object = object.clone();
-    if is_over(&object, today) {
+    if is_expired(&object, today) {
         object.set(CKA_END_DATE, Value::Date(None));
     }
     object
 }
 
 /// Whether a key's end date may be set to `date`. That of a retired version can only move earlier.
-pub fn may_end(object: &Object, date: &Value) -> bool {
-    let last = last_day(object).filter(|_| is_retired(object));
+pub fn can_set_end_date(object: &Object, date: &Value) -> bool {
+    let last = end_date(object).filter(|_| is_retired(object));
     last.is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))
 }
 
@@ -76,9 +77,9 @@ pub fn series(object: &Object) -> Vec<u8> {
 
 /// Returns the retired form of a key. It still verifies, decrypts, unwraps and derives, and its label and ID end with
 /// its version number. Any grace period ([`retire_with_grace_period`]) ends.
-pub fn retired(object: &Object) -> Object {
+pub fn retire(object: &Object) -> Object {
     let mut old = object.clone();
-    for usage in NEW_WORK {
+    for usage in ORIGINATOR_USAGES {
         if old.flag(usage) {
             old.set(usage, Value::Bool(false));
         }
@@ -90,17 +91,17 @@ pub fn retired(object: &Object) -> Object {
     if !is_retired(object) {
         old.set(CKA_STRONGROOM_RETIRED, Value::Bool(true));
         old.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(object)));
-        rename(&mut old, number(object));
+        add_version_suffix(&mut old, number(object));
     }
     old
 }
 
 /// Like [`retire`], for a rotation without a pending period. A secret key keeps its CKA_ID: programs store that beside
 /// their ciphertext, and without authentication another key would silently decrypt it to the wrong plaintext.
-pub fn retired_at_once(object: &Object) -> Object {
-    let mut old = retired(object);
+pub fn retire_immediately(object: &Object) -> Object {
+    let mut old = retire(object);
     if object.class() == CKO_SECRET_KEY {
-        take_id(&mut old, object);
+        inherit_id(&mut old, object);
     }
     old
 }
@@ -112,8 +113,8 @@ pub fn has_same_public_key(one: &Object, other: &Object) -> bool {
 }
 
 /// Removes from a copy of a retired key the usages that the original has lost.
-pub fn keep_retired(original: &Object, copy: &mut Object) {
-    for usage in NEW_WORK {
+pub fn remove_retired_usages(original: &Object, copy: &mut Object) {
+    for usage in ORIGINATOR_USAGES {
         if is_retired(original) && copy.flag(usage) && !original.flag(usage) {
             copy.set(usage, Value::Bool(false));
         }
@@ -121,16 +122,16 @@ pub fn keep_retired(original: &Object, copy: &mut Object) {
 }
 
 /// Whether a retired version is in its grace period, and can still protect new data for programs that have it open.
-pub fn is_relieved(object: &Object) -> bool {
-    is_retired(object) && NEW_WORK.iter().any(|usage| object.flag(*usage))
+pub fn is_in_grace_period(object: &Object) -> bool {
+    is_retired(object) && ORIGINATOR_USAGES.iter().any(|usage| object.flag(*usage))
 }
 
 /// The attributes by which programs look up an object.
-pub const NAMES: [AttributeType; 2] = [CKA_LABEL, CKA_ID];
+pub const NAME_ATTRIBUTES: [AttributeType; 2] = [CKA_LABEL, CKA_ID];
 
 /// Appends `.vN` to the label and CKA_ID of an object that belongs to version N. An empty name stays empty.
-pub fn rename(object: &mut Object, number: u64) {
-    for kind in NAMES {
+pub fn add_version_suffix(object: &mut Object, number: u64) {
+    for kind in NAME_ATTRIBUTES {
         let name = object.bytes(kind);
         if !name.is_empty() {
             let named = [name, format!(".v{number}").as_bytes()].concat();
@@ -140,14 +141,14 @@ pub fn rename(object: &mut Object, number: u64) {
 }
 
 /// Strips the suffix that [`add_version_suffix`] added. Returns `None` if there is none.
-pub fn name_before(name: &[u8]) -> Option<&[u8]> {
+pub fn strip_version_suffix(name: &[u8]) -> Option<&[u8]> {
     let digits = name.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     let before = name[..name.len() - digits].strip_suffix(b".v")?;
     (digits > 0 && !before.is_empty()).then_some(before)
 }
 
 /// Copies the CKA_ID of a replaced key, if it has one, to its replacement.
-pub fn take_id(object: &mut Object, replaced: &Object) {
+pub fn inherit_id(object: &mut Object, replaced: &Object) {
     let id = replaced.bytes(CKA_ID);
     if !id.is_empty() {
         object.set(CKA_ID, Value::Bytes(id.to_vec()));
@@ -155,7 +156,7 @@ pub fn take_id(object: &mut Object, replaced: &Object) {
 }
 
 /// Returns the key as it is while its next version is pending: only the series is added, which links the two.
-pub fn followed(object: &Object) -> Object {
+pub fn with_series(object: &Object) -> Object {
     let mut old = object.clone();
     old.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(object)));
     old
@@ -163,18 +164,18 @@ pub fn followed(object: &Object) -> Object {
 
 /// Like [`retire`], but the key keeps all usages until the end of the day `until`, because running programs still use
 /// it.
-pub fn relieved(object: &Object, until: [u8; 8]) -> Object {
-    let mut old = retired(object);
+pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
+    let mut old = retire(object);
     let starts_later = matches!(object.get(CKA_START_DATE), Some(Value::Date(Some(first))) if *first > until);
     if starts_later {
         return old;
     }
-    for usage in NEW_WORK {
+    for usage in ORIGINATOR_USAGES {
         if object.flag(usage) {
             old.set(usage, Value::Bool(true));
         }
     }
-    if last_day(object).is_none_or(|last| last > until) {
+    if end_date(object).is_none_or(|last| last > until) {
         old.set(CKA_END_DATE, Value::Date(Some(until)));
     }
     old
@@ -183,19 +184,21 @@ pub fn relieved(object: &Object, until: [u8; 8]) -> Object {
 /// Returns the template of the next version: all attributes that the caller chose for this one, except
 /// [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, or the new version would start out expired.
 pub fn next_template(object: &Object, today: [u8; 8]) -> Result<Template> {
-    let rules = Rules::of(object)?;
-    let over = is_over(object, today);
+    let rules = AttributeRules::of(object)?;
+    let over = is_expired(object, today);
     let chosen = |(kind, value): &(AttributeType, &Value)| {
         let declined = *kind != CKA_CHECK_VALUE || value.bytes().is_some_and(<[u8]>::is_empty);
-        let own = |rule: &super::rules::Rule| rule.has(COMPUTED | MADE | HIDDEN | OFFICER);
-        let new = OWN.contains(kind) || over && *kind == CKA_END_DATE;
+        let own = |rule: &super::rules::AttributeRule| {
+            rule.has(COMPUTED | SET_BY_MECHANISM | HIDDEN | OFFICER_ONLY)
+        };
+        let new = PER_VERSION_ATTRIBUTES.contains(kind) || over && *kind == CKA_END_DATE;
         declined && !new && rules.find(*kind).is_some_and(|rule| !own(rule))
     };
     Ok(object.attributes().into_iter().filter(chosen).map(|(kind, value)| (kind, value.clone())).collect())
 }
 
 /// Returns the attribute whose value identifies a key pair, and is the same in its public and private key.
-pub fn shared_value(key_type: Option<u64>) -> AttributeType {
+pub fn pair_identifying_attribute(key_type: Option<u64>) -> AttributeType {
     match key_type {
         Some(CKK_RSA) => CKA_MODULUS,
         Some(CKK_ML_DSA | CKK_SLH_DSA | CKK_ML_KEM) => CKA_PUBLIC_KEY_INFO,
@@ -234,7 +237,7 @@ pub fn public_template(private: &Object) -> Template {
 }
 
 /// Marks a new key as the successor of `old`, with the given CKA_ID.
-pub fn follow(old: &Object, new: &mut Object, id: &[u8]) {
+pub fn make_successor(old: &Object, new: &mut Object, id: &[u8]) {
     new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number(old) + 1));
     new.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(old)));
     new.set(CKA_ID, Value::Bytes(id.to_vec()));

@@ -1,12 +1,12 @@
 //! The parameter of AWS CloudHSM's SP 800-108 mechanism, as in its cloudhsm_pkcs11_vendor_defs.h. Its structures
 //! and numbers have the same names as the standard's, but differ from them.
 
-use super::kdf::{list, number, of_segments};
-use super::{inner, prf, structure};
+use super::kdf::{integer_format, is_sum_of_segments, list};
+use super::{copy_bytes, prf, read_struct};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::Params;
-use strongroom_model::mechanism::params::{Input, Kdf, KdfField};
+use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField};
 
 /// CK_SP800_108_KDF_PARAMS.
 #[repr(C)]
@@ -35,10 +35,10 @@ const PRF_LABEL: CK_ULONG = 5;
 const PRF_CONTEXT: CK_ULONG = 6;
 const DKM_FORMAT: CK_ULONG = 7;
 
-pub unsafe fn kdf(given: KdfParams) -> Result<Params> {
+pub unsafe fn kdf(input: KdfParams) -> Result<Params> {
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
-        let listed = list(given.pDataParams, given.ulNumberOfDataParams)?;
+        let listed = list(input.pDataParams, input.ulNumberOfDataParams)?;
         let one = |kind| {
             let found = listed.iter().find(|one| one.type_ == kind);
             field(found.ok_or(Error::MechanismParamInvalid)?)
@@ -47,30 +47,32 @@ pub unsafe fn kdf(given: KdfParams) -> Result<Params> {
             listed.iter().map(|one| field(one)).collect::<Result<_>>()?
         } else if listed.len() == 4 {
             // SP 800-108 §4: [i] || Label || 0x00 || Context || [L].
-            let zero = KdfField::Data(Input::Bytes(vec![0]));
+            let zero = KdfField::Data(BytesOrKey::Bytes(vec![0]));
             vec![one(COUNTER_FORMAT)?, one(PRF_LABEL)?, zero, one(PRF_CONTEXT)?, one(DKM_FORMAT)?]
         } else {
             return Err(Error::MechanismParamInvalid);
         };
         let (initial, more, lengths) = Default::default();
-        Ok(Params::Kdf(Kdf { prf: prf(given.prftype)?, fields, initial, more, lengths }))
+        Ok(Params::Kdf(Kdf { prf: prf(input.prftype)?, fields, initial, additional_keys: more, lengths }))
     }
 }
 
-unsafe fn field(given: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
-    let (pointer, length) = (given.pValue.cast::<u8>().cast_const(), given.ulValueLen);
+unsafe fn field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
+    let (pointer, length) = (input.pValue.cast::<u8>().cast_const(), input.ulValueLen);
     // SAFETY: the caller guarantees that the field's value is valid for its length; each structure is copied whole.
     unsafe {
-        Ok(match given.type_ {
+        Ok(match input.type_ {
             ITERATION_VARIABLE | COUNTER_FORMAT => {
-                KdfField::Iteration(Some(number(CK_FALSE, structure(pointer, length)?, 4)?))
+                KdfField::Iteration(Some(integer_format(CK_FALSE, read_struct(pointer, length)?, 4)?))
             }
             DKM_LENGTH | DKM_FORMAT => {
-                let format: LengthFormat = structure(pointer, length)?;
-                let segments = of_segments(format.dkmLengthMethod)?;
-                KdfField::Length { format: number(CK_FALSE, format.ulWidthInBits, 8)?, segments }
+                let format: LengthFormat = read_struct(pointer, length)?;
+                let segments = is_sum_of_segments(format.dkmLengthMethod)?;
+                KdfField::Length { format: integer_format(CK_FALSE, format.ulWidthInBits, 8)?, segments }
             }
-            BYTE_ARRAY | PRF_LABEL | PRF_CONTEXT => KdfField::Data(Input::Bytes(inner(pointer, length)?)),
+            BYTE_ARRAY | PRF_LABEL | PRF_CONTEXT => {
+                KdfField::Data(BytesOrKey::Bytes(copy_bytes(pointer, length)?))
+            }
             _ => return Err(Error::MechanismParamInvalid),
         })
     }

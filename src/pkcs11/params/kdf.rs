@@ -1,123 +1,123 @@
 //! The parameters of key derivation: HKDF, SP 800-108, PBKDF2.
 
-use super::{found, hash, inner, prf, small, structure};
-use crate::attributes::{Use, template};
+use super::{bounded_usize, copy_bytes, find_hash, hash, prf, read_struct};
+use crate::attributes::{TemplatePurpose, template};
 use crate::memory::{bytes, read, read_if_mapped, write};
-use crate::remote::expect;
+use crate::remote::declare_output;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::sp800_108::Number;
+use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_crypto::{Hash, Secret};
-use strongroom_model::mechanism::params::{Input, Kdf, KdfField};
-use strongroom_model::mechanism::{Params, Shape};
+use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField};
+use strongroom_model::mechanism::{ParamShape, Params};
 
 /// The maximum number of data fields, and of additional derived keys, in one call.
-const MOST: CK_ULONG = 64;
+const MAX_LIST_ITEMS: CK_ULONG = 64;
 
-pub unsafe fn hkdf(given: CK_HKDF_PARAMS) -> Result<Params> {
+pub unsafe fn hkdf(input: CK_HKDF_PARAMS) -> Result<Params> {
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
-        let extract = given.bExtract != 0;
-        let salt = match given.ulSaltType {
+        let extract = input.bExtract != 0;
+        let salt = match input.ulSaltType {
             // Without extraction, the salt is ignored, as the standard says.
             _ if !extract => None,
             CKF_HKDF_SALT_NULL => None,
-            CKF_HKDF_SALT_DATA => Some(Input::Bytes(inner(given.pSalt, given.ulSaltLen)?)),
-            CKF_HKDF_SALT_KEY => Some(Input::Key(given.hSaltKey)),
+            CKF_HKDF_SALT_DATA => Some(BytesOrKey::Bytes(copy_bytes(input.pSalt, input.ulSaltLen)?)),
+            CKF_HKDF_SALT_KEY => Some(BytesOrKey::Key(input.hSaltKey)),
             _ => return Err(Error::MechanismParamInvalid),
         };
-        let expand = given.bExpand != 0;
-        let info = if expand { inner(given.pInfo, given.ulInfoLen)? } else { Vec::new() };
+        let expand = input.bExpand != 0;
+        let info = if expand { copy_bytes(input.pInfo, input.ulInfoLen)? } else { Vec::new() };
         // SunPKCS11 names the hash by its HMAC mechanism.
-        let by_hmac = |_| found(|row| row.4 == given.prfHashMechanism);
-        let hash = hash(given.prfHashMechanism).or_else(by_hmac)?;
+        let by_hmac = |_| find_hash(|row| row.4 == input.prfHashMechanism);
+        let hash = hash(input.prfHashMechanism).or_else(by_hmac)?;
         Ok(Params::Hkdf { extract, expand, hash, salt, info })
     }
 }
 
 /// Reads a CK_SP800_108_FEEDBACK_KDF_PARAMS. A CK_SP800_108_KDF_PARAMS becomes one without IV.
-unsafe fn structure_of(
-    shape: Shape,
+unsafe fn read_sp800_108_struct(
+    shape: ParamShape,
     pointer: *const u8,
     length: CK_ULONG,
 ) -> Result<CK_SP800_108_FEEDBACK_KDF_PARAMS> {
     // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
     unsafe {
-        if shape == Shape::FeedbackKdf {
-            return structure(pointer, length);
+        if shape == ParamShape::FeedbackKdf {
+            return read_struct(pointer, length);
         }
-        let given: CK_SP800_108_KDF_PARAMS = structure(pointer, length)?;
+        let input: CK_SP800_108_KDF_PARAMS = read_struct(pointer, length)?;
         Ok(CK_SP800_108_FEEDBACK_KDF_PARAMS {
-            prfType: given.prfType,
-            ulNumberOfDataParams: given.ulNumberOfDataParams,
-            pDataParams: given.pDataParams,
+            prfType: input.prfType,
+            ulNumberOfDataParams: input.ulNumberOfDataParams,
+            pDataParams: input.pDataParams,
             ulIVLen: 0,
             pIV: std::ptr::null_mut(),
-            ulAdditionalDerivedKeys: given.ulAdditionalDerivedKeys,
-            pAdditionalDerivedKeys: given.pAdditionalDerivedKeys,
+            ulAdditionalDerivedKeys: input.ulAdditionalDerivedKeys,
+            pAdditionalDerivedKeys: input.pAdditionalDerivedKeys,
         })
     }
 }
 
 /// Copies the items of a caller's list.
 pub unsafe fn list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> {
-    if count > MOST || (first.is_null() && count > 0) {
+    if count > MAX_LIST_ITEMS || (first.is_null() && count > 0) {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that the list has `count` items.
-    (0..count as usize).map(|place| unsafe { read(first.wrapping_add(place)) }).collect()
+    (0..count as usize).map(|index| unsafe { read(first.wrapping_add(index)) }).collect()
 }
 
-pub unsafe fn sp800_108(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub unsafe fn sp800_108(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
-        let given = structure_of(shape, pointer, length)?;
-        let fields = list(given.pDataParams, given.ulNumberOfDataParams)?;
-        let keys = list(given.pAdditionalDerivedKeys, given.ulAdditionalDerivedKeys)?;
+        let input = read_sp800_108_struct(shape, pointer, length)?;
+        let fields = list(input.pDataParams, input.ulNumberOfDataParams)?;
+        let keys = list(input.pAdditionalDerivedKeys, input.ulAdditionalDerivedKeys)?;
         let template = |key: CK_DERIVED_KEY| {
-            expect(key.phKey, size_of::<CK_OBJECT_HANDLE>());
+            declare_output(key.phKey, size_of::<CK_OBJECT_HANDLE>());
             if key.phKey.is_null() {
                 return Err(Error::MechanismParamInvalid);
             }
-            template(key.pTemplate, key.ulAttributeCount, Use::Make)
+            template(key.pTemplate, key.ulAttributeCount, TemplatePurpose::Object)
         };
         Ok(Params::Kdf(Kdf {
-            prf: prf(given.prfType)?,
+            prf: prf(input.prfType)?,
             fields: fields.iter().map(|one| field(one)).collect::<Result<_>>()?,
-            initial: inner(given.pIV, given.ulIVLen)?,
-            more: keys.into_iter().map(template).collect::<Result<_>>()?,
+            initial: copy_bytes(input.pIV, input.ulIVLen)?,
+            additional_keys: keys.into_iter().map(template).collect::<Result<_>>()?,
             lengths: Vec::new(),
         }))
     }
 }
 
-unsafe fn field(given: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
-    let (pointer, length) = (given.pValue.cast::<u8>().cast_const(), given.ulValueLen);
+unsafe fn field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
+    let (pointer, length) = (input.pValue.cast::<u8>().cast_const(), input.ulValueLen);
     // SAFETY: the caller guarantees that the field's value is valid for its length; each structure is copied whole.
     unsafe {
         let counter = || {
-            let format: CK_SP800_108_COUNTER_FORMAT = structure(pointer, length)?;
-            number(format.bLittleEndian, format.ulWidthInBits, 4)
+            let format: CK_SP800_108_COUNTER_FORMAT = read_struct(pointer, length)?;
+            integer_format(format.bLittleEndian, format.ulWidthInBits, 4)
         };
-        Ok(match given.type_ {
+        Ok(match input.type_ {
             CK_SP800_108_ITERATION_VARIABLE if length == 0 && pointer.is_null() => KdfField::Iteration(None),
             CK_SP800_108_ITERATION_VARIABLE => KdfField::Iteration(Some(counter()?)),
             CK_SP800_108_COUNTER => KdfField::Counter(counter()?),
             CK_SP800_108_DKM_LENGTH => {
-                let format: CK_SP800_108_DKM_LENGTH_FORMAT = structure(pointer, length)?;
-                let segments = of_segments(format.dkmLengthMethod)?;
-                let format = number(format.bLittleEndian, format.ulWidthInBits, 8)?;
+                let format: CK_SP800_108_DKM_LENGTH_FORMAT = read_struct(pointer, length)?;
+                let segments = is_sum_of_segments(format.dkmLengthMethod)?;
+                let format = integer_format(format.bLittleEndian, format.ulWidthInBits, 8)?;
                 KdfField::Length { format, segments }
             }
-            CK_SP800_108_BYTE_ARRAY => KdfField::Data(Input::Bytes(inner(pointer, length)?)),
-            CK_SP800_108_KEY_HANDLE => KdfField::Data(Input::Key(structure(pointer, length)?)),
+            CK_SP800_108_BYTE_ARRAY => KdfField::Data(BytesOrKey::Bytes(copy_bytes(pointer, length)?)),
+            CK_SP800_108_KEY_HANDLE => KdfField::Data(BytesOrKey::Key(read_struct(pointer, length)?)),
             _ => return Err(Error::MechanismParamInvalid),
         })
     }
 }
 
 /// Whether the length field holds the length of all segments (true) or of the keys (false).
-pub fn of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
+pub fn is_sum_of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
     match method {
         CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS => Ok(false),
         CK_SP800_108_DKM_LENGTH_SUM_OF_SEGMENTS => Ok(true),
@@ -126,10 +126,10 @@ pub fn of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
 }
 
 /// Returns the encoding of an integer field, which must be 1 to `max_bytes` whole bytes wide.
-pub fn number(little: CK_BBOOL, bits: CK_ULONG, most: usize) -> Result<Number> {
-    let bytes = small(bits)? / 8;
-    if bits.is_multiple_of(8) && (1..=most).contains(&bytes) {
-        return Ok(Number { little: little != 0, bytes });
+pub fn integer_format(little: CK_BBOOL, bits: CK_ULONG, max_bytes: usize) -> Result<IntegerFormat> {
+    let bytes = bounded_usize(bits)? / 8;
+    if bits.is_multiple_of(8) && (1..=max_bytes).contains(&bytes) {
+        return Ok(IntegerFormat { little_endian: little != 0, bytes });
     }
     Err(Error::MechanismParamInvalid)
 }
@@ -139,18 +139,21 @@ pub fn number(little: CK_BBOOL, bits: CK_ULONG, most: usize) -> Result<Number> {
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn give_handles(given: *const CK_MECHANISM, which: impl Fn(usize) -> Option<u64>) -> Result<()> {
+pub unsafe fn write_additional_key_handles(
+    input: *const CK_MECHANISM,
+    which: impl Fn(usize) -> Option<u64>,
+) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism is valid; its parameter was checked when it was first read.
     unsafe {
-        let given = read(given)?;
-        let shape = match strongroom_model::mechanism::find(given.mechanism)?.params {
-            shape @ (Shape::Kdf | Shape::FeedbackKdf) => shape,
+        let input = read(input)?;
+        let shape = match strongroom_model::mechanism::find(input.mechanism)?.params {
+            shape @ (ParamShape::Kdf | ParamShape::FeedbackKdf) => shape,
             _ => return Ok(()),
         };
-        let params = structure_of(shape, given.pParameter.cast(), given.ulParameterLen)?;
+        let params = read_sp800_108_struct(shape, input.pParameter.cast(), input.ulParameterLen)?;
         let keys = list(params.pAdditionalDerivedKeys, params.ulAdditionalDerivedKeys)?;
-        for (place, key) in keys.iter().enumerate() {
-            if let Some(handle) = which(place) {
+        for (index, key) in keys.iter().enumerate() {
+            if let Some(handle) = which(index) {
                 write(key.phKey, handle as CK_OBJECT_HANDLE)?;
             }
         }
@@ -171,17 +174,17 @@ const PBKDF2_PRFS: &[(CK_PKCS5_PBKD2_PSEUDO_RANDOM_FUNCTION_TYPE, Hash)] = &[
 /// Reads the newer structure, or the older one of the same size. The older one has a pointer to the password's
 /// length where the newer one has the length itself. No password is as long as the lowest address that a system
 /// maps, so the number shows which it is.
-pub unsafe fn pbkdf2(given: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
+pub unsafe fn pbkdf2(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
     const LOWEST_ADDRESS: CK_ULONG = 1 << 16;
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
-        let prf = PBKDF2_PRFS.iter().find(|(number, _)| *number == given.prf);
+        let prf = PBKDF2_PRFS.iter().find(|(number, _)| *number == input.prf);
         let (_, hash) = prf.ok_or(Error::MechanismParamInvalid)?;
-        let extra = !given.pPrfData.is_null() || given.ulPrfDataLen != 0;
-        if given.saltSource != CKZ_SALT_SPECIFIED || extra {
+        let extra = !input.pPrfData.is_null() || input.ulPrfDataLen != 0;
+        if input.saltSource != CKZ_SALT_SPECIFIED || extra {
             return Err(Error::MechanismParamInvalid);
         }
-        let length = match given.ulPasswordLen {
+        let length = match input.ulPasswordLen {
             length if length < LOWEST_ADDRESS => length,
             // The older structure, or a length that no password has.
             pointer => {
@@ -191,12 +194,12 @@ pub unsafe fn pbkdf2(given: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
         if length >= LOWEST_ADDRESS {
             return Err(Error::MechanismParamInvalid);
         }
-        let iterations = u32::try_from(given.iterations).ok().filter(|iterations| *iterations > 0);
-        let password = bytes(given.pPassword, length).map_err(|_| Error::MechanismParamInvalid)?;
+        let iterations = u32::try_from(input.iterations).ok().filter(|iterations| *iterations > 0);
+        let password = bytes(input.pPassword, length).map_err(|_| Error::MechanismParamInvalid)?;
         Ok(Params::Pbkdf2 {
             hash: *hash,
             password: Secret::from(password),
-            salt: inner(given.pSaltSourceData.cast(), given.ulSaltSourceDataLen)?,
+            salt: copy_bytes(input.pSaltSourceData.cast(), input.ulSaltSourceDataLen)?,
             iterations: iterations.ok_or(Error::MechanismParamInvalid)?,
         })
     }

@@ -1,16 +1,16 @@
 //! The per-message parameters of AEAD mechanisms. They point to a nonce and a tag in the caller's memory, which are
 //! read before the operation and written after it.
 
-use super::{inner, short_nonce, small, structure};
-use crate::memory::{read, room};
-use crate::remote::{expect, expect_also};
+use super::{bounded_usize, copy_bytes, read_struct, short_nonce};
+use crate::memory::{output_buffer, read};
+use crate::remote::{declare_in_out, declare_output};
 use crate::{describe, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::{self, Mechanism, Message, MessageShape};
+use strongroom_model::mechanism::{self, Mechanism, MessageParams, MessageShape};
 
 /// The caller's nonce and tag buffers, and the parameter's other fields.
-struct Place {
+struct MessageBuffers {
     nonce: *mut CK_BYTE,
     nonce_length: CK_ULONG,
     fixed_bits: CK_ULONG,
@@ -21,48 +21,48 @@ struct Place {
     data_length: CK_ULONG,
 }
 
-unsafe fn place(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Result<Place> {
+unsafe fn read_buffers(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Result<MessageBuffers> {
     // SAFETY: the caller guarantees that the parameter is valid for its length; each structure is copied whole.
     unsafe {
         Ok(match shape {
             MessageShape::Gcm => {
-                let given: CK_GCM_MESSAGE_PARAMS = structure(pointer, length)?;
-                if !given.ulTagBits.is_multiple_of(8) {
+                let input: CK_GCM_MESSAGE_PARAMS = read_struct(pointer, length)?;
+                if !input.ulTagBits.is_multiple_of(8) {
                     return Err(Error::MechanismParamInvalid);
                 }
-                Place {
-                    nonce: given.pIv,
-                    nonce_length: given.ulIvLen,
-                    fixed_bits: given.ulIvFixedBits,
-                    generator: given.ivGenerator,
-                    tag: given.pTag,
-                    tag_length: small(given.ulTagBits)? / 8,
+                MessageBuffers {
+                    nonce: input.pIv,
+                    nonce_length: input.ulIvLen,
+                    fixed_bits: input.ulIvFixedBits,
+                    generator: input.ivGenerator,
+                    tag: input.pTag,
+                    tag_length: bounded_usize(input.ulTagBits)? / 8,
                     data_length: 0,
                 }
             }
             MessageShape::Ccm => {
-                let given: CK_CCM_MESSAGE_PARAMS = structure(pointer, length)?;
-                Place {
-                    nonce: given.pNonce,
-                    nonce_length: given.ulNonceLen,
-                    fixed_bits: given.ulNonceFixedBits,
-                    generator: given.nonceGenerator,
-                    tag: given.pMAC,
-                    tag_length: small(given.ulMACLen)?,
-                    data_length: given.ulDataLen,
+                let input: CK_CCM_MESSAGE_PARAMS = read_struct(pointer, length)?;
+                MessageBuffers {
+                    nonce: input.pNonce,
+                    nonce_length: input.ulNonceLen,
+                    fixed_bits: input.ulNonceFixedBits,
+                    generator: input.nonceGenerator,
+                    tag: input.pMAC,
+                    tag_length: bounded_usize(input.ulMACLen)?,
+                    data_length: input.ulDataLen,
                 }
             }
             // The structure has no field for a generator, so the caller supplies the nonce. Its length may be in bits
             // or in bytes.
             MessageShape::ChaCha20Poly1305 => {
-                let given: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = structure(pointer, length)?;
-                short_nonce(given.pNonce, given.ulNonceLen)?;
-                Place {
-                    nonce: given.pNonce,
+                let input: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = read_struct(pointer, length)?;
+                short_nonce(input.pNonce, input.ulNonceLen)?;
+                MessageBuffers {
+                    nonce: input.pNonce,
                     nonce_length: 12,
                     fixed_bits: 0,
                     generator: CKG_NO_GENERATE,
-                    tag: given.pTag,
+                    tag: input.pTag,
                     tag_length: 16,
                     data_length: 0,
                 }
@@ -81,29 +81,30 @@ pub unsafe fn message(
     pointer: *const u8,
     length: CK_ULONG,
     encrypts: bool,
-) -> Result<Message> {
-    const LONGEST_TAG: usize = 16;
+) -> Result<MessageParams> {
+    const MAX_TAG_LENGTH: usize = 16;
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
-        let place = place(shape, pointer, length)?;
-        if place.nonce.is_null() || place.tag.is_null() || place.tag_length > LONGEST_TAG {
+        let buffers = read_buffers(shape, pointer, length)?;
+        if buffers.nonce.is_null() || buffers.tag.is_null() || buffers.tag_length > MAX_TAG_LENGTH {
             return Err(Error::MechanismParamInvalid);
         }
-        small(place.nonce_length)?;
+        bounded_usize(buffers.nonce_length)?;
         if encrypts {
-            expect(place.tag, place.tag_length);
+            declare_output(buffers.tag, buffers.tag_length);
         }
-        let fixed_bits = if encrypts { made_bits(place.generator, place.fixed_bits)? } else { None };
+        let fixed_bits =
+            if encrypts { fixed_nonce_bits(buffers.generator, buffers.fixed_bits)? } else { None };
         if fixed_bits.is_some() {
-            expect_also(place.nonce, small(place.nonce_length)?);
+            declare_in_out(buffers.nonce, bounded_usize(buffers.nonce_length)?);
         }
-        let tag_length = place.tag_length as CK_ULONG;
-        Ok(Message {
+        let tag_length = buffers.tag_length as CK_ULONG;
+        Ok(MessageParams {
             shape,
-            nonce: inner(place.nonce, place.nonce_length)?,
+            nonce: copy_bytes(buffers.nonce, buffers.nonce_length)?,
             fixed_bits,
-            tag: if encrypts { vec![0; place.tag_length] } else { inner(place.tag, tag_length)? },
-            data_length: usize::try_from(place.data_length).unwrap_or(usize::MAX),
+            tag: if encrypts { vec![0; buffers.tag_length] } else { copy_bytes(buffers.tag, tag_length)? },
+            data_length: usize::try_from(buffers.data_length).unwrap_or(usize::MAX),
         })
     }
 }
@@ -113,17 +114,17 @@ pub unsafe fn message(
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter meets the requirements of [`message`].
 pub unsafe fn message_mechanism(
-    given: *const CK_MECHANISM,
+    input: *const CK_MECHANISM,
     encrypts: bool,
-) -> Result<(&'static Mechanism, Message)> {
+) -> Result<(&'static Mechanism, MessageParams)> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
-        let place = given;
-        let given = read(place)?;
-        trace::note(place, || describe::mechanism_name(given.mechanism));
-        let row = mechanism::find(given.mechanism)?;
+        let address = input;
+        let input = read(address)?;
+        trace::note(address, || describe::mechanism_name(input.mechanism));
+        let row = mechanism::find(input.mechanism)?;
         let shape = row.message.ok_or(Error::MechanismInvalid)?;
-        let message = message(shape, given.pParameter.cast(), given.ulParameterLen, encrypts)?;
+        let message = message(shape, input.pParameter.cast(), input.ulParameterLen, encrypts)?;
         Ok((row, message))
     }
 }
@@ -134,58 +135,58 @@ pub unsafe fn message_mechanism(
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter is valid for its length.
-pub unsafe fn wrapping(
-    given: *const CK_MECHANISM,
+pub unsafe fn read_wrap_params(
+    input: *const CK_MECHANISM,
     wraps: bool,
-) -> Result<Option<(&'static Mechanism, Message, Vec<u8>)>> {
+) -> Result<Option<(&'static Mechanism, MessageParams, Vec<u8>)>> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid; each structure is copied whole.
     unsafe {
-        let place = given;
-        let given = read(place)?;
-        let row = mechanism::find(given.mechanism)?;
-        let (pointer, length) = (given.pParameter.cast::<u8>().cast_const(), given.ulParameterLen);
+        let address = input;
+        let input = read(address)?;
+        let row = mechanism::find(input.mechanism)?;
+        let (pointer, length) = (input.pParameter.cast::<u8>().cast_const(), input.ulParameterLen);
         let size = length as usize;
-        let (nonce_place, nonce, fixed, generator, aad, tag_bits, shape) = match row.message {
+        let (nonce_pointer, nonce, fixed, generator, aad, tag_bits, shape) = match row.message {
             Some(shape @ MessageShape::Gcm) if size == size_of::<CK_GCM_WRAP_PARAMS>() => {
-                let given: CK_GCM_WRAP_PARAMS = structure(pointer, length)?;
-                let nonce = inner(given.pIv, given.ulIvLen)?;
-                let aad = inner(given.pAAD, given.ulAADLen)?;
+                let input: CK_GCM_WRAP_PARAMS = read_struct(pointer, length)?;
+                let nonce = copy_bytes(input.pIv, input.ulIvLen)?;
+                let aad = copy_bytes(input.pAAD, input.ulAADLen)?;
                 (
-                    given.pIv,
+                    input.pIv,
                     nonce,
-                    given.ulIvFixedBits,
-                    given.ivGenerator,
+                    input.ulIvFixedBits,
+                    input.ivGenerator,
                     aad,
-                    small(given.ulTagBits)?,
+                    bounded_usize(input.ulTagBits)?,
                     shape,
                 )
             }
             Some(shape @ MessageShape::Ccm) if size == size_of::<CK_CCM_WRAP_PARAMS>() => {
-                let given: CK_CCM_WRAP_PARAMS = structure(pointer, length)?;
-                let nonce = inner(given.pNonce, given.ulNonceLen)?;
-                let aad = inner(given.pAAD, given.ulAADLen)?;
+                let input: CK_CCM_WRAP_PARAMS = read_struct(pointer, length)?;
+                let nonce = copy_bytes(input.pNonce, input.ulNonceLen)?;
+                let aad = copy_bytes(input.pAAD, input.ulAADLen)?;
                 (
-                    given.pNonce,
+                    input.pNonce,
                     nonce,
-                    given.ulNonceFixedBits,
-                    given.nonceGenerator,
+                    input.ulNonceFixedBits,
+                    input.nonceGenerator,
                     aad,
-                    8 * small(given.ulMACLen)?,
+                    8 * bounded_usize(input.ulMACLen)?,
                     shape,
                 )
             }
             _ => return Ok(None),
         };
-        trace::note(place, || describe::mechanism_name(row.id));
+        trace::note(address, || describe::mechanism_name(row.id));
         if tag_bits > 128 || !tag_bits.is_multiple_of(8) {
             return Err(Error::MechanismParamInvalid);
         }
-        let fixed_bits = if wraps { made_bits(generator, fixed)? } else { None };
+        let fixed_bits = if wraps { fixed_nonce_bits(generator, fixed)? } else { None };
         if fixed_bits.is_some() {
-            expect_also(nonce_place, nonce.len());
+            declare_in_out(nonce_pointer, nonce.len());
         }
         // The length is that of the key, so the parameter does not give it.
-        let message = Message { shape, nonce, fixed_bits, tag: vec![0; tag_bits / 8], data_length: 0 };
+        let message = MessageParams { shape, nonce, fixed_bits, tag: vec![0; tag_bits / 8], data_length: 0 };
         Ok(Some((row, message, aad)))
     }
 }
@@ -194,25 +195,25 @@ pub unsafe fn wrapping(
 ///
 /// # Safety
 /// As for [`read_wrap_params`].
-pub unsafe fn give_nonce(message: &Message, given: *const CK_MECHANISM) -> Result<()> {
+pub unsafe fn write_wrap_nonce(message: &MessageParams, input: *const CK_MECHANISM) -> Result<()> {
     // SAFETY: the caller guarantees that the parameter is valid, and the nonce has the length that it specifies.
     unsafe {
-        let pointer = read(given)?.pParameter.cast_const();
-        let place = match message.shape {
+        let pointer = read(input)?.pParameter.cast_const();
+        let target = match message.shape {
             MessageShape::Ccm => read(pointer.cast::<CK_CCM_WRAP_PARAMS>())?.pNonce,
             _ => read(pointer.cast::<CK_GCM_WRAP_PARAMS>())?.pIv,
         };
-        room(place, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
+        output_buffer(target, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
     }
     Ok(())
 }
 
 /// Returns the number of fixed nonce bits if the token generates the rest. The standard's counter-based generators
 /// restart at zero with each C_MessageEncryptInit. That would repeat nonces under one key, so they are rejected.
-fn made_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option<usize>> {
+fn fixed_nonce_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option<usize>> {
     match generator {
         CKG_NO_GENERATE => Ok(None),
-        CKG_GENERATE | CKG_GENERATE_RANDOM => small(fixed).map(Some),
+        CKG_GENERATE | CKG_GENERATE_RANDOM => bounded_usize(fixed).map(Some),
         _ => Err(Error::MechanismParamInvalid),
     }
 }
@@ -221,11 +222,11 @@ fn made_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option
 ///
 /// # Safety
 /// As for [`message_mechanism`].
-pub unsafe fn give_wrapped(message: &Message, given: *const CK_MECHANISM) -> Result<()> {
+pub unsafe fn write_wrap_nonce_and_tag(message: &MessageParams, input: *const CK_MECHANISM) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
-        let given = read(given)?;
-        give_message(message, given.pParameter.cast(), given.ulParameterLen, true)
+        let input = read(input)?;
+        write_nonce_and_tag(message, input.pParameter.cast(), input.ulParameterLen, true)
     }
 }
 
@@ -233,8 +234,8 @@ pub unsafe fn give_wrapped(message: &Message, given: *const CK_MECHANISM) -> Res
 ///
 /// # Safety
 /// As for [`message`], with the parameter that was read there.
-pub unsafe fn give_message(
-    message: &Message,
+pub unsafe fn write_nonce_and_tag(
+    message: &MessageParams,
     pointer: *const u8,
     length: CK_ULONG,
     ended: bool,
@@ -242,12 +243,12 @@ pub unsafe fn give_message(
     // SAFETY: the caller guarantees that the parameter is valid, and the nonce and the tag have the lengths that it
     // specifies.
     unsafe {
-        let place = place(message.shape, pointer, length)?;
+        let buffers = read_buffers(message.shape, pointer, length)?;
         if message.fixed_bits.is_some() {
-            room(place.nonce, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
+            output_buffer(buffers.nonce, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
         }
         if ended {
-            room(place.tag, message.tag.len() as CK_ULONG)?.copy_from_slice(&message.tag);
+            output_buffer(buffers.tag, message.tag.len() as CK_ULONG)?.copy_from_slice(&message.tag);
         }
     }
     Ok(())

@@ -1,16 +1,16 @@
 //! The parameters of TLS 1.2's mechanisms, and the results that a derivation writes into them.
 
-use super::{hash, inner, small, structure};
-use crate::memory::{read, room, write};
-use crate::remote::{expect, expect_also};
+use super::{bounded_usize, copy_bytes, hash, read_struct};
+use crate::memory::{output_buffer, read, write};
+use crate::remote::{declare_in_out, declare_output};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
-use strongroom_model::mechanism::params::{TlsKeys, TlsSecret};
-use strongroom_model::mechanism::{Params, Shape};
-use strongroom_token::session::Derived;
+use strongroom_model::mechanism::params::{TlsKeys, TlsSecretParams};
+use strongroom_model::mechanism::{ParamShape, Params};
+use strongroom_token::session::DerivedKeys;
 
-const RANDOM: CK_ULONG = 32;
+const RANDOM_LENGTH: CK_ULONG = 32;
 
 /// The hash for TLS 1.2's pseudo-random function. `MechanismParamInvalid` for SHA-1, BLAKE2 and unknown ones.
 fn prf_hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
@@ -18,12 +18,14 @@ fn prf_hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
 }
 
 /// The random data of the client, then of the server.
-unsafe fn randoms(given: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
-    if given.ulClientRandomLen != RANDOM || given.ulServerRandomLen != RANDOM {
+unsafe fn randoms(input: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
+    if input.ulClientRandomLen != RANDOM_LENGTH || input.ulServerRandomLen != RANDOM_LENGTH {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that both pointers are valid for their lengths, which were checked above.
-    unsafe { Ok([inner(given.pClientRandom, RANDOM)?, inner(given.pServerRandom, RANDOM)?]) }
+    unsafe {
+        Ok([copy_bytes(input.pClientRandom, RANDOM_LENGTH)?, copy_bytes(input.pServerRandom, RANDOM_LENGTH)?])
+    }
 }
 
 /// Reads the TLS parameter structure that `shape` selects, and builds the seed from labels and randoms as the RFCs
@@ -31,99 +33,101 @@ unsafe fn randoms(given: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
 ///
 /// # Safety
 /// As for [`super::mechanism`].
-pub unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // A secret from a Diffie-Hellman exchange contains no version, so the caller may not ask for one.
     let no_version = |version: *mut CK_VERSION| match version.is_null() {
         true => Ok(()),
         false => Err(Error::MechanismParamInvalid),
     };
-    let secret = |hash, seed, master| Ok(Params::TlsSecret(TlsSecret { hash, seed, master }));
+    let secret = |hash, seed, master| Ok(Params::TlsSecret(TlsSecretParams { hash, seed, master }));
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
     // whole.
     unsafe {
         match shape {
-            Shape::TlsMaster | Shape::TlsMasterDh => {
-                let given: CK_TLS12_MASTER_KEY_DERIVE_PARAMS = structure(pointer, length)?;
-                expect(given.pVersion, size_of::<CK_VERSION>());
-                if shape == Shape::TlsMasterDh {
-                    no_version(given.pVersion)?;
+            ParamShape::TlsMaster | ParamShape::TlsMasterDh => {
+                let input: CK_TLS12_MASTER_KEY_DERIVE_PARAMS = read_struct(pointer, length)?;
+                declare_output(input.pVersion, size_of::<CK_VERSION>());
+                if shape == ParamShape::TlsMasterDh {
+                    no_version(input.pVersion)?;
                 }
-                let [client, server] = randoms(&given.RandomInfo)?;
+                let [client, server] = randoms(&input.RandomInfo)?;
                 let seed = [b"master secret", &client[..], &server].concat();
-                secret(prf_hash(given.prfHashMechanism)?, seed, true)
+                secret(prf_hash(input.prfHashMechanism)?, seed, true)
             }
-            Shape::TlsExtendedMaster | Shape::TlsExtendedMasterDh => {
-                let given: CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS = structure(pointer, length)?;
-                expect(given.pVersion, size_of::<CK_VERSION>());
-                if shape == Shape::TlsExtendedMasterDh {
-                    no_version(given.pVersion)?;
+            ParamShape::TlsExtendedMaster | ParamShape::TlsExtendedMasterDh => {
+                let input: CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS = read_struct(pointer, length)?;
+                declare_output(input.pVersion, size_of::<CK_VERSION>());
+                if shape == ParamShape::TlsExtendedMasterDh {
+                    no_version(input.pVersion)?;
                 }
-                let (hash, session) =
-                    (prf_hash(given.prfHashMechanism)?, inner(given.pSessionHash, given.ulSessionHashLen)?);
+                let (hash, session) = (
+                    prf_hash(input.prfHashMechanism)?,
+                    copy_bytes(input.pSessionHash, input.ulSessionHashLen)?,
+                );
                 if session.len() != hash.length() {
                     return Err(Error::MechanismParamInvalid);
                 }
                 secret(hash, [b"extended master secret", &session[..]].concat(), true)
             }
-            Shape::TlsKdf => {
-                let given: CK_TLS_KDF_PARAMS = structure(pointer, length)?;
-                let label = inner(given.pLabel, given.ulLabelLength)?;
-                let [client, server] = randoms(&given.RandomInfo)?;
+            ParamShape::TlsKdf => {
+                let input: CK_TLS_KDF_PARAMS = read_struct(pointer, length)?;
+                let label = copy_bytes(input.pLabel, input.ulLabelLength)?;
+                let [client, server] = randoms(&input.RandomInfo)?;
                 if label.is_empty() {
                     return Err(Error::MechanismParamInvalid);
                 }
                 let mut seed = [label, client, server].concat();
                 // An empty context differs from no context (RFC 5705 §4).
-                if !given.pContextData.is_null() || given.ulContextDataLength > 0 {
-                    let context = inner(given.pContextData, given.ulContextDataLength)?;
+                if !input.pContextData.is_null() || input.ulContextDataLength > 0 {
+                    let context = copy_bytes(input.pContextData, input.ulContextDataLength)?;
                     let length = u16::try_from(context.len()).map_err(|_| Error::MechanismParamInvalid)?;
                     seed.extend_from_slice(&length.to_be_bytes());
                     seed.extend_from_slice(&context);
                 }
-                secret(prf_hash(given.prfMechanism)?, seed, false)
+                secret(prf_hash(input.prfMechanism)?, seed, false)
             }
-            Shape::TlsMac => {
-                let given: CK_TLS_MAC_PARAMS = structure(pointer, length)?;
-                let length = small(given.ulMacLength)?;
-                if !(12..=64).contains(&length) || !matches!(given.ulServerOrClient, 1 | 2) {
+            ParamShape::TlsMac => {
+                let input: CK_TLS_MAC_PARAMS = read_struct(pointer, length)?;
+                let length = bounded_usize(input.ulMacLength)?;
+                if !(12..=64).contains(&length) || !matches!(input.ulServerOrClient, 1 | 2) {
                     return Err(Error::MechanismParamInvalid);
                 }
-                let hash = prf_hash(given.prfHashMechanism)?;
-                Ok(Params::TlsMac { hash, length, server: given.ulServerOrClient == 1 })
+                let hash = prf_hash(input.prfHashMechanism)?;
+                Ok(Params::TlsMac { hash, length, server: input.ulServerOrClient == 1 })
             }
-            _ => keys(structure(pointer, length)?, shape == Shape::TlsKeys),
+            _ => keys(read_struct(pointer, length)?, shape == ParamShape::TlsKeys),
         }
     }
 }
 
 /// Converts a length in bits to whole bytes. No cipher suite has more than 512 bits.
-fn bytes_of(bits: CK_ULONG) -> Result<usize> {
-    match small(bits)? {
+fn bits_to_bytes(bits: CK_ULONG) -> Result<usize> {
+    match bounded_usize(bits)? {
         bits @ 0..=512 if bits.is_multiple_of(8) => Ok(bits / 8),
         _ => Err(Error::MechanismParamInvalid),
     }
 }
 
 /// Reads the parameter of a key block derivation. `returns_ivs`: the derivation also returns IVs.
-unsafe fn keys(given: CK_TLS12_KEY_MAT_PARAMS, tells: bool) -> Result<Params> {
-    let (mac, key) = (bytes_of(given.ulMacSizeInBits)?, bytes_of(given.ulKeySizeInBits)?);
-    let vector = if tells { bytes_of(given.ulIVSizeInBits)? } else { 0 };
-    if mac + key == 0 || given.bIsExport != CK_FALSE {
+unsafe fn keys(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: bool) -> Result<Params> {
+    let (mac, key) = (bits_to_bytes(input.ulMacSizeInBits)?, bits_to_bytes(input.ulKeySizeInBits)?);
+    let vector = if returns_ivs { bits_to_bytes(input.ulIVSizeInBits)? } else { 0 };
+    if mac + key == 0 || input.bIsExport != CK_FALSE {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
-        let out = read(given.pReturnedKeyMaterial).map_err(|_| Error::MechanismParamInvalid)?;
+        let out = read(input.pReturnedKeyMaterial).map_err(|_| Error::MechanismParamInvalid)?;
         // The four handles come first, and then the pointers to the vectors.
-        expect_also(given.pReturnedKeyMaterial, 4 * size_of::<CK_OBJECT_HANDLE>());
-        expect(out.pIVClient, vector);
-        expect(out.pIVServer, vector);
+        declare_in_out(input.pReturnedKeyMaterial, 4 * size_of::<CK_OBJECT_HANDLE>());
+        declare_output(out.pIVClient, vector);
+        declare_output(out.pIVServer, vector);
         if vector > 0 && (out.pIVClient.is_null() || out.pIVServer.is_null()) {
             return Err(Error::MechanismParamInvalid);
         }
-        let [client, server] = randoms(&given.RandomInfo)?;
+        let [client, server] = randoms(&input.RandomInfo)?;
         let seed = [b"key expansion", &server[..], &client].concat();
-        Ok(Params::TlsKeys(TlsKeys { hash: prf_hash(given.prfHashMechanism)?, seed, mac, key, vector }))
+        Ok(Params::TlsKeys(TlsKeys { hash: prf_hash(input.prfHashMechanism)?, seed, mac, key, iv: vector }))
     }
 }
 
@@ -131,31 +135,33 @@ unsafe fn keys(given: CK_TLS12_KEY_MAT_PARAMS, tells: bool) -> Result<Params> {
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn give_derived(given: *const CK_MECHANISM, derived: &Derived) -> Result<()> {
+pub unsafe fn write_derivation_outputs(input: *const CK_MECHANISM, derived: &DerivedKeys) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism is valid; its parameter was checked when it was first read.
     unsafe {
-        let given = read(given)?;
-        let (pointer, length) = (given.pParameter.cast::<u8>().cast_const(), given.ulParameterLen);
-        match strongroom_model::mechanism::find(given.mechanism)?.params {
-            Shape::TlsMaster => {
-                let params: CK_TLS12_MASTER_KEY_DERIVE_PARAMS = structure(pointer, length)?;
-                give_version(params.pVersion, &derived.told)
+        let input = read(input)?;
+        let (pointer, length) = (input.pParameter.cast::<u8>().cast_const(), input.ulParameterLen);
+        match strongroom_model::mechanism::find(input.mechanism)?.params {
+            ParamShape::TlsMaster => {
+                let params: CK_TLS12_MASTER_KEY_DERIVE_PARAMS = read_struct(pointer, length)?;
+                write_version(params.pVersion, &derived.public_output)
             }
-            Shape::TlsExtendedMaster => {
-                let params: CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS = structure(pointer, length)?;
-                give_version(params.pVersion, &derived.told)
+            ParamShape::TlsExtendedMaster => {
+                let params: CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS = read_struct(pointer, length)?;
+                write_version(params.pVersion, &derived.public_output)
             }
-            Shape::TlsKeys | Shape::TlsSafeKeys => give_keys(structure(pointer, length)?, derived),
+            ParamShape::TlsKeys | ParamShape::TlsSafeKeys => {
+                write_key_block(read_struct(pointer, length)?, derived)
+            }
             _ => Ok(()),
         }
     }
 }
 
-unsafe fn give_version(place: *mut CK_VERSION, told: &[u8]) -> Result<()> {
-    match told {
-        [major, minor] if !place.is_null() => {
+unsafe fn write_version(target: *mut CK_VERSION, version: &[u8]) -> Result<()> {
+    match version {
+        [major, minor] if !target.is_null() => {
             // SAFETY: this is the caller's output pointer for the version, which is not NULL.
-            unsafe { write(place, CK_VERSION { major: *major, minor: *minor }) }
+            unsafe { write(target, CK_VERSION { major: *major, minor: *minor }) }
         }
         _ => Ok(()),
     }
@@ -163,7 +169,7 @@ unsafe fn give_version(place: *mut CK_VERSION, told: &[u8]) -> Result<()> {
 
 /// Writes the handles and IVs of a key block. The MAC keys come first, if there are any. A key that was not derived
 /// gets the handle 0.
-unsafe fn give_keys(params: CK_TLS12_KEY_MAT_PARAMS, derived: &Derived) -> Result<()> {
+unsafe fn write_key_block(params: CK_TLS12_KEY_MAT_PARAMS, derived: &DerivedKeys) -> Result<()> {
     let mut handles = derived.handles.iter().map(|handle| *handle as CK_OBJECT_HANDLE);
     let mut next = |bits| if bits > 0 { handles.next().unwrap_or(0) } else { 0 };
     let (mac, key) = (params.ulMacSizeInBits, params.ulKeySizeInBits);
@@ -171,10 +177,10 @@ unsafe fn give_keys(params: CK_TLS12_KEY_MAT_PARAMS, derived: &Derived) -> Resul
     unsafe {
         let out = read(params.pReturnedKeyMaterial)?;
         let handles = [next(mac), next(mac), next(key), next(key)];
-        if !derived.told.is_empty() {
-            let (client, server) = derived.told.split_at(derived.told.len() / 2);
-            room(out.pIVClient, client.len() as CK_ULONG)?.copy_from_slice(client);
-            room(out.pIVServer, server.len() as CK_ULONG)?.copy_from_slice(server);
+        if !derived.public_output.is_empty() {
+            let (client, server) = derived.public_output.split_at(derived.public_output.len() / 2);
+            output_buffer(out.pIVClient, client.len() as CK_ULONG)?.copy_from_slice(client);
+            output_buffer(out.pIVServer, server.len() as CK_ULONG)?.copy_from_slice(server);
         }
         write(params.pReturnedKeyMaterial.cast(), handles)
     }

@@ -1,8 +1,8 @@
 //! Forwards C calls for remote slots, whose tokens are at a service, to `strongroom-client`.
 
-use super::record::{self, Region};
+use super::record::{self, RecordedRegion};
 use super::{Argument, results, space};
-use crate::{answer, intercept_calls};
+use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
@@ -11,7 +11,7 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result, quietly};
 use strongroom_client::pkcs11::function::Function;
-use strongroom_client::pkcs11::slot::{Call, Slot, State};
+use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
 use strongroom_client::pkcs11::{InitArguments, is_session_object};
 use strongroom_client::protocol::Request;
 use strongroom_crypto::guarded::heap;
@@ -19,44 +19,47 @@ use strongroom_model::config::RemoteSlot;
 
 /// The highest byte of a remote session's handle is its slot's 1-based index; in-process handles have 0 there. The
 /// lower bits are a counter.
-const SLOT_BITS: u32 = 56;
+const SLOT_INDEX_SHIFT: u32 = 56;
 
 /// The process's remote slots, from C_Initialize to C_Finalize. A forked child inherits its parent's sessions and
 /// logins.
-struct Client {
+struct RemoteClient {
     /// The value of `FORK_COUNT` when this was created.
     forks: u64,
     slots: Vec<Slot>,
 }
 
 /// The number of forks between the process that loaded the library and this one.
-static FORKS: AtomicU64 = AtomicU64::new(0);
+static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Called in a forked child.
-pub fn forked() {
-    FORKS.fetch_add(1, Ordering::Relaxed);
+pub fn record_fork() {
+    FORK_COUNT.fetch_add(1, Ordering::Relaxed);
 }
 
 /// The current client. It is never freed, because a call in progress may still use it.
-static CLIENT: AtomicPtr<Client> = AtomicPtr::new(null_mut());
+static CLIENT: AtomicPtr<RemoteClient> = AtomicPtr::new(null_mut());
 
-impl Client {
-    fn new(slots: impl Iterator<Item = RemoteSlot>) -> Client {
-        let slots = slots.map(|config| Slot::new(config, heap::room_for)).collect();
-        Client { forks: FORKS.load(Ordering::Relaxed), slots }
+impl RemoteClient {
+    fn new(slots: impl Iterator<Item = RemoteSlot>) -> RemoteClient {
+        let slots = slots.map(|config| Slot::new(config, heap::check_allocation)).collect();
+        RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots }
     }
 
     /// Returns this process's client, if it has remote slots.
-    fn of_process() -> Option<&'static Client> {
+    fn current() -> Option<&'static RemoteClient> {
         // SAFETY: NULL, or a client that is never freed.
         let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() }?;
-        if client.forks == FORKS.load(Ordering::Relaxed) {
+        if client.forks == FORK_COUNT.load(Ordering::Relaxed) {
             return Some(client);
         }
         // This is a forked child. The first thread to get here installs the slots for all, and the parent's state is
         // wiped.
         let slots = client.slots.iter().map(Slot::for_child).collect();
-        let own = install(Client { forks: FORKS.load(Ordering::Relaxed), slots }, std::ptr::from_ref(client));
+        let own = install(
+            RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots },
+            std::ptr::from_ref(client),
+        );
         client.slots.iter().for_each(Slot::wipe);
         Some(own)
     }
@@ -68,17 +71,17 @@ impl Client {
 }
 
 /// Replaces the client `before`. If another thread has already done so, returns that thread's client.
-fn install(client: Client, before: *const Client) -> &'static Client {
-    let place = Box::into_raw(Box::new(client));
-    let put = CLIENT.compare_exchange(before.cast_mut(), place, Ordering::AcqRel, Ordering::Acquire);
+fn install(client: RemoteClient, before: *const RemoteClient) -> &'static RemoteClient {
+    let pointer = Box::into_raw(Box::new(client));
+    let put = CLIENT.compare_exchange(before.cast_mut(), pointer, Ordering::AcqRel, Ordering::Acquire);
     // SAFETY: installed clients come from boxes that are never freed. Ours is freed only if it was not installed.
     unsafe {
         match put {
             Err(other) if !other.is_null() => {
-                drop(Box::from_raw(place));
+                drop(Box::from_raw(pointer));
                 &*other
             }
-            _ => &*place,
+            _ => &*pointer,
         }
     }
 }
@@ -86,7 +89,7 @@ fn install(client: Client, before: *const Client) -> &'static Client {
 thread_local! {
     /// The locks that this thread holds during a fork. It has no destructor, because other libraries may fork while a
     /// thread exits.
-    static HELD: RefCell<ManuallyDrop<Vec<MutexGuard<'static, State>>>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
+    static FORK_GUARDS: RefCell<ManuallyDrop<Vec<MutexGuard<'static, ClientSlotState>>>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
 /// Locks all slots before a fork, so that the child inherits a consistent session state.
@@ -94,12 +97,12 @@ pub fn before_fork() {
     // SAFETY: NULL, or a client that is never freed.
     let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() };
     let held = client.into_iter().flat_map(|client| &client.slots).map(Slot::fork_guard).collect();
-    HELD.with_borrow_mut(|place| **place = held);
+    FORK_GUARDS.with_borrow_mut(|guards| **guards = held);
 }
 
 /// Called after a fork, in the parent and in the child.
 pub fn after_fork() {
-    HELD.with_borrow_mut(|place| place.clear());
+    FORK_GUARDS.with_borrow_mut(|guards| guards.clear());
 }
 
 /// Sets up the configured remote slots, for C_Initialize.
@@ -110,28 +113,28 @@ pub fn initialize(slots: Vec<RemoteSlot>) {
         intercept_calls();
         #[cfg(target_env = "gnu")]
         strongroom_client::transport::resolver::set_short_timeout(crate::resolver::with_short_timeout);
-        install(Client::new(slots.into_iter()), null_mut());
+        install(RemoteClient::new(slots.into_iter()), null_mut());
     }
 }
 
 /// Ends the applications at all services, with their sessions and logins, for C_Finalize.
-pub fn forget() {
-    if let Some(client) = Client::of_process() {
-        client.slots.iter().for_each(|slot| slot.forget());
+pub fn finalize() {
+    if let Some(client) = RemoteClient::current() {
+        client.slots.iter().for_each(|slot| slot.disconnect());
         CLIENT.store(null_mut(), Ordering::Release);
     }
 }
 
 /// Returns the IDs of the remote slots. If `present`, only of those whose token is present.
 pub fn slots(present: bool) -> Vec<u64> {
-    let slots = Client::of_process().into_iter().flat_map(|client| &client.slots);
+    let slots = RemoteClient::current().into_iter().flat_map(|client| &client.slots);
     slots.filter(|slot| !present || slot.is_present()).map(|slot| slot.config.id).collect()
 }
 
 /// Returns the C_GetSlotInfo flags that say whether a remote slot's token is present and removable. Returns `None` if
 /// there is no such remote slot.
-pub fn presence(slot: u64) -> Option<CK_FLAGS> {
-    let slot = Client::of_process()?.slot(slot)?.1;
+pub fn slot_presence_flags(slot: u64) -> Option<CK_FLAGS> {
+    let slot = RemoteClient::current()?.slot(slot)?.1;
     let present = if slot.is_present() { CKF_TOKEN_PRESENT } else { 0 };
     Some(present | if slot.is_removable() { CKF_REMOVABLE_DEVICE } else { 0 })
 }
@@ -139,24 +142,28 @@ pub fn presence(slot: u64) -> Option<CK_FLAGS> {
 /// Handles a call if it is for a remote slot. Returns `None` if it is not, and the function's body must run locally.
 #[cold]
 #[inline(never)]
-pub fn called(function: Function, arguments: &[Argument], again: &dyn Fn() -> CK_RV) -> Option<CK_RV> {
-    if record::is_recording() || space::is_answering() {
+pub fn forward_if_remote(
+    function: Function,
+    arguments: &[Argument],
+    run_locally: &dyn Fn() -> CK_RV,
+) -> Option<CK_RV> {
+    if record::is_recording() || space::is_serving_client() {
         return None;
     }
-    let client = Client::of_process()?;
+    let client = RemoteClient::current()?;
     let first = arguments.first()?;
     let slot = match first.name {
-        "hSession" => match first.word >> SLOT_BITS {
+        "hSession" => match first.word >> SLOT_INDEX_SHIFT {
             0 => return None,
-            place => client.slots.get(place as usize - 1).map(|slot| (place, slot)),
+            slot_index => client.slots.get(slot_index as usize - 1).map(|slot| (slot_index, slot)),
         },
         // C_GetSlotInfo is handled locally: the slot exists even if its service is down.
         "slotID" if function != Function::C_GetSlotInfo => Some(client.slot(first.word)?),
         _ => return None,
     };
     let mut code = CKR_OK;
-    let refused = answer(function.name(), || {
-        code = call(slot.ok_or(Error::SessionHandleInvalid)?, function, arguments, again)?;
+    let refused = catch_to_rv(function.name(), || {
+        code = call(slot.ok_or(Error::SessionHandleInvalid)?, function, arguments, run_locally)?;
         Ok(())
     });
     Some(if refused == CKR_OK { code } else { refused })
@@ -164,25 +171,29 @@ pub fn called(function: Function, arguments: &[Argument], again: &dyn Fn() -> CK
 
 /// Forwards a call to a remote slot. `slot_index` is its 1-based index among the remote slots.
 fn call(
-    (place, slot): (u64, &Slot),
+    (slot_index, slot): (u64, &Slot),
     function: Function,
     arguments: &[Argument],
-    again: &dyn Fn() -> CK_RV,
+    run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
     let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
-    if let Some(answered) = here((place, slot), function, arguments) {
-        return answered.map(|()| CKR_OK);
+    if let Some(result) = handle_locally((slot_index, slot), function, arguments) {
+        return result.map(|()| CKR_OK);
     }
     // The dry run does not log: the service reports the same errors, with their reasons.
-    let (dry_run, mut regions) = record::during(|| quietly(again));
-    let rooms = arguments.iter().filter(|argument| argument.room > 0 && argument.word != 0);
-    regions.extend(rooms.map(|one| Region { address: one.word, length: one.room, role: one.role() }));
+    let (dry_run, mut regions) = record::record_dry_run(|| quietly(run_locally));
+    let pointers = arguments.iter().filter(|argument| argument.pointee_size > 0 && argument.word != 0);
+    regions.extend(pointers.map(|one| RecordedRegion {
+        address: one.word,
+        length: one.pointee_size,
+        role: one.role(),
+    }));
     let words = arguments.iter().map(|argument| argument.word).collect();
-    let memory = regions.iter().filter(|region| region.is_sent()).map(Region::given).collect();
+    let memory = regions.iter().filter(|region| region.is_sent()).map(RecordedRegion::to_wire).collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
     call.init = init_arguments(function, arguments, &regions);
     // In PKCS#11, the names of handle arguments start with `h`.
-    call.names_session_object = arguments[1..]
+    call.uses_session_object = arguments[1..]
         .iter()
         .any(|argument| argument.name.starts_with('h') && is_session_object(argument.word));
     // With valid arguments, the dry run fails only when it looks up its session or slot.
@@ -203,16 +214,22 @@ fn call(
 
 /// Handles the calls for sessions and searches, whose state the client owns. Returns `None` if the call must go to the
 /// service.
-fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument]) -> Option<Result<()>> {
-    static LAST: AtomicU64 = AtomicU64::new(0);
+fn handle_locally(
+    (position, slot): (u64, &Slot),
+    function: Function,
+    arguments: &[Argument],
+) -> Option<Result<()>> {
+    static LAST_SESSION_NUMBER: AtomicU64 = AtomicU64::new(0);
     let word = |number: usize| arguments[number].word;
-    let answered = match function {
+    let result = match function {
         Function::C_OpenSession
             if word(4) != 0 && word(1) & CKF_SERIAL_SESSION != 0 && word(1) & CKF_ASYNC_SESSION == 0 =>
         {
-            let own = place << SLOT_BITS | (LAST.fetch_add(1, Ordering::Relaxed) + 1);
+            let own =
+                position << SLOT_INDEX_SHIFT | (LAST_SESSION_NUMBER.fetch_add(1, Ordering::Relaxed) + 1);
             // SAFETY: this is the caller's output pointer for the handle, which is not NULL.
-            slot.open_session(own, word(1)).map(|()| unsafe { put(word(4), own as CK_SESSION_HANDLE) })
+            slot.open_session(own, word(1))
+                .map(|()| unsafe { write_output(word(4), own as CK_SESSION_HANDLE) })
         }
         Function::C_CloseSession => slot.close_session(word(0)),
         Function::C_CloseAllSessions => {
@@ -224,40 +241,46 @@ fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument])
             let info =
                 CK_SESSION_INFO { slotID: slot, state: info.state, flags: info.flags, ulDeviceError: 0 };
             // SAFETY: this is the caller's output pointer for the structure, which is not NULL.
-            unsafe { put(word(1), info) };
+            unsafe { write_output(word(1), info) };
         }),
         Function::C_FindObjects if word(1) != 0 && word(3) != 0 => {
-            slot.found(word(0), word(2) as usize).map(|found| {
-                for (place, handle) in (word(1)..).step_by(size_of::<CK_OBJECT_HANDLE>()).zip(&found) {
+            slot.search_results(word(0), word(2) as usize).map(|found| {
+                for (position, handle) in (word(1)..).step_by(size_of::<CK_OBJECT_HANDLE>()).zip(&found) {
                     // SAFETY: the caller's list has space for as many handles as it requested.
-                    unsafe { put(place, *handle as CK_OBJECT_HANDLE) };
+                    unsafe { write_output(position, *handle as CK_OBJECT_HANDLE) };
                 }
                 // SAFETY: this is the caller's output pointer for the count, which is not NULL.
-                unsafe { put(word(3), found.len() as CK_ULONG) };
+                unsafe { write_output(word(3), found.len() as CK_ULONG) };
             })
         }
-        Function::C_FindObjects if word(3) != 0 => slot.found_count(word(0), word(2) as usize).map(|count| {
-            // SAFETY: this is the caller's output pointer for the count, which is not NULL.
-            unsafe { put(word(3), count as CK_ULONG) };
-        }),
+        Function::C_FindObjects if word(3) != 0 => {
+            slot.search_result_count(word(0), word(2) as usize).map(|count| {
+                // SAFETY: this is the caller's output pointer for the count, which is not NULL.
+                unsafe { write_output(word(3), count as CK_ULONG) };
+            })
+        }
         Function::C_FindObjectsFinal => slot.end_search(word(0)),
         _ => return None,
     };
-    Some(answered)
+    Some(result)
 }
 
 /// Writes an output value into the caller's memory.
 ///
 /// # Safety
 /// `address` must be valid for writing a `T`. It need not be aligned.
-unsafe fn put<T>(place: u64, value: T) {
-    let place: *mut T = with_exposed_provenance_mut(place as usize);
+unsafe fn write_output<T>(address: u64, value: T) {
+    let address: *mut T = with_exposed_provenance_mut(address as usize);
     // SAFETY: the caller guarantees that the address is valid for a `T`.
-    unsafe { place.write_unaligned(value) }
+    unsafe { address.write_unaligned(value) }
 }
 
 /// The arguments of an Init call that may be deferred the next time. `None` if its parameter has pointers, such as to an IV.
-fn init_arguments(function: Function, arguments: &[Argument], regions: &[Region]) -> Option<InitArguments> {
+fn init_arguments(
+    function: Function,
+    arguments: &[Argument],
+    regions: &[RecordedRegion],
+) -> Option<InitArguments> {
     use Function::*;
     if !matches!(function, C_EncryptInit | C_DecryptInit | C_SignInit | C_VerifyInit | C_DigestInit) {
         return None;
@@ -265,12 +288,12 @@ fn init_arguments(function: Function, arguments: &[Argument], regions: &[Region]
     let address = arguments[1].word;
     let mut read = regions.iter().filter(|region| region.is_read());
     let (mechanism, parameter, None) = (read.next()?, read.next(), read.next()) else { return None };
-    if mechanism.address != address || regions.iter().any(Region::takes_results) {
+    if mechanism.address != address || regions.iter().any(RecordedRegion::is_output) {
         return None;
     }
     // A parameter that follows its CK_MECHANISM in memory is part of the same region.
-    let (structure, adjacent) = mechanism.given().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
-    let parameter = parameter.and_then(|region| region.given().content).unwrap_or_default();
+    let (structure, adjacent) = mechanism.to_wire().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
+    let parameter = parameter.and_then(|region| region.to_wire().content).unwrap_or_default();
     let mechanism = CK_MECHANISM_TYPE::from_ne_bytes(*structure.first_chunk()?);
     let key = arguments.get(2).map_or(CK_INVALID_HANDLE, |key| key.word);
     Some(InitArguments { function, mechanism, parameter: [adjacent, parameter].concat(), key })

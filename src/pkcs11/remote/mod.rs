@@ -19,58 +19,60 @@ mod record;
 mod results;
 mod space;
 
-pub use client::{after_fork, before_fork, called, forget, forked, initialize, presence, slots};
+pub use client::{
+    after_fork, before_fork, finalize, forward_if_remote, initialize, record_fork, slot_presence_flags, slots,
+};
 pub use record::is_recording;
-pub use space::{answer, is_answering};
+pub use space::{is_serving_client, reply};
 
 use crate::calls_are_intercepted;
 use cryptoki_sys::{CK_BYTE, CK_NOTIFY, CK_ULONG};
-use record::{Items, Role};
+use record::{OutputList, RegionRole};
 use std::os::raw::c_void;
 use strongroom_base::error::Result;
 
 /// How a function accesses a region of its caller's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum MemoryAccess {
     Read,
     /// All of it is written.
     Write,
     /// An output buffer, of which a part may be written. That part then gets an [`MemoryAccess::Write`].
-    Room,
+    Output,
     /// Like [`MemoryAccess::Output`], for a part of the memory that the function also reads.
-    Also,
+    InOut,
 }
 
 /// Translates a caller's address. It is unchanged in the caller's process; at a service it points into the copy of the
 /// client's memory.
 #[inline(always)]
-pub fn at<T>(pointer: *const T, length: usize, access: Access) -> Result<*mut T> {
+pub fn translate_address<T>(pointer: *const T, length: usize, access: MemoryAccess) -> Result<*mut T> {
     if !calls_are_intercepted() {
         return Ok(pointer.cast_mut());
     }
-    elsewhere(pointer.cast(), length, access).map(<*mut u8>::cast)
+    translate_intercepted(pointer.cast(), length, access).map(<*mut u8>::cast)
 }
 
 #[cold]
 #[inline(never)]
-fn elsewhere(pointer: *const u8, length: usize, access: Access) -> Result<*mut u8> {
+fn translate_intercepted(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
     record::note(pointer as u64, length, access);
     space::find(pointer, length, access)
 }
 
 /// Declares that the function may write to this region.
 #[inline(always)]
-pub fn expect<T>(pointer: *const T, length: usize) {
+pub fn declare_output<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
-        record::note(pointer as u64, length, Access::Room);
+        record::note(pointer as u64, length, MemoryAccess::Output);
     }
 }
 
 /// Like [`declare_output`], for memory that the function also reads.
 #[inline(always)]
-pub fn expect_also<T>(pointer: *const T, length: usize) {
+pub fn declare_in_out<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
-        record::note(pointer as u64, length, Access::Also);
+        record::note(pointer as u64, length, MemoryAccess::InOut);
     }
 }
 
@@ -78,9 +80,9 @@ pub fn expect_also<T>(pointer: *const T, length: usize) {
 /// items of this size. A response may not claim more items than it contains. A size of 0 means that the items exist
 /// before the call, and may stay unchanged.
 #[inline(always)]
-pub fn expect_count<T>(count: *const CK_ULONG, list: *const T, most: CK_ULONG, size: usize) {
+pub fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {
-        record::note_count(count as u64, Items { address: list as u64, most, size });
+        record::note_count(count as u64, OutputList { address: list as u64, capacity, size });
     }
 }
 
@@ -89,19 +91,19 @@ pub fn expect_count<T>(count: *const CK_ULONG, list: *const T, most: CK_ULONG, s
 pub struct Argument {
     pub name: &'static str,
     pub word: u64,
-    pub room: usize,
+    pub pointee_size: usize,
 }
 
 impl Argument {
     /// Infers from the argument's name in the standard what the function does with the value that it points to.
-    fn role(&self) -> Role {
+    fn role(&self) -> RegionRole {
         let names = ["ph", "pul", "pInfo", "pSlot", "pFlags"];
         match self.name {
             // A successful call may leave these unwritten: it may create no key, return its handle elsewhere, or find
             // no object.
-            "phKey" | "phObject" => Role::Result,
-            name if names.iter().any(|result| name.starts_with(result)) => Role::Whole,
-            _ => Role::Argument,
+            "phKey" | "phObject" => RegionRole::Output,
+            name if names.iter().any(|result| name.starts_with(result)) => RegionRole::FullOutput,
+            _ => RegionRole::Argument,
         }
     }
 }
@@ -114,7 +116,7 @@ pub trait Word: Copy {
 
 impl Word for CK_ULONG {
     fn argument(self, name: &'static str) -> Argument {
-        Argument { name, word: self, room: 0 }
+        Argument { name, word: self, pointee_size: 0 }
     }
     fn from_word(word: u64) -> Self {
         word as CK_ULONG
@@ -123,7 +125,7 @@ impl Word for CK_ULONG {
 
 impl Word for CK_BYTE {
     fn argument(self, name: &'static str) -> Argument {
-        Argument { name, word: self.into(), room: 0 }
+        Argument { name, word: self.into(), pointee_size: 0 }
     }
     fn from_word(word: u64) -> Self {
         word as CK_BYTE
@@ -133,7 +135,7 @@ impl Word for CK_BYTE {
 impl<T: 'static> Word for *mut T {
     fn argument(self, name: &'static str) -> Argument {
         let is_typed = std::any::TypeId::of::<T>() != std::any::TypeId::of::<c_void>();
-        Argument { name, word: self as u64, room: if is_typed { size_of::<T>() } else { 0 } }
+        Argument { name, word: self as u64, pointee_size: if is_typed { size_of::<T>() } else { 0 } }
     }
     fn from_word(word: u64) -> Self {
         // This is the client's address, not one in this process. `space` translates it.
@@ -144,7 +146,7 @@ impl<T: 'static> Word for *mut T {
 /// A service cannot call back into the client, so the callback is always NULL.
 impl Word for CK_NOTIFY {
     fn argument(self, name: &'static str) -> Argument {
-        Argument { name, word: 0, room: 0 }
+        Argument { name, word: 0, pointee_size: 0 }
     }
     fn from_word(_word: u64) -> Self {
         None

@@ -1,75 +1,75 @@
 //! Records which memory a function reads, and where it may write, during a dry run without a token.
 
-use super::Access;
+use super::MemoryAccess;
 use crate::calls_are_intercepted;
 use cryptoki_sys::CK_ULONG;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::ptr::with_exposed_provenance;
-use strongroom_client::protocol::Given;
+use strongroom_client::protocol::MemoryRegion;
 
 /// What a region of the client's memory is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum RegionRole {
     /// The function reads it, and its content goes to the service.
     Read,
     /// An output: the function may write here, and does not read it.
-    Result,
+    Output,
     /// Like `Output`, but a successful call writes all of it.
-    Whole,
+    FullOutput,
     /// An output that lies within memory that the function also reads.
-    AlsoResult,
+    InOut,
     /// An argument points here, and the function writes nothing.
     Argument,
     /// The function writes the number of items of an output list here.
-    Count(Items),
+    Count(OutputList),
 }
 
 /// An output list whose length the function reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Items {
+pub struct OutputList {
     pub address: u64,
     /// The maximum number of items.
-    pub most: CK_ULONG,
+    pub capacity: CK_ULONG,
     /// The size of one item. With 0, the items may stay unchanged.
     pub size: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Region {
+pub struct RecordedRegion {
     pub address: u64,
     pub length: usize,
-    pub role: Role,
+    pub role: RegionRole,
 }
 
-impl Region {
+impl RecordedRegion {
     pub fn is_read(&self) -> bool {
-        self.role == Role::Read
+        self.role == RegionRole::Read
     }
 
     /// Returns the region as it is sent to the service: with its content if the function reads it.
-    pub fn given(&self) -> Given<'_> {
+    pub fn to_wire(&self) -> MemoryRegion<'_> {
         let content = self.is_read().then(|| {
             // SAFETY: the function has just read this memory, which its caller guarantees to be valid.
             unsafe { std::slice::from_raw_parts(with_exposed_provenance(self.address as usize), self.length) }
         });
-        Given { address: self.address, length: self.length, content }
+        MemoryRegion { address: self.address, length: self.length, content }
     }
 
     /// Whether the service's response may write here.
-    pub fn takes_results(&self) -> bool {
-        matches!(self.role, Role::Result | Role::Whole | Role::AlsoResult)
+    pub fn is_output(&self) -> bool {
+        matches!(self.role, RegionRole::Output | RegionRole::FullOutput | RegionRole::InOut)
     }
 
     /// Whether the region must be sent to the service. The others lie within regions that are sent anyway.
     pub fn is_sent(&self) -> bool {
-        !matches!(self.role, Role::AlsoResult | Role::Count(_))
+        !matches!(self.role, RegionRole::InOut | RegionRole::Count(_))
     }
 }
 
 thread_local! {
     // This has no destructor, because other libraries may still call this one while a thread exits.
-    static REGIONS: RefCell<ManuallyDrop<Option<Vec<Region>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static REGIONS: RefCell<ManuallyDrop<Option<Vec<RecordedRegion>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 /// Whether this thread is in a dry run, which only records the memory that a function accesses.
@@ -78,31 +78,31 @@ pub fn is_recording() -> bool {
 }
 
 /// Runs `f` as a dry run. Returns its result, and the memory regions that it reads and may write.
-pub fn during<T>(work: impl FnOnce() -> T) -> (T, Vec<Region>) {
+pub fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
     /// Few functions access more regions than this.
-    const USUAL: usize = 8;
-    REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(USUAL)));
-    let result = work();
+    const INITIAL_CAPACITY: usize = 8;
+    REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(INITIAL_CAPACITY)));
+    let result = f();
     (result, REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default())
 }
 
-pub fn note(address: u64, length: usize, access: Access) {
+pub fn note(address: u64, length: usize, access: MemoryAccess) {
     let role = match access {
-        Access::Read => Role::Read,
-        Access::Write => Role::Whole,
-        Access::Room => Role::Result,
-        Access::Also => Role::AlsoResult,
+        MemoryAccess::Read => RegionRole::Read,
+        MemoryAccess::Write => RegionRole::FullOutput,
+        MemoryAccess::Output => RegionRole::Output,
+        MemoryAccess::InOut => RegionRole::InOut,
     };
-    add(Region { address, length, role });
+    add(RecordedRegion { address, length, role });
 }
 
 /// Records where the function writes the length of an output list.
-pub fn note_count(address: u64, items: Items) {
-    add(Region { address, length: size_of::<CK_ULONG>(), role: Role::Count(items) });
+pub fn note_count(address: u64, items: OutputList) {
+    add(RecordedRegion { address, length: size_of::<CK_ULONG>(), role: RegionRole::Count(items) });
 }
 
-fn add(region: Region) {
-    let Region { address, length, .. } = region;
+fn add(region: RecordedRegion) {
+    let RecordedRegion { address, length, .. } = region;
     if length == 0 {
         return;
     }

@@ -3,7 +3,7 @@
 //! The service may be compromised, so a response may write only to the outputs that the function declared, and no
 //! length may claim more than was written.
 
-use super::record::{Items, Region, Role};
+use super::record::{OutputList, RecordedRegion, RegionRole};
 use cryptoki_sys::*;
 use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 use strongroom_base::error::{Error, Result};
@@ -13,28 +13,32 @@ use strongroom_client::pkcs11::response::Response;
 /// Copies a response into the caller's output buffers. Returns `DataInvalid`, possibly after a partial copy, if the
 /// response exceeds them. If it could overwrite other memory, such as a pointer in a structure, a service could read
 /// and alter anything in its clients.
-pub fn deliver(function: Function, response: &Response<'_>, regions: &[Region]) -> Result<()> {
+pub fn deliver(function: Function, response: &Response<'_>, regions: &[RecordedRegion]) -> Result<()> {
     for (address, bytes) in response.output() {
         let end = address.checked_add(bytes.len() as u64).ok_or(Error::DataInvalid)?;
-        let holds = |region: &Region| {
+        let holds = |region: &RecordedRegion| {
             region.address <= address && end <= region.address.saturating_add(region.length as u64)
         };
-        if !regions.iter().any(|region| region.takes_results() && holds(region)) {
+        if !regions.iter().any(|region| region.is_output() && holds(region)) {
             return Err(Error::DataInvalid);
         }
         // SAFETY: the range was just checked to lie within one of the caller's output buffers.
         unsafe { std::ptr::copy(bytes.as_ptr(), with_exposed_provenance_mut(address as usize), bytes.len()) };
     }
-    let is_true = |region: &Region| match region.role {
-        Role::Whole => response.code != CKR_OK || has(response, region.address, region.length as u64),
-        Role::Count(items) => !is_read(function, response.code) || counts(response, region.address, items),
+    let is_consistent = |region: &RecordedRegion| match region.role {
+        RegionRole::FullOutput => {
+            response.code != CKR_OK || covers(response, region.address, region.length as u64)
+        }
+        RegionRole::Count(items) => {
+            !has_valid_outputs(function, response.code) || is_count_valid(response, region.address, items)
+        }
         _ => true,
     };
-    if regions.iter().all(is_true) { Ok(()) } else { Err(Error::DataInvalid) }
+    if regions.iter().all(is_consistent) { Ok(()) } else { Err(Error::DataInvalid) }
 }
 
 /// Whether a response writes all of this range. Services write it in ascending order.
-fn has(response: &Response<'_>, start: u64, length: u64) -> bool {
+fn covers(response: &Response<'_>, start: u64, length: u64) -> bool {
     let reached = response.output().fold(start, |reached, (address, bytes)| match address <= reached {
         true => reached.max(address + bytes.len() as u64),
         false => reached,
@@ -43,21 +47,21 @@ fn has(response: &Response<'_>, start: u64, length: u64) -> bool {
 }
 
 /// Whether programs read the outputs of a call with this return value.
-fn is_read(function: Function, code: CK_RV) -> bool {
+fn has_valid_outputs(function: Function, code: CK_RV) -> bool {
     // The other attributes are valid (§5.7.5).
     let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
     code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
 }
 
 /// Whether the count at `address` fits the buffer, and the response has written that many items.
-fn counts(response: &Response<'_>, place: u64, items: Items) -> bool {
+fn is_count_valid(response: &Response<'_>, address: u64, items: OutputList) -> bool {
     // SAFETY: this is the caller's pointer to a count, which the function also accesses.
-    let count = unsafe { with_exposed_provenance::<CK_ULONG>(place as usize).read_unaligned() };
+    let count = unsafe { with_exposed_provenance::<CK_ULONG>(address as usize).read_unaligned() };
     if count == CK_UNAVAILABLE_INFORMATION && response.code != CKR_OK {
         return true;
     }
     let length = (count as u64).checked_mul(items.size as u64);
-    count <= items.most && length.is_some_and(|length| has(response, items.address, length))
+    count <= items.capacity && length.is_some_and(|length| covers(response, items.address, length))
 }
 
 #[cfg(test)]
@@ -66,31 +70,33 @@ mod tests {
     use strongroom_client::protocol::Writer;
 
     /// Builds a response that writes these bytes to this address.
-    fn answer(address: u64, bytes: &[u8]) -> Vec<u8> {
-        let mut answer = Writer::default();
-        answer.word(0);
-        answer.count(1);
-        answer.word(address);
-        answer.bytes(bytes);
-        answer.written().to_vec()
+    fn encoded_response(address: u64, bytes: &[u8]) -> Vec<u8> {
+        let mut encoded_response = Writer::default();
+        encoded_response.word(0);
+        encoded_response.count(1);
+        encoded_response.word(address);
+        encoded_response.bytes(bytes);
+        encoded_response.written().to_vec()
     }
 
     #[test]
-    fn a_service_writes_results_and_nothing_else() {
+    fn response_cannot_write_outside_output_buffers() {
         let (mut structure, mut result) = ([7_u8; 24], [7_u8; 8]);
-        let region = |place: &mut [u8], role| Region {
-            address: place.as_mut_ptr().expose_provenance() as u64,
-            length: place.len(),
+        let region = |buffer: &mut [u8], role| RecordedRegion {
+            address: buffer.as_mut_ptr().expose_provenance() as u64,
+            length: buffer.len(),
             role,
         };
-        let regions = [region(&mut structure, Role::Read), region(&mut result, Role::Result)];
-        let (read, given) = (regions[0].address, regions[1].address);
-        let take = |answer: &[u8]| deliver(Function::C_Sign, &Response::parse(answer)?, &regions);
+        let regions = [region(&mut structure, RegionRole::Read), region(&mut result, RegionRole::Output)];
+        let (read, output) = (regions[0].address, regions[1].address);
+        let take = |encoded_response: &[u8]| {
+            deliver(Function::C_Sign, &Response::parse(encoded_response)?, &regions)
+        };
         // Rejected: a pointer in a structure that the function reads, and addresses just outside the output.
-        for (address, length) in [(read, 24), (read + 8, 8), (given - 1, 1), (given, 9), (u64::MAX, 2)] {
-            assert_eq!(take(&answer(address, &vec![1; length])), Err(Error::DataInvalid));
+        for (address, length) in [(read, 24), (read + 8, 8), (output - 1, 1), (output, 9), (u64::MAX, 2)] {
+            assert_eq!(take(&encoded_response(address, &vec![1; length])), Err(Error::DataInvalid));
         }
-        assert_eq!(take(&answer(given + 2, &[1, 1])), Ok(()));
+        assert_eq!(take(&encoded_response(output + 2, &[1, 1])), Ok(()));
         assert_eq!((structure, result), ([7; 24], [7, 7, 1, 1, 7, 7, 7, 7]));
     }
 }

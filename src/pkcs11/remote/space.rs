@@ -1,17 +1,17 @@
 //! The service's copy of a client's memory, on which a thread executes one call.
 
-use super::{Access, by_name};
+use super::{MemoryAccess, by_name};
 use crate::calls_are_intercepted;
 use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use strongroom_base::error::{Error, Result};
 use strongroom_client::pkcs11::function::Function;
-use strongroom_client::protocol::{Given, Request, Writer};
+use strongroom_client::protocol::{MemoryRegion, Request, Writer};
 use strongroom_crypto::guarded::heap;
 
 /// A region of the client's memory at `address`. Its copy starts at offset `start` in the shared buffer.
-struct Region {
+struct CopiedRegion {
     address: u64,
     start: usize,
     length: usize,
@@ -19,55 +19,55 @@ struct Region {
 }
 
 #[derive(Default)]
-struct Space {
+struct ClientMemory {
     /// The copies of all regions. The allocator zeroizes them when they are freed, like all heap memory.
     bytes: Vec<u8>,
-    regions: Vec<Region>,
+    regions: Vec<CopiedRegion>,
     /// The ranges that the function has written: client address, offset in `bytes`, and length.
     written: Vec<(u64, usize, usize)>,
 }
 
 thread_local! {
     // This has no destructor, because other libraries may still call this one while a thread exits.
-    static SPACE: RefCell<ManuallyDrop<Option<Space>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static SPACE: RefCell<ManuallyDrop<Option<ClientMemory>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
-impl Region {
+impl CopiedRegion {
     /// Returns the offset of the copy of a client's address range, if this region contains it.
-    fn place(&self, address: u64, length: usize) -> Option<usize> {
+    fn offset_of(&self, address: u64, length: usize) -> Option<usize> {
         let offset = usize::try_from(address.checked_sub(self.address)?).ok()?;
         (offset.checked_add(length)? <= self.length).then_some(self.start + offset)
     }
 }
 
-impl Space {
-    fn new(given: &[Given<'_>]) -> Result<Space> {
+impl ClientMemory {
+    fn new(inputs: &[MemoryRegion<'_>]) -> Result<ClientMemory> {
         /// An alignment that suits every C structure.
-        const ALIGNED: usize = 16;
-        let room = |one: &Given<'_>| one.length.next_multiple_of(ALIGNED);
-        let (mut bytes, mut end) = (heap::zeros(given.iter().map(room).sum())?, 0);
-        let mut regions = Vec::<Region>::with_capacity(given.len());
+        const ALIGNMENT: usize = 16;
+        let padded_length = |one: &MemoryRegion<'_>| one.length.next_multiple_of(ALIGNMENT);
+        let (mut bytes, mut end) = (heap::try_zeroed_vec(inputs.iter().map(padded_length).sum())?, 0);
+        let mut regions = Vec::<CopiedRegion>::with_capacity(inputs.len());
         // Memory that is both read and written is one region.
-        for one in given.iter().filter(|one| one.content.is_some()).chain(given) {
-            if regions.iter().any(|region| region.place(one.address, one.length).is_some()) {
+        for one in inputs.iter().filter(|one| one.content.is_some()).chain(inputs) {
+            if regions.iter().any(|region| region.offset_of(one.address, one.length).is_some()) {
                 continue;
             }
             if let Some(content) = one.content {
                 bytes[end..end + one.length].copy_from_slice(content);
             }
             let (start, length, is_read) = (end, one.length, one.content.is_some());
-            regions.push(Region { address: one.address, start, length, is_read });
-            end += room(one);
+            regions.push(CopiedRegion { address: one.address, start, length, is_read });
+            end += padded_length(one);
         }
-        Ok(Space { bytes, regions, written: Vec::new() })
+        Ok(ClientMemory { bytes, regions, written: Vec::new() })
     }
 
-    fn find(&mut self, address: u64, length: usize, access: Access) -> Option<*mut u8> {
-        let reads = access == Access::Read;
-        let place = |region: &Region| region.place(address, length);
-        let preferred = self.regions.iter().filter(|region| region.is_read == reads).find_map(place);
-        let start = preferred.or_else(|| self.regions.iter().find_map(place))?;
-        if access == Access::Write {
+    fn find(&mut self, address: u64, length: usize, access: MemoryAccess) -> Option<*mut u8> {
+        let reads = access == MemoryAccess::Read;
+        let locate = |region: &CopiedRegion| region.offset_of(address, length);
+        let preferred = self.regions.iter().filter(|region| region.is_read == reads).find_map(locate);
+        let start = preferred.or_else(|| self.regions.iter().find_map(locate))?;
+        if access == MemoryAccess::Write {
             self.written.push((address, start, length));
         }
         // Create no reference to the bytes: the function still holds pointers into other parts of them.
@@ -77,7 +77,7 @@ impl Space {
 
 /// Translates a client's address into its copy. On a thread that is not serving a client, returns the address
 /// unchanged.
-pub fn find(pointer: *const u8, length: usize, access: Access) -> Result<*mut u8> {
+pub fn find(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
     SPACE.with_borrow_mut(|space| match space.as_mut() {
         None => Ok(pointer.cast_mut()),
         Some(space) => space.find(pointer as u64, length, access).ok_or(Error::ArgumentsBad),
@@ -85,26 +85,26 @@ pub fn find(pointer: *const u8, length: usize, access: Access) -> Result<*mut u8
 }
 
 /// Whether this thread is executing a client's call at a service.
-pub fn is_answering() -> bool {
+pub fn is_serving_client() -> bool {
     calls_are_intercepted() && SPACE.with_borrow(|space| space.is_some())
 }
 
 /// Executes a client's call on copies of its memory, writes the response, and returns the call's return value. Returns
 /// `HostMemory`, without running the function, if there is no memory for the copies or the response.
-pub fn answer(function: Function, request: &Request<'_>, answer: &mut Writer) -> Result<CK_RV> {
-    let space = Space::new(&request.memory)?;
+pub fn reply(function: Function, request: &Request<'_>, reply: &mut Writer) -> Result<CK_RV> {
+    let space = ClientMemory::new(&request.memory)?;
     let results = request.memory.iter().filter(|one| one.content.is_none());
-    answer.reserve(results.map(|one| one.length).sum(), heap::room_for)?;
-    SPACE.with_borrow_mut(|place| **place = Some(space));
+    reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;
+    SPACE.with_borrow_mut(|current| **current = Some(space));
     // SAFETY: this thread's `SPACE` was set above.
     let code = unsafe { by_name::call(function, &request.words) };
     let space = SPACE.with_borrow_mut(|space| space.take()).unwrap_or_default();
     let code: CK_RV = code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
-    answer.word(code as u64);
-    answer.count(space.written.len());
+    reply.word(code as u64);
+    reply.count(space.written.len());
     for (address, start, length) in &space.written {
-        answer.word(*address);
-        answer.bytes(&space.bytes[*start..start + length]);
+        reply.word(*address);
+        reply.bytes(&space.bytes[*start..start + length]);
     }
     Ok(code)
 }

@@ -2,53 +2,59 @@
 
 use super::serve;
 use crate::callers::Caller;
-use crate::numbers::Counts;
-use crate::share::Share;
+use crate::counters::ConnectionCounters;
+use crate::quota::AccountQuota;
 use cryptoki_sys::*;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use strongroom_base::codec::{Fault, Field, Fields, Limits, Read, Reader, Writer};
-use strongroom_base::dice::Dice;
+use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::seeded_rng::SeededRng;
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::config::{Address, RemoteSlot, SlotConfig};
 use strongroom_model::mechanism::{Mechanism, Params, all};
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Role;
-use strongroom_model::token::{Rules, User};
+use strongroom_model::token::{SlotSettings, User};
 use strongroom_model::{Id, Purpose};
 use strongroom_token::Access;
 use strongroom_token::session::Library;
-use strongroom_token::session::application::Host;
+use strongroom_token::session::application::ApplicationHost;
 
 const PASSWORD: &[u8] = b"pw-of-all";
-const MOST: usize = 1 << 20;
+const MAX_REQUEST_LENGTH: usize = 1 << 20;
 
-fn read<T: Field>(message: &[u8]) -> Read<T> {
-    let limits = Limits::new(1000, |_| Ok(()));
+fn read<T: Field>(message: &[u8]) -> DecodeResult<T> {
+    let limits = DecodeLimits::new(1000, |_| Ok(()));
     let mut reader = Reader::new(message, &limits);
     let value = T::read(&mut reader)?;
     reader.end().map(|()| value)
 }
 
-fn written(value: &dyn Field) -> Vec<u8> {
-    let mut writer = Writer::after(Vec::new());
+fn encode(value: &dyn Field) -> Vec<u8> {
+    let mut writer = Writer::with_prefix(Vec::new());
     value.write(&mut writer);
     writer.finish()
 }
 
-fn comes_back<T: Field + PartialEq + std::fmt::Debug>(value: T) {
-    assert_eq!(read(&written(&value)), Ok(value));
+fn assert_round_trips<T: Field + PartialEq + std::fmt::Debug>(value: T) {
+    assert_eq!(read(&encode(&value)), Ok(value));
 }
 
 #[test]
-fn what_is_written_is_read() {
-    comes_back((true, vec![Some("text".to_owned()), None]));
-    comes_back((u64::MAX, (Secret::from(PASSWORD), Id([7; 16]))));
-    comes_back(User { name: "alice".into(), role: Role::Officer });
-    comes_back(Rules { max_failures: 5, token_ivs: true });
-    comes_back(vec![Purpose::Encrypt, Purpose::Decrypt, Purpose::Digest, Purpose::Sign, Purpose::Verify]);
+fn values_round_trip() {
+    assert_round_trips((true, vec![Some("text".to_owned()), None]));
+    assert_round_trips((u64::MAX, (Secret::from(PASSWORD), Id([7; 16]))));
+    assert_round_trips(User { name: "alice".into(), role: Role::Officer });
+    assert_round_trips(SlotSettings { max_failures: 5, token_ivs: true });
+    assert_round_trips(vec![
+        Purpose::Encrypt,
+        Purpose::Decrypt,
+        Purpose::Digest,
+        Purpose::Sign,
+        Purpose::Verify,
+    ]);
     let template: Template = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
@@ -59,8 +65,8 @@ fn what_is_written_is_read() {
         (CKA_ALLOWED_MECHANISMS, Value::Mechanisms(vec![7, 8])),
         (CKA_WRAP_TEMPLATE, Value::Template(vec![])),
     ];
-    comes_back(template);
-    comes_back::<Vec<Result<Value>>>(vec![Err(Error::AttributeSensitive), Ok(Value::Bool(false))]);
+    assert_round_trips(template);
+    assert_round_trips::<Vec<Result<Value>>>(vec![Err(Error::AttributeSensitive), Ok(Value::Bool(false))]);
     let (hash, mgf, label, aad) = (Hash::Sha3_256, Hash::Sha1, vec![1], vec![2]);
     for params in [
         Params::None,
@@ -76,61 +82,61 @@ fn what_is_written_is_read() {
         Params::ChaCha20Poly1305 { nonce: [9; 12], aad },
         Params::SignContext { deterministic: true, context: vec![10], hash: Some(hash) },
     ] {
-        comes_back(params);
+        assert_round_trips(params);
     }
 }
 
 /// The CLI and the service may be of different versions, so this encoding must not change.
 #[test]
-fn a_request_is_written_as_ever() {
-    let mut request = Writer::after(Vec::new());
+fn request_encoding_is_stable() {
+    let mut request = Writer::with_prefix(Vec::new());
     let kinds = vec![CKA_LABEL];
     request.fields(&[("call", &"attributes".to_owned()), ("object", &7u64), ("kinds", &kinds)]);
     assert_eq!(request.finish(), b"\xa3\x64call\x6aattributes\x66object\x07\x65kinds\x81\x03");
 }
 
 #[test]
-fn what_only_the_other_side_knows_is_named() {
-    let unknown = |name: &str| Fault::Unknown(name.to_owned());
-    let mechanism: Read<&'static Mechanism> = read(&written(&"OF_TOMORROW".to_owned()));
+fn unknown_names_are_reported() {
+    let unknown = |name: &str| DecodeError::Unknown(name.to_owned());
+    let mechanism: DecodeResult<&'static Mechanism> = read(&encode(&"OF_TOMORROW".to_owned()));
     assert_eq!(mechanism.err(), Some(unknown("OF_TOMORROW")));
     assert_eq!(read::<Role>(b"\xa1\x64kind\x65guest"), Err(unknown("guest")));
     assert_eq!(read::<Role>(b"\xa2\x64kind\x64user\x65until\x07"), Err(unknown("until")));
-    assert_eq!(read::<Role>(b"\xa0"), Err(Fault::Nonsense));
+    assert_eq!(read::<Role>(b"\xa0"), Err(DecodeError::Malformed));
 }
 
 #[test]
-fn a_list_takes_no_more_memory_than_allowed() {
-    assert_eq!(read::<Vec<()>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff"), Err(Fault::Nonsense));
-    assert_eq!(read::<Vec<()>>(&written(&vec![(); 1000])), Ok(vec![(); 1000]));
-    assert_eq!(read::<Vec<()>>(&written(&vec![(); 1001])), Err(Fault::Nonsense));
+fn list_item_limit_is_enforced() {
+    assert_eq!(read::<Vec<()>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff"), Err(DecodeError::Malformed));
+    assert_eq!(read::<Vec<()>>(&encode(&vec![(); 1000])), Ok(vec![(); 1000]));
+    assert_eq!(read::<Vec<()>>(&encode(&vec![(); 1001])), Err(DecodeError::Malformed));
     let nested = vec![vec![(); 500]; 2];
-    assert_eq!(read::<Vec<Vec<()>>>(&written(&nested)), Err(Fault::Nonsense), "1002 items together");
+    assert_eq!(read::<Vec<Vec<()>>>(&encode(&nested)), Err(DecodeError::Malformed), "1002 items together");
 }
 
 /// Runs `f` with a session of a client that may log in as `users`. The token has the officer `so`, and the users `user`
 /// and `bob` with one key each.
-fn at_service(users: &[&str], work: impl FnOnce(&Session, &Path)) {
-    let folder = tempfile::tempdir().unwrap();
-    let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
-    make(&host);
-    let socket = folder.path().join("socket");
+fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
+    let directory = tempfile::tempdir().unwrap();
+    let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
+    initialize_token(&host);
+    let socket = directory.path().join("socket");
     let listener = UnixListener::bind(&socket).unwrap();
     let users: Vec<_> = users.iter().map(|name| (*name).to_owned()).collect();
     std::thread::scope(|scope| {
         let served = scope.spawn(|| {
-            let counts = Counts::of_this_thread();
+            let counts = ConnectionCounters::for_current_thread();
             let client = listener.accept().unwrap().0;
             // During a slow call, the client probes the service's health over a second connection. A listener that
             // never responds would make the service look hung, so close it.
             drop(listener);
             std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
-            let caller = Caller::on_this_host(Default::default(), u32::MAX, users);
+            let caller = Caller::local(Default::default(), u32::MAX, users);
             serve(
                 &host,
                 &mut strongroom_client::transport::stream::Stream::plain(client),
-                (&caller, &counts, &Share::of_the_house()),
-                MOST,
+                (&caller, &counts, &AccountQuota::privileged()),
+                MAX_REQUEST_LENGTH,
             )
         });
         let slot = RemoteSlot {
@@ -138,45 +144,45 @@ fn at_service(users: &[&str], work: impl FnOnce(&Session, &Path)) {
             service: vec![Address::Unix(socket.clone())],
             account: None,
             identity: None,
-            theirs: 0,
+            service_slot: 0,
         };
         let session = Session::connect(&slot).unwrap();
-        work(&session, folder.path());
+        f(&session, directory.path());
         drop(session);
         served.join().unwrap().unwrap();
     });
 }
 
-fn make(host: &Host) {
+fn initialize_token(host: &ApplicationHost) {
     let maker = host.application().unwrap();
     maker.initialize().unwrap();
-    maker.is_of_the_house();
+    maker.mark_privileged();
     maker.run(|| {
         let library = Library::current().unwrap();
         library.init_token(0, PASSWORD, "shared").unwrap();
         let session = library.open_session(0, true).unwrap();
         library.login(session, CKU_SO, None, PASSWORD).unwrap();
-        let login = library.logged_in(0).unwrap();
+        let login = library.current_login(0).unwrap();
         let access = Access { login: login.as_ref(), write: true, session };
         for name in ["user", "bob"] {
             library.token(0).unwrap().create_user(access, name, Role::User, PASSWORD).unwrap();
         }
         library.logout(session).unwrap();
         for name in ["user", "bob"] {
-            let near = Session::new(strongroom_token::admin::LocalSession::new(library, 0, usize::MAX));
-            near.login(Role::User, name, PASSWORD).unwrap();
-            near.generate_key(aes_keys(), key(name)).unwrap();
-            near.logout().unwrap();
+            let local = Session::new(strongroom_token::admin::LocalSession::new(library, 0, usize::MAX));
+            local.login(Role::User, name, PASSWORD).unwrap();
+            local.generate_key(aes_key_gen(), key(name)).unwrap();
+            local.logout().unwrap();
         }
     });
 }
 
-fn named(name: &str) -> &'static Mechanism {
+fn mechanism_named(name: &str) -> &'static Mechanism {
     all().find(|row| row.name.trim_start_matches("CKM_") == name).unwrap()
 }
 
-fn aes_keys() -> &'static Mechanism {
-    named("AES_KEY_GEN")
+fn aes_key_gen() -> &'static Mechanism {
+    mechanism_named("AES_KEY_GEN")
 }
 
 fn key(label: &str) -> Template {
@@ -188,12 +194,12 @@ fn key(label: &str) -> Template {
 }
 
 #[test]
-fn a_client_without_a_login_gets_what_every_program_gets() {
-    at_service(&["user"], |session, _| {
+fn unauthenticated_client_sees_only_public_data() {
+    with_service_session(&["user"], |session, _| {
         let secret = [(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
         assert_eq!(session.find(secret.clone()), Ok(vec![]));
         assert_eq!(session.list(secret.clone(), [CKA_LABEL], usize::MAX), Ok((vec![], 0)));
-        assert_eq!(session.generate_key(aes_keys(), key("new")), Err(Error::UserNotLoggedIn));
+        assert_eq!(session.generate_key(aes_key_gen(), key("new")), Err(Error::UserNotLoggedIn));
         assert_eq!(session.trust(Id([1; 16]), true), Err(Error::UserNotLoggedIn));
         for handle in 0..100u64 {
             let seen = session.attributes(handle, [CKA_LABEL]);
@@ -207,9 +213,9 @@ fn a_client_without_a_login_gets_what_every_program_gets() {
             (session.user("user"), session.user("bob"), session.user("so")),
             (Ok(Some(user)), Ok(None), Ok(None))
         );
-        assert_eq!(session.has_others("user", Role::User), Ok(false));
+        assert_eq!(session.has_other_users("user", Role::User), Ok(false));
         assert_eq!(
-            (session.usual_user(Role::User), session.usual_user(Role::Officer)),
+            (session.default_user(Role::User), session.default_user(Role::Officer)),
             (Ok(Some("user".into())), Ok(None))
         );
         assert_eq!(session.login(Role::User, "bob", PASSWORD), Err(Error::ActionProhibited));
@@ -221,10 +227,10 @@ fn a_client_without_a_login_gets_what_every_program_gets() {
 }
 
 #[test]
-fn a_long_list_comes_in_parts() {
-    at_service(&[], |session, _| {
+fn long_object_list_is_paginated() {
+    with_service_session(&[], |session, _| {
         session.login(Role::User, "user", PASSWORD).unwrap();
-        let objects = (0..MOST / 1024 + 5).map(|number| {
+        let objects = (0..MAX_REQUEST_LENGTH / 1024 + 5).map(|number| {
             let label = Value::Bytes(number.to_string().into_bytes());
             vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_TOKEN, Value::Bool(true)), (CKA_LABEL, label)]
         });
@@ -233,16 +239,16 @@ fn a_long_list_comes_in_parts() {
         let (mut all, more) = session.list(data.clone(), [CKA_LABEL], usize::MAX).unwrap();
         all.sort_by_key(|row| format!("{row:?}"));
         all.dedup();
-        assert_eq!((all.len(), more), (MOST / 1024 + 5, 0));
-        let (some, more) = session.list(data, [CKA_LABEL], MOST / 1024 + 1).unwrap();
-        assert_eq!((some.len(), more), (MOST / 1024 + 1, 4));
+        assert_eq!((all.len(), more), (MAX_REQUEST_LENGTH / 1024 + 5, 0));
+        let (some, more) = session.list(data, [CKA_LABEL], MAX_REQUEST_LENGTH / 1024 + 1).unwrap();
+        assert_eq!((some.len(), more), (MAX_REQUEST_LENGTH / 1024 + 1, 4));
     });
 }
 
 /// Streams `data` through an already started operation, and returns its output.
-fn in_parts(session: &Session, purpose: Purpose, data: &[u8]) -> Result<Vec<u8>> {
+fn process_in_parts(session: &Session, purpose: Purpose, data: &[u8]) -> Result<Vec<u8>> {
     let mut all = Vec::new();
-    for part in data.chunks(session.part()) {
+    for part in data.chunks(session.max_part_length()) {
         all.extend(session.update(purpose, part)?);
     }
     all.extend(session.end(purpose)?);
@@ -250,26 +256,26 @@ fn in_parts(session: &Session, purpose: Purpose, data: &[u8]) -> Result<Vec<u8>>
 }
 
 #[test]
-fn a_long_ciphertext_is_verified_before_anything_is_given() {
-    at_service(&[], |session, _| {
+fn long_ciphertext_is_verified_before_plaintext_is_released() {
+    with_service_session(&[], |session, _| {
         session.login(Role::User, "user", PASSWORD).unwrap();
         let key = session.find([(CKA_LABEL, Value::Bytes(b"user".to_vec()))]).unwrap()[0];
         let gcm = Params::Gcm { iv: [5; 12][..].into(), aad: vec![2], tag_bits: 128 };
-        let start = |purpose| session.start(purpose, named("AES_GCM"), gcm.clone(), key).unwrap();
-        let data: Vec<u8> = (0..3 * MOST + 5).map(|number| number as u8).collect();
+        let start = |purpose| session.start(purpose, mechanism_named("AES_GCM"), gcm.clone(), key).unwrap();
+        let data: Vec<u8> = (0..3 * MAX_REQUEST_LENGTH + 5).map(|number| number as u8).collect();
         start(Purpose::Encrypt);
-        let sealed = in_parts(session, Purpose::Encrypt, &data).unwrap();
+        let sealed = process_in_parts(session, Purpose::Encrypt, &data).unwrap();
         let (body, tag) = sealed.split_at(data.len());
         let check = |body: &[u8], tag: &[u8]| {
             start(Purpose::Decrypt);
-            body.chunks(session.part()).try_for_each(|part| session.check(part, false))?;
+            body.chunks(session.max_part_length()).try_for_each(|part| session.check(part, false))?;
             session.check(tag, true)
         };
         check(body, tag).unwrap();
-        assert_eq!(in_parts(session, Purpose::Decrypt, body).unwrap(), data);
+        assert_eq!(process_in_parts(session, Purpose::Decrypt, body).unwrap(), data);
         // A tag or a byte that is wrong.
         let mut wrong = body.to_vec();
-        wrong[MOST] ^= 1;
+        wrong[MAX_REQUEST_LENGTH] ^= 1;
         assert_eq!(check(body, &[0; 16]), Err(Error::EncryptedDataInvalid));
         assert_eq!(check(&wrong, tag), Err(Error::EncryptedDataInvalid));
         // No plaintext is released before the tag is verified, or for data other than what was verified.
@@ -277,40 +283,40 @@ fn a_long_ciphertext_is_verified_before_anything_is_given() {
         session.check(&body[..9], false).unwrap();
         assert_eq!(session.update(Purpose::Decrypt, &body[..9]), Err(Error::EncryptedDataInvalid));
         check(body, tag).unwrap();
-        assert_eq!(in_parts(session, Purpose::Decrypt, &wrong), Err(Error::EncryptedDataInvalid));
+        assert_eq!(process_in_parts(session, Purpose::Decrypt, &wrong), Err(Error::EncryptedDataInvalid));
         check(body, tag).unwrap();
-        session.update(Purpose::Decrypt, &body[..session.part()]).unwrap();
+        session.update(Purpose::Decrypt, &body[..session.max_part_length()]).unwrap();
         assert_eq!(session.end(Purpose::Decrypt), Err(Error::EncryptedDataLenRange));
     });
 }
 
 #[test]
-fn a_request_that_is_too_long_is_not_sent() {
-    at_service(&[], |session, _| {
-        let label = [(CKA_LABEL, Value::Bytes(vec![0; MOST]))];
-        assert_eq!((session.find(label), session.is_over()), (Err(Error::DataLenRange), false));
+fn oversized_request_is_not_sent() {
+    with_service_session(&[], |session, _| {
+        let label = [(CKA_LABEL, Value::Bytes(vec![0; MAX_REQUEST_LENGTH]))];
+        assert_eq!((session.find(label), session.is_closed()), (Err(Error::DataLenRange), false));
         assert_eq!(session.find([(CKA_LABEL, Value::Bytes(vec![0; 1000]))]), Ok(vec![]));
     });
 }
 
 /// Parsing a randomly corrupted request always terminates and stays within its limits.
 #[test]
-fn changed_requests_are_read_or_refused() {
-    let mut request = Writer::after(Vec::new());
+fn corrupted_requests_are_parsed_or_rejected() {
+    let mut request = Writer::with_prefix(Vec::new());
     let (template, params) = (key("label"), Params::MacLength(8));
     request.fields(&[("template", &template), ("params", &params), ("names", &vec!["alice".to_owned()])]);
-    let (request, mut dice) = (request.finish(), Dice(24));
+    let (request, mut rng) = (request.finish(), SeededRng(24));
     for _ in 0..20_000 {
         let mut message = request.clone();
-        for _ in 0..=dice.below(3) {
-            let place = dice.below(message.len());
-            message[place] = dice.below(256) as u8;
+        for _ in 0..=rng.below(3) {
+            let index = rng.below(message.len());
+            message[index] = rng.below(256) as u8;
         }
-        let limits = Limits::new(100, |_| Ok(()));
+        let limits = DecodeLimits::new(100, |_| Ok(()));
         if let Ok(mut fields) = Fields::read(&mut Reader::new(&message, &limits)) {
-            let _: Read<Template> = fields.take("template");
-            let _: Read<Params> = fields.take("params");
-            let _: Read<Vec<String>> = fields.take("names");
+            let _: DecodeResult<Template> = fields.take("template");
+            let _: DecodeResult<Params> = fields.take("params");
+            let _: DecodeResult<Vec<String>> = fields.take("names");
         }
     }
 }

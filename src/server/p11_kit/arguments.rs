@@ -71,7 +71,7 @@ macro_rules! run {
         run!($x $name $given $told ($($more)*) $results)
     }};
     ($x:ident $name:ident $given:tt $told:tt (unblocked $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = $x.unblocked()?; (value) ())
+        run!(@ $x $name $given $told ($($more)*) $results value = $x.nonblocking_flags()?; (value) ())
     };
     ($x:ident $name:ident $given:tt $told:tt (y $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.request.byte()?; (value) ())
@@ -92,22 +92,22 @@ macro_rules! run {
             (value.pointer(), value.count()) ())
     };
     ($x:ident $name:ident $given:tt $told:tt (fA $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = Template::read_room($x)?;
+        run!(@ $x $name $given $told ($($more)*) $results value = Template::read_output_buffers($x)?;
             (value.pointer(), value.count()) (value))
     };
     ($x:ident $name:ident $given:tt $told:tt (fy $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = $x.room()?;
+        run!(@ $x $name $given $told ($($more)*) $results value = $x.output_buffer()?;
             (value.pointer(), &raw mut value.length) (value))
     };
     // A buffer that the function fills completely.
     ($x:ident $name:ident $given:tt $told:tt (filled_fy $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = $x.filled_room()?;
+        run!(@ $x $name $given $told ($($more)*) $results value = $x.exact_output_buffer()?;
             (value.pointer(), value.length) (value))
     };
     // A buffer for a signature, which only the last part of a message has.
     ($x:ident $name:ident $given:tt $told:tt (last_fy $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = $x.last_room()?;
-            (value.room.pointer(), value.length()) (value))
+        run!(@ $x $name $given $told ($($more)*) $results value = $x.final_output_buffer()?;
+            (value.output_buffer.pointer(), value.length()) (value))
     };
     ($x:ident $name:ident $given:tt $told:tt (fu $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.list()?;
@@ -147,18 +147,18 @@ macro_rules! run {
     ($x:ident C_Initialize ($($given:expr,)*) () () ()) => {{
         let _ = ($($given,)*);
         let code = $x.client.initialize();
-        $x.tell(code, &[])
+        $x.write_results(code, &[])
     }};
     ($x:ident C_Finalize () () () ()) => {{
         let code = $x.client.finalize();
-        $x.tell(code, &[])
+        $x.write_results(code, &[])
     }};
     ($x:ident $name:ident ($($given:expr,)*) ($($told:ident)*) () ()) => {{
         let function = LIST_3_2.$name.ok_or(Error::FunctionNotSupported)?;
         // SAFETY: each pointer points to a value bound above or into the request. Both outlive the call, and have the
         // lengths passed to the function. The function only reads the data in the request.
         let code = unsafe { function($($given),*) };
-        $x.tell(code, &[$(&$told),*])
+        $x.write_results(code, &[$(&$told),*])
     }};
 }
 pub(super) use run;

@@ -5,10 +5,10 @@
 use super::Client;
 use super::arguments::{run, signature};
 use super::attributes::Template;
-use super::exchange::{Exchange, begin};
+use super::exchange::{Exchange, begin_response};
 use super::mechanisms::Mechanism;
 use super::results::{Derived, blank};
-use super::wire::{Reader, Result, Stop, Writer};
+use super::wire::{Reader, RequestError, Result, Writer};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 use strongroom_base::error::Error;
@@ -20,7 +20,7 @@ pub struct Call {
     /// The signature of the arguments.
     pub request: &'static str,
     /// The signature of the results.
-    pub answer: &'static str,
+    pub response_signature: &'static str,
     run: fn(&mut Exchange<'_, '_, '_>) -> Result<()>,
 }
 
@@ -31,7 +31,7 @@ macro_rules! calls {
             number: $number,
             name: stringify!($name),
             request: concat!($(signature!($argument)),*),
-            answer: concat!($(signature!($result)),*),
+            response_signature: concat!($(signature!($result)),*),
             run: |exchange| run!(exchange $name () () ($($argument)*) ($($result)*)),
         }),*];
     };
@@ -130,9 +130,9 @@ calls! {
 }
 
 /// Replaces the response written so far with an error.
-pub fn refuse(answer: &mut Writer, code: CK_RV) {
-    begin(answer, 0, "u");
-    answer.number(code);
+pub fn write_error(response: &mut Writer, code: CK_RV) {
+    begin_response(response, 0, "u");
+    response.number(code);
 }
 
 /// Decodes and executes a request, and writes its response. Fails only if the request violates the protocol.
@@ -141,36 +141,44 @@ pub fn answer(
     answer: &mut Writer,
     client: &mut Client<'_>,
     version: u8,
-    most: usize,
+    max_length: usize,
 ) -> Result<()> {
     let mut request = Reader::new(request);
-    let number = request.short()?;
-    let call = (number as usize).checked_sub(1).and_then(|place| CALLS.get(place)).ok_or_else(|| {
+    let number = request.uint32()?;
+    let call = (number as usize).checked_sub(1).and_then(|index| CALLS.get(index)).ok_or_else(|| {
         log::warn!("p11-kit: unknown call {number}; closing the connection");
-        Stop::Malformed
+        RequestError::Malformed
     })?;
     let signature = request.array()?;
     let session = request.clone().number().unwrap_or_default();
-    let mut exchange =
-        Exchange { request, answer, client, call, session, version, left: most, has_parameter: None };
+    let mut exchange = Exchange {
+        request,
+        response: answer,
+        client,
+        call,
+        session,
+        version,
+        memory_budget: max_length,
+        has_parameter: None,
+    };
     let result = if signature != Some(call.request.as_bytes()) {
-        Err(Stop::Malformed)
+        Err(RequestError::Malformed)
     } else if !exchange.client.is_initialized && call.name != "C_Initialize" {
         Err(Error::CryptokiNotInitialized.into())
     } else {
-        let _turn = exchange.client.application.turn();
+        let _turn = exchange.client.application.acquire_call_permit();
         (call.run)(&mut exchange)
     };
     match result {
-        Err(Stop::Malformed) => {
+        Err(RequestError::Malformed) => {
             log::warn!("p11-kit: {} had malformed arguments; closing the connection", call.name);
         }
-        Err(Stop::Refused(code)) => {
-            exchange.client.application.answered(call.name, code);
-            refuse(exchange.answer, code);
+        Err(RequestError::Rejected(code)) => {
+            exchange.client.application.record_call(call.name, code);
+            write_error(exchange.response, code);
             return Ok(());
         }
-        Ok(()) => exchange.client.application.answered(call.name, CKR_OK),
+        Ok(()) => exchange.client.application.record_call(call.name, CKR_OK),
     }
     result
 }

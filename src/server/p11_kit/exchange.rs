@@ -3,9 +3,9 @@
 
 use super::Client;
 use super::calls::Call;
-use super::results::Told;
-use super::transport::MESSAGE;
-use super::wire::{Reader, Result, Stop, Writer};
+use super::results::CallResult;
+use super::transport::MESSAGE_OFFSET;
+use super::wire::{Reader, RequestError, Result, Writer};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 use strongroom_base::error::Error;
@@ -14,15 +14,15 @@ use strongroom_pkcs11::LIST_3_2;
 use zeroize::Zeroizing;
 
 /// Stands for an empty buffer, because 0 stands for NULL.
-const EMPTY: u32 = u32::MAX;
+const EMPTY_BUFFER_LENGTH: u32 = u32::MAX;
 
 pub struct Exchange<'a, 'b, 'c> {
     pub request: Reader<'a>,
-    pub answer: &'b mut Writer,
+    pub response: &'b mut Writer,
     /// The negotiated protocol version.
     pub version: u8,
     /// How many more bytes of output buffers the client may request in this call.
-    pub left: usize,
+    pub memory_budget: usize,
     /// Whether the mechanism had a parameter, which the response to C_DeriveKey repeats. `None` if the mechanism never
     /// has one.
     pub has_parameter: Option<bool>,
@@ -35,68 +35,77 @@ pub struct Exchange<'a, 'b, 'c> {
 impl Exchange<'_, '_, '_> {
     pub fn handshake(&mut self) -> Result<()> {
         const TEXT: &[u8] = b"PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1";
-        let is_right = self.request.data()?.bytes == Some(TEXT);
-        if is_right { Ok(()) } else { Err(Error::GeneralError.into()) }
+        let is_valid = self.request.data()?.bytes == Some(TEXT);
+        if is_valid { Ok(()) } else { Err(Error::GeneralError.into()) }
     }
 
     /// Reads the flags of C_WaitForSlotEvent. Blocking is not supported, because it would hold up all of the client's
     /// other calls.
-    pub fn unblocked(&mut self) -> Result<CK_FLAGS> {
+    pub fn nonblocking_flags(&mut self) -> Result<CK_FLAGS> {
         let flags = self.request.number()?;
         if flags & CKF_DONT_BLOCK == 0 { Err(Error::FunctionNotSupported.into()) } else { Ok(flags) }
     }
 
     /// Reads a token label. Old clients also send the memory that follows it, which is ignored.
     pub fn label(&mut self) -> Result<[CK_UTF8CHAR; 32]> {
-        let given = self.request.array()?.ok_or(Error::ArgumentsBad)?;
+        let bytes = self.request.array()?.ok_or(Error::ArgumentsBad)?;
         let mut label = [b' '; 32];
-        label.iter_mut().zip(given).for_each(|(place, byte)| *place = *byte);
+        label.iter_mut().zip(bytes).for_each(|(target, byte)| *target = *byte);
         Ok(label)
     }
 
     /// Allocates a zeroed output buffer, charged to this call's memory budget.
-    pub fn memory(&mut self, length: usize) -> Result<Zeroizing<Vec<u8>>> {
-        self.left = self.left.checked_sub(length).ok_or(Error::HostMemory)?;
-        Ok(Zeroizing::new(heap::zeros(length)?))
+    pub fn allocate(&mut self, length: usize) -> Result<Zeroizing<Vec<u8>>> {
+        self.memory_budget = self.memory_budget.checked_sub(length).ok_or(Error::HostMemory)?;
+        Ok(Zeroizing::new(heap::try_zeroed_vec(length)?))
     }
 
     /// Reads the size of a byte buffer and allocates it. The size is capped at the remaining budget, since no result is
     /// larger.
-    pub fn room(&mut self) -> Result<Room> {
-        let said = self.request.short()?;
-        let length = if said == EMPTY { 0 } else { (said as usize).min(self.left) };
-        Ok(Room { bytes: self.memory(length)?, is_there: said != 0, length: length as CK_ULONG })
+    pub fn output_buffer(&mut self) -> Result<OutputBuffer> {
+        let requested = self.request.uint32()?;
+        let length =
+            if requested == EMPTY_BUFFER_LENGTH { 0 } else { (requested as usize).min(self.memory_budget) };
+        Ok(OutputBuffer {
+            bytes: self.allocate(length)?,
+            is_present: requested != 0,
+            length: length as CK_ULONG,
+        })
     }
 
     /// Allocates a buffer that the call fills completely. Fails instead of capping it, because the client would treat a
     /// shorter one as complete.
-    pub fn filled_room(&mut self) -> Result<Room> {
-        let mut said = self.request;
-        let (said, room) = (said.short()?, self.room()?);
-        if room.length < said as CK_ULONG && said != EMPTY { Err(Error::HostMemory.into()) } else { Ok(room) }
+    pub fn exact_output_buffer(&mut self) -> Result<OutputBuffer> {
+        let mut requested = self.request;
+        let (requested, output_buffer) = (requested.uint32()?, self.output_buffer()?);
+        if output_buffer.length < requested as CK_ULONG && requested != EMPTY_BUFFER_LENGTH {
+            Err(Error::HostMemory.into())
+        } else {
+            Ok(output_buffer)
+        }
     }
 
     /// Allocates the signature buffer, which exists only for the last part of a message.
-    pub fn last_room(&mut self) -> Result<LastRoom> {
+    pub fn final_output_buffer(&mut self) -> Result<FinalOutputBuffer> {
         let is_last = self.request.byte()? != 0;
-        let mut room = self.room()?;
+        let mut output_buffer = self.output_buffer()?;
         if !is_last {
-            (room.is_there, room.length) = (false, 0);
+            (output_buffer.is_present, output_buffer.length) = (false, 0);
         }
-        Ok(LastRoom { room, is_last })
+        Ok(FinalOutputBuffer { output_buffer, is_last })
     }
 
     /// Reads the size of a buffer of `CK_ULONG` values and allocates it.
-    pub fn list(&mut self) -> Result<List> {
+    pub fn list(&mut self) -> Result<UlongBuffer> {
         const WIDTH: usize = size_of::<CK_ULONG>();
-        let count = (self.request.short()? as usize).min(self.left / WIDTH);
-        self.left -= count * WIDTH;
-        heap::room_for(count * WIDTH)?;
-        Ok(List { numbers: vec![0; count], count: count as CK_ULONG })
+        let count = (self.request.uint32()? as usize).min(self.memory_budget / WIDTH);
+        self.memory_budget -= count * WIDTH;
+        heap::check_allocation(count * WIDTH)?;
+        Ok(UlongBuffer { numbers: vec![0; count], count: count as CK_ULONG })
     }
 
     /// Cancels the operation that C_EncryptInit started.
-    pub fn end_encryption(&self) {
+    pub fn cancel_encryption(&self) {
         if let ("C_EncryptInit", Some(start)) = (self.call.name, LIST_3_2.C_EncryptInit) {
             // SAFETY: NULL in place of the mechanism ends the operation.
             unsafe { start(self.session, null_mut(), 0) };
@@ -104,56 +113,56 @@ impl Exchange<'_, '_, '_> {
     }
 
     /// Writes the results of a call. An error code is sent without results, unless one of them accompanies that code.
-    pub fn tell(&mut self, code: CK_RV, results: &[&dyn Told]) -> Result<()> {
-        if code != CKR_OK && !results.iter().any(|result| result.comes_with(code)) {
-            return Err(Stop::Refused(code));
+    pub fn write_results(&mut self, code: CK_RV, results: &[&dyn CallResult]) -> Result<()> {
+        if code != CKR_OK && !results.iter().any(|result| result.is_sent_with_error(code)) {
+            return Err(RequestError::Rejected(code));
         }
-        begin(self.answer, self.call.number, self.call.answer);
-        results.iter().try_for_each(|result| result.tell(code, self))
+        begin_response(self.response, self.call.number, self.call.response_signature);
+        results.iter().try_for_each(|result| result.write_result(code, self))
     }
 }
 
 /// Starts a response, discarding anything written so far.
-pub fn begin(answer: &mut Writer, number: u32, signature: &str) {
-    answer.cut(MESSAGE);
-    answer.short(number as usize);
-    answer.array(Some(signature.as_bytes()));
+pub fn begin_response(response: &mut Writer, number: u32, signature: &str) {
+    response.truncate(MESSAGE_OFFSET);
+    response.uint32(number as usize);
+    response.array(Some(signature.as_bytes()));
 }
 
 /// The server's copy of a client's output buffer for bytes.
-pub struct Room {
+pub struct OutputBuffer {
     pub bytes: Zeroizing<Vec<u8>>,
     /// False if the client passed NULL to query the length.
-    pub is_there: bool,
+    pub is_present: bool,
     pub length: CK_ULONG,
 }
 
-impl Room {
+impl OutputBuffer {
     pub fn pointer(&mut self) -> *mut CK_BYTE {
-        if self.is_there { self.bytes.as_mut_ptr() } else { null_mut() }
+        if self.is_present { self.bytes.as_mut_ptr() } else { null_mut() }
     }
 }
 
 /// An output buffer that is present only in the last call of a multi-part operation.
-pub struct LastRoom {
-    pub room: Room,
+pub struct FinalOutputBuffer {
+    pub output_buffer: OutputBuffer,
     is_last: bool,
 }
 
-impl LastRoom {
+impl FinalOutputBuffer {
     /// Returns the length pointer for the C function. NULL means that more parts follow.
     pub fn length(&mut self) -> *mut CK_ULONG {
-        if self.is_last { &raw mut self.room.length } else { null_mut() }
+        if self.is_last { &raw mut self.output_buffer.length } else { null_mut() }
     }
 }
 
 /// The server's copy of a client's output buffer for `CK_ULONG` values. An empty one represents NULL.
-pub struct List {
+pub struct UlongBuffer {
     pub numbers: Vec<CK_ULONG>,
     pub count: CK_ULONG,
 }
 
-impl List {
+impl UlongBuffer {
     pub fn pointer(&mut self) -> *mut CK_ULONG {
         if self.numbers.is_empty() { null_mut() } else { self.numbers.as_mut_ptr() }
     }

@@ -5,15 +5,15 @@
 //! memory, which would be wild pointers in this process.
 
 use super::exchange::Exchange;
-use super::results::Told;
+use super::results::CallResult;
 use super::wire::Result;
 use cryptoki_sys::*;
 use std::ptr::{from_mut, null_mut};
 use strongroom_base::error::Error;
-use strongroom_model::mechanism::{self, Shape};
+use strongroom_model::mechanism::{self, ParamShape};
 
 /// Stands for a NULL mechanism, which ends an operation.
-const NULL: u32 = u32::MAX;
+const NULL_MECHANISM: u32 = u32::MAX;
 
 /// A mechanism parameter in its C form. Its pointers refer to the request, or to fields of the enclosing `Mechanism`.
 enum Parameter {
@@ -28,7 +28,7 @@ enum Parameter {
 }
 
 pub struct Mechanism {
-    given: Option<CK_MECHANISM>,
+    raw: Option<CK_MECHANISM>,
     parameter: Parameter,
     /// The AES-GCM IV. If it is all zeros, the token may overwrite it with a generated one.
     iv: Vec<u8>,
@@ -49,51 +49,51 @@ fn is_blank(iv: &[u8]) -> bool {
 
 impl Mechanism {
     pub fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Mechanism> {
-        let id = exchange.request.short()?;
+        let id = exchange.request.uint32()?;
         let mut mechanism =
-            Mechanism { given: None, parameter: Parameter::None, iv: Vec::new(), has_blank_iv: false };
-        if id == NULL {
+            Mechanism { raw: None, parameter: Parameter::None, iv: Vec::new(), has_blank_iv: false };
+        if id == NULL_MECHANISM {
             return Ok(mechanism);
         }
-        mechanism.given =
+        mechanism.raw =
             Some(CK_MECHANISM { mechanism: id.into(), pParameter: null_mut(), ulParameterLen: 0 });
         let shape = match CK_MECHANISM_TYPE::from(id) {
             // p11-kit omits the parameter of these mechanisms.
-            CKM_SHA512_T | CKM_SHA512_T_HMAC | CKM_SHA512_T_KEY_DERIVATION => Shape::None,
+            CKM_SHA512_T | CKM_SHA512_T_HMAC | CKM_SHA512_T_KEY_DERIVATION => ParamShape::None,
             id => mechanism::find(id)?.params,
         };
-        let is_there = match (exchange.version, shape) {
+        let is_present = match (exchange.version, shape) {
             (0 | 1, _) => true,
-            (_, Shape::None) => false,
+            (_, ParamShape::None) => false,
             _ => {
-                let is_there = exchange.request.byte()? != 0;
-                exchange.has_parameter = Some(is_there);
-                is_there
+                let is_present = exchange.request.byte()? != 0;
+                exchange.has_parameter = Some(is_present);
+                is_present
             }
         };
-        if is_there {
+        if is_present {
             mechanism.read_parameter(shape, exchange)?;
         }
         Ok(mechanism)
     }
 
-    fn read_parameter(&mut self, shape: Shape, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
+    fn read_parameter(&mut self, shape: ParamShape, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
         let request = &mut exchange.request;
         self.parameter = match shape {
-            Shape::None => {
+            ParamShape::None => {
                 request.array()?;
                 Parameter::None
             }
-            Shape::Iv(_) | Shape::OptionalIv(_) | Shape::PublicValue => {
+            ParamShape::Iv(_) | ParamShape::OptionalIv(_) | ParamShape::PublicValue => {
                 request.array()?.map_or(Parameter::None, |bytes| Parameter::Bytes(bytes.to_vec()))
             }
-            Shape::MacLength => Parameter::Number(request.number()?),
-            Shape::Pss => Parameter::Pss(CK_RSA_PKCS_PSS_PARAMS {
+            ParamShape::MacLength => Parameter::Number(request.number()?),
+            ParamShape::Pss => Parameter::Pss(CK_RSA_PKCS_PSS_PARAMS {
                 hashAlg: request.number()?,
                 mgf: request.number()?,
                 sLen: request.number()?,
             }),
-            Shape::Oaep => {
+            ParamShape::Oaep => {
                 let (hash, mgf, source) = (request.number()?, request.number()?, request.number()?);
                 let label = request.array()?;
                 Parameter::Oaep(CK_RSA_PKCS_OAEP_PARAMS {
@@ -104,7 +104,7 @@ impl Mechanism {
                     ulSourceDataLen: length(label),
                 })
             }
-            Shape::Ecdh => {
+            ParamShape::Ecdh => {
                 let (kdf, shared, public) = (request.number()?, request.array()?, request.array()?);
                 Parameter::Ecdh(CK_ECDH1_DERIVE_PARAMS {
                     kdf,
@@ -114,12 +114,12 @@ impl Mechanism {
                     pPublicData: pointer(public),
                 })
             }
-            Shape::Ctr => {
+            ParamShape::Ctr => {
                 let (bits, block) = (request.number()?, request.array()?);
                 let cb = block.and_then(|block| block.try_into().ok()).ok_or(Error::MechanismParamInvalid)?;
                 Parameter::Counter(CK_AES_CTR_PARAMS { ulCounterBits: bits, cb })
             }
-            Shape::Gcm => {
+            ParamShape::Gcm => {
                 self.iv = request.array()?.unwrap_or_default().to_vec();
                 self.has_blank_iv = is_blank(&self.iv);
                 let (iv_bits, aad, tag_bits) = (request.number()?, request.array()?, request.number()?);
@@ -139,34 +139,36 @@ impl Mechanism {
 
     /// Returns the pointer to pass to the C function. It is valid until this value moves.
     pub fn pointer(&mut self) -> *mut CK_MECHANISM {
-        fn whole<T>(parameter: &mut T) -> (CK_VOID_PTR, usize) {
+        fn pointer_and_size<T>(parameter: &mut T) -> (CK_VOID_PTR, usize) {
             (from_mut(parameter).cast(), size_of::<T>())
         }
-        let (place, length) = match &mut self.parameter {
+        let (address, length) = match &mut self.parameter {
             Parameter::None => (null_mut(), 0),
             Parameter::Bytes(bytes) => (bytes.as_mut_ptr().cast(), bytes.len()),
-            Parameter::Number(number) => whole(number),
-            Parameter::Pss(parameter) => whole(parameter),
-            Parameter::Oaep(parameter) => whole(parameter),
-            Parameter::Ecdh(parameter) => whole(parameter),
-            Parameter::Counter(parameter) => whole(parameter),
-            Parameter::Gcm(parameter) => whole(parameter),
+            Parameter::Number(number) => pointer_and_size(number),
+            Parameter::Pss(parameter) => pointer_and_size(parameter),
+            Parameter::Oaep(parameter) => pointer_and_size(parameter),
+            Parameter::Ecdh(parameter) => pointer_and_size(parameter),
+            Parameter::Counter(parameter) => pointer_and_size(parameter),
+            Parameter::Gcm(parameter) => pointer_and_size(parameter),
         };
-        self.given.as_mut().map_or(null_mut(), |given| {
-            (given.pParameter, given.ulParameterLen) = (place, length as CK_ULONG);
-            given
+        self.raw.as_mut().map_or(null_mut(), |raw| {
+            (raw.pParameter, raw.ulParameterLen) = (address, length as CK_ULONG);
+            raw
         })
     }
 }
 
 /// A mechanism has no output, except for an IV generated by the token. The protocol cannot return that IV, and the
 /// ciphertext would be undecryptable without it, so the call fails.
-impl Told for Mechanism {
-    fn tell(&self, _code: CK_RV, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
+impl CallResult for Mechanism {
+    fn write_result(&self, _code: CK_RV, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
         if !self.has_blank_iv || is_blank(&self.iv) {
             return Ok(());
         }
-        exchange.end_encryption();
-        Err(Error::MechanismParamInvalid.because("a token-generated IV cannot be returned to a p11-kit client").into())
+        exchange.cancel_encryption();
+        Err(Error::MechanismParamInvalid
+            .because("a token-generated IV cannot be returned to a p11-kit client")
+            .into())
     }
 }

@@ -16,15 +16,15 @@ mod tests;
 mod transport;
 mod wire;
 
-use crate::share::Turn;
+use crate::quota::CallPermit;
 use cryptoki_sys::{CK_RV, CKR_CRYPTOKI_NOT_INITIALIZED, CKR_HOST_MEMORY, CKR_OK};
 use std::io::{self, ErrorKind, Write};
 use strongroom_client::transport::stream::Socket;
-use transport::Requests;
+use transport::RequestReader;
 use wire::Writer;
 
 /// The highest supported protocol version.
-const NEWEST: u8 = 2;
+const MAX_PROTOCOL_VERSION: u8 = 2;
 
 /// The PKCS#11 application that a client's C_Initialize starts and its C_Finalize ends.
 pub trait Application {
@@ -32,32 +32,32 @@ pub trait Application {
     fn finalize(&self) -> CK_RV;
     /// Waits until the client's quota allows another call. The call counts as running until the returned guard is
     /// dropped.
-    fn turn(&self) -> Turn<'_>;
+    fn acquire_call_permit(&self) -> CallPermit<'_>;
     /// Records a completed call.
-    fn answered(&self, name: &str, code: CK_RV);
+    fn record_call(&self, name: &str, code: CK_RV);
 }
 
 /// Serves one client until it disconnects. `max_length` limits the size of a request and of its output buffers, in
 /// bytes.
-pub fn serve(stream: &Socket, application: &dyn Application, most: usize) -> io::Result<()> {
-    let most = most.min(wire::TOO_LONG - 1);
-    let mut requests = Requests::new(stream, most);
-    let Some(theirs) = requests.version()? else { return Ok(()) };
-    let version = theirs.min(NEWEST);
+pub fn serve(stream: &Socket, application: &dyn Application, max_length: usize) -> io::Result<()> {
+    let max_length = max_length.min(wire::ARRAY_LENGTH_LIMIT - 1);
+    let mut requests = RequestReader::new(stream, max_length);
+    let Some(client_version) = requests.version()? else { return Ok(()) };
+    let version = client_version.min(MAX_PROTOCOL_VERSION);
     (&*stream).write_all(&[version])?;
     let mut client = Client { application, is_initialized: false };
-    let mut answer = Writer::default();
+    let mut response = Writer::default();
     while let Some(frame) = requests.next()? {
-        transport::begin(&mut answer);
+        transport::begin(&mut response);
         match frame.request {
-            Some(request) => calls::answer(request, &mut answer, &mut client, version, most)
+            Some(request) => calls::answer(request, &mut response, &mut client, version, max_length)
                 .map_err(|_| io::Error::new(ErrorKind::InvalidData, "malformed request"))?,
             None => {
-                application.answered("", CKR_HOST_MEMORY);
-                calls::refuse(&mut answer, CKR_HOST_MEMORY);
+                application.record_call("", CKR_HOST_MEMORY);
+                calls::write_error(&mut response, CKR_HOST_MEMORY);
             }
         }
-        transport::send(stream, frame.number, &mut answer)?;
+        transport::send(stream, frame.number, &mut response)?;
     }
     Ok(())
 }

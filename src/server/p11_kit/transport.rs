@@ -3,18 +3,18 @@
 
 use super::wire::{Reader, Writer};
 use std::io::{Error, ErrorKind, Result, Write};
-use strongroom_client::transport::incoming::{Incoming, KEPT};
+use strongroom_client::transport::incoming::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_client::transport::stream::Socket;
 use strongroom_crypto::guarded::heap;
 
-const HEADER: usize = 12;
+const HEADER_LENGTH: usize = 12;
 
 /// Reads request frames from a client.
-pub struct Requests<'a> {
+pub struct RequestReader<'a> {
     stream: &'a Socket,
     /// The maximum request length, in bytes.
-    most: usize,
-    incoming: Incoming,
+    max_length: usize,
+    incoming: ReceiveBuffer,
 }
 
 pub struct Frame<'a> {
@@ -23,54 +23,54 @@ pub struct Frame<'a> {
     pub request: Option<&'a [u8]>,
 }
 
-impl<'a> Requests<'a> {
-    pub fn new(stream: &'a Socket, most: usize) -> Requests<'a> {
-        Requests { stream, most, incoming: Incoming::new(heap::room_for) }
+impl<'a> RequestReader<'a> {
+    pub fn new(stream: &'a Socket, max_length: usize) -> RequestReader<'a> {
+        RequestReader { stream, max_length, incoming: ReceiveBuffer::new(heap::check_allocation) }
     }
 
     /// Reads the first byte of a connection, the client's highest protocol version. Returns `None` if the client
     /// disconnected.
     pub fn version(&mut self) -> Result<Option<u8>> {
-        let came = self.incoming.wait_for(self.stream, 1)?;
-        Ok(came.then(|| self.incoming.take(1)[0]))
+        let received = self.incoming.fill_to(self.stream, 1)?;
+        Ok(received.then(|| self.incoming.take(1)[0]))
     }
 
     /// Wipes the previous request and reads the next. Returns `None` if the client disconnected.
     pub fn next(&mut self) -> Result<Option<Frame<'_>>> {
-        self.incoming.forget();
-        if !self.incoming.wait_for(self.stream, HEADER)? {
+        self.incoming.wipe_consumed();
+        if !self.incoming.fill_to(self.stream, HEADER_LENGTH)? {
             return Ok(None);
         }
-        let (number, options, message) = header(self.incoming.here())?;
-        let length = HEADER + options + message;
-        let came = self.incoming.wait_for_whole(self.stream, length, HEADER + self.most)?;
-        let request = came.then(|| &self.incoming.take(length)[HEADER + options..]);
+        let (number, options, message) = header(self.incoming.buffered())?;
+        let length = HEADER_LENGTH + options + message;
+        let received = self.incoming.fill_or_discard(self.stream, length, HEADER_LENGTH + self.max_length)?;
+        let request = received.then(|| &self.incoming.take(length)[HEADER_LENGTH + options..]);
         Ok(Some(Frame { number, request }))
     }
 }
 
 fn header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
     let mut fields = Reader::new(bytes);
-    let mut field = || fields.short().map_err(|_| Error::from(ErrorKind::InvalidData));
+    let mut field = || fields.uint32().map_err(|_| Error::from(ErrorKind::InvalidData));
     Ok((field()?, field()? as usize, field()? as usize))
 }
 
 /// Starts a response, reserving space for its header.
-pub fn begin(answer: &mut Writer) {
-    answer.raw(&[0; HEADER]);
+pub fn begin(response: &mut Writer) {
+    response.raw(&[0; HEADER_LENGTH]);
 }
 
 /// The offset of the message in a response frame.
-pub const MESSAGE: usize = HEADER;
+pub const MESSAGE_OFFSET: usize = HEADER_LENGTH;
 
 /// Sends a response with a single system call, and wipes it. A disconnected client causes an error rather than SIGPIPE,
 /// because the standard library sends with MSG_NOSIGNAL.
-pub fn send(mut stream: &Socket, number: u32, answer: &mut Writer) -> Result<()> {
-    let length = (answer.bytes().len() - HEADER) as u32;
-    answer.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());
-    answer.bytes_mut()[8..HEADER].copy_from_slice(&length.to_be_bytes());
-    let sent = stream.write_all(answer.bytes());
-    answer.cut(0);
-    answer.shrink(KEPT);
+pub fn send(mut stream: &Socket, number: u32, response: &mut Writer) -> Result<()> {
+    let length = (response.bytes().len() - HEADER_LENGTH) as u32;
+    response.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());
+    response.bytes_mut()[8..HEADER_LENGTH].copy_from_slice(&length.to_be_bytes());
+    let sent = stream.write_all(response.bytes());
+    response.truncate(0);
+    response.shrink(MAX_RETAINED_BUFFER_SIZE);
     sent
 }

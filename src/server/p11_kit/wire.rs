@@ -7,37 +7,37 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// The reason why a request is not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum RequestError {
     /// The request breaks the protocol, so nothing that follows can be trusted. The connection ends.
     Malformed,
     /// The call fails with this return code, and the connection stays open.
-    Refused(CK_RV),
+    Rejected(CK_RV),
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Refused(error.code())
+impl From<Error> for RequestError {
+    fn from(error: Error) -> RequestError {
+        RequestError::Rejected(error.code())
     }
 }
 
-pub type Result<T> = std::result::Result<T, Stop>;
+pub type Result<T> = std::result::Result<T, RequestError>;
 
 /// The array length that encodes NULL.
-const NULL: u32 = u32::MAX;
+const NULL_ARRAY_LENGTH: u32 = u32::MAX;
 /// The smallest array length that p11-kit rejects.
-pub const TOO_LONG: usize = 0x7fff_ffff;
+pub const ARRAY_LENGTH_LIMIT: usize = 0x7fff_ffff;
 
 /// A cursor over the unread part of a request.
 #[derive(Clone, Copy)]
 pub struct Reader<'a>(&'a [u8]);
 
 /// A pointer-and-length argument. `bytes` is `None` if the pointer was NULL.
-pub struct Data<'a> {
+pub struct ByteArgument<'a> {
     pub bytes: Option<&'a [u8]>,
     pub length: CK_ULONG,
 }
 
-impl Data<'_> {
+impl ByteArgument<'_> {
     /// Returns the pointer for a C function, which must not write through it.
     pub fn pointer(&self) -> *mut u8 {
         self.bytes.map_or(null_mut(), |bytes| bytes.as_ptr().cast_mut())
@@ -54,13 +54,13 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(Stop::Malformed)?;
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(RequestError::Malformed)?;
         self.0 = rest;
         Ok(taken)
     }
 
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk().ok_or(Stop::Malformed)?;
+        let (taken, rest) = self.0.split_first_chunk().ok_or(RequestError::Malformed)?;
         self.0 = rest;
         Ok(*taken)
     }
@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a 32-bit integer, used for lengths, counts and types.
-    pub fn short(&mut self) -> Result<u32> {
+    pub fn uint32(&mut self) -> Result<u32> {
         self.fixed().map(u32::from_be_bytes)
     }
 
@@ -82,26 +82,26 @@ impl<'a> Reader<'a> {
     /// Reads `count` values of type `CK_ULONG`. The count is checked against the input before memory is allocated.
     pub fn numbers(&mut self, count: u32) -> Result<Vec<CK_ULONG>> {
         const WIDTH: usize = size_of::<u64>();
-        let bytes = self.take((count as usize).checked_mul(WIDTH).ok_or(Stop::Malformed)?)?;
+        let bytes = self.take((count as usize).checked_mul(WIDTH).ok_or(RequestError::Malformed)?)?;
         let mut numbers = Reader(bytes);
         (0..count).map(|_| numbers.number()).collect()
     }
 
     /// Reads a length-prefixed byte array, or `None` for NULL.
     pub fn array(&mut self) -> Result<Option<&'a [u8]>> {
-        match self.short()? {
-            NULL => Ok(None),
+        match self.uint32()? {
+            NULL_ARRAY_LENGTH => Ok(None),
             length => self.take(length as usize).map(Some),
         }
     }
 
     /// Reads a presence byte, followed by the array if it is present, or else by its length only.
-    pub fn data(&mut self) -> Result<Data<'a>> {
+    pub fn data(&mut self) -> Result<ByteArgument<'a>> {
         if self.byte()? == 0 {
-            return Ok(Data { bytes: None, length: self.short()? as CK_ULONG });
+            return Ok(ByteArgument { bytes: None, length: self.uint32()? as CK_ULONG });
         }
         let bytes = self.array()?;
-        Ok(Data { bytes, length: bytes.map_or(0, <[u8]>::len) as CK_ULONG })
+        Ok(ByteArgument { bytes, length: bytes.map_or(0, <[u8]>::len) as CK_ULONG })
     }
 }
 
@@ -119,7 +119,7 @@ impl Writer {
     }
 
     /// Truncates the response to `length` bytes, wiping the rest.
-    pub fn cut(&mut self, length: usize) {
+    pub fn truncate(&mut self, length: usize) {
         if let Some(rest) = self.0.get_mut(length..) {
             rest.zeroize();
             self.0.truncate(length);
@@ -127,17 +127,18 @@ impl Writer {
     }
 
     /// Frees the buffer if an unusually large response grew it beyond `max_capacity`.
-    pub fn shrink(&mut self, usual: usize) {
-        if self.0.capacity() > usual {
+    pub fn shrink(&mut self, max_capacity: usize) {
+        if self.0.capacity() > max_capacity {
             self.0 = Zeroizing::default();
         }
     }
 
     pub fn raw(&mut self, bytes: &[u8]) {
-        const LEAST: usize = 512;
+        const MIN_CAPACITY: usize = 512;
         let needed = self.0.len() + bytes.len();
         if needed > self.0.capacity() {
-            let mut larger = Zeroizing::new(Vec::with_capacity(needed.max(2 * self.0.len()).max(LEAST)));
+            let mut larger =
+                Zeroizing::new(Vec::with_capacity(needed.max(2 * self.0.len()).max(MIN_CAPACITY)));
             larger.extend_from_slice(&self.0);
             self.0 = larger;
         }
@@ -149,7 +150,7 @@ impl Writer {
     }
 
     /// Writes a length, count or type as 32 bits. All values that this server writes fit.
-    pub fn short(&mut self, number: usize) {
+    pub fn uint32(&mut self, number: usize) {
         self.raw(&(number as u32).to_be_bytes());
     }
 
@@ -158,7 +159,7 @@ impl Writer {
     }
 
     pub fn array(&mut self, bytes: Option<&[u8]>) {
-        self.short(bytes.map_or(NULL as usize, <[u8]>::len));
+        self.uint32(bytes.map_or(NULL_ARRAY_LENGTH as usize, <[u8]>::len));
         self.raw(bytes.unwrap_or_default());
     }
 }

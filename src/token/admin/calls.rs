@@ -2,14 +2,16 @@
 //! `strongroom_client::admin`.
 
 use super::{LocalSession, hosts_of};
-use crate::session::{KeyToWrap, NewKey};
+use crate::session::{KeyToWrap, NewKeyRequest};
 use cryptoki_sys::{CKU_SO, CKU_USER};
 use strongroom_base::error::Result;
 use strongroom_client::admin::{Backend, Calls};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::{Answers, Handle, Hosts, Info, Page, Role, Rotated, Rules, User};
+use strongroom_model::token::{
+    AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
+};
 use strongroom_model::{Id, Purpose};
 
 impl Backend for LocalSession {
@@ -19,15 +21,15 @@ impl Backend for LocalSession {
 }
 
 impl Calls for LocalSession {
-    fn info(&self) -> Result<Info> {
+    fn info(&self) -> Result<TokenDetails> {
         self.token()?.info()
     }
 
-    fn rules(&self) -> Result<Rules> {
+    fn rules(&self) -> Result<SlotSettings> {
         LocalSession::rules(self)
     }
 
-    fn hosts(&self) -> Result<Hosts> {
+    fn hosts(&self) -> Result<HostsInfo> {
         hosts_of(self.token()?)
     }
 
@@ -35,12 +37,12 @@ impl Calls for LocalSession {
         LocalSession::user(self, &name)
     }
 
-    fn usual_user(&self, role: Role) -> Result<Option<String>> {
-        LocalSession::usual_user(self, role)
+    fn default_user(&self, role: Role) -> Result<Option<String>> {
+        LocalSession::default_user(self, role)
     }
 
-    fn has_others(&self, name: String, role: Role) -> Result<bool> {
-        Ok(self.admitted()?.iter().any(|user| user.role == role && user.name != name))
+    fn has_other_users(&self, name: String, role: Role) -> Result<bool> {
+        Ok(self.permitted_users()?.iter().any(|user| user.role == role && user.name != name))
     }
 
     fn logged_in(&self) -> Result<Option<User>> {
@@ -64,12 +66,18 @@ impl Calls for LocalSession {
         self.run(|token, access| token.find(access, &template))
     }
 
-    fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<Answers> {
+    fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<AttributeResults> {
         self.run(|token, access| token.attributes(access, object, &kinds))
     }
 
-    fn page(&self, template: Template, kinds: Vec<AttributeType>, after: Id, most: usize) -> Result<Page> {
-        self.run(|token, access| token.list(access, &template, &kinds, (after, most.min(self.page))))
+    fn page(
+        &self,
+        template: Template,
+        kinds: Vec<AttributeType>,
+        after: Id,
+        most: usize,
+    ) -> Result<ObjectPage> {
+        self.run(|token, access| token.list(access, &template, &kinds, (after, most.min(self.page_size))))
     }
 
     fn modify(&self, object: Handle, changes: Template) -> Result<()> {
@@ -77,7 +85,7 @@ impl Calls for LocalSession {
     }
 
     fn create(&self, objects: Vec<Template>, absent: Vec<Template>) -> Result<Option<Vec<Handle>>> {
-        self.unless_there(&absent, || self.library.create_objects(self.session()?, objects))
+        self.create_unless_exists(&absent, || self.library.create_objects(self.session()?, objects))
     }
 
     fn destroy(&self, objects: Vec<Handle>) -> Result<()> {
@@ -105,9 +113,14 @@ impl Calls for LocalSession {
         key: Handle,
     ) -> Result<Vec<u8>> {
         let session = self.session()?;
-        self.filled(|output| {
+        self.collect_output(|output| {
             self.library
-                .wrap_key(session, KeyToWrap { mechanism, by: wrapping, key }, params.clone(), output)
+                .wrap_key(
+                    session,
+                    KeyToWrap { mechanism, wrapping_key: wrapping, key },
+                    params.clone(),
+                    output,
+                )
                 .map(drop)
         })
     }
@@ -121,10 +134,10 @@ impl Calls for LocalSession {
         template: Template,
         absent: Vec<Template>,
     ) -> Result<Option<Handle>> {
-        self.unless_there(&absent, || {
+        self.create_unless_exists(&absent, || {
             self.library.unwrap_key(
                 self.session()?,
-                NewKey { mechanism, params, template },
+                NewKeyRequest { mechanism, params, template },
                 unwrapping,
                 &wrapped,
             )
@@ -147,21 +160,21 @@ impl Calls for LocalSession {
         self.run(|token, access| token.trust(access, key, trusted))
     }
 
-    fn public_halves(&self, key: Handle) -> Result<Vec<Handle>> {
-        self.run(|token, access| token.public_halves_of(access, key))
+    fn public_keys_of(&self, key: Handle) -> Result<Vec<Handle>> {
+        self.run(|token, access| token.public_key_handles(access, key))
     }
 
     fn versions(&self, key: Handle) -> Result<Vec<Handle>> {
         self.run(|token, access| token.versions(access, key))
     }
 
-    fn meant_versions(&self, key: Handle) -> Result<Vec<Handle>> {
-        self.run(|token, access| token.meant_versions(access, key))
+    fn affected_versions(&self, key: Handle) -> Result<Vec<Handle>> {
+        self.run(|token, access| token.affected_versions(access, key))
     }
 
     fn change_one_version(&self) -> Result<()> {
         self.run(|token, access| {
-            token.change_one_version(access.session);
+            token.limit_changes_to_one_version(access.session);
             Ok(())
         })
     }
@@ -182,19 +195,19 @@ impl Calls for LocalSession {
         self.token().map(drop)
     }
 
-    fn rotate(&self, key: Handle) -> Result<Rotated> {
+    fn rotate(&self, key: Handle) -> Result<RotatedKey> {
         self.run(|token, access| token.rotate(access, key))
     }
 
-    fn rotate_routinely(&self, key: Handle) -> Result<Rotated> {
+    fn rotate_routinely(&self, key: Handle) -> Result<RotatedKey> {
         self.run(|token, access| token.rotate_routinely(access, key))
     }
 
-    fn prepare_rotation(&self, key: Handle) -> Result<Rotated> {
+    fn prepare_rotation(&self, key: Handle) -> Result<RotatedKey> {
         self.run(|token, access| token.prepare_rotation(access, key))
     }
 
-    fn finish_rotation(&self, key: Handle) -> Result<Rotated> {
+    fn finish_rotation(&self, key: Handle) -> Result<RotatedKey> {
         self.run(|token, access| token.finish_rotation(access, key))
     }
 
@@ -210,7 +223,7 @@ impl Calls for LocalSession {
 
     fn one_shot(&self, purpose: Purpose, data: Vec<u8>) -> Result<Vec<u8>> {
         let session = self.session()?;
-        self.filled(|output| self.library.one_shot(session, purpose, &data, output))
+        self.collect_output(|output| self.library.one_shot(session, purpose, &data, output))
     }
 
     fn update(&self, purpose: Purpose, part: Vec<u8>) -> Result<Vec<u8>> {
@@ -218,12 +231,12 @@ impl Calls for LocalSession {
     }
 
     fn check(&self, part: Vec<u8>, is_tag: bool) -> Result<()> {
-        self.library.check(self.session()?, &part, is_tag)
+        self.library.authenticate_part(self.session()?, &part, is_tag)
     }
 
     fn end(&self, purpose: Purpose) -> Result<Vec<u8>> {
         let session = self.session()?;
-        self.filled(|output| self.library.finish(session, purpose, output))
+        self.collect_output(|output| self.library.finish(session, purpose, output))
     }
 
     fn verify_whole(&self, data: Vec<u8>, signature: Vec<u8>) -> Result<()> {
@@ -239,6 +252,6 @@ impl Calls for LocalSession {
     }
 
     fn is_own(&self, object: Handle) -> Result<bool> {
-        self.run(|token, access| token.is_own(access, object))
+        self.run(|token, access| token.is_created_by_caller(access, object))
     }
 }

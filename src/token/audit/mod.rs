@@ -13,7 +13,7 @@
 pub mod chain;
 pub mod syslog;
 
-use strongroom_base::format::{from_hex, hex, writable};
+use strongroom_base::format::{clamp_to_printable_time, from_hex, hex};
 
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -42,7 +42,7 @@ macro_rules! events {
             }
 
             /// A human-readable description of the event.
-            pub fn meaning(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self { $(Event::$event => concat!($($says),*).trim_start(),)* }
             }
         }
@@ -187,7 +187,7 @@ events! {
 
 /// A user, officer or host as identified in an audit entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Person {
+pub struct AuditPrincipal {
     pub name: String,
     /// Empty if no user has this name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -199,7 +199,7 @@ pub struct Person {
 
 /// The process that caused an entry. In a service, this is the calling client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
+pub struct AuditProcess {
     pub pid: u32,
     /// The program's file name, which a program can change. For a remote client, its address.
     pub program: String,
@@ -213,7 +213,7 @@ pub struct Process {
 
 /// One audit log entry. The fields are in the order of its JSON line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct AuditEntry {
     /// Starts at 1 and has no gaps.
     pub sequence: u64,
     /// RFC 3339, UTC, microseconds.
@@ -222,26 +222,26 @@ pub struct Entry {
     pub event: String,
     /// The user who caused the event; `None` if nobody was logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub actor: Option<Person>,
+    pub actor: Option<AuditPrincipal>,
     /// The affected user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<Person>,
+    pub user: Option<AuditPrincipal>,
     /// The ids (CKA_UNIQUE_ID) of the affected objects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub objects: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, String>,
-    pub process: Process,
+    pub process: AuditProcess,
     /// The hex hash of the previous line; all zeros in the first line.
     pub previous: String,
 }
 
 /// An event to record. The sequence number, time and process are added when it is written.
 #[derive(Clone, Debug)]
-pub struct Note {
+pub struct PendingAuditEntry {
     pub(crate) event: Event,
-    actor: Option<Person>,
-    user: Option<Person>,
+    actor: Option<AuditPrincipal>,
+    user: Option<AuditPrincipal>,
     objects: Vec<String>,
     details: BTreeMap<String, String>,
     /// Set if an unauthenticated caller can repeat the event at will. Events with the same subject share a rate limit.
@@ -249,18 +249,18 @@ pub struct Note {
 }
 
 /// Untrusted text is truncated to this many characters.
-const LONGEST: usize = 64;
+const MAX_TEXT_CHARS: usize = 64;
 
-fn bounded(text: &str) -> String {
-    match text.char_indices().nth(LONGEST) {
+fn truncate_text(text: &str) -> String {
+    match text.char_indices().nth(MAX_TEXT_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
 }
 
-impl Note {
-    pub fn of(event: Event) -> Note {
-        Note {
+impl PendingAuditEntry {
+    pub fn of(event: Event) -> PendingAuditEntry {
+        PendingAuditEntry {
             event,
             actor: None,
             user: None,
@@ -271,24 +271,24 @@ impl Note {
     }
 
     /// Sets the user who caused the event.
-    pub fn by(mut self, actor: Option<Person>) -> Note {
+    pub fn by(mut self, actor: Option<AuditPrincipal>) -> PendingAuditEntry {
         self.actor = actor;
         self
     }
 
     /// Sets the affected user.
-    pub fn user(mut self, user: Person) -> Note {
-        self.user = Some(Person { name: bounded(&user.name), ..user });
+    pub fn user(mut self, user: AuditPrincipal) -> PendingAuditEntry {
+        self.user = Some(AuditPrincipal { name: truncate_text(&user.name), ..user });
         self
     }
 
     /// Adds an affected object. May be called repeatedly.
-    pub fn object(mut self, id: impl Display) -> Note {
+    pub fn object(mut self, id: impl Display) -> PendingAuditEntry {
         self.objects.push(id.to_string());
         self
     }
 
-    pub fn detail(mut self, name: &str, value: impl Display) -> Note {
+    pub fn detail(mut self, name: &str, value: impl Display) -> PendingAuditEntry {
         self.details.insert(name.to_owned(), value.to_string());
         self
     }
@@ -296,71 +296,75 @@ impl Note {
 
 /// Formats a timestamp for an audit line.
 pub fn time(at: SystemTime) -> String {
-    humantime::format_rfc3339_micros(writable(at)).to_string()
+    humantime::format_rfc3339_micros(clamp_to_printable_time(at)).to_string()
 }
 
 thread_local! {
     /// The client whose request this service thread is handling. Has no destructor, because other libraries may still
     /// call into this one during thread exit.
-    static CLIENT: RefCell<ManuallyDrop<Option<Process>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static CLIENT: RefCell<ManuallyDrop<Option<AuditProcess>>> = const { RefCell::new(ManuallyDrop::new(None)) };
     /// What [`with_details`] adds to entries. Without a destructor for the same reason.
-    static DETAILS: RefCell<ManuallyDrop<Details>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
+    static DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
 /// Name and value pairs for an audit entry's details.
-pub type Details = Vec<(&'static str, String)>;
+pub type AuditDetails = Vec<(&'static str, String)>;
 
 /// Runs `f`, adding `details` to every audit entry that this thread writes meanwhile. Nothing is copied unless an entry
 /// is written.
-pub fn with_details<T>(details: &mut Details, work: impl FnOnce() -> T) -> T {
-    let swap = |details: &mut Details| DETAILS.with_borrow_mut(|place| std::mem::swap(&mut **place, details));
+pub fn with_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
+    let swap = |details: &mut AuditDetails| {
+        DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
+    };
     swap(details);
-    let done = work();
+    let result = f();
     swap(details);
-    done
+    result
 }
 
-impl Process {
+impl AuditProcess {
     /// Returns the process on whose behalf this thread acts: a service's client, or else the current process.
-    pub fn this() -> Process {
-        Process::client().unwrap_or_else(Process::running)
+    pub fn caller() -> AuditProcess {
+        AuditProcess::client().unwrap_or_else(AuditProcess::current_process)
     }
 
     /// Returns the client whose request this service thread is handling.
-    pub fn client() -> Option<Process> {
+    pub fn client() -> Option<AuditProcess> {
         CLIENT.try_with(|client| Option::clone(&client.borrow())).ok().flatten()
     }
 
     /// Runs `f`, attributing its audit entries to `client`.
-    pub fn answered<T>(client: Process, work: impl FnOnce() -> T) -> T {
-        CLIENT.with_borrow_mut(|place| **place = Some(client));
-        let done = work();
-        CLIENT.with_borrow_mut(|place| drop(place.take()));
-        done
+    pub fn on_behalf_of<T>(client: AuditProcess, f: impl FnOnce() -> T) -> T {
+        CLIENT.with_borrow_mut(|current| **current = Some(client));
+        let result = f();
+        CLIENT.with_borrow_mut(|current| drop(current.take()));
+        result
     }
 
     /// Describes a local client from the PID and uid reported by the kernel. PID 0 means a process in another
     /// container.
-    pub fn of(pid: u32, account: u32) -> Process {
+    pub fn of(pid: u32, account: u32) -> AuditProcess {
         let program = match pid {
             0 => "a program elsewhere".to_owned(),
             _ => std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default(),
         };
-        Process { pid, program: bounded(program.trim_end()), account: Some(account), client: None }
+        AuditProcess { pid, program: truncate_text(program.trim_end()), account: Some(account), client: None }
     }
 
-    fn running() -> Process {
+    fn current_process() -> AuditProcess {
         static PROGRAM: OnceLock<String> = OnceLock::new();
         let program = PROGRAM.get_or_init(|| {
             let path = std::env::current_exe().ok();
-            bounded(&path.as_deref().and_then(|path| path.file_name()).unwrap_or_default().to_string_lossy())
+            truncate_text(
+                &path.as_deref().and_then(|path| path.file_name()).unwrap_or_default().to_string_lossy(),
+            )
         });
         let account = Some(rustix::process::geteuid().as_raw());
-        Process { pid: std::process::id(), program: program.clone(), account, client: None }
+        AuditProcess { pid: std::process::id(), program: program.clone(), account, client: None }
     }
 }
 
-impl Display for Process {
+impl Display for AuditProcess {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.client {
             Some(client) => write!(to, "client {client} at {}", self.program),
@@ -369,13 +373,13 @@ impl Display for Process {
     }
 }
 
-impl Entry {
+impl AuditEntry {
     /// Creates the entry that follows `after`, the current end of the log.
-    pub fn new(mut note: Note, after: Tip, now: SystemTime) -> Entry {
+    pub fn new(mut note: PendingAuditEntry, after: AuditTip, now: SystemTime) -> AuditEntry {
         DETAILS.with_borrow(|details| {
             note.details.extend(details.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
         });
-        Entry {
+        AuditEntry {
             sequence: after.sequence + 1,
             time: time(now),
             event: note.event.name().to_owned(),
@@ -383,7 +387,7 @@ impl Entry {
             user: note.user,
             objects: note.objects,
             details: note.details,
-            process: Process::this(),
+            process: AuditProcess::caller(),
             previous: hex(&after.hash),
         }
     }
@@ -397,27 +401,27 @@ impl Entry {
     }
 
     /// Parses an audit line. Returns `None` if it is not a valid entry.
-    pub fn parse(line: &[u8]) -> Option<Entry> {
+    pub fn parse(line: &[u8]) -> Option<AuditEntry> {
         serde_json::from_slice(line).ok()
     }
 
     /// Returns the actor and the affected user, if present.
-    pub fn people(&self) -> impl Iterator<Item = &Person> {
+    pub fn principals(&self) -> impl Iterator<Item = &AuditPrincipal> {
         [&self.actor, &self.user].into_iter().flatten()
     }
 }
 
 /// The end of a log: the number and hash of its last line. Both are zero for an empty log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tip {
+pub struct AuditTip {
     pub sequence: u64,
     pub hash: [u8; 32],
 }
 
-impl Tip {
+impl AuditTip {
     /// Returns the new end of the log after appending `line`.
-    pub fn and(self, line: &[u8]) -> Tip {
-        Tip { sequence: self.sequence + 1, hash: hash(line) }
+    pub fn advance(self, line: &[u8]) -> AuditTip {
+        AuditTip { sequence: self.sequence + 1, hash: hash(line) }
     }
 }
 
@@ -433,22 +437,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_has_one_name() {
-        for (place, event) in Event::ALL.iter().enumerate() {
-            assert!(Event::ALL[..place].iter().all(|earlier| earlier.name() != event.name()), "{event:?}");
+    fn event_names_are_unique() {
+        for (position, event) in Event::ALL.iter().enumerate() {
+            assert!(Event::ALL[..position].iter().all(|earlier| earlier.name() != event.name()), "{event:?}");
         }
     }
 
     #[test]
-    fn a_line_says_what_was_noted_and_nothing_empty() {
-        let typed = Person { name: "n\u{202e}\"\n".to_owned() + &"x".repeat(100), ..Person::default() };
-        let note = Note::of(Event::LoginFailed).user(typed).detail("mechanism", "CKM_X").object("id");
+    fn line_round_trips_and_omits_empty_fields() {
+        let typed = AuditPrincipal {
+            name: "n\u{202e}\"\n".to_owned() + &"x".repeat(100),
+            ..AuditPrincipal::default()
+        };
+        let note =
+            PendingAuditEntry::of(Event::LoginFailed).user(typed).detail("mechanism", "CKM_X").object("id");
         let at = SystemTime::UNIX_EPOCH + std::time::Duration::from_micros(1_795_606_254_000_007);
-        let line = Entry::new(note, Tip { sequence: 2, hash: [0xab; 32] }, at).line().unwrap();
+        let line = AuditEntry::new(note, AuditTip { sequence: 2, hash: [0xab; 32] }, at).line().unwrap();
         assert!(!line.contains(&b'\n') && !String::from_utf8_lossy(&line).contains("actor"));
-        let entry = Entry::parse(&line).unwrap();
+        let entry = AuditEntry::parse(&line).unwrap();
         assert_eq!((entry.sequence, &*entry.time), (3, "2026-11-25T11:30:54.000007Z"));
-        assert_eq!(entry.user.unwrap().name.chars().count(), LONGEST + 1);
+        assert_eq!(entry.user.unwrap().name.chars().count(), MAX_TEXT_CHARS + 1);
         assert_eq!(from_hex(&entry.previous).unwrap(), [0xab; 32]);
         assert_eq!(entry.process.pid, std::process::id());
         assert_eq!((from_hex("0"), from_hex("0g"), from_hex("")), (None, None, Some(Vec::new())));

@@ -6,18 +6,18 @@ use std::path::Path;
 use std::time::Duration;
 
 /// How long a full socket may block the caller.
-const PATIENCE: Duration = Duration::from_millis(20);
+const SEND_TIMEOUT: Duration = Duration::from_millis(20);
 /// Facility authpriv, severity notice.
 const PRIORITY: u8 = 10 << 3 | 5;
 
 /// Sends lines in order. Stops at the first failure, and logs a warning.
 pub fn send(socket: &Path, lines: &[Vec<u8>]) {
     let sent = (|| {
-        let own = UnixDatagram::unbound()?;
-        own.set_write_timeout(Some(PATIENCE))?;
-        let start = format!("<{PRIORITY}>strongroom[{}]: ", std::process::id());
+        let sender = UnixDatagram::unbound()?;
+        sender.set_write_timeout(Some(SEND_TIMEOUT))?;
+        let prefix = format!("<{PRIORITY}>strongroom[{}]: ", std::process::id());
         for line in lines {
-            own.send_to(&[start.as_bytes(), line].concat(), socket)?;
+            sender.send_to(&[prefix.as_bytes(), line].concat(), socket)?;
         }
         std::io::Result::Ok(())
     })();

@@ -14,7 +14,7 @@ use strongroom_base::lock::{Mutex, Rank};
 use strongroom_model::config::SlotConfig;
 
 /// Owns the tokens that applications share, and creates applications.
-pub struct Host {
+pub struct ApplicationHost {
     tokens: Vec<Token>,
     /// The libraries of all applications. They are never freed, because sessions point to them.
     all: Mutex<Vec<&'static Library>>,
@@ -24,30 +24,30 @@ pub struct Host {
 
 /// One PKCS#11 application. Dropping it ends the application.
 pub struct Application<'a> {
-    host: &'a Host,
+    host: &'a ApplicationHost,
     library: &'static Library,
     /// Slots that this application may not access. They are put back when the library is reused.
     hidden: Vec<&'static Slot>,
 }
 
-impl Host {
+impl ApplicationHost {
     /// Returns `CryptokiAlreadyInitialized` if this process has initialised the global library, which would then
     /// receive all calls.
-    pub fn new(slots: Vec<SlotConfig>) -> Result<Host> {
-        if Library::any().is_open() {
+    pub fn new(slots: Vec<SlotConfig>) -> Result<ApplicationHost> {
+        if Library::global().is_open() {
             return Err(Error::CryptokiAlreadyInitialized);
         }
         let tokens: Vec<_> =
-            slots.into_iter().map(|slot| Token::new(slot).carried_by(cluster_sync())).collect();
-        tokens.iter().for_each(|token| token.tidy_kept(None));
+            slots.into_iter().map(|slot| Token::new(slot).with_majority_writer(cluster_sync())).collect();
+        tokens.iter().for_each(|token| token.prune_resumable_logins(None));
         let none = || Mutex::new(Rank::Leaf, Vec::new());
-        Ok(Host { tokens, all: none(), free: none() })
+        Ok(ApplicationHost { tokens, all: none(), free: none() })
     }
 
     /// Ends the logins that match the predicate in all applications, and returns their count.
-    pub fn end_logins(&self, ends: &dyn Fn(&Login) -> bool) -> usize {
+    pub fn end_logins(&self, should_end: &dyn Fn(&Login) -> bool) -> usize {
         let all = self.all.lock().clone();
-        all.into_iter().map(|library| library.end_logins(ends)).sum()
+        all.into_iter().map(|library| library.end_logins(should_end)).sum()
     }
 
     /// Ends the logins of a user in all programs and on all hosts. Returns how many there were at this service.
@@ -74,17 +74,17 @@ impl Host {
     /// Creates an application, not yet initialised.
     pub fn application(&self) -> Result<Application<'_>> {
         /// Starts far above any fork count, so that [`Library::era`] values do not collide.
-        static ERAS: AtomicU64 = AtomicU64::new(1 << 32);
+        static NEXT_LIFETIME_ID: AtomicU64 = AtomicU64::new(1 << 32);
         let free = self.free.lock().pop();
         let library = match free {
             Some(library) => library,
-            None => self.library(ERAS.fetch_add(1, Ordering::Relaxed))?,
+            None => self.library(NEXT_LIFETIME_ID.fetch_add(1, Ordering::Relaxed))?,
         };
         Ok(Application { host: self, library, hidden: Vec::new() })
     }
 
     fn library(&self, era: u64) -> Result<&'static Library> {
-        let tokens: Vec<_> = self.tokens.iter().map(Token::for_another).collect::<Result<_>>()?;
+        let tokens: Vec<_> = self.tokens.iter().map(Token::for_new_application).collect::<Result<_>>()?;
         let library: &'static Library = Box::leak(Box::new(Library::closed(era)));
         let slot = |token: Token| &*Box::leak(Box::new(Slot::of(token)));
         *library.slots.write() = tokens.into_iter().map(slot).collect();
@@ -100,8 +100,8 @@ impl Application<'_> {
     }
 
     /// Runs `f` in the context of this application.
-    pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.library.run(work)
+    pub fn run<T>(&self, f: impl FnOnce() -> T) -> T {
+        self.library.run(f)
     }
 
     /// Restricts this application to one slot.
@@ -110,13 +110,13 @@ impl Application<'_> {
     }
 
     /// Restricts this application to logging in as these users. An empty list allows any user.
-    pub fn admit_only(&self, people: &[String]) {
-        self.library.slots.read().iter().for_each(|slot| slot.token.admit_only(people));
+    pub fn restrict_to_users(&self, users: &[String]) {
+        self.library.slots.read().iter().for_each(|slot| slot.token.set_allowed_users(users));
     }
 
     /// Marks the client as one that also has direct write access to the token files.
-    pub fn is_of_the_house(&self) {
-        self.library.slots.read().iter().for_each(|slot| slot.token.is_of_the_house());
+    pub fn mark_privileged(&self) {
+        self.library.slots.read().iter().for_each(|slot| slot.token.mark_client_privileged());
     }
 
     /// C_Initialize.
@@ -140,7 +140,7 @@ impl Application<'_> {
     fn end(&self) {
         self.library.set_open(false);
         self.library.sessions.clear();
-        self.library.slots.read().iter().for_each(|slot| slot.change_hands());
+        self.library.slots.read().iter().for_each(|slot| slot.reset_for_next_application());
     }
 }
 

@@ -8,20 +8,20 @@
 
 use super::Purpose;
 use super::library::Library;
-use super::running::{Operations, Output};
+use super::running::{OperationOutput, Operations};
 use strongroom_base::error::{Error, Result};
 
 /// Feeds plaintext to the digest, signature or verification.
-fn absorb(operations: &mut Operations, beside: Purpose, plain: &[u8]) -> Result<()> {
-    let done = operations.step(beside, false, |operation| {
-        operation.in_parts = true;
-        match beside {
+fn update_companion(operations: &mut Operations, companion: Purpose, plain: &[u8]) -> Result<()> {
+    let result = operations.step(companion, false, |operation| {
+        operation.is_multi_part = true;
+        match companion {
             Purpose::Verify => operation.verifier()?.update(plain)?,
             _ => drop(operation.transform()?.update(plain, &mut [])?),
         }
         Ok(Some(()))
     });
-    done.map(drop)
+    result.map(drop)
 }
 
 impl Library {
@@ -29,32 +29,34 @@ impl Library {
     /// [`Purpose::Digest`] or [`Purpose::Sign`] for C_DigestEncryptUpdate and C_SignEncryptUpdate, and
     /// [`Purpose::Digest`] or [`Purpose::Verify`] for C_DecryptDigestUpdate and C_DecryptVerifyUpdate. Returns
     /// `OperationNotInitialized` unless both are active.
-    pub fn update_both(
+    pub fn dual_update(
         &self,
         session: u64,
         cipher: Purpose,
-        beside: Purpose,
+        companion: Purpose,
         input: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<()> {
         // Revalidate both keys before either operation advances.
         drop(self.state_for(session, cipher)?);
-        let mut state = self.state_for(session, beside).inspect_err(|_| {
+        let mut state = self.state_for(session, companion).inspect_err(|_| {
             let _ = self.stop(session, cipher);
         })?;
         let operations = &mut state.operations;
-        if let Err(error) = operations.running(beside) {
+        if let Err(error) = operations.running(companion) {
             if error == Error::UserNotLoggedIn {
-                operations.refuse(beside);
-                operations.give_way(cipher);
+                operations.reject_until_login(companion);
+                operations.make_replaceable(cipher);
             }
             return Err(error);
         }
         let written = operations.step(cipher, false, |operation| {
             let transform = operation.transform()?;
-            let Some(room) = output.room(transform.update_length(input.len()))? else { return Ok(None) };
-            let written = transform.update(input, room)?;
-            operation.in_parts = true;
+            let Some(destination) = output.reserve(transform.update_length(input.len()))? else {
+                return Ok(None);
+            };
+            let written = transform.update(input, destination)?;
+            operation.is_multi_part = true;
             Ok(Some(written))
         })?;
         let Some(written) = written else { return Ok(()) };
@@ -64,7 +66,7 @@ impl Library {
             (_, Some(buffer)) => buffer.get(..written).ok_or(Error::GeneralError)?,
             (_, None) => &[],
         };
-        absorb(operations, beside, plain).inspect_err(|_| {
+        update_companion(operations, companion, plain).inspect_err(|_| {
             operations.end(cipher);
         })
     }

@@ -3,8 +3,8 @@
 
 use super::library::Library;
 use super::slot::{SessionCounts, Slot};
-use super::table::Free;
-use crate::store::{GATE, one_copy, process_lock};
+use super::table::FreeList;
+use crate::store::{FORK_GATE, library_claim, process_lock};
 use crate::token::cluster::sync::cluster_sync;
 use crate::token::{ForkGuards, Login};
 use std::any::Any;
@@ -17,16 +17,16 @@ use strongroom_crypto::{argon2id, guarded};
 use strongroom_model::Id;
 
 /// Guards for every lock on shared state, held by the forking thread across the fork. Dropped in this order.
-struct Held {
+struct ForkLocks {
     _memory: guarded::ForkGuard,
     _passwords: argon2id::ForkGuard,
-    _claims: one_copy::ForkGuard,
+    _claims: library_claim::ForkGuard,
     _locks: process_lock::ForkGuard,
     _client: strongroom_client::pkcs11::fork::ForkGuard,
     _gate: ForkGuard<'static, ()>,
     _tokens: Vec<ForkGuards<'static>>,
     _counts: Vec<ForkGuard<'static, SessionCounts>>,
-    _sessions: ForkGuard<'static, Free>,
+    _sessions: ForkGuard<'static, FreeList>,
     _logins: Vec<ForkGuard<'static, Option<Arc<Login>>>>,
     _threads: Box<dyn Any>,
     _slots: ForkGuard<'static, Vec<&'static Slot>>,
@@ -34,13 +34,13 @@ struct Held {
 
 thread_local! {
     // Has no destructor, because other libraries may still call into this one during thread exit.
-    static HELD: RefCell<ManuallyDrop<Option<Held>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static FORK_LOCKS: RefCell<ManuallyDrop<Option<ForkLocks>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 impl Library {
     /// Waits until no call is modifying shared state, and closes the token files.
     pub fn before_fork() {
-        let library = Library::any();
+        let library = Library::global();
         let slots = library.slots.write_for_fork();
         let logins = slots.iter().map(|slot| slot.login.write_for_fork()).collect();
         let sessions = library.sessions.fork_guard();
@@ -48,11 +48,11 @@ impl Library {
         let (tokens_of_threads, threads) = cluster_sync().before_fork();
         let tokens = slots.iter().map(|slot| &slot.token).chain(tokens_of_threads);
         let tokens: Vec<_> = tokens.map(|token| token.fork_guards()).collect();
-        let gate = GATE.write_for_fork();
+        let gate = FORK_GATE.write_for_fork();
         tokens.iter().for_each(ForkGuards::suspend);
-        let (copies, locks) = (one_copy::fork_guard(), process_lock::fork_guard());
+        let (copies, locks) = (library_claim::fork_guard(), process_lock::fork_guard());
         let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
-        let held = Held {
+        let held = ForkLocks {
             // No allocations from here on.
             _memory: guarded::fork_guard(),
             _passwords: passwords,
@@ -67,21 +67,21 @@ impl Library {
             _threads: threads,
             _slots: slots,
         };
-        HELD.with(|place| **place.borrow_mut() = Some(held));
+        FORK_LOCKS.with(|cell| **cell.borrow_mut() = Some(held));
     }
 
     pub fn after_fork_in_parent() {
-        drop(HELD.with(|place| place.borrow_mut().take()));
+        drop(FORK_LOCKS.with(|cell| cell.borrow_mut().take()));
     }
 
     /// Returns the parent's descriptors that the child has yet to close.
     pub fn after_fork_in_child() -> Vec<Descriptor> {
-        Library::any().sessions.after_fork();
-        drop(HELD.with(|place| place.borrow_mut().take()));
-        guarded::lock_again();
+        Library::global().sessions.after_fork();
+        drop(FORK_LOCKS.with(|cell| cell.borrow_mut().take()));
+        guarded::relock_after_fork();
         Id::after_fork();
-        cluster_sync().forget_parents();
-        process_lock::forget_parents();
-        descriptors::of_parent()
+        cluster_sync().after_fork_in_child();
+        process_lock::close_inherited_locks();
+        descriptors::take_inherited()
     }
 }

@@ -9,8 +9,8 @@
 
 use super::Purpose;
 use super::library::Library;
-use super::running::{KeyCheck, Operation, Origin, Work};
-use super::state::{Session, State};
+use super::running::{KeyCheck, Operation, OperationContext, OperationOrigin};
+use super::state::{Session, SessionState};
 use crate::token::{KeyUse, UsableKey};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::{Key, Params};
 
 /// How long one audit entry covers subsequent steps. An entry for every part would flood the log.
-const ENTRY_COVERS: Duration = Duration::from_secs(1);
+const AUDIT_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait before retrying an unavailable token. Each attempt reopens its file and logs the failure.
-const NEXT_QUESTION: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the CKA_ usage flag that a purpose requires, and whether it needs a private or secret key.
-pub(super) fn needs(purpose: Purpose) -> (u64, bool) {
+pub(super) fn key_requirements(purpose: Purpose) -> (u64, bool) {
     match purpose {
         Purpose::Encrypt | Purpose::MessageEncrypt => (CKA_ENCRYPT, false),
         Purpose::Decrypt | Purpose::MessageDecrypt => (CKA_DECRYPT, true),
@@ -39,15 +39,15 @@ pub(super) fn needs(purpose: Purpose) -> (u64, bool) {
 }
 
 /// Describes how an operation uses its key, for the policy check.
-pub(super) fn key_use<'a>(origin: &Origin, params: &'a Params) -> KeyUse<'a> {
-    KeyUse::new(origin.mechanism, needs(origin.purpose).0, params)
+pub(super) fn key_use<'a>(origin: &OperationOrigin, params: &'a Params) -> KeyUse<'a> {
+    KeyUse::new(origin.mechanism, key_requirements(origin.purpose).0, params)
 }
 
 /// Looks up an operation's key with the slot's login and passes it to `then`. Stores the token's current generation in
 /// `origin`.
-pub(super) fn look_up<T>(
+pub(super) fn look_up_key<T>(
     session: &Session,
-    origin: &mut Origin,
+    origin: &mut OperationOrigin,
     params: &Params,
     then: impl FnOnce(&UsableKey<'_>) -> Result<T>,
 ) -> Result<T> {
@@ -58,7 +58,7 @@ pub(super) fn look_up<T>(
 }
 
 /// Returns whether an error means that the token is unavailable, rather than that the key is unusable.
-fn is_silence(error: Error) -> bool {
+fn is_token_unavailable(error: Error) -> bool {
     matches!(
         error,
         Error::DeviceRemoved
@@ -76,38 +76,46 @@ fn is_within(time: Duration, since: Option<Instant>) -> bool {
 }
 
 /// The result of revalidating an operation's key.
-enum Answer {
+enum Revalidation {
     /// The key may still be used.
-    Yes {
+    Usable {
         key: Arc<Key>,
         recorded: bool,
     },
-    Silence,
+    TokenUnavailable,
 }
 
 /// Revalidates the key. If its use is audited, records an entry unless the last one still covers this step.
-fn ask(session: &Session, origin: &mut Origin, last_entry: Option<Instant>, covered: bool) -> Result<Answer> {
-    let key = match look_up(session, origin, &Params::None, |key| Ok(Arc::clone(key.unrecorded()))) {
+fn revalidate_key(
+    session: &Session,
+    origin: &mut OperationOrigin,
+    last_entry: Option<Instant>,
+    covered: bool,
+) -> Result<Revalidation> {
+    let key = match look_up_key(session, origin, &Params::None, |key| Ok(Arc::clone(key.key_without_audit())))
+    {
         // An audited key must not be used if its audit entry cannot be written.
-        Err(error) if is_silence(error) && (covered || last_entry.is_none()) => return Ok(Answer::Silence),
+        Err(error) if is_token_unavailable(error) && (covered || last_entry.is_none()) => {
+            return Ok(Revalidation::TokenUnavailable);
+        }
         found => found?,
     };
     let recorded = key.audits_use() && !covered;
     if recorded {
-        look_up(session, origin, &Params::None, |key| key.record().map(drop))?;
+        look_up_key(session, origin, &Params::None, |key| key.record_use().map(drop))?;
     }
-    Ok(Answer::Yes { key, recorded })
+    Ok(Revalidation::Usable { key, recorded })
 }
 
 impl Operation {
-    fn renew(&mut self, generation: u64, key: Arc<Key>, recorded: bool) {
+    fn refresh_key(&mut self, generation: u64, key: Arc<Key>, recorded: bool) {
         self.origin.generation = generation;
         self.key_check = KeyCheck::of(&key);
-        self.unanswered = None;
+        self.unavailable_since = None;
         if recorded {
-            self.recorded = Some(Instant::now());
+            self.last_audited = Some(Instant::now());
         }
-        if let Work::Messages(messages) = &mut self.work {
+        if let OperationContext::Messages(messages) = &mut self.context {
             messages.key = key;
         }
     }
@@ -117,36 +125,41 @@ impl Library {
     /// Locks a session's state for the next step of an operation. If the key may no longer be used, ends the operation
     /// and returns `KeyHandleInvalid` or `KeyFunctionNotPermitted`. If no operation is active, the step itself reports
     /// that.
-    pub(super) fn state_for(&self, session: u64, purpose: Purpose) -> Result<MutexGuard<'_, State>> {
+    pub(super) fn state_for(&self, session: u64, purpose: Purpose) -> Result<MutexGuard<'_, SessionState>> {
         let state = self.state(session)?;
         let token = &state.session()?.slot.token;
         if state.operations.has_current_key(purpose, token) {
             Ok(state)
         } else {
-            Self::renewed(state, purpose)
+            Self::revalidate_state(state, purpose)
         }
     }
 
     /// Revalidates the operation's key, and returns the relocked session state.
     #[cold]
-    fn renewed(mut state: MutexGuard<'_, State>, purpose: Purpose) -> Result<MutexGuard<'_, State>> {
+    fn revalidate_state(
+        mut state: MutexGuard<'_, SessionState>,
+        purpose: Purpose,
+    ) -> Result<MutexGuard<'_, SessionState>> {
         let session = state.session()?;
         let Ok(operation) = state.operations.running(purpose) else { return Ok(state) };
-        if is_within(NEXT_QUESTION, operation.unanswered) {
+        if is_within(RETRY_INTERVAL, operation.unavailable_since) {
             return Ok(state);
         }
-        let (mut origin, last_entry) = (operation.origin, operation.recorded);
+        let (mut origin, last_entry) = (operation.origin, operation.last_audited);
         let covered =
-            operation.records_at_end || !operation.uses_key() || is_within(ENTRY_COVERS, last_entry);
+            operation.audits_at_end || !operation.uses_key() || is_within(AUDIT_ENTRY_INTERVAL, last_entry);
         // Lock order: the login before the session (`lock.rs`).
         drop(state);
-        let answer = ask(&session, &mut origin, last_entry, covered);
+        let outcome = revalidate_key(&session, &mut origin, last_entry, covered);
         let mut state = session.state()?;
         // Another thread may have ended the operation meanwhile.
-        let Some(operation) = state.operations.running_as(&origin) else { return Ok(state) };
-        match answer {
-            Ok(Answer::Yes { key, recorded }) => operation.renew(origin.generation, key, recorded),
-            Ok(Answer::Silence) => operation.unanswered = Some(Instant::now()),
+        let Some(operation) = state.operations.active_with_origin(&origin) else { return Ok(state) };
+        match outcome {
+            Ok(Revalidation::Usable { key, recorded }) => {
+                operation.refresh_key(origin.generation, key, recorded)
+            }
+            Ok(Revalidation::TokenUnavailable) => operation.unavailable_since = Some(Instant::now()),
             Err(error) => {
                 state.operations.end(purpose);
                 return Err(error);

@@ -2,36 +2,36 @@
 //! derivation in `derive`.
 
 use super::library::Library;
-use super::running::Output;
-use crate::audit::{Event, Note};
+use super::running::OperationOutput;
+use crate::audit::{Event, PendingAuditEntry};
 use crate::token::policy;
-use crate::token::policy::attacks::{self, bound, secret_unless_said};
+use crate::token::policy::attacks::{self, apply_key_template, default_to_generic_secret};
 use crate::token::{Access, KeyUse};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_model::mechanism::approval::Service;
+use strongroom_model::mechanism::approval::FipsService;
 use strongroom_model::mechanism::{Key, Mechanism, Params, consistency, import};
-use strongroom_model::object::template::{Asker, Draft, Origin};
+use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
 
 /// The mechanism, parameters and template for creating a key from another key.
-pub struct NewKey {
+pub struct NewKeyRequest {
     pub mechanism: &'static Mechanism,
     pub params: Params,
     pub template: Template,
 }
 
 /// Returns the key type that a generation mechanism produces, or `None` if the template chooses among several.
-fn made_type(mechanism: &Mechanism) -> Option<u64> {
+fn generated_key_type(mechanism: &Mechanism) -> Option<u64> {
     if let [only] = mechanism.keys { Some(*only) } else { None }
 }
 
 /// Returns the origin of a generated key. A password-based key counts as derived, because anyone who knows the password
 /// can recompute it.
-fn generated(params: &Params) -> Origin {
+fn generation_origin(params: &Params) -> Origin {
     match params {
         Params::Pbkdf2 { .. } => Origin::Derived { always_sensitive: false, never_extractable: false },
         _ => Origin::Generated,
@@ -39,17 +39,17 @@ fn generated(params: &Params) -> Origin {
 }
 
 /// Builds the audit entry for a new key.
-pub(super) fn note(event: Event, mechanism: &Mechanism) -> Note {
-    Note::of(event).detail("mechanism", mechanism.name)
+pub(super) fn new_key_audit_entry(event: Event, mechanism: &Mechanism) -> PendingAuditEntry {
+    PendingAuditEntry::of(event).detail("mechanism", mechanism.name)
 }
 
-fn made_by(mechanism: &Mechanism) -> (u64, Value) {
+fn key_gen_mechanism_attribute(mechanism: &Mechanism) -> (u64, Value) {
     (CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id))
 }
 
 /// Maps a key error to its wrapping-key variant, so that callers can distinguish the wrapping key from the key being
 /// wrapped.
-pub(super) fn of_wrapping(error: Error) -> Error {
+pub(super) fn to_wrapping_key_error(error: Error) -> Error {
     match error {
         Error::KeyHandleInvalid => Error::WrappingKeyHandleInvalid,
         Error::KeyTypeInconsistent => Error::WrappingKeyTypeInconsistent,
@@ -58,7 +58,7 @@ pub(super) fn of_wrapping(error: Error) -> Error {
     }
 }
 
-fn of_unwrapping(error: Error) -> Error {
+fn to_unwrapping_key_error(error: Error) -> Error {
     match error {
         Error::KeyHandleInvalid => Error::UnwrappingKeyHandleInvalid,
         Error::KeyTypeInconsistent => Error::UnwrappingKeyTypeInconsistent,
@@ -68,7 +68,7 @@ fn of_unwrapping(error: Error) -> Error {
 }
 
 /// Maps a ciphertext error to its wrapped-key variant.
-fn of_wrapped(error: Error) -> Error {
+fn to_wrapped_key_error(error: Error) -> Error {
     match error {
         Error::EncryptedDataInvalid | Error::DataInvalid | Error::AttributeValueInvalid => {
             Error::WrappedKeyInvalid
@@ -80,36 +80,40 @@ fn of_wrapped(error: Error) -> Error {
 
 /// Unwraps a key into an object. Every defect in the wrapped key yields the same error, whichever step detects it, to
 /// avoid an oracle.
-fn opened(
-    draft: Draft,
+fn unwrap_to_object(
+    builder: ObjectBuilder,
     mechanism: &Mechanism,
     params: Params,
     unwrapping: &Arc<Key>,
     wrapped: &[u8],
 ) -> Result<Object> {
-    let object = draft.attributes();
+    let object = builder.attributes();
     let (class, key_type) = (object.class(), object.key_type().ok_or(Error::TemplateIncomplete)?);
-    let said = object.number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
+    let declared_length = object.number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
     let bytes = match (mechanism.unwrap, mechanism.unwrap_silently) {
         (Some(unwrap), _) => unwrap(unwrapping, params, wrapped)?,
         (None, Some(unwrap)) if class == CKO_SECRET_KEY => unwrap(
             unwrapping,
             wrapped,
-            said.as_ref().map_or(import::lengths(key_type), std::slice::from_ref),
+            declared_length.as_ref().map_or(import::valid_key_lengths(key_type), std::slice::from_ref),
         )?,
         (None, Some(unwrap)) => unwrap(unwrapping, wrapped, &[])?,
         (None, None) => return Err(Error::MechanismInvalid),
     };
-    let bytes = if mechanism.fills_with_zeros() { import::without_fill(class, bytes, said) } else { bytes };
+    let bytes = if mechanism.pads_with_zeros() {
+        import::strip_zero_padding(class, bytes, declared_length)
+    } else {
+        bytes
+    };
     match class {
-        CKO_SECRET_KEY => draft.complete(import::secret(key_type, bytes)?),
-        _ => draft.complete(import::from_bytes(class, key_type, &bytes)?),
+        CKO_SECRET_KEY => builder.complete(import::secret(key_type, bytes)?),
+        _ => builder.complete(import::from_bytes(class, key_type, &bytes)?),
     }
 }
 
 /// Applies safe defaults to a private key's template. If the public key can wrap, the private key cannot decrypt,
 /// derive or sign unless the template says so (CKM_RSA_X_509 signs by decrypting).
-fn beside(public: &Template, mut private: Template) -> Template {
+fn with_wrapping_pair_defaults(public: &Template, mut private: Template) -> Template {
     let wraps = public.contains(&(CKA_WRAP, Value::Bool(true)));
     for usage in [CKA_DECRYPT, CKA_DERIVE, CKA_SIGN, CKA_SIGN_RECOVER] {
         if wraps && !private.iter().any(|(kind, _)| *kind == usage) {
@@ -120,29 +124,36 @@ fn beside(public: &Template, mut private: Template) -> Template {
 }
 
 /// Passes on the object builder if the caller may create such an object.
-pub(super) fn drafted(access: Access<'_>, draft: Result<Draft>) -> Result<Draft> {
-    let draft = draft?;
-    policy::may_make(access, draft.attributes())?;
-    Ok(draft)
+pub(super) fn check_may_create(access: Access<'_>, builder: Result<ObjectBuilder>) -> Result<ObjectBuilder> {
+    let builder = builder?;
+    policy::may_create(access, builder.attributes())?;
+    Ok(builder)
 }
 
 /// Validates the template for the shared secret of an encapsulation or decapsulation.
-fn shared(template: Template, asker: Asker) -> Result<Draft> {
-    Draft::new(Origin::Unwrapped, Some(CKO_SECRET_KEY), None, secret_unless_said(template), asker)
+fn shared_secret_builder(template: Template, asker: CallerRole) -> Result<ObjectBuilder> {
+    ObjectBuilder::new(
+        Origin::Unwrapped,
+        Some(CKO_SECRET_KEY),
+        None,
+        default_to_generic_secret(template),
+        asker,
+    )
 }
 
 /// Completes a secret key, using all of `secret` as its value.
-pub(super) fn made_of(draft: Draft, secret: Secret) -> Result<Object> {
-    let key_type = draft.attributes().key_type().ok_or(Error::TemplateIncomplete)?;
-    draft.complete(import::secret(key_type, secret)?)
+pub(super) fn complete_secret_key(builder: ObjectBuilder, secret: Secret) -> Result<Object> {
+    let key_type = builder.attributes().key_type().ok_or(Error::TemplateIncomplete)?;
+    builder.complete(import::secret(key_type, secret)?)
 }
 
 /// Like [`complete_secret_key`], truncating the secret to CKA_VALUE_LEN bytes. ML-KEM's secret has 32 bytes, and both
 /// sides truncate it the same way.
-fn made_of_start(draft: Draft, mut secret: Secret) -> Result<Object> {
-    let asked = draft.attributes().number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
-    secret.truncate(asked.unwrap_or(secret.len()).min(secret.len()));
-    made_of(draft, secret)
+fn complete_truncated_secret_key(builder: ObjectBuilder, mut secret: Secret) -> Result<Object> {
+    let requested_length =
+        builder.attributes().number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
+    secret.truncate(requested_length.unwrap_or(secret.len()).min(secret.len()));
+    complete_secret_key(builder, secret)
 }
 
 impl Library {
@@ -156,19 +167,26 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
-        session.judge(&Service { mechanism, usage: 0, params: &params, key: None, makes: None })?;
+        session.check_approval(&FipsService {
+            mechanism,
+            usage: 0,
+            params: &params,
+            key: None,
+            derived_key_type: None,
+        })?;
         let asker = policy::asker(login.as_ref());
-        let (access, origin) = (session.access(&login), generated(&params));
-        let (class, key_type) = (Some(CKO_SECRET_KEY), made_type(mechanism));
-        let made = |template| drafted(access, Draft::new(origin, class, key_type, template, asker));
+        let (access, origin) = (session.access(&login), generation_origin(&params));
+        let (class, key_type) = (Some(CKO_SECRET_KEY), generated_key_type(mechanism));
+        let made =
+            |template| check_may_create(access, ObjectBuilder::new(origin, class, key_type, template, asker));
         let template = session.slot.token.with_defaults(origin, (class, key_type), template, made);
-        let draft = Draft::new(origin, class, key_type, template, asker)?;
-        let key_type = draft.attributes().key_type().filter(|made| mechanism.keys.contains(made));
+        let builder = ObjectBuilder::new(origin, class, key_type, template, asker)?;
+        let key_type = builder.attributes().key_type().filter(|made| mechanism.keys.contains(made));
         let key_type = key_type.ok_or(Error::TemplateInconsistent)?;
-        policy::may_make(access, draft.attributes())?;
-        let [length, value] = import::secret(key_type, generate(params, draft.attributes())?)?;
-        let key = draft.complete([length, value, made_by(mechanism)])?;
-        session.insert_one(&login, key, &|| note(Event::Generate, mechanism))
+        policy::may_create(access, builder.attributes())?;
+        let [length, value] = import::secret(key_type, generate(params, builder.attributes())?)?;
+        let key = builder.complete([length, value, key_gen_mechanism_attribute(mechanism)])?;
+        session.insert_one(&login, key, &|| new_key_audit_entry(Event::Generate, mechanism))
     }
 
     /// Returns the handles of the public and the private key.
@@ -180,30 +198,37 @@ impl Library {
         public: Template,
         private: Template,
     ) -> Result<(Handle, Handle)> {
-        let mechanism = mechanism.of_pair(&public);
+        let mechanism = mechanism.for_key_pair_template(&public);
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
-        session.judge(&Service { mechanism, usage: 0, params: &params, key: None, makes: None })?;
+        session.check_approval(&FipsService {
+            mechanism,
+            usage: 0,
+            params: &params,
+            key: None,
+            derived_key_type: None,
+        })?;
         let (access, asker) = (session.access(&login), policy::asker(login.as_ref()));
-        let half = |class, template| {
-            let (class, key_type) = (Some(class), made_type(mechanism));
-            let new = |template| Draft::new(Origin::Generated, class, key_type, template, asker);
-            let made = |template| drafted(access, new(template));
-            new(session.slot.token.with_defaults(Origin::Generated, (class, key_type), template, made))
+        let builder_for = |class, template| {
+            let (class, key_type) = (Some(class), generated_key_type(mechanism));
+            let new = |template| ObjectBuilder::new(Origin::Generated, class, key_type, template, asker);
+            let validate = |template| check_may_create(access, new(template));
+            new(session.slot.token.with_defaults(Origin::Generated, (class, key_type), template, validate))
         };
-        let beside = beside(&public, private);
-        let (public, private) = (half(CKO_PUBLIC_KEY, public)?, half(CKO_PRIVATE_KEY, beside)?);
-        policy::may_make(access, public.attributes())?;
-        policy::may_make(access, private.attributes())?;
+        let private_template = with_wrapping_pair_defaults(&public, private);
+        let (public, private) =
+            (builder_for(CKO_PUBLIC_KEY, public)?, builder_for(CKO_PRIVATE_KEY, private_template)?);
+        policy::may_create(access, public.attributes())?;
+        policy::may_create(access, private.attributes())?;
         let (mut first, mut second) = generate(params, public.attributes(), private.attributes())?;
-        first.push(made_by(mechanism));
-        second.push(made_by(mechanism));
+        first.push(key_gen_mechanism_attribute(mechanism));
+        second.push(key_gen_mechanism_attribute(mechanism));
         let objects = vec![public.complete(first)?, private.complete(second)?];
         if strongroom_crypto::IS_FIPS_BUILD {
             consistency::check(&objects[0], &objects[1])?;
         }
-        match session.insert(&login, objects, &|| note(Event::GeneratePair, mechanism))?[..] {
+        match session.insert(&login, objects, &|| new_key_audit_entry(Event::GeneratePair, mechanism))?[..] {
             [public, private] => Ok((public, private)),
             _ => Err(Error::GeneralError),
         }
@@ -212,11 +237,11 @@ impl Library {
     pub fn unwrap_key(
         &self,
         session: u64,
-        new: NewKey,
+        new: NewKeyRequest,
         unwrapping: Handle,
         wrapped: &[u8],
     ) -> Result<Handle> {
-        let NewKey { mechanism, params, template } = new;
+        let NewKeyRequest { mechanism, params, template } = new;
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let (access, allowed) = (session.access(&login), session.slot.token.allowed());
@@ -224,13 +249,16 @@ impl Library {
             return Err(Error::MechanismInvalid);
         }
         let wanted = KeyUse::new(mechanism, CKA_UNWRAP, &params);
-        let unwrapping = session.key_for_use(&login, unwrapping, &wanted).map_err(of_unwrapping)?;
+        let unwrapping = session.key_for_use(&login, unwrapping, &wanted).map_err(to_unwrapping_key_error)?;
         let asker = policy::asker(login.as_ref());
-        let made = |template| drafted(access, attacks::unwrapped(allowed, &unwrapping, template, asker));
-        let template = session.slot.token.with_defaults(Origin::Unwrapped, (None, None), template, made);
-        let draft = made(template)?;
-        let object = opened(draft, mechanism, params, unwrapping.record()?, wrapped).map_err(of_wrapped)?;
-        let note = || note(Event::Unwrap, mechanism).detail("under", unwrapping.id());
+        let validate = |template| {
+            check_may_create(access, attacks::unwrapped_key_template(allowed, &unwrapping, template, asker))
+        };
+        let template = session.slot.token.with_defaults(Origin::Unwrapped, (None, None), template, validate);
+        let builder = validate(template)?;
+        let object = unwrap_to_object(builder, mechanism, params, unwrapping.record_use()?, wrapped)
+            .map_err(to_wrapped_key_error)?;
+        let note = || new_key_audit_entry(Event::Unwrap, mechanism).detail("under", unwrapping.id());
         session.insert_one(&login, object, &note)
     }
 
@@ -239,27 +267,30 @@ impl Library {
     pub fn encapsulate_key(
         &self,
         session: u64,
-        new: NewKey,
+        new: NewKeyRequest,
         public: Handle,
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<Option<Handle>> {
-        let NewKey { mechanism, params, template } = new;
+        let NewKeyRequest { mechanism, params, template } = new;
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let encapsulate = mechanism.encapsulate.ok_or(Error::MechanismInvalid)?;
         let wanted = KeyUse::new(mechanism, CKA_ENCAPSULATE, &params);
         let public = session.key_for_use(&login, public, &wanted)?;
         // A template that contradicts the public key's CKA_ENCAPSULATE_TEMPLATE is reported as a wrong key.
-        let template =
-            bound(&public, CKA_ENCAPSULATE_TEMPLATE, template).map_err(|_| Error::KeyHandleInvalid)?;
-        let draft = drafted(session.access(&login), shared(template, policy::asker(login.as_ref())))?;
-        let (ciphertext, secret) = encapsulate(public.unrecorded(), params)?;
-        let Some(room) = output.room(ciphertext.len())? else { return Ok(None) };
-        public.record()?;
-        let key = made_of_start(draft, secret)?;
-        let note = || note(Event::Derive, mechanism).detail("from", public.id());
+        let template = apply_key_template(&public, CKA_ENCAPSULATE_TEMPLATE, template)
+            .map_err(|_| Error::KeyHandleInvalid)?;
+        let builder = check_may_create(
+            session.access(&login),
+            shared_secret_builder(template, policy::asker(login.as_ref())),
+        )?;
+        let (ciphertext, secret) = encapsulate(public.key_without_audit(), params)?;
+        let Some(destination) = output.reserve(ciphertext.len())? else { return Ok(None) };
+        public.record_use()?;
+        let key = complete_truncated_secret_key(builder, secret)?;
+        let note = || new_key_audit_entry(Event::Derive, mechanism).detail("from", public.id());
         let handle = session.insert_one(&login, key, &note)?;
-        room.copy_from_slice(&ciphertext);
+        destination.copy_from_slice(&ciphertext);
         Ok(Some(handle))
     }
 
@@ -267,20 +298,23 @@ impl Library {
     pub fn decapsulate_key(
         &self,
         session: u64,
-        new: NewKey,
+        new: NewKeyRequest,
         private: Handle,
         ciphertext: &[u8],
     ) -> Result<Handle> {
-        let NewKey { mechanism, params, template } = new;
+        let NewKeyRequest { mechanism, params, template } = new;
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let decapsulate = mechanism.decapsulate.ok_or(Error::MechanismInvalid)?;
         let wanted = KeyUse::new(mechanism, CKA_DECAPSULATE, &params);
-        let private = session.key_for_use(&login, private, &wanted).map_err(of_unwrapping)?;
-        let template = bound(&private, CKA_DECAPSULATE_TEMPLATE, template)?;
-        let draft = drafted(session.access(&login), shared(template, policy::asker(login.as_ref())))?;
-        let secret = decapsulate(private.record()?, params, ciphertext).map_err(of_wrapped)?;
-        let note = || note(Event::Derive, mechanism).detail("from", private.id());
-        session.insert_one(&login, made_of_start(draft, secret)?, &note)
+        let private = session.key_for_use(&login, private, &wanted).map_err(to_unwrapping_key_error)?;
+        let template = apply_key_template(&private, CKA_DECAPSULATE_TEMPLATE, template)?;
+        let builder = check_may_create(
+            session.access(&login),
+            shared_secret_builder(template, policy::asker(login.as_ref())),
+        )?;
+        let secret = decapsulate(private.record_use()?, params, ciphertext).map_err(to_wrapped_key_error)?;
+        let note = || new_key_audit_entry(Event::Derive, mechanism).detail("from", private.id());
+        session.insert_one(&login, complete_truncated_secret_key(builder, secret)?, &note)
     }
 }

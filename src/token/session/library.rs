@@ -2,8 +2,8 @@
 //! finds it closed rather than deallocated.
 
 use super::slot::{SessionCounts, Slot};
-use super::state::State;
-use super::table::Table;
+use super::state::SessionState;
+use super::table::SessionTable;
 use super::{logger, tracer};
 use crate::token::cluster::sync::cluster_sync;
 use crate::token::{Login, Token};
@@ -13,17 +13,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
-use strongroom_model::config::{Allowed, Config, RemoteSlot};
-use strongroom_model::token::Info;
+use strongroom_model::config::{AllowedSwitches, Config, RemoteSlot};
+use strongroom_model::token::TokenDetails;
 
 pub struct Library {
     open: AtomicBool,
-    /// The fork count ([`Table::forks`]) at the last C_Initialize.
-    initialized_in: AtomicU64,
+    /// The fork count ([`SessionTable::forks`]) at the last C_Initialize.
+    forks_at_initialize: AtomicU64,
     /// Empty after C_Finalize, except in a forked child that finalises its parent's library: it keeps fresh slots with
     /// the same configuration, for its own C_Initialize.
     pub(super) slots: RwLock<Vec<&'static Slot>>,
-    pub(super) sessions: Table<State>,
+    pub(super) sessions: SessionTable<SessionState>,
     /// Slots whose tokens are served remotely. Calls for them never reach this module.
     remote: RwLock<Vec<RemoteSlot>>,
     /// Whether any slot uses a background replication thread, which starts with the slot's first session.
@@ -46,12 +46,12 @@ thread_local! {
 
 impl Library {
     /// Creates an uninitialised library. `first_id` becomes the first part of [`Library::lifetime_id`].
-    pub(super) const fn closed(era: u64) -> Library {
+    pub(super) const fn closed(first_id: u64) -> Library {
         Library {
             open: AtomicBool::new(false),
-            initialized_in: AtomicU64::new(era),
+            forks_at_initialize: AtomicU64::new(first_id),
             slots: RwLock::new(Rank::Library, Vec::new()),
-            sessions: Table::new(),
+            sessions: SessionTable::new(),
             remote: RwLock::new(Rank::Leaf, Vec::new()),
             threads: AtomicBool::new(false),
             finalized: AtomicU64::new(0),
@@ -90,20 +90,20 @@ impl Library {
         }
         let library = &LIBRARY;
         let mut slots = library.slots.write();
-        if library.is_open() && !library.is_of_parent() {
+        if library.is_open() && !library.is_inherited_from_parent() {
             return Err(Error::CryptokiAlreadyInitialized);
         }
         // The library may have only remote slots.
         let has_slots = !slots.is_empty() || !library.remote.read().is_empty();
-        let fresh: Vec<_> = if inherits && library.is_of_parent() && has_slots {
-            slots.iter().map(|slot| slot.afresh()).collect()
+        let fresh: Vec<_> = if inherits && library.is_inherited_from_parent() && has_slots {
+            slots.iter().map(|slot| slot.for_forked_child()).collect()
         } else {
             let config = config()?;
             *library.remote.write() = config.remote;
             config.slots.into_iter().map(Slot::new).collect()
         };
         for slot in fresh.iter().filter(|slot| threads && slot.token.config().syncs_in_background()) {
-            slot.waits_for_thread.store(true, Ordering::Relaxed);
+            slot.needs_replication_thread.store(true, Ordering::Relaxed);
             library.threads.store(true, Ordering::Relaxed);
         }
         library.sessions.clear();
@@ -112,7 +112,7 @@ impl Library {
         // In a forked child these are the parent's slots. If they stayed open, the parent's login and keys would
         // stay in memory.
         std::mem::replace(&mut *slots, fresh).iter().for_each(|slot| slot.close());
-        library.initialized_in.store(library.sessions.forks(), Ordering::Release);
+        library.forks_at_initialize.store(library.sessions.forks(), Ordering::Release);
         library.open.store(true, Ordering::Release);
         Ok(())
     }
@@ -126,7 +126,11 @@ impl Library {
             let mut slots = library.slots.write();
             library.open.store(false, Ordering::Release);
             let again = |slot: &&Slot| &*Box::leak(Box::new(Slot::new(slot.token.config().clone())));
-            let kept = if library.is_of_parent() { slots.iter().map(again).collect() } else { Vec::new() };
+            let kept = if library.is_inherited_from_parent() {
+                slots.iter().map(again).collect()
+            } else {
+                Vec::new()
+            };
             std::mem::replace(&mut *slots, kept)
         };
         cluster_sync().stop();
@@ -151,11 +155,11 @@ impl Library {
     }
 
     /// Runs `f` with this library as the thread's current application.
-    pub(super) fn run<T>(&'static self, work: impl FnOnce() -> T) -> T {
+    pub(super) fn run<T>(&'static self, f: impl FnOnce() -> T) -> T {
         let before = APPLICATION.replace(Some(self));
-        let done = work();
+        let result = f();
         APPLICATION.set(before);
-        done
+        result
     }
 
     /// Returns the configured slots whose tokens are served remotely.
@@ -176,32 +180,32 @@ impl Library {
     }
 
     /// Whether C_Initialize was last called in a parent process.
-    fn is_of_parent(&self) -> bool {
-        self.initialized_in.load(Ordering::Acquire) != self.sessions.forks()
+    fn is_inherited_from_parent(&self) -> bool {
+        self.forks_at_initialize.load(Ordering::Acquire) != self.sessions.forks()
     }
 
     /// Returns the global library whether or not it is initialised, for the fork handlers.
-    pub(super) fn any() -> &'static Library {
+    pub(super) fn global() -> &'static Library {
         &LIBRARY
     }
 
     /// Identifies the period between one C_Initialize and its C_Finalize. Handles are valid only within it.
-    pub(super) fn era(&self) -> [u64; 2] {
-        [self.initialized_in.load(Ordering::Acquire), self.finalized.load(Ordering::Acquire)]
+    pub(super) fn lifetime_id(&self) -> [u64; 2] {
+        [self.forks_at_initialize.load(Ordering::Acquire), self.finalized.load(Ordering::Acquire)]
     }
 
     /// Returns whether [`Library::start_replication_thread`] has anything to do for this slot.
-    pub fn waits_for_thread(&self, slot: u64) -> bool {
+    pub fn needs_replication_thread(&self, slot: u64) -> bool {
         self.threads.load(Ordering::Relaxed)
-            && self.slot(slot).is_ok_and(|slot| slot.waits_for_thread.load(Ordering::Relaxed))
+            && self.slot(slot).is_ok_and(|slot| slot.needs_replication_thread.load(Ordering::Relaxed))
     }
 
     /// Starts the replication thread for a slot's token, after its first session is opened.
-    pub fn start_thread(&self, slot: u64) {
+    pub fn start_replication_thread(&self, slot: u64) {
         // Hold the lock, so that a concurrent C_Finalize either runs first or stops the new thread.
         let slots = self.slots.read();
-        for slot in slots.iter().filter(|one| one.id == slot && !self.is_of_parent()) {
-            if slot.waits_for_thread.swap(false, Ordering::AcqRel) {
+        for slot in slots.iter().filter(|one| one.id == slot && !self.is_inherited_from_parent()) {
+            if slot.needs_replication_thread.swap(false, Ordering::AcqRel) {
                 cluster_sync().start(slot.token.config());
             }
         }
@@ -221,12 +225,12 @@ impl Library {
 
     /// Returns the key-protection rules that a slot's configuration relaxes. They determine which mechanisms its token
     /// offers.
-    pub fn allowed(&self, slot: u64) -> Result<Allowed> {
+    pub fn allowed(&self, slot: u64) -> Result<AllowedSwitches> {
         Ok(self.slot(slot)?.token.allowed())
     }
 
     /// Returns this process's login on a slot, if any.
-    pub fn logged_in(&self, slot: u64) -> Result<Option<Arc<Login>>> {
+    pub fn current_login(&self, slot: u64) -> Result<Option<Arc<Login>>> {
         Ok(self.slot(slot)?.valid_login())
     }
 
@@ -235,7 +239,7 @@ impl Library {
         self.slots.read().iter().map(|slot| slot.id).collect()
     }
 
-    pub fn token_info(&self, slot: u64) -> Result<(Info, SessionCounts)> {
+    pub fn token_info(&self, slot: u64) -> Result<(TokenDetails, SessionCounts)> {
         let slot = self.slot(slot)?;
         Ok((slot.token.info()?, *slot.counts.read()))
     }
@@ -247,8 +251,8 @@ impl Library {
             return Err(Error::NoEvent);
         }
         let Ok(mut guard) = self.waiting.lock() else { return Err(Error::GeneralError) };
-        let era = self.finalized.load(Ordering::Acquire);
-        while self.open.load(Ordering::Acquire) && self.finalized.load(Ordering::Acquire) == era {
+        let finalize_count = self.finalized.load(Ordering::Acquire);
+        while self.open.load(Ordering::Acquire) && self.finalized.load(Ordering::Acquire) == finalize_count {
             guard = self.wake.wait(guard).map_err(|_| Error::GeneralError)?;
         }
         Err(Error::CryptokiNotInitialized)
@@ -259,10 +263,9 @@ impl Library {
         if slot.counts.read().all > 0 {
             return Err(Error::SessionExists);
         }
-        if slot.token.is_strangers() {
-            return Err(
-                Error::ActionProhibited.because("a service's token must be initialised on its host: `strongroom init`")
-            );
+        if slot.token.is_unprivileged_client() {
+            return Err(Error::ActionProhibited
+                .because("a service's token must be initialised on its host: `strongroom init`"));
         }
         slot.token.initialize(pin, label)
     }

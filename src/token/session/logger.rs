@@ -3,16 +3,16 @@
 //! It is lock-free, because a child forked while another thread held a lock would deadlock. Each C_Initialize that
 //! configures a log appends a sink to a list. The last sink is used, and none is freed.
 
-use super::sink::Sink;
+use super::sink::LogSink;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
-use strongroom_base::complaint::complain;
 use strongroom_base::text::log_message;
+use strongroom_base::warning::print_warning;
 use strongroom_model::config::Config;
 
 struct Logger {
-    sink: Option<Sink>,
+    sink: Option<LogSink>,
     next: OnceLock<Box<Logger>>,
 }
 
@@ -28,32 +28,32 @@ impl Logger {
     }
 }
 
-fn open_sink(config: &Config) -> Option<Sink> {
+fn open_sink(config: &Config) -> Option<LogSink> {
     let path = config.log.as_deref()?;
-    Some(Sink::open(Path::new(path), 0o666).unwrap_or_else(|error| {
-        complain(format_args!("log {path}: {error}; its lines go to standard error"));
-        Sink::StandardError
+    Some(LogSink::open(Path::new(path), 0o666).unwrap_or_else(|error| {
+        print_warning(format_args!("log {path}: {error}; its lines go to standard error"));
+        LogSink::StandardError
     }))
 }
 
-fn line(level: log::Level, text: &str) -> String {
+fn format_line(level: log::Level, text: &str) -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), log_message(text))
 }
 
 /// The configured log file, for the service, which writes to standard error separately.
-pub struct LogFile(Sink, log::LevelFilter);
+pub struct LogFile(LogSink, log::LevelFilter);
 
 impl LogFile {
     pub fn open(config: &Config) -> Option<LogFile> {
         open_sink(config)
-            .filter(|sink| !sink.is(&Sink::StandardError))
+            .filter(|sink| !sink.same_target(&LogSink::StandardError))
             .map(|sink| LogFile(sink, config.log_level))
     }
 
     pub fn write(&self, level: log::Level, text: &str) {
         if level <= self.1 {
-            self.0.write(&line(level, text));
+            self.0.write(&format_line(level, text));
         }
     }
 }
@@ -64,7 +64,7 @@ pub fn install(config: &Config) {
     let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
     let last = LOGGER.last();
-    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.is(new)) {
+    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.same_target(new)) {
         let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
     }
     // Fails at a second C_Initialize, when the logger is already installed.
@@ -79,7 +79,7 @@ impl log::Log for Logger {
 
     fn log(&self, record: &log::Record<'_>) {
         if let Some(sink) = &self.last().sink {
-            sink.write(&line(record.level(), &record.args().to_string()));
+            sink.write(&format_line(record.level(), &record.args().to_string()));
         }
     }
 

@@ -20,18 +20,18 @@ fn role(user_type: u64) -> Result<Role> {
 
 /// Warns that a wrong PIN without a user name was counted against the default user. Otherwise another user who omits
 /// their name would lock out the default user.
-fn tell_of_names(token: &Token, role: Role, pin: &[u8]) {
+fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
     let config = token.config();
     let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
     let users = token.users().unwrap_or_default();
     let has_name = users.iter().any(|user| pin.starts_with(format!("{}:", user.name).as_bytes()));
     let has_others = users.iter().any(|user| user.role == role && user.name != *default);
     if has_others && !has_name {
-        let why = format!(
+        let hint = format!(
             "the PIN has no user name, so it was checked as {default}'s password, and was wrong; another user's \
              PIN is NAME:PASSWORD"
         );
-        store::refused(Error::PinIncorrect, why);
+        store::setup_error(Error::PinIncorrect, hint);
     }
 }
 
@@ -43,21 +43,26 @@ impl Library {
             return self.confirm(session, pin);
         }
         let role = role(user_type)?;
-        let answer = self.log_in(session, role, || session.slot.token.log_in(role, name, pin));
-        if answer == Err(Error::PinIncorrect) && name.is_none() {
-            tell_of_names(&session.slot.token, role, pin);
+        let result = self.log_in(session, role, || session.slot.token.log_in(role, name, pin));
+        if result == Err(Error::PinIncorrect) && name.is_none() {
+            warn_if_user_name_omitted(&session.slot.token, role, pin);
         }
-        answer
+        result
     }
 
     /// Installs the login that `authenticate` returns. The password check is slow, so it runs without blocking other
     /// callers. The slot's login and sessions may change meanwhile, and are checked again afterwards.
-    fn log_in(&self, session: Session, role: Role, prove: impl FnOnce() -> Result<Arc<Login>>) -> Result<()> {
+    fn log_in(
+        &self,
+        session: Session,
+        role: Role,
+        authenticate: impl FnOnce() -> Result<Arc<Login>>,
+    ) -> Result<()> {
         let slot = session.slot;
         if slot.valid_login().is_none() {
-            self.log_out_where(session, Login::ended);
+            self.log_out_where(session, Login::has_ended);
         }
-        let taken = |present: &Login| match present.role == role {
+        let already_logged_in_error = |existing: &Login| match existing.role == role {
             true => Error::UserAlreadyLoggedIn,
             false => Error::UserAnotherAlreadyLoggedIn,
         };
@@ -69,27 +74,31 @@ impl Library {
                 Ok(())
             }
         };
-        slot.login.read().as_ref().map_or(Ok(()), |present| Err(taken(present)))?;
+        slot.login.read().as_ref().map_or(Ok(()), |existing| Err(already_logged_in_error(existing)))?;
         read_only()?;
-        let login = prove()?;
-        let mut place = slot.login.write();
-        let refused = match &*place {
-            Some(present) => Some(taken(present)),
+        let login = authenticate()?;
+        let mut current = slot.login.write();
+        let refused = match &*current {
+            Some(existing) => Some(already_logged_in_error(existing)),
             // Closing the last session logs out, so a login stored after that would have no session.
             None if !session.is_open() => Some(Error::SessionHandleInvalid),
             None => read_only().err(),
         };
         if let Some(error) = refused {
-            slot.token.end_unused(&login);
+            slot.token.end_unused_login(&login);
             return Err(error);
         }
-        *place = Some(login);
-        slot.token.log_in_changed();
+        *current = Some(login);
+        slot.token.on_login_changed();
         Ok(())
     }
 
     /// Passes the slot's login to `keep`, which makes it resumable in another service process.
-    pub fn keep_login<T>(&self, session: u64, keep: impl FnOnce(&Token, &Login) -> Result<T>) -> Result<T> {
+    pub fn make_login_resumable<T>(
+        &self,
+        session: u64,
+        keep: impl FnOnce(&Token, &Login) -> Result<T>,
+    ) -> Result<T> {
         let slot = self.session(session)?.slot;
         let login = slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
         keep(&slot.token, &login)
@@ -97,32 +106,32 @@ impl Library {
 
     /// Returns the names of the logged-in users.
     pub fn logged_in_users(&self) -> Vec<String> {
-        let login = |slot: &&'static Slot| slot.login.read().clone().filter(|login| !login.ended());
+        let login = |slot: &&'static Slot| slot.login.read().clone().filter(|login| !login.has_ended());
         self.slots.read().iter().filter_map(login).map(|login| login.name.clone()).collect()
     }
 
     /// Resumes an earlier login, which `authenticate` returns.
-    pub fn log_in_again(
+    pub fn resume_login(
         &self,
         session: u64,
         user_type: u64,
-        prove: impl FnOnce(&Token) -> Result<Arc<Login>>,
+        authenticate: impl FnOnce(&Token) -> Result<Arc<Login>>,
     ) -> Result<()> {
         let (session, role) = (self.session(session)?, role(user_type)?);
         self.log_in(session, role, || {
-            let login = prove(&session.slot.token)?;
+            let login = authenticate(&session.slot.token)?;
             if login.role == role { Ok(login) } else { Err(Error::UserNotLoggedIn) }
         })
     }
 
     /// Ends the logins that match the predicate, and returns their count.
-    pub(super) fn end_logins(&self, ends: &dyn Fn(&Login) -> bool) -> usize {
+    pub(super) fn end_logins(&self, should_end: &dyn Fn(&Login) -> bool) -> usize {
         let slots = self.slots.read().clone();
         let ended = slots.iter().filter(|slot| {
-            let login = slot.login.read().clone().filter(|login| !login.ended() && ends(login));
+            let login = slot.login.read().clone().filter(|login| !login.has_ended() && should_end(login));
             login.is_some_and(|login| {
                 login.end();
-                slot.token.log_in_changed();
+                slot.token.on_login_changed();
                 true
             })
         });
@@ -131,8 +140,8 @@ impl Library {
 
     /// Ends the slot's login if it matches the predicate, along with the operations that depend on it. Returns whether
     /// it did.
-    fn log_out_where(&self, session: Session, ends: impl FnOnce(&Login) -> bool) -> bool {
-        let ended = session.slot.log_out_if(|login, _| login.is_some_and(ends));
+    fn log_out_where(&self, session: Session, should_end: impl FnOnce(&Login) -> bool) -> bool {
+        let ended = session.slot.log_out_if(|login, _| login.is_some_and(should_end));
         if ended {
             // Operations with private keys end with the login.
             for handle in self.sessions.handles(Some(session.slot.id)) {
@@ -169,11 +178,11 @@ impl Library {
         let renewed = slot.token.change_password(session.access(&login), old, new, end_logins)?;
         let Some(renewed) = renewed else { return Ok(false) };
         // The slot's login continues with the user's new keys, unless it was replaced meanwhile.
-        let mut place = slot.login.write();
-        let same = |login: &Arc<Login>| place.as_ref().is_some_and(|present| Arc::ptr_eq(present, login));
+        let mut current = slot.login.write();
+        let same = |login: &Arc<Login>| current.as_ref().is_some_and(|existing| Arc::ptr_eq(existing, login));
         if login.as_ref().is_some_and(same) {
-            *place = Some(renewed);
-            slot.token.log_in_changed();
+            *current = Some(renewed);
+            slot.token.on_login_changed();
         }
         Ok(true)
     }
@@ -185,7 +194,7 @@ impl Library {
             return Err(Error::OperationNotInitialized);
         }
         let login = session.slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
-        let confirmed = session.slot.token.confirm(&login, pin);
+        let confirmed = session.slot.token.reauthenticate(&login, pin);
         if confirmed == Err(Error::PinLocked) {
             self.log_out_where(session, |now| std::ptr::eq(now, &*login));
         }

@@ -3,59 +3,66 @@
 //! until the key may no longer be used.
 
 use super::Purpose;
+use super::audited_signature::{AuditedSignature, is_audited_signature};
 use super::key_check::key_use;
 use super::library::Library;
-use super::recorded_signature::{RecordedSignature, is_recorded_signature};
-use super::running::{Messages, Origin, Output, Progress, Work};
+use super::running::{MessageOperation, MessageProgress, OperationContext, OperationOrigin, OperationOutput};
 use super::state::Session;
 use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Secret};
-use strongroom_model::mechanism::{Key, Message, MessageShape, Params, Transform};
+use strongroom_model::mechanism::{Key, MessageParams, MessageShape, Params, Transform};
 
 /// Everything needed to start a new message.
-struct Begin {
+struct MessageStart {
     session: Session,
-    origin: Origin,
+    origin: OperationOrigin,
     /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
     params: Params,
     key: Arc<Key>,
 }
 
-impl Begin {
+impl MessageStart {
     /// Starts processing a message, then writes an audit entry if the key's use is audited (CKA_STRONGROOM_AUDIT_USE).
     fn start<T>(&self, params: Params, start: impl FnOnce(Arc<Key>, Params) -> Result<T>) -> Result<T> {
         let login = self.session.slot.login.read().clone();
         let wanted = key_use(&self.origin, &params);
-        let key = self.session.key_again(&login, Arc::clone(&self.key), &wanted)?;
-        let started = start(Arc::clone(key.unrecorded()), params)?;
-        key.record()?;
+        let key = self.session.recheck_key(&login, Arc::clone(&self.key), &wanted)?;
+        let started = start(Arc::clone(key.key_without_audit()), params)?;
+        key.record_use()?;
         Ok(started)
     }
 
     /// Returns whether the message's audit entry is written at its end rather than its start.
     fn records_at_end(&self) -> bool {
-        is_recorded_signature(self.origin.purpose, &self.key)
+        is_audited_signature(self.origin.purpose, &self.key)
     }
 
     /// Starts one signature or verification.
-    fn signature(&self) -> Result<Work> {
+    fn signature(&self) -> Result<OperationContext> {
         let (mechanism, params) = (self.origin.mechanism, self.params.clone());
         if self.origin.purpose != Purpose::MessageSign {
-            return self.start(params, mechanism.verify.ok_or(Error::MechanismInvalid)?).map(Work::Verifier);
+            return self
+                .start(params, mechanism.verify.ok_or(Error::MechanismInvalid)?)
+                .map(OperationContext::Verifier);
         }
         let sign = mechanism.sign.ok_or(Error::MechanismInvalid)?;
         if !self.records_at_end() {
-            return self.start(params, sign).map(Work::Transform);
+            return self.start(params, sign).map(OperationContext::Transform);
         }
         let login = self.session.slot.login.read().clone();
-        let key = self.session.key_again(&login, Arc::clone(&self.key), &key_use(&self.origin, &params))?;
-        let signer = sign(Arc::clone(key.unrecorded()), params)?;
-        Ok(Work::Transform(RecordedSignature::wrap(signer, mechanism, &self.session.slot.token, key.note())))
+        let key = self.session.recheck_key(&login, Arc::clone(&self.key), &key_use(&self.origin, &params))?;
+        let signer = sign(Arc::clone(key.key_without_audit()), params)?;
+        Ok(OperationContext::Transform(AuditedSignature::wrap(
+            signer,
+            mechanism,
+            &self.session.slot.token,
+            key.note(),
+        )))
     }
 
-    fn cipher(&self, message: &Message, aad: &[u8]) -> Result<Box<dyn Transform>> {
+    fn cipher(&self, message: &MessageParams, aad: &[u8]) -> Result<Box<dyn Transform>> {
         let encrypts = self.origin.purpose == Purpose::MessageEncrypt;
         let direction = if encrypts { Direction::Encrypt } else { Direction::Decrypt };
         let start = self.origin.mechanism.cipher.ok_or(Error::MechanismInvalid)?;
@@ -64,18 +71,22 @@ impl Begin {
 }
 
 /// Maps a decryption failure to the error code that the message functions use.
-fn of_message(error: Error) -> Error {
+fn to_message_error(error: Error) -> Error {
     if error == Error::EncryptedDataInvalid { Error::AeadDecryptFailed } else { error }
 }
 
 /// Reserves output space for a message, or returns `None` for a length query. An empty message is never a length query:
 /// one with only associated data is processed, and its tag verified, in the first call.
-fn room<'a>(output: &'a mut Output<'_>, needed: usize, data: &[u8]) -> Result<Option<&'a mut [u8]>> {
+fn reserve_output<'a>(
+    output: &'a mut OperationOutput<'_>,
+    needed: usize,
+    data: &[u8],
+) -> Result<Option<&'a mut [u8]>> {
     if needed == 0 && data.is_empty() {
         output.length = 0;
         return Ok(Some(&mut []));
     }
-    output.room(needed)
+    output.reserve(needed)
 }
 
 impl Library {
@@ -87,7 +98,7 @@ impl Library {
     }
 
     /// Prepares a new message, after revalidating the key.
-    fn begin_message(&self, session: u64, purpose: Purpose) -> Result<Begin> {
+    fn begin_message(&self, session: u64, purpose: Purpose) -> Result<MessageStart> {
         let mut state = self.state_for(session, purpose)?;
         let session = state.session()?;
         let operation = state.operations.running(purpose)?;
@@ -96,7 +107,7 @@ impl Library {
         if messages.current.is_some() {
             return Err(Error::OperationActive);
         }
-        Ok(Begin { session, origin, params: messages.params.clone(), key: Arc::clone(&messages.key) })
+        Ok(MessageStart { session, origin, params: messages.params.clone(), key: Arc::clone(&messages.key) })
     }
 
     /// Runs `f` on the message-based operation, if it is still active.
@@ -104,10 +115,10 @@ impl Library {
         &self,
         session: u64,
         purpose: Purpose,
-        work: impl FnOnce(&mut Messages) -> Result<T>,
+        f: impl FnOnce(&mut MessageOperation) -> Result<T>,
     ) -> Result<T> {
         let mut state = self.state(session)?;
-        work(state.operations.running(purpose)?.messages()?)
+        f(state.operations.running(purpose)?.messages()?)
     }
 
     /// C_Message…Final. `OperationActive` in the middle of a message.
@@ -124,21 +135,21 @@ impl Library {
     pub fn encrypt_message(
         &self,
         session: u64,
-        message: &mut Message,
+        message: &mut MessageParams,
         aad: &[u8],
         plain: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<bool> {
         let purpose = Purpose::MessageEncrypt;
         let begin = self.begin_message(session, purpose)?;
-        let Some(room) = room(output, plain.len(), plain)? else { return Ok(false) };
-        message.make_nonce(|nonces| begin.key.count_nonces(nonces))?;
+        let Some(destination) = reserve_output(output, plain.len(), plain)? else { return Ok(false) };
+        message.generate_nonce(|nonces| begin.key.count_nonces(nonces))?;
         let mut cipher = begin.cipher(message, aad)?;
         self.with_messages(session, purpose, |_| {
             let mut whole = Secret::zeroed(cipher.one_shot_length(plain.len()));
             cipher.one_shot(plain, &mut whole)?;
             let (body, tag) = whole.split_at_checked(plain.len()).ok_or(Error::GeneralError)?;
-            room.copy_from_slice(body);
+            destination.copy_from_slice(body);
             message.tag.copy_from_slice(tag);
             Ok(true)
         })
@@ -148,18 +159,18 @@ impl Library {
     pub fn decrypt_message(
         &self,
         session: u64,
-        message: &Message,
+        message: &MessageParams,
         aad: &[u8],
         sealed: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<()> {
         let purpose = Purpose::MessageDecrypt;
         let begin = self.begin_message(session, purpose)?;
-        let Some(room) = room(output, sealed.len(), sealed)? else { return Ok(()) };
+        let Some(destination) = reserve_output(output, sealed.len(), sealed)? else { return Ok(()) };
         let mut cipher = begin.cipher(message, aad)?;
         self.with_messages(session, purpose, |_| {
             let whole = [sealed, &message.tag].concat();
-            cipher.one_shot(&whole, room).map(drop).map_err(of_message)
+            cipher.one_shot(&whole, destination).map(drop).map_err(to_message_error)
         })
     }
 
@@ -168,34 +179,40 @@ impl Library {
         &self,
         session: u64,
         purpose: Purpose,
-        message: &mut Message,
+        message: &mut MessageParams,
         aad: &[u8],
     ) -> Result<()> {
         let begin = self.begin_message(session, purpose)?;
         if purpose == Purpose::MessageEncrypt {
-            message.make_nonce(|nonces| begin.key.count_nonces(nonces))?;
+            message.generate_nonce(|nonces| begin.key.count_nonces(nonces))?;
         }
         let cipher = begin.cipher(message, aad)?;
-        self.put_current(session, &begin, Work::Transform(cipher), message.tag.len())
+        self.set_current_message(session, &begin, OperationContext::Transform(cipher), message.tag.len())
     }
 
     /// Installs the state of a multi-part message. Its key use has just been audited, or will be at its end. `tag` is
     /// the tag length for ciphers, and 0 for signatures.
-    fn put_current(&self, session: u64, begin: &Begin, work: Work, tag: usize) -> Result<()> {
+    fn set_current_message(
+        &self,
+        session: u64,
+        begin: &MessageStart,
+        work: OperationContext,
+        tag: usize,
+    ) -> Result<()> {
         let mut state = self.state(session)?;
         let operation = state.operations.running(begin.origin.purpose)?;
         let messages = operation.messages()?;
         if messages.current.is_some() {
             return Err(Error::OperationActive);
         }
-        (messages.current, messages.progress) = (Some(work), Progress { bytes: 0, tag });
-        operation.recorded = messages.key.audits_use().then(Instant::now);
-        operation.records_at_end = begin.records_at_end();
+        (messages.current, messages.progress) = (Some(work), MessageProgress { bytes: 0, tag });
+        operation.last_audited = messages.key.audits_use().then(Instant::now);
+        operation.audits_at_end = begin.records_at_end();
         Ok(())
     }
 
     /// Aborts the current multi-part message, if any. Called when a part has an invalid argument.
-    pub fn drop_message(&self, session: u64, purpose: Purpose) {
+    pub fn abort_message(&self, session: u64, purpose: Purpose) {
         // Ignore the error: without a message-based operation there is nothing to abort.
         let _ = self.with_messages(session, purpose, |messages| {
             messages.current = None;
@@ -211,7 +228,7 @@ impl Library {
         session: u64,
         purpose: Purpose,
         last: bool,
-        step: impl FnOnce(&mut Work, &mut Progress) -> Result<Option<T>>,
+        step: impl FnOnce(&mut OperationContext, &mut MessageProgress) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
         let mut state = self.state_for(session, purpose)?;
         let messages = state.operations.running(purpose)?.messages()?;
@@ -230,29 +247,30 @@ impl Library {
         session: u64,
         plain: &[u8],
         tag: Option<&mut [u8]>,
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<bool> {
         let last = tag.is_some();
         let written = self.next_part(session, Purpose::MessageEncrypt, last, |work, progress| {
-            let Work::Transform(cipher) = work else { return Err(Error::GeneralError) };
+            let OperationContext::Transform(cipher) = work else { return Err(Error::GeneralError) };
             let Some(tag) = tag else {
-                let Some(room) = room(output, cipher.update_length(plain.len()), plain)? else {
+                let Some(destination) = reserve_output(output, cipher.update_length(plain.len()), plain)?
+                else {
                     return Ok(None);
                 };
-                return cipher.update(plain, room).map(Some);
+                return cipher.update(plain, destination).map(Some);
             };
             progress.check_tag(tag)?;
             // Some ciphers buffer all output until the end, while others stream it. The total is the same.
             let whole = plain.len() + cipher.finish_length();
             let body = whole.checked_sub(tag.len()).ok_or(Error::MechanismParamInvalid)?;
-            let Some(room) = room(output, body, plain)? else { return Ok(None) };
+            let Some(destination) = reserve_output(output, body, plain)? else { return Ok(None) };
             let mut sealed = Secret::zeroed(whole);
-            let through = cipher.update(plain, &mut sealed)?;
-            let ended = cipher.finish(&mut sealed[through..])?;
-            if through + ended != whole {
+            let streamed = cipher.update(plain, &mut sealed)?;
+            let flushed = cipher.finish(&mut sealed[streamed..])?;
+            if streamed + flushed != whole {
                 return Err(Error::GeneralError);
             }
-            room.copy_from_slice(&sealed[..body]);
+            destination.copy_from_slice(&sealed[..body]);
             tag.copy_from_slice(&sealed[body..]);
             Ok(Some(body))
         })?;
@@ -266,24 +284,26 @@ impl Library {
         session: u64,
         sealed: &[u8],
         tag: Option<&[u8]>,
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<()> {
         let last = tag.is_some();
         let written = self.next_part(session, Purpose::MessageDecrypt, last, |work, progress| {
-            let Work::Transform(cipher) = work else { return Err(Error::GeneralError) };
+            let OperationContext::Transform(cipher) = work else { return Err(Error::GeneralError) };
             let Some(tag) = tag else {
-                let Some(_) = room(output, 0, sealed)? else { return Ok(None) };
+                let Some(_) = reserve_output(output, 0, sealed)? else { return Ok(None) };
                 cipher.update(sealed, &mut [])?;
                 progress.bytes += sealed.len();
                 return Ok(Some(0));
             };
             progress.check_tag(tag)?;
-            let Some(room) = room(output, progress.bytes + sealed.len(), sealed)? else { return Ok(None) };
+            let Some(destination) = reserve_output(output, progress.bytes + sealed.len(), sealed)? else {
+                return Ok(None);
+            };
             cipher.update(sealed, &mut [])?;
             cipher.update(tag, &mut [])?;
             let mut plain = Secret::zeroed(cipher.finish_length());
-            let length = cipher.finish(&mut plain).map_err(of_message)?;
-            room.get_mut(..length).ok_or(Error::GeneralError)?.copy_from_slice(&plain[..length]);
+            let length = cipher.finish(&mut plain).map_err(to_message_error)?;
+            destination.get_mut(..length).ok_or(Error::GeneralError)?.copy_from_slice(&plain[..length]);
             Ok(Some(length))
         })?;
         output.length = written.unwrap_or(output.length);
@@ -291,55 +311,64 @@ impl Library {
     }
 
     /// C_SignMessageBegin, C_VerifyMessageBegin.
-    pub fn begin_signed(&self, session: u64, purpose: Purpose) -> Result<()> {
+    pub fn begin_signature(&self, session: u64, purpose: Purpose) -> Result<()> {
         let begin = self.begin_message(session, purpose)?;
-        self.put_current(session, &begin, begin.signature()?, 0)
+        self.set_current_message(session, &begin, begin.signature()?, 0)
     }
 
     /// Requires a new context-specific login for the next message if the key has CKA_ALWAYS_AUTHENTICATE.
-    fn ask_again(&self, session: u64) -> Result<()> {
+    fn require_reauthentication(&self, session: u64) -> Result<()> {
         let mut state = self.state(session)?;
         if state.operations.running(Purpose::MessageSign)?.messages()?.key.always_authenticate() {
-            state.operations.ask_again(Purpose::MessageSign);
+            state.operations.require_reauthentication(Purpose::MessageSign);
         }
         Ok(())
     }
 
     /// C_SignMessage.
-    pub fn sign_message(&self, session: u64, data: &[u8], output: &mut Output<'_>) -> Result<()> {
+    pub fn sign_message(&self, session: u64, data: &[u8], output: &mut OperationOutput<'_>) -> Result<()> {
         let purpose = Purpose::MessageSign;
-        let Work::Transform(mut transform) = self.begin_message(session, purpose)?.signature()? else {
+        let OperationContext::Transform(mut transform) = self.begin_message(session, purpose)?.signature()?
+        else {
             return Err(Error::GeneralError);
         };
-        let done = self.with_messages(session, purpose, |_| {
-            let Some(room) = output.room(transform.one_shot_length(data.len()))? else { return Ok(None) };
-            transform.one_shot(data, room).map(Some)
+        let result = self.with_messages(session, purpose, |_| {
+            let Some(destination) = output.reserve(transform.one_shot_length(data.len()))? else {
+                return Ok(None);
+            };
+            transform.one_shot(data, destination).map(Some)
         })?;
-        if let Some(written) = done {
+        if let Some(written) = result {
             output.length = written;
-            self.ask_again(session)?;
+            self.require_reauthentication(session)?;
         }
         Ok(())
     }
 
     /// C_SignMessageNext. `output` is given for the last part.
-    pub fn sign_next(&self, session: u64, data: &[u8], output: Option<&mut Output<'_>>) -> Result<()> {
+    pub fn sign_next(
+        &self,
+        session: u64,
+        data: &[u8],
+        output: Option<&mut OperationOutput<'_>>,
+    ) -> Result<()> {
         let last = output.is_some();
-        let done = self.next_part(session, Purpose::MessageSign, last, |work, _| {
-            let Work::Transform(transform) = work else { return Err(Error::GeneralError) };
+        let result = self.next_part(session, Purpose::MessageSign, last, |work, _| {
+            let OperationContext::Transform(transform) = work else { return Err(Error::GeneralError) };
             let Some(output) = output else { return transform.update(data, &mut []).map(Some) };
-            let Some(room) = output.room(transform.finish_length())? else { return Ok(None) };
+            let Some(destination) = output.reserve(transform.finish_length())? else { return Ok(None) };
             transform.update(data, &mut [])?;
-            output.length = transform.finish(room)?;
+            output.length = transform.finish(destination)?;
             Ok(Some(0))
         })?;
-        if last && done.is_some() { self.ask_again(session) } else { Ok(()) }
+        if last && result.is_some() { self.require_reauthentication(session) } else { Ok(()) }
     }
 
     /// C_VerifyMessage.
     pub fn verify_message(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
         let purpose = Purpose::MessageVerify;
-        let Work::Verifier(mut verifier) = self.begin_message(session, purpose)?.signature()? else {
+        let OperationContext::Verifier(mut verifier) = self.begin_message(session, purpose)?.signature()?
+        else {
             return Err(Error::GeneralError);
         };
         self.with_messages(session, purpose, |_| verifier.one_shot(data, signature))
@@ -348,11 +377,11 @@ impl Library {
     /// C_VerifyMessageNext. `signature` is given for the last part.
     pub fn verify_next(&self, session: u64, data: &[u8], signature: Option<&[u8]>) -> Result<()> {
         let last = signature.is_some();
-        let done = self.next_part(session, Purpose::MessageVerify, last, |work, _| {
-            let Work::Verifier(verifier) = work else { return Err(Error::GeneralError) };
+        let result = self.next_part(session, Purpose::MessageVerify, last, |work, _| {
+            let OperationContext::Verifier(verifier) = work else { return Err(Error::GeneralError) };
             verifier.update(data)?;
             signature.map_or(Ok(()), |signature| verifier.finish(signature)).map(Some)
         });
-        done.map(drop)
+        result.map(drop)
     }
 }

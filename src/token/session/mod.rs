@@ -10,6 +10,7 @@
 //! without a lock, and then locks only that session.
 
 pub mod application;
+mod audited_signature;
 mod derive;
 mod dual;
 mod fork;
@@ -23,9 +24,8 @@ mod objects;
 mod operation;
 mod parameter;
 mod random;
-mod recorded_signature;
 mod running;
-mod saved;
+mod saved_state;
 mod sessions;
 mod sink;
 mod slot;
@@ -34,11 +34,11 @@ mod table;
 pub mod tracer;
 mod wrap;
 
-pub use derive::Derived;
-pub use keys::NewKey;
+pub use derive::DerivedKeys;
+pub use keys::NewKeyRequest;
 pub use library::Library;
-pub use running::Output;
-pub use saved::LONGEST_STATE;
+pub use running::OperationOutput;
+pub use saved_state::MAX_SAVED_STATE_LENGTH;
 pub use sessions::SessionInfo;
 pub use slot::SessionCounts;
 use strongroom_model::Purpose;

@@ -1,13 +1,13 @@
 //! Object management functions: create, copy, destroy, read, modify and find.
 
-use super::keys::drafted;
+use super::keys::check_may_create;
 use super::library::Library;
-use crate::audit::{Event, Note};
-use crate::token::Sealed;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::token::SealedObject;
 use crate::token::policy::{self, attacks};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::import;
-use strongroom_model::object::template::{Draft, Origin};
+use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{AttributeType, Template, Value};
 use strongroom_model::token::Handle;
 
@@ -23,15 +23,16 @@ impl Library {
         let login = session.slot.login.read().clone();
         let (token, access, asker) =
             (&session.slot.token, session.access(&login), policy::asker(login.as_ref()));
-        let new = |template| Draft::new(Origin::Created, None, None, template, asker);
-        let made =
-            |template| attacks::may_exist(token.allowed(), drafted(access, new(template))?.attributes());
+        let new = |template| ObjectBuilder::new(Origin::Created, None, None, template, asker);
+        let validate = |template| {
+            attacks::check_new_object(token.allowed(), check_may_create(access, new(template))?.attributes())
+        };
         let created = templates.into_iter().map(|template| {
-            let draft = new(token.with_defaults(Origin::Created, (None, None), template, made))?;
-            let material = import::examine(draft.attributes())?;
-            draft.complete(material)
+            let builder = new(token.with_defaults(Origin::Created, (None, None), template, validate))?;
+            let material = import::validate_import(builder.attributes())?;
+            builder.complete(material)
         });
-        session.insert(&login, created.collect::<Result<_>>()?, &|| Note::of(Event::Create))
+        session.insert(&login, created.collect::<Result<_>>()?, &|| PendingAuditEntry::of(Event::Create))
     }
 
     pub fn copy_object(&self, session: u64, object: Handle, template: Template) -> Result<Handle> {
@@ -39,7 +40,7 @@ impl Library {
         let login = session.slot.login.read().clone();
         let (copy, note) = session.slot.token.copy(session.access(&login), object, template)?;
         let copy = session.insert_one(&login, copy, &|| note.clone())?;
-        session.slot.token.copied(object, copy);
+        session.slot.token.link_copy(object, copy);
         Ok(copy)
     }
 
@@ -76,7 +77,7 @@ impl Library {
 
     /// Exports a session object, encrypted, for the service client with this scope. See
     /// [`crate::token::Token::seal_object`].
-    pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<Sealed>> {
+    pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<SealedObject>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         session.slot.token.seal_object(session.access(&login), scope, object)
@@ -107,21 +108,21 @@ impl Library {
     }
 
     /// C_FindObjects: returns up to `limit` more handles.
-    pub fn find(&self, session: u64, most: usize) -> Result<Vec<Handle>> {
+    pub fn find(&self, session: u64, limit: usize) -> Result<Vec<Handle>> {
         let session = self.session(session)?;
         let mut state = session.state()?;
         let search = state.search.as_mut().ok_or(Error::OperationNotInitialized)?;
-        let rest = search.len().saturating_sub(most);
+        let rest = search.len().saturating_sub(limit);
         let mut next = search.split_off(rest);
         next.reverse();
         Ok(next)
     }
 
     /// Returns how many handles [`Self::find`] would return, without consuming them.
-    pub fn count_found(&self, session: u64, most: usize) -> Result<usize> {
+    pub fn count_found(&self, session: u64, limit: usize) -> Result<usize> {
         let state = self.state(session)?;
         let search = state.search.as_ref().ok_or(Error::OperationNotInitialized)?;
-        Ok(search.len().min(most))
+        Ok(search.len().min(limit))
     }
 
     pub fn find_final(&self, session: u64) -> Result<()> {

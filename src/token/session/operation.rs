@@ -3,12 +3,15 @@
 //! continues or ends.
 
 use super::Purpose;
-use super::key_check::{key_use, look_up, needs};
+use super::audited_signature::{AuditedSignature, is_audited_signature};
+use super::key_check::{key_requirements, key_use, look_up_key};
 use super::library::Library;
 use super::parameter;
-use super::recorded_signature::{RecordedSignature, is_recorded_signature};
-use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Recent, Work, flag};
-use crate::audit::Note;
+use super::running::{
+    KeyCacheLookup, KeyCheck, MessageOperation, NO_KEY, Operation, OperationContext, OperationOrigin,
+    OperationOutput, purpose_flag,
+};
+use crate::audit::PendingAuditEntry;
 use crate::token::Token;
 use cryptoki_sys::*;
 use std::mem::take;
@@ -23,27 +26,33 @@ use strongroom_model::mechanism::{Key, Mechanism, Params, Transform};
 use strongroom_model::token::Handle;
 
 /// Creates a mechanism's context for a purpose. Returns `MechanismInvalid` if the mechanism does not support it.
-fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>) -> Result<Work> {
+fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>) -> Result<OperationContext> {
     let none = Error::MechanismInvalid;
     Ok(match purpose {
-        Purpose::Encrypt => Work::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Encrypt)?),
-        Purpose::Decrypt => Work::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Decrypt)?),
-        Purpose::Sign | Purpose::SignRecover => Work::Transform(mechanism.sign.ok_or(none)?(key, params)?),
-        Purpose::Verify | Purpose::VerifySignature => {
-            Work::Verifier(mechanism.verify.ok_or(none)?(key, params)?)
+        Purpose::Encrypt => {
+            OperationContext::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Encrypt)?)
         }
-        Purpose::VerifyRecover => Work::Transform(mechanism.recover.ok_or(none)?(key, params)?),
+        Purpose::Decrypt => {
+            OperationContext::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Decrypt)?)
+        }
+        Purpose::Sign | Purpose::SignRecover => {
+            OperationContext::Transform(mechanism.sign.ok_or(none)?(key, params)?)
+        }
+        Purpose::Verify | Purpose::VerifySignature => {
+            OperationContext::Verifier(mechanism.verify.ok_or(none)?(key, params)?)
+        }
+        Purpose::VerifyRecover => OperationContext::Transform(mechanism.recover.ok_or(none)?(key, params)?),
         Purpose::MessageEncrypt | Purpose::MessageDecrypt => {
-            Work::Messages(Box::new(Messages::new(Params::None, key)))
+            OperationContext::Messages(Box::new(MessageOperation::new(Params::None, key)))
         }
         // Validate the parameter now, rather than at the first message.
         Purpose::MessageSign => {
             mechanism.sign.ok_or(none)?(Arc::clone(&key), params.clone())?;
-            Work::Messages(Box::new(Messages::new(params, key)))
+            OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
         }
         Purpose::MessageVerify => {
             mechanism.verify.ok_or(none)?(Arc::clone(&key), params.clone())?;
-            Work::Messages(Box::new(Messages::new(params, key)))
+            OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
         }
         Purpose::Digest => return Err(Error::GeneralError),
     })
@@ -51,10 +60,10 @@ fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>)
 
 impl Operation {
     /// Creates an operation with a key obtained from [`crate::token::Token::key_for_use`].
-    pub fn keyed(origin: Origin, params: Params, key: Arc<Key>) -> Result<Operation> {
-        let (_, secret) = needs(origin.purpose);
+    pub fn with_key(origin: OperationOrigin, params: Params, key: Arc<Key>) -> Result<Operation> {
+        let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
-        let (parameter, key_check) = (parameter::encoded(&params), KeyCheck::of(&key));
+        let (parameter, key_check) = (parameter::encode(&params), KeyCheck::of(&key));
         let mut operation = Operation::new(begin(origin.purpose, origin.mechanism, params, key)?, origin);
         (operation.awaits_login, operation.one_result) = (u64::from(awaits_login), awaits_login);
         operation.private = private;
@@ -62,19 +71,21 @@ impl Operation {
         Ok(operation)
     }
 
-    /// Turns a new signature into a [`RecordedSignature`].
+    /// Turns a new signature into a [`AuditedSignature`].
     #[cold]
-    pub fn record_at_end(mut self, token: &'static Token, note: Note) -> Result<Operation> {
-        let Work::Transform(signer) = self.work else { return Err(Error::GeneralError) };
-        self.work = Work::Transform(RecordedSignature::wrap(signer, self.origin.mechanism, token, note));
-        self.records_at_end = true;
+    pub fn record_at_end(mut self, token: &'static Token, note: PendingAuditEntry) -> Result<Operation> {
+        let OperationContext::Transform(signer) = self.context else { return Err(Error::GeneralError) };
+        self.context =
+            OperationContext::Transform(AuditedSignature::wrap(signer, self.origin.mechanism, token, note));
+        self.audits_at_end = true;
         Ok(self)
     }
 
     /// Creates a digest operation.
-    pub fn digest(origin: Origin, params: Params) -> Result<Operation> {
-        let parameter = parameter::encoded(&params);
-        let work = Work::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
+    pub fn digest(origin: OperationOrigin, params: Params) -> Result<Operation> {
+        let parameter = parameter::encode(&params);
+        let work =
+            OperationContext::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
         let mut operation = Operation::new(work, origin);
         operation.parameter = parameter;
         Ok(operation)
@@ -86,38 +97,38 @@ impl Operation {
 /// A plaintext's exact length is known only after unpadding, and the buffer need only hold that much. If it is still
 /// too small, the result is discarded and the call can be repeated. This is not done for keys that need a login per
 /// result (`one_result`), where one login would reveal the lengths of many plaintexts.
-fn fit(
+fn finish_into_short_buffer(
     (transform, one_result): (&mut dyn Transform, bool),
-    longest: usize,
-    output: &mut Output<'_>,
-    work: impl FnOnce(&mut dyn Transform, &mut [u8]) -> Result<usize>,
+    max_length: usize,
+    output: &mut OperationOutput<'_>,
+    f: impl FnOnce(&mut dyn Transform, &mut [u8]) -> Result<usize>,
 ) -> Result<Option<()>> {
-    let given = output.buffer.as_ref().map_or(0, |buffer| buffer.len());
-    if one_result || given + transform.padding() < longest {
-        output.length = longest;
+    let capacity = output.buffer.as_ref().map_or(0, |buffer| buffer.len());
+    if one_result || capacity + transform.padding() < max_length {
+        output.length = max_length;
         return Err(Error::BufferTooSmall);
     }
-    heap::room_for(longest)?;
-    let mut result = Secret::zeroed(longest);
-    let length = work(transform, &mut result)?;
-    let Some(room) = output.room(length)? else { return Ok(None) };
-    room.copy_from_slice(&result[..length]);
+    heap::check_allocation(max_length)?;
+    let mut result = Secret::zeroed(max_length);
+    let length = f(transform, &mut result)?;
+    let Some(destination) = output.reserve(length)? else { return Ok(None) };
+    destination.copy_from_slice(&result[..length]);
     Ok(Some(()))
 }
 
 /// Implements [`Library::generate_iv`] for a token.
-pub(super) fn made_iv(token: &Token, params: &mut Params) -> Result<Option<[u8; 12]>> {
+pub(super) fn generate_token_iv(token: &Token, params: &mut Params) -> Result<Option<[u8; 12]>> {
     let Params::Gcm { iv, .. } = params else { return Ok(None) };
-    if !iv.is_blank() || !token.config().token_ivs {
+    if !iv.is_zero() || !token.config().token_ivs {
         return Ok(None);
     }
     let mut made = [0; 12];
     random::fill(&mut made)?;
-    iv.set_made(&made);
+    iv.set_generated(&made);
     Ok(Some(made))
 }
 
-fn can(purpose: Purpose, mechanism: &Mechanism) -> bool {
+fn supports_purpose(purpose: Purpose, mechanism: &Mechanism) -> bool {
     match purpose {
         Purpose::Encrypt | Purpose::Decrypt => mechanism.cipher.is_some(),
         Purpose::Digest => mechanism.digest.is_some(),
@@ -131,11 +142,11 @@ fn can(purpose: Purpose, mechanism: &Mechanism) -> bool {
 impl Library {
     /// Replaces an IV of 12 zero bytes with a random one, if the slot is configured with `token_ivs`. Returns `None` if
     /// the caller's IV is kept. The operation that uses the IV counts it against its key.
-    pub fn make_iv(&self, session: u64, params: &mut Params) -> Result<Option<[u8; 12]>> {
-        if !params.has_blank_iv() {
+    pub fn generate_iv(&self, session: u64, params: &mut Params) -> Result<Option<[u8; 12]>> {
+        if !params.has_zero_iv() {
             return Ok(None);
         }
-        made_iv(&self.session(session)?.slot.token, params)
+        generate_token_iv(&self.session(session)?.slot.token, params)
     }
 
     /// C_EncryptInit and the other init functions. `key` is `None` for digests. The content of `params` may be moved
@@ -151,48 +162,48 @@ impl Library {
         let mut state = self.state(session)?;
         let session = state.session()?;
         state.operations.check_free(purpose)?;
-        if !can(purpose, mechanism) {
+        if !supports_purpose(purpose, mechanism) {
             return Err(Error::MechanismInvalid);
         }
-        let mut origin = Origin { purpose, mechanism, key: NO_KEY, generation: 0 };
+        let mut origin = OperationOrigin { purpose, mechanism, key: NO_KEY, generation: 0 };
         // Check approval now if this is the session's most recently used key, because a restarted operation skips the
         // later check.
-        let last = key.filter(|_| session.is_judged()).and_then(|key| state.operations.last_key(key));
-        state.judge(&key_use(&origin, params).service(last.as_deref()))?;
+        let last = key.filter(|_| session.tracks_approval()).and_then(|key| state.operations.last_key(key));
+        state.check_approval(&key_use(&origin, params).service(last.as_deref()))?;
         if purpose == Purpose::Digest {
-            if state.operations.start_again(&origin, params) {
+            if state.operations.restart_idle(&origin, params) {
                 return Ok(());
             }
             return state.operations.begin(Operation::digest(origin, take(params))?);
         }
         origin.key = key.ok_or(Error::KeyHandleInvalid)?;
         let token = &session.slot.token;
-        let has_made_iv = params.has_made_iv();
+        let has_made_iv = params.has_generated_iv();
         let count = |key: &Key| if has_made_iv { key.count_nonce() } else { Ok(()) };
-        let valid = |key: &Key, then| token.still_valid(key, then) && count(key).is_ok();
+        let valid = |key: &Key, then| token.is_cached_key_valid(key, then) && count(key).is_ok();
         let (mut recorded, mut signature_note) = (None, None);
-        let key = match state.operations.start_recent(&mut origin, params, valid) {
-            Recent::Started => return Ok(()),
-            Recent::Key(key) => {
-                token.may_use(&key, &key_use(&origin, params))?;
+        let key = match state.operations.start_with_cached_key(&mut origin, params, valid) {
+            KeyCacheLookup::Restarted => return Ok(()),
+            KeyCacheLookup::Key(key) => {
+                token.check_key_use(&key, &key_use(&origin, params))?;
                 key
             }
-            Recent::Other => {
+            KeyCacheLookup::Miss => {
                 // Message-based operations audit each message separately.
-                let records = !purpose.is_over_messages();
+                let records = !purpose.is_message_based();
                 loop {
                     // Lock order is the login before the session (`lock.rs`), so unlock the session for the key lookup.
                     drop(state);
-                    let key = look_up(&session, &mut origin, params, |key| {
+                    let key = look_up_key(&session, &mut origin, params, |key| {
                         if records && key.audits_use() {
-                            if is_recorded_signature(purpose, key) {
+                            if is_audited_signature(purpose, key) {
                                 signature_note = Some(Box::new(key.note()));
                             } else if recorded.is_none() {
-                                key.record()?;
+                                key.record_use()?;
                                 recorded = Some(Instant::now());
                             }
                         }
-                        Ok(Arc::clone(key.unrecorded()))
+                        Ok(Arc::clone(key.key_without_audit()))
                     })?;
                     state = session.state()?;
                     // A concurrent logout has already ended this session's operations. One started now would outlive
@@ -201,17 +212,17 @@ impl Library {
                         // A key that is audited or has validity dates is not cached; it is looked up and checked on
                         // every use.
                         if KeyCheck::of(&key) != KeyCheck::EachStep {
-                            state.operations.remember(&origin, Arc::clone(&key));
+                            state.operations.cache_key(&origin, Arc::clone(&key));
                         }
-                        state.judge(&key_use(&origin, params).service(Some(&key)))?;
+                        state.check_approval(&key_use(&origin, params).service(Some(&key)))?;
                         count(&key)?;
                         break key;
                     }
                 }
             }
         };
-        let mut operation = Operation::keyed(origin, take(params), key)?;
-        operation.recorded = recorded;
+        let mut operation = Operation::with_key(origin, take(params), key)?;
+        operation.last_audited = recorded;
         if let Some(note) = signature_note {
             return state.operations.begin(operation.record_at_end(token, *note)?);
         }
@@ -229,7 +240,7 @@ impl Library {
         let mut state = self.state(session)?;
         let flags =
             if flags & CKF_VERIFY != 0 { flags | VERIFY_SIGNATURE } else { flags & !VERIFY_SIGNATURE };
-        state.operations.drop_if(|operation| flags & flag(operation.origin.purpose) != 0);
+        state.operations.drop_if(|operation| flags & purpose_flag(operation.origin.purpose) != 0);
         if flags & CKF_FIND_OBJECTS != 0 {
             state.search = None;
         }
@@ -259,26 +270,28 @@ impl Library {
         session: u64,
         purpose: Purpose,
         input: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<()> {
-        let done = self.step(session, purpose, true, |operation| {
-            operation.whole()?;
+        let outcome = self.step(session, purpose, true, |operation| {
+            operation.check_single_part()?;
             let one_result = operation.one_result;
             let transform = operation.transform()?;
-            let longest = transform.one_shot_length(input.len());
-            if output.is_shorter(longest) {
-                let work = |transform: &mut dyn Transform, room: &mut [u8]| transform.one_shot(input, room);
-                let done = fit((transform, one_result), longest, output, work);
-                if done == Err(Error::BufferTooSmall) {
-                    transform.begin_anew()?;
+            let max_length = transform.one_shot_length(input.len());
+            if output.is_shorter_than(max_length) {
+                let f = |transform: &mut dyn Transform, destination: &mut [u8]| {
+                    transform.one_shot(input, destination)
+                };
+                let outcome = finish_into_short_buffer((transform, one_result), max_length, output, f);
+                if outcome == Err(Error::BufferTooSmall) {
+                    transform.rewind()?;
                 }
-                return done;
+                return outcome;
             }
-            let Some(room) = output.room(longest)? else { return Ok(None) };
-            output.length = transform.one_shot(input, room)?;
+            let Some(destination) = output.reserve(max_length)? else { return Ok(None) };
+            output.length = transform.one_shot(input, destination)?;
             Ok(Some(()))
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_EncryptUpdate and the other update functions. C_DigestUpdate and C_SignUpdate produce no output.
@@ -287,51 +300,56 @@ impl Library {
         session: u64,
         purpose: Purpose,
         input: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<()> {
-        let silent = matches!(purpose, Purpose::Digest | Purpose::Sign);
-        let done = self.step(session, purpose, false, |operation| {
+        let has_no_output = matches!(purpose, Purpose::Digest | Purpose::Sign);
+        let outcome = self.step(session, purpose, false, |operation| {
             let transform = operation.transform()?;
-            output.length = if silent {
+            output.length = if has_no_output {
                 transform.update(input, &mut [])?
             } else {
-                let Some(room) = output.room(transform.update_length(input.len()))? else { return Ok(None) };
-                transform.update(input, room)?
+                let Some(destination) = output.reserve(transform.update_length(input.len()))? else {
+                    return Ok(None);
+                };
+                transform.update(input, destination)?
             };
-            operation.in_parts = true;
+            operation.is_multi_part = true;
             Ok(Some(()))
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. The second
     /// pass, through [`Library::update`], returns the plaintext. A long ciphertext can thus be verified before release
     /// without being buffered.
-    pub fn check(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
-        let done = self.step(session, Purpose::Decrypt, false, |operation| {
-            operation.in_parts = true;
+    pub fn authenticate_part(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
+        let outcome = self.step(session, Purpose::Decrypt, false, |operation| {
+            operation.is_multi_part = true;
             let transform = operation.transform()?;
-            if is_tag { transform.checked(part) } else { transform.check(part) }.map(Some)
+            if is_tag { transform.verify_tag(part) } else { transform.authenticate_part(part) }.map(Some)
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_EncryptFinal and the other final functions.
-    pub fn finish(&self, session: u64, purpose: Purpose, output: &mut Output<'_>) -> Result<()> {
-        let done = self.step(session, purpose, true, |operation| {
+    pub fn finish(&self, session: u64, purpose: Purpose, output: &mut OperationOutput<'_>) -> Result<()> {
+        let outcome = self.step(session, purpose, true, |operation| {
             let one_result = operation.one_result;
             let transform = operation.transform()?;
-            let longest = transform.finish_length();
-            if output.is_shorter(longest) {
-                return fit((transform, one_result), longest, output, |transform, room| {
-                    transform.finish(room)
-                });
+            let max_length = transform.finish_length();
+            if output.is_shorter_than(max_length) {
+                return finish_into_short_buffer(
+                    (transform, one_result),
+                    max_length,
+                    output,
+                    |transform, destination| transform.finish(destination),
+                );
             }
-            let Some(room) = output.room(longest)? else { return Ok(None) };
-            output.length = transform.finish(room)?;
+            let Some(destination) = output.reserve(max_length)? else { return Ok(None) };
+            output.length = transform.finish(destination)?;
             Ok(Some(()))
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_DigestKey: adds the value of a secret key to the digest. `KeyIndigestible` unless the caller may read that
@@ -342,9 +360,9 @@ impl Library {
         let mut state = session.state()?;
         state.operations.running(Purpose::Digest)?;
         let key = session.slot.token.key_to_digest(session.access(&login), key)?;
-        let value = key.record()?.value();
+        let value = key.record_use()?.value();
         state.operations.step(Purpose::Digest, false, |operation| {
-            operation.in_parts = true;
+            operation.is_multi_part = true;
             operation.transform()?.update(value, &mut []).map(Some)
         })?;
         Ok(())
@@ -352,15 +370,15 @@ impl Library {
 
     /// C_Verify.
     pub fn verify(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
-        let done = self.step(session, Purpose::Verify, true, |operation| {
-            operation.whole()?;
+        let outcome = self.step(session, Purpose::Verify, true, |operation| {
+            operation.check_single_part()?;
             operation.verifier()?.one_shot(data, signature).map(Some)
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_VerifySignatureInit: the signature is given before the data. See [`Self::start`] for the other arguments.
-    pub fn start_signature(
+    pub fn start_verify_signature(
         &self,
         session: u64,
         mechanism: &'static Mechanism,
@@ -375,37 +393,37 @@ impl Library {
 
     /// C_VerifySignature.
     pub fn verify_signature(&self, session: u64, data: &[u8]) -> Result<()> {
-        let done = self.step(session, Purpose::VerifySignature, true, |operation| {
-            operation.whole()?;
+        let outcome = self.step(session, Purpose::VerifySignature, true, |operation| {
+            operation.check_single_part()?;
             let signature = std::mem::take(&mut operation.signature);
             operation.verifier()?.one_shot(data, &signature).map(Some)
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_VerifySignatureFinal.
     pub fn verify_signature_final(&self, session: u64) -> Result<()> {
-        let done = self.step(session, Purpose::VerifySignature, true, |operation| {
+        let outcome = self.step(session, Purpose::VerifySignature, true, |operation| {
             let signature = std::mem::take(&mut operation.signature);
             operation.verifier()?.finish(&signature).map(Some)
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_VerifyUpdate, C_VerifySignatureUpdate.
     pub fn verify_update(&self, session: u64, purpose: Purpose, data: &[u8]) -> Result<()> {
-        let done = self.step(session, purpose, false, |operation| {
-            operation.in_parts = true;
+        let outcome = self.step(session, purpose, false, |operation| {
+            operation.is_multi_part = true;
             operation.verifier()?.update(data).map(Some)
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 
     /// C_VerifyFinal.
     pub fn verify_final(&self, session: u64, signature: &[u8]) -> Result<()> {
-        let done = self.step(session, Purpose::Verify, true, |operation| {
+        let outcome = self.step(session, Purpose::Verify, true, |operation| {
             operation.verifier()?.finish(signature).map(Some)
         });
-        done.map(drop)
+        outcome.map(drop)
     }
 }

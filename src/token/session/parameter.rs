@@ -1,12 +1,12 @@
-//! Encoding of a mechanism parameter in a saved operation state (`saved.rs`).
+//! Encoding of a mechanism parameter in a saved operation state (`saved_state.rs`).
 
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::Params;
 
 /// Encodes a parameter, or returns `None` if it cannot be saved. Called for every keyed operation, so the common case
 /// of no parameter must be free.
-pub fn encoded(params: &Params) -> Option<Box<[u8]>> {
-    let number = |hash: &Hash| Hash::ALL.iter().position(|known| known == hash).map(|place| place as u8);
+pub fn encode(params: &Params) -> Option<Box<[u8]>> {
+    let number = |hash: &Hash| Hash::ALL.iter().position(|known| known == hash).map(|index| index as u8);
     Some(match params {
         Params::None => Box::default(),
         Params::MacLength(length) => [1, u8::try_from(*length).ok()?].into(),
@@ -22,7 +22,7 @@ pub fn encoded(params: &Params) -> Option<Box<[u8]>> {
 }
 
 /// Decodes the output of [`encode`].
-pub fn decoded(bytes: &[u8]) -> Option<Params> {
+pub fn decode(bytes: &[u8]) -> Option<Params> {
     let hash = |number: u8| Hash::ALL.get(usize::from(number)).copied();
     Some(match bytes {
         [] => Params::None,
@@ -43,22 +43,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_come_back() {
+    fn parameters_round_trip() {
         let pss = Params::Pss { hash: Hash::Sha384, mgf: Hash::Sha1, salt_length: 300 };
         let context = |context: &[u8], deterministic| Params::SignContext {
             deterministic,
             context: context.to_vec(),
             hash: None,
         };
-        for given in [Params::None, Params::MacLength(64), pss, context(b"", true), context(&[7; 255], false)]
+        for original in
+            [Params::None, Params::MacLength(64), pss, context(b"", true), context(&[7; 255], false)]
         {
-            assert_eq!(decoded(&encoded(&given).unwrap()), Some(given));
+            assert_eq!(decode(&encode(&original).unwrap()), Some(original));
         }
         // A parameter that cannot be saved is rejected, not truncated or guessed.
-        assert_eq!(encoded(&Params::MacLength(300)), None);
-        assert_eq!(encoded(&Params::Iv(vec![1])), None);
+        assert_eq!(encode(&Params::MacLength(300)), None);
+        assert_eq!(encode(&Params::Iv(vec![1])), None);
         for wrong in [&[0][..], &[1], &[2, 0, 0, 1], &[2, 99, 0, 1, 1], &[9, 9]] {
-            assert_eq!(decoded(wrong), None, "{wrong:?}");
+            assert_eq!(decode(wrong), None, "{wrong:?}");
         }
     }
 }

@@ -17,20 +17,20 @@ use strongroom_model::token::Handle;
 
 /// The destination of a result: the caller's buffer, or none for a length query. `length` is set to the bytes written
 /// on `Ok`, or the bytes needed on `BufferTooSmall`.
-pub struct Output<'a> {
+pub struct OperationOutput<'a> {
     pub buffer: Option<&'a mut [u8]>,
     pub length: usize,
 }
 
-impl Output<'_> {
+impl OperationOutput<'_> {
     /// Returns whether there is a buffer and it is shorter than `needed`.
-    pub(super) fn is_shorter(&self, needed: usize) -> bool {
+    pub(super) fn is_shorter_than(&self, needed: usize) -> bool {
         matches!(&self.buffer, Some(buffer) if buffer.len() < needed)
     }
 
     /// Returns the first `needed` bytes of the buffer, or `None` for a length query. A length query never reports 0,
     /// because the caller would allocate nothing and pass NULL again, which is another length query.
-    pub(super) fn room(&mut self, needed: usize) -> Result<Option<&mut [u8]>> {
+    pub(super) fn reserve(&mut self, needed: usize) -> Result<Option<&mut [u8]>> {
         self.length = needed;
         match &mut self.buffer {
             None => {
@@ -42,58 +42,58 @@ impl Output<'_> {
     }
 }
 
-pub(super) enum Work {
+pub(super) enum OperationContext {
     Transform(Box<dyn Transform>),
     Verifier(Box<dyn Verifier>),
     /// Boxed because it is large, and every operation is moved when it begins.
-    Messages(Box<Messages>),
+    Messages(Box<MessageOperation>),
 }
 
 /// The state of a message-based operation, such as one started by C_MessageSignInit.
-pub(super) struct Messages {
+pub(super) struct MessageOperation {
     /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
     pub params: Params,
     /// The key as of the most recent lookup.
     pub key: Arc<Key>,
     /// The multi-part message in progress.
-    pub current: Option<Work>,
-    pub progress: Progress,
+    pub current: Option<OperationContext>,
+    pub progress: MessageProgress,
 }
 
-impl Messages {
-    pub fn new(params: Params, key: Arc<Key>) -> Messages {
-        Messages { params, key, current: None, progress: Progress::default() }
+impl MessageOperation {
+    pub fn new(params: Params, key: Arc<Key>) -> MessageOperation {
+        MessageOperation { params, key, current: None, progress: MessageProgress::default() }
     }
 }
 
 /// The progress of a multi-part message.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Progress {
+pub(super) struct MessageProgress {
     /// Ciphertext bytes received so far.
     pub bytes: usize,
     /// The tag's length, as given when the message began.
     pub tag: usize,
 }
 
-impl Progress {
+impl MessageProgress {
     /// `MechanismParamInvalid` if the last part gives another tag length than the message began with.
     pub fn check_tag(self, tag: &[u8]) -> Result<()> {
         if tag.len() == self.tag { Ok(()) } else { Err(Error::MechanismParamInvalid) }
     }
 }
 
-impl Work {
-    fn rest(&mut self) -> bool {
+impl OperationContext {
+    fn park(&mut self) -> bool {
         match self {
-            Work::Transform(transform) => transform.rest(),
-            Work::Verifier(_) | Work::Messages(_) => false,
+            OperationContext::Transform(transform) => transform.clear(),
+            OperationContext::Verifier(_) | OperationContext::Messages(_) => false,
         }
     }
 
     fn restart(&mut self, params: &mut Params) -> bool {
         match self {
-            Work::Transform(transform) => transform.restart(params),
-            Work::Verifier(_) | Work::Messages(_) => false,
+            OperationContext::Transform(transform) => transform.restart(params),
+            OperationContext::Verifier(_) | OperationContext::Messages(_) => false,
         }
     }
 }
@@ -103,7 +103,7 @@ pub(super) const NO_KEY: Handle = 0;
 
 /// What an operation was started with.
 #[derive(Clone, Copy)]
-pub(super) struct Origin {
+pub(super) struct OperationOrigin {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
     /// [`NO_KEY`] for a digest.
@@ -112,8 +112,8 @@ pub(super) struct Origin {
     pub generation: u64,
 }
 
-impl Origin {
-    fn is(&self, other: &Origin) -> bool {
+impl OperationOrigin {
+    fn is_same_as(&self, other: &OperationOrigin) -> bool {
         std::ptr::eq(self.mechanism, other.mechanism)
             && (self.purpose, self.key, self.generation) == (other.purpose, other.key, other.generation)
     }
@@ -122,14 +122,14 @@ impl Origin {
 /// Where an operation is in its life cycle.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    Runs,
+    Active,
     /// Active, but a new operation with the same purpose may replace it: it was restored by C_SetOperationState, or a
     /// step was rejected for lack of a context-specific login. The next step makes it `Active`.
-    GivesWay,
+    Replaceable,
     /// Finished, and kept so that it can be restarted without being rebuilt.
-    Rests,
+    Idle,
     /// A step is in progress, or has panicked. No call may continue from such a partly updated state.
-    Steps,
+    InStep,
 }
 
 /// When an operation revalidates its key (`key_check.rs`).
@@ -140,7 +140,7 @@ pub(super) enum KeyCheck {
     /// For public session keys: after a change in this process.
     AfterChange,
     /// For most keys: after a change, and when this process has not checked the token file for 50 ms.
-    InTime,
+    Periodic,
     /// For keys that have validity dates or whose use is audited: at every step.
     EachStep,
 }
@@ -150,7 +150,7 @@ impl KeyCheck {
         if key.validity().is_some() || key.audits_use() {
             KeyCheck::EachStep
         } else if key.is_token() || key.is_private() {
-            KeyCheck::InTime
+            KeyCheck::Periodic
         } else {
             KeyCheck::AfterChange
         }
@@ -158,18 +158,18 @@ impl KeyCheck {
 }
 
 pub(super) struct Operation {
-    pub work: Work,
-    pub origin: Origin,
+    pub context: OperationContext,
+    pub origin: OperationOrigin,
     pub key_check: KeyCheck,
     /// When the key's use was last audited, if it is audited.
-    pub recorded: Option<Instant>,
-    /// Whether the operation is a `RecordedSignature`, which writes its own audit entry, so that its steps need none.
-    pub records_at_end: bool,
+    pub last_audited: Option<Instant>,
+    /// Whether the operation is a `AuditedSignature`, which writes its own audit entry, so that its steps need none.
+    pub audits_at_end: bool,
     /// When revalidation last found the token unavailable.
-    pub unanswered: Option<Instant>,
+    pub unavailable_since: Option<Instant>,
     phase: Phase,
     /// Whether an update call was made, which rules out a single-part call.
-    pub in_parts: bool,
+    pub is_multi_part: bool,
     /// Nonzero while the operation waits for a context-specific login (CKA_ALWAYS_AUTHENTICATE). Of several waiting
     /// operations, the one started or rejected most recently has the highest value.
     pub awaits_login: u64,
@@ -184,16 +184,16 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    pub fn new(work: Work, origin: Origin) -> Operation {
+    pub fn new(context: OperationContext, origin: OperationOrigin) -> Operation {
         Operation {
-            work,
+            context,
             origin,
             key_check: KeyCheck::Never,
-            recorded: None,
-            records_at_end: false,
-            unanswered: None,
-            phase: Phase::Runs,
-            in_parts: false,
+            last_audited: None,
+            audits_at_end: false,
+            unavailable_since: None,
+            phase: Phase::Active,
+            is_multi_part: false,
             awaits_login: 0,
             one_result: false,
             private: false,
@@ -202,58 +202,62 @@ impl Operation {
         }
     }
 
-    fn runs(&self) -> bool {
-        matches!(self.phase, Phase::Runs | Phase::GivesWay)
+    fn is_active(&self) -> bool {
+        matches!(self.phase, Phase::Active | Phase::Replaceable)
     }
 
     /// Returns whether the key is in use now. A message-based operation does not use it between messages.
     pub fn uses_key(&self) -> bool {
-        !matches!(&self.work, Work::Messages(messages) if messages.current.is_none())
+        !matches!(&self.context, OperationContext::Messages(messages) if messages.current.is_none())
     }
 
     pub fn transform(&mut self) -> Result<&mut dyn Transform> {
-        match &mut self.work {
-            Work::Transform(transform) => Ok(&mut **transform),
-            Work::Verifier(_) | Work::Messages(_) => Err(Error::GeneralError),
+        match &mut self.context {
+            OperationContext::Transform(transform) => Ok(&mut **transform),
+            OperationContext::Verifier(_) | OperationContext::Messages(_) => Err(Error::GeneralError),
         }
     }
 
-    pub fn messages(&mut self) -> Result<&mut Messages> {
-        if let Work::Messages(messages) = &mut self.work { Ok(messages) } else { Err(Error::GeneralError) }
+    pub fn messages(&mut self) -> Result<&mut MessageOperation> {
+        if let OperationContext::Messages(messages) = &mut self.context {
+            Ok(messages)
+        } else {
+            Err(Error::GeneralError)
+        }
     }
 
     pub fn verifier(&mut self) -> Result<&mut dyn Verifier> {
-        match &mut self.work {
-            Work::Verifier(verifier) => Ok(&mut **verifier),
-            Work::Transform(_) | Work::Messages(_) => Err(Error::GeneralError),
+        match &mut self.context {
+            OperationContext::Verifier(verifier) => Ok(&mut **verifier),
+            OperationContext::Transform(_) | OperationContext::Messages(_) => Err(Error::GeneralError),
         }
     }
 
     /// Returns the operation's intermediate state, if it can be saved.
     pub fn resumable(&mut self) -> Option<&mut dyn Resumable> {
-        match &mut self.work {
-            Work::Transform(transform) => transform.resumable(),
-            Work::Verifier(verifier) => verifier.resumable(),
-            Work::Messages(_) => None,
+        match &mut self.context {
+            OperationContext::Transform(transform) => transform.resumable(),
+            OperationContext::Verifier(verifier) => verifier.resumable(),
+            OperationContext::Messages(_) => None,
         }
     }
 
-    pub fn whole(&self) -> Result<()> {
-        if self.in_parts { Err(Error::OperationActive) } else { Ok(()) }
+    pub fn check_single_part(&self) -> Result<()> {
+        if self.is_multi_part { Err(Error::OperationActive) } else { Ok(()) }
     }
 }
 
 /// The result of looking up a key in the session's cache.
-pub(super) enum Recent {
+pub(super) enum KeyCacheLookup {
     /// The cache holds a different key, or the key may have changed.
-    Other,
+    Miss,
     Key(Arc<Key>),
     /// The key was cached with a finished operation, which has been restarted.
-    Started,
+    Restarted,
 }
 
 /// The most recently used key. Most sessions use one key in the same way repeatedly.
-struct Last {
+struct CachedKey {
     handle: Handle,
     generation: u64,
     key: Arc<Key>,
@@ -263,15 +267,15 @@ struct Last {
 pub(super) struct Operations {
     /// One entry per purpose. Empty until the first operation, because programs with very many sessions leave most of
     /// them idle. Operations are not moved, since a move costs more than a step of a short operation.
-    places: Vec<Option<Operation>>,
+    by_purpose: Vec<Option<Operation>>,
     /// Counter that orders the operations waiting for a context-specific login.
-    waited: u64,
+    login_wait_counter: u64,
     /// The most recently used key. All idle keyed operations were started with it.
-    last: Option<Last>,
+    last: Option<CachedKey>,
 }
 
 /// Returns the flag for a purpose, as used in C_SessionCancel and in a service's responses.
-pub(super) fn flag(purpose: Purpose) -> OperationSet {
+pub(super) fn purpose_flag(purpose: Purpose) -> OperationSet {
     match purpose {
         Purpose::Encrypt => CKF_ENCRYPT,
         Purpose::Decrypt => CKF_DECRYPT,
@@ -289,15 +293,15 @@ pub(super) fn flag(purpose: Purpose) -> OperationSet {
 }
 
 /// How many purposes there are.
-const PURPOSES: usize = Purpose::VerifySignature as usize + 1;
+const PURPOSE_COUNT: usize = Purpose::VerifySignature as usize + 1;
 
 impl Operations {
     fn at(&mut self, purpose: Purpose) -> Option<&mut Operation> {
-        self.places.get_mut(purpose as usize)?.as_mut()
+        self.by_purpose.get_mut(purpose as usize)?.as_mut()
     }
 
     pub fn is_running(&mut self, purpose: Purpose) -> bool {
-        self.at(purpose).is_some_and(|operation| operation.runs())
+        self.at(purpose).is_some_and(|operation| operation.is_active())
     }
 
     /// Returns `OperationActive` if an operation with this purpose is active and not replaceable. Two kinds are
@@ -305,32 +309,34 @@ impl Operations {
     /// restored one and never continued it. The other was rejected for lack of a context-specific login: the
     /// application may either start over, or log in and continue.
     pub fn check_free(&mut self, purpose: Purpose) -> Result<()> {
-        let gives_way = |operation: &mut Operation| !operation.runs() || operation.phase == Phase::GivesWay;
-        if self.at(purpose).is_none_or(gives_way) { Ok(()) } else { Err(Error::OperationActive) }
+        let is_replaceable =
+            |operation: &mut Operation| !operation.is_active() || operation.phase == Phase::Replaceable;
+        if self.at(purpose).is_none_or(is_replaceable) { Ok(()) } else { Err(Error::OperationActive) }
     }
 
     /// Returns the active operation, or `UserNotLoggedIn` while it waits for a context-specific login.
     pub fn running(&mut self, purpose: Purpose) -> Result<&mut Operation> {
-        let operation = self.at(purpose).filter(|operation| operation.runs());
+        let operation = self.at(purpose).filter(|operation| operation.is_active());
         let operation = operation.ok_or(Error::OperationNotInitialized)?;
         if operation.awaits_login > 0 { Err(Error::UserNotLoggedIn) } else { Ok(operation) }
     }
 
     /// Returns whether the next step can skip key revalidation. Called on every step, so it must be cheap.
     pub fn has_current_key(&self, purpose: Purpose, token: &Token) -> bool {
-        let Some(Some(operation)) = self.places.get(purpose as usize) else { return true };
+        let Some(Some(operation)) = self.by_purpose.get(purpose as usize) else { return true };
         match operation.key_check {
             KeyCheck::Never => true,
             KeyCheck::AfterChange => operation.origin.generation == token.generation(),
-            KeyCheck::InTime => token.may_go_on(operation.origin.generation),
+            KeyCheck::Periodic => token.can_continue_operation(operation.origin.generation),
             KeyCheck::EachStep => false,
         }
     }
 
     /// Returns the active operation with this mechanism and key, unless another thread has ended it.
-    pub fn running_as(&mut self, origin: &Origin) -> Option<&mut Operation> {
-        let same = |now: &Origin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
-        self.at(origin.purpose).filter(|operation| operation.runs() && same(&operation.origin))
+    pub fn active_with_origin(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
+        let same =
+            |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
+        self.at(origin.purpose).filter(|operation| operation.is_active() && same(&operation.origin))
     }
 
     /// `OperationActive` as for [`Operations::check_free`].
@@ -342,58 +348,58 @@ impl Operations {
 
     fn put(&mut self, mut operation: Operation) {
         if operation.awaits_login > 0 {
-            self.waited += 1;
-            operation.awaits_login = self.waited;
+            self.login_wait_counter += 1;
+            operation.awaits_login = self.login_wait_counter;
         }
-        let place = operation.origin.purpose as usize;
-        self.places.resize_with(PURPOSES, || None);
-        self.places[place] = Some(operation);
+        let entry = operation.origin.purpose as usize;
+        self.by_purpose.resize_with(PURPOSE_COUNT, || None);
+        self.by_purpose[entry] = Some(operation);
     }
 
     /// Iterates over all active operations.
     pub fn all(&mut self) -> impl Iterator<Item = &mut Operation> {
-        self.places.iter_mut().flatten().filter(|operation| operation.runs())
+        self.by_purpose.iter_mut().flatten().filter(|operation| operation.is_active())
     }
 
     pub fn status(&mut self) -> OperationStatus {
         let mut status = OperationStatus::default();
         for operation in self.all() {
-            let own = flag(operation.origin.purpose);
-            let only_if = |is_so: bool| if is_so { own } else { 0 };
+            let own = purpose_flag(operation.origin.purpose);
+            let only_if = |condition: bool| if condition { own } else { 0 };
             status.active |= own;
             status.private |= only_if(operation.private);
-            status.replaceable |= only_if(operation.phase == Phase::GivesWay);
+            status.replaceable |= only_if(operation.phase == Phase::Replaceable);
             status.awaiting_pin |= only_if(operation.awaits_login > 0);
-            status.in_message |= only_if(operation.origin.purpose.is_over_messages() && operation.uses_key());
+            status.in_message |= only_if(operation.origin.purpose.is_message_based() && operation.uses_key());
         }
         status
     }
 
     pub fn drop_if(&mut self, ends: impl Fn(&Operation) -> bool) {
-        self.places
+        self.by_purpose
             .iter_mut()
-            .filter(|place| place.as_ref().is_some_and(&ends))
-            .for_each(|place| *place = None);
+            .filter(|entry| entry.as_ref().is_some_and(&ends))
+            .for_each(|entry| *entry = None);
     }
 
     /// Replaces all operations by restored ones.
     pub fn restore(&mut self, operations: Vec<Operation>) {
-        self.places.clear();
+        self.by_purpose.clear();
         operations
             .into_iter()
-            .for_each(|operation| self.put(Operation { phase: Phase::GivesWay, ..operation }));
+            .for_each(|operation| self.put(Operation { phase: Phase::Replaceable, ..operation }));
     }
 
     /// Ends the operation of this purpose, if there is one.
     pub fn end(&mut self, purpose: Purpose) {
-        if let Some(place) = self.places.get_mut(purpose as usize) {
-            *place = None;
+        if let Some(entry) = self.by_purpose.get_mut(purpose as usize) {
+            *entry = None;
         }
     }
 
     /// Ends the operations with private keys and clears the key cache. Called at logout.
     pub fn end_private(&mut self) {
-        self.drop_if(|operation| operation.private || !operation.runs());
+        self.drop_if(|operation| operation.private || !operation.is_active());
         self.last = None;
     }
 
@@ -409,32 +415,32 @@ impl Operations {
     }
 
     /// Lets the next operation with the same purpose replace this one, unless a step continues it.
-    pub fn give_way(&mut self, purpose: Purpose) {
-        if let Some(operation) = self.at(purpose).filter(|operation| operation.runs()) {
-            operation.phase = Phase::GivesWay;
+    pub fn make_replaceable(&mut self, purpose: Purpose) {
+        if let Some(operation) = self.at(purpose).filter(|operation| operation.is_active()) {
+            operation.phase = Phase::Replaceable;
         }
     }
 
     /// Rejects a step of an operation that is waiting for a context-specific login. The next such login applies to this
     /// operation.
-    pub fn refuse(&mut self, purpose: Purpose) {
-        self.ask_again(purpose);
-        self.give_way(purpose);
+    pub fn reject_until_login(&mut self, purpose: Purpose) {
+        self.require_reauthentication(purpose);
+        self.make_replaceable(purpose);
     }
 
     /// Makes an operation wait for a context-specific login, ahead of all other waiting operations.
-    pub fn ask_again(&mut self, purpose: Purpose) {
-        self.waited += 1;
-        let waited = self.waited;
+    pub fn require_reauthentication(&mut self, purpose: Purpose) {
+        self.login_wait_counter += 1;
+        let login_wait_counter = self.login_wait_counter;
         if let Some(operation) = self.at(purpose) {
-            operation.awaits_login = waited;
+            operation.awaits_login = login_wait_counter;
         }
     }
 
     /// Caches a key that was just looked up, and drops idle operations that use other keys.
-    pub fn remember(&mut self, origin: &Origin, key: Arc<Key>) {
-        self.drop_if(|operation| !operation.runs() && operation.origin.key != NO_KEY);
-        self.last = Some(Last { handle: origin.key, generation: origin.generation, key });
+    pub fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
+        self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY);
+        self.last = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
     }
 
     /// Returns the cached key if it has this handle.
@@ -444,35 +450,35 @@ impl Operations {
 
     /// Looks up the origin's key in the cache, and if it is still valid, sets the origin's generation. Also restarts
     /// the idle operation if it has the same origin and accepts the parameters.
-    pub fn start_recent(
+    pub fn start_with_cached_key(
         &mut self,
-        origin: &mut Origin,
+        origin: &mut OperationOrigin,
         params: &mut Params,
         valid: impl FnOnce(&Key, u64) -> bool,
-    ) -> Recent {
+    ) -> KeyCacheLookup {
         let Some(last) = self.last.as_ref().filter(|last| last.handle == origin.key) else {
-            return Recent::Other;
+            return KeyCacheLookup::Miss;
         };
         if !valid(&last.key, last.generation) {
-            return Recent::Other;
+            return KeyCacheLookup::Miss;
         }
         origin.generation = last.generation;
-        if self.start_again(origin, params) {
-            return Recent::Started;
+        if self.restart_idle(origin, params) {
+            return KeyCacheLookup::Restarted;
         }
-        self.last.as_ref().map_or(Recent::Other, |last| Recent::Key(Arc::clone(&last.key)))
+        self.last.as_ref().map_or(KeyCacheLookup::Miss, |last| KeyCacheLookup::Key(Arc::clone(&last.key)))
     }
 
     /// Restarts the idle operation if it has the same origin and accepts the parameters. Does not check the key;
     /// digests, which have none, call this directly.
-    pub fn start_again(&mut self, origin: &Origin, params: &mut Params) -> bool {
-        let rests = |rested: &&mut Operation| rested.phase == Phase::Rests && rested.origin.is(origin);
-        let rested = self.at(origin.purpose).filter(rests);
-        rested.is_some_and(|rested| {
-            let starts = rested.work.restart(params);
+    pub fn restart_idle(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
+        let is_reusable = |idle: &&mut Operation| idle.phase == Phase::Idle && idle.origin.is_same_as(origin);
+        let idle = self.at(origin.purpose).filter(is_reusable);
+        idle.is_some_and(|idle| {
+            let starts = idle.context.restart(params);
             if starts {
-                rested.phase = Phase::Runs;
-                rested.in_parts = false;
+                idle.phase = Phase::Active;
+                idle.is_multi_part = false;
             }
             starts
         })
@@ -490,43 +496,43 @@ impl Operations {
             Ok(operation) => operation,
             Err(error) => {
                 if error == Error::UserNotLoggedIn {
-                    self.refuse(purpose);
+                    self.reject_until_login(purpose);
                 }
                 return Err(error);
             }
         };
-        operation.phase = Phase::Steps;
+        operation.phase = Phase::InStep;
         let result = step(operation);
-        let goes_on = match &result {
+        let continues = match &result {
             // `None` is the result of a length query: nothing was done.
             Ok(None) | Err(Error::BufferTooSmall) => true,
             Ok(Some(_)) => !ends,
             Err(_) => false,
         };
-        if goes_on {
-            operation.phase = Phase::Runs;
-        } else if result.is_err() || !self.rest(purpose) {
-            self.places[purpose as usize] = None;
+        if continues {
+            operation.phase = Phase::Active;
+        } else if result.is_err() || !self.park(purpose) {
+            self.by_purpose[purpose as usize] = None;
         }
         result
     }
 
     /// Keeps a finished operation for reuse, if its mechanism supports that. It must have no key, or use the cached key
     /// at the same generation.
-    fn rest(&mut self, purpose: Purpose) -> bool {
-        let Some(operation) = self.places.get_mut(purpose as usize).and_then(Option::as_mut) else {
+    fn park(&mut self, purpose: Purpose) -> bool {
+        let Some(operation) = self.by_purpose.get_mut(purpose as usize).and_then(Option::as_mut) else {
             return false;
         };
         let origin = &operation.origin;
-        let by_last = self.last.as_ref().is_some_and(|last| {
+        let uses_cached_key = self.last.as_ref().is_some_and(|last| {
             (origin.key, origin.generation) == (last.handle, last.generation)
                 && !last.key.always_authenticate()
         });
-        let rests = (origin.key == NO_KEY || by_last) && operation.work.rest();
-        if rests {
-            operation.phase = Phase::Rests;
+        let is_reusable = (origin.key == NO_KEY || uses_cached_key) && operation.context.park();
+        if is_reusable {
+            operation.phase = Phase::Idle;
         }
-        rests
+        is_reusable
     }
 }
 
@@ -535,9 +541,9 @@ mod tests {
     use super::*;
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    struct Panics;
+    struct PanickingVerifier;
 
-    impl Verifier for Panics {
+    impl Verifier for PanickingVerifier {
         fn update(&mut self, data: &[u8]) -> Result<()> {
             if data.is_empty() { Ok(()) } else { panic!("on purpose") }
         }
@@ -549,10 +555,10 @@ mod tests {
     #[test]
     fn a_panic_ends_the_operation() {
         let mut operations = Operations::default();
-        let work = Work::Verifier(Box::new(Panics));
+        let context = OperationContext::Verifier(Box::new(PanickingVerifier));
         let mechanism = strongroom_model::mechanism::find(cryptoki_sys::CKM_SHA256).unwrap();
-        let origin = Origin { purpose: Purpose::Verify, mechanism, key: NO_KEY, generation: 0 };
-        operations.begin(Operation::new(work, origin)).unwrap();
+        let origin = OperationOrigin { purpose: Purpose::Verify, mechanism, key: NO_KEY, generation: 0 };
+        operations.begin(Operation::new(context, origin)).unwrap();
         let mut update = |data: &[u8]| {
             operations.step(Purpose::Verify, false, |operation| operation.verifier()?.update(data).map(Some))
         };

@@ -1,7 +1,7 @@
 //! Session management functions: opening, closing and querying sessions.
 
 use super::library::Library;
-use super::state::{Session, State};
+use super::state::{Session, SessionState};
 use crate::token::profile::VALIDATION_FLAG;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -21,7 +21,7 @@ pub struct SessionInfo {
 
 impl Library {
     /// Locks a session's state; waits for another call on the same session.
-    pub(super) fn state(&self, handle: u64) -> Result<MutexGuard<'_, State>> {
+    pub(super) fn state(&self, handle: u64) -> Result<MutexGuard<'_, SessionState>> {
         self.sessions.lock(handle)
     }
 
@@ -36,7 +36,7 @@ impl Library {
 
     pub fn open_session(&'static self, slot: u64, read_write: bool) -> Result<u64> {
         let slot = self.slot(slot)?;
-        slot.token.ready()?;
+        slot.token.check_ready()?;
         // Hold the lock until the session is counted, to exclude a concurrent officer login.
         let login = slot.login.read();
         if !read_write && login.as_ref().is_some_and(|login| login.role == Role::Officer) {
@@ -45,7 +45,7 @@ impl Library {
         let table = &self.sessions;
         let handle = table.insert(slot.id, read_write, |handle| {
             let session = Some(Session { handle, slot, write: read_write, table });
-            State { session, ..State::default() }
+            SessionState { session, ..SessionState::default() }
         })?;
         let mut counts = slot.counts.write();
         counts.all += 1;
@@ -55,8 +55,8 @@ impl Library {
 
     /// Makes this session's changes to token objects complete as soon as they are stored locally, without waiting for
     /// replication.
-    pub fn change_locally(&self, session: u64) -> Result<()> {
-        self.session(session)?.slot.token.change_locally(session);
+    pub fn use_local_durability(&self, session: u64) -> Result<()> {
+        self.session(session)?.slot.token.use_local_durability(session);
         Ok(())
     }
 

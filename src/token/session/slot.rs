@@ -14,17 +14,17 @@ pub(super) struct Slot {
     pub login: RwLock<Option<Arc<Login>>>,
     pub counts: RwLock<SessionCounts>,
     /// Whether the slot's first session still has to start the token's replication thread.
-    pub waits_for_thread: AtomicBool,
+    pub needs_replication_thread: AtomicBool,
 }
 
 impl Slot {
     pub fn new(config: SlotConfig) -> Slot {
-        Slot::of(Token::new(config).carried_by(cluster_sync()))
+        Slot::of(Token::new(config).with_majority_writer(cluster_sync()))
     }
 
-    /// A fresh slot for a forked child: see [`Token::afresh`].
-    pub fn afresh(&self) -> Slot {
-        Slot::of(self.token.afresh())
+    /// A fresh slot for a forked child: see [`Token::for_forked_child`].
+    pub fn for_forked_child(&self) -> Slot {
+        Slot::of(self.token.for_forked_child())
     }
 
     pub fn of(token: Token) -> Slot {
@@ -33,7 +33,7 @@ impl Slot {
             token,
             login: RwLock::new(Rank::Slot, None),
             counts: RwLock::new(Rank::Session, SessionCounts::default()),
-            waits_for_thread: AtomicBool::new(false),
+            needs_replication_thread: AtomicBool::new(false),
         }
     }
 
@@ -41,11 +41,11 @@ impl Slot {
     /// the application was idle.
     pub fn valid_login(&self) -> Option<Arc<Login>> {
         let login = self.login.read().clone()?;
-        if !self.token.is_fresh() {
+        if !self.token.is_cache_fresh() {
             // A file that cannot be read now is reported by the next call that needs it.
-            let _ = self.token.ready();
+            let _ = self.token.check_ready();
         }
-        if login.ended() { None } else { Some(login) }
+        if login.has_ended() { None } else { Some(login) }
     }
 
     /// Ends the login and wipes the secrets that it unlocked.
@@ -55,21 +55,21 @@ impl Slot {
 
     /// Logs out if the predicate holds for the current login, if any, and the session counts. Returns the predicate's
     /// result.
-    pub fn log_out_if(&self, ends: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
+    pub fn log_out_if(&self, should_end: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
         let mut login = self.login.write();
-        let ends = ends(login.as_deref(), &self.counts.read());
-        if ends {
+        let should_end = should_end(login.as_deref(), &self.counts.read());
+        if should_end {
             self.token.log_out(login.take());
         }
-        ends
+        should_end
     }
 
     /// Ends the login and wipes the application's state, so that the slot can be reused. The token stays open for other
     /// applications.
-    pub fn change_hands(&self) {
+    pub fn reset_for_next_application(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
-        self.token.change_hands();
+        self.token.reset_application_state();
     }
 
     /// Ends the login and wipes everything that the slot holds. Called when the library is finalised, and when a

@@ -2,14 +2,14 @@
 
 use super::running::Operations;
 use super::slot::Slot;
-use super::table::Table;
-use crate::audit::Note;
+use super::table::SessionTable;
+use crate::audit::PendingAuditEntry;
 use crate::token::{Access, KeyUse, Login, UsableKey};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::Key;
-use strongroom_model::mechanism::approval::{self, Service, Unapproved};
+use strongroom_model::mechanism::approval::{self, FipsService, Unapproved};
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
 
@@ -20,12 +20,12 @@ pub(super) struct Session {
     pub slot: &'static Slot,
     pub write: bool,
     /// The table that holds the session's state.
-    pub table: &'static Table<State>,
+    pub table: &'static SessionTable<SessionState>,
 }
 
 /// The mutable state of a session: its active operations and its object search.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct SessionState {
     /// The session that this state belongs to; `None` while the cell is free.
     pub session: Option<Session>,
     pub operations: Operations,
@@ -35,18 +35,18 @@ pub(super) struct State {
     pub approved: bool,
 }
 
-impl State {
+impl SessionState {
     pub fn session(&self) -> Result<Session> {
         self.session.ok_or(Error::SessionHandleInvalid)
     }
 
     /// Checks that a call's mechanism is enabled, and records whether the call is an approved service. A slot with
     /// `approved_only` rejects unapproved services.
-    pub fn judge(&mut self, service: &Service<'_>) -> Result<()> {
+    pub fn check_approval(&mut self, service: &FipsService<'_>) -> Result<()> {
         let session = self.session()?;
         let allowed = session.slot.token.allowed();
-        service.mechanism.check_on(allowed, 0)?;
-        if !session.is_judged() {
+        service.mechanism.check_enabled(allowed, 0)?;
+        if !session.tracks_approval() {
             return Ok(());
         }
         let verdict = service.check();
@@ -57,7 +57,7 @@ impl State {
 
 impl Session {
     /// Locks the session's state again.
-    pub fn state(&self) -> Result<MutexGuard<'static, State>> {
+    pub fn state(&self) -> Result<MutexGuard<'static, SessionState>> {
         self.table.lock(self.handle)
     }
 
@@ -71,19 +71,21 @@ impl Session {
     /// closed.
     pub fn store<T: AsRef<[Object]>, U>(
         &self,
-        began: &Option<Arc<Login>>,
+        initial_login: &Option<Arc<Login>>,
         objects: T,
         store: impl FnOnce(Access<'_>, T) -> Result<U>,
     ) -> Result<U> {
         let login = self.slot.login.read();
-        let same = |began: &Arc<Login>| login.as_ref().is_some_and(|login| Arc::ptr_eq(login, began));
-        if !began.as_ref().is_none_or(same) {
+        let same = |initial_login: &Arc<Login>| {
+            login.as_ref().is_some_and(|login| Arc::ptr_eq(login, initial_login))
+        };
+        if !initial_login.as_ref().is_none_or(same) {
             return Err(Error::UserNotLoggedIn);
         }
-        if self.is_judged() && objects.as_ref().iter().any(|object| approval::object(object).is_err()) {
+        if self.tracks_approval() && objects.as_ref().iter().any(|object| approval::object(object).is_err()) {
             self.state()?.approved = false;
         }
-        let stored = store(self.access(began), objects)?;
+        let stored = store(self.access(initial_login), objects)?;
         if !self.is_open() {
             self.slot.token.close_session(self.handle);
             return Err(Error::SessionHandleInvalid);
@@ -94,15 +96,15 @@ impl Session {
     /// Atomically stores new objects, as [`Token::insert_all`] does. Also fails as [`Session::store`] does.
     pub fn insert(
         &self,
-        began: &Option<Arc<Login>>,
+        initial_login: &Option<Arc<Login>>,
         objects: Vec<Object>,
-        note: &dyn Fn() -> Note,
+        note: &dyn Fn() -> PendingAuditEntry,
     ) -> Result<Vec<Handle>> {
         match <[Object; 1]>::try_from(objects) {
-            Ok([object]) if !object.is_token() => Ok(vec![self.insert_one(began, object, note)?]),
+            Ok([object]) if !object.is_token() => Ok(vec![self.insert_one(initial_login, object, note)?]),
             objects => {
                 let objects = objects.map_or_else(|all| all, Vec::from);
-                self.store(began, objects, |access, objects| {
+                self.store(initial_login, objects, |access, objects| {
                     self.slot.token.insert_all(access, objects, note)
                 })
             }
@@ -112,28 +114,34 @@ impl Session {
     /// [`Session::insert`] for one object.
     pub fn insert_one(
         &self,
-        began: &Option<Arc<Login>>,
+        initial_login: &Option<Arc<Login>>,
         object: Object,
-        note: &dyn Fn() -> Note,
+        note: &dyn Fn() -> PendingAuditEntry,
     ) -> Result<Handle> {
         if object.is_token() {
-            return self.insert(began, vec![object], note)?.first().copied().ok_or(Error::GeneralError);
+            return self
+                .insert(initial_login, vec![object], note)?
+                .first()
+                .copied()
+                .ok_or(Error::GeneralError);
         }
-        self.store(began, [object], |access, [object]| self.slot.token.insert_in_memory(access, object))
+        self.store(initial_login, [object], |access, [object]| {
+            self.slot.token.insert_in_memory(access, object)
+        })
     }
 
     /// Returns whether this session's calls are checked for FIPS 140-3 approval. The check is skipped where its result
     /// is not needed, because it slows every operation.
-    pub fn is_judged(&self) -> bool {
+    pub fn tracks_approval(&self) -> bool {
         strongroom_crypto::IS_FIPS_BUILD || self.slot.token.allowed().is_approved_only()
     }
 
     /// [`SessionState::check_approval`] for this session.
-    pub fn judge(&self, service: &Service<'_>) -> Result<()> {
-        if self.is_judged() {
-            return self.state()?.judge(service);
+    pub fn check_approval(&self, service: &FipsService<'_>) -> Result<()> {
+        if self.tracks_approval() {
+            return self.state()?.check_approval(service);
         }
-        service.mechanism.check_on(self.slot.token.allowed(), 0)
+        service.mechanism.check_enabled(self.slot.token.allowed(), 0)
     }
 
     /// [`Token::key_for_use`] with the slot's login. Records whether the use is an approved service.
@@ -143,21 +151,25 @@ impl Session {
         handle: Handle,
         wanted: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
-        self.judged(self.slot.token.key_for_use(self.access(login), handle, wanted), wanted)
+        self.record_approval(self.slot.token.key_for_use(self.access(login), handle, wanted), wanted)
     }
 
     /// The same with [`Token::key_again`].
-    pub fn key_again<'a>(
+    pub fn recheck_key<'a>(
         &self,
         login: &'a Option<Arc<Login>>,
         key: Arc<Key>,
         wanted: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
-        self.judged(self.slot.token.key_again(self.access(login), key, wanted), wanted)
+        self.record_approval(self.slot.token.cached_key_for_use(self.access(login), key, wanted), wanted)
     }
 
-    fn judged<'a>(&self, found: Result<UsableKey<'a>>, wanted: &KeyUse<'_>) -> Result<UsableKey<'a>> {
-        if self.is_judged() {
+    fn record_approval<'a>(
+        &self,
+        found: Result<UsableKey<'a>>,
+        wanted: &KeyUse<'_>,
+    ) -> Result<UsableKey<'a>> {
+        if self.tracks_approval() {
             let key = found.as_deref().ok();
             self.state()?.approved = key.is_some_and(|key| wanted.service(Some(key)).check().is_ok());
         }

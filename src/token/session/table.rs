@@ -11,18 +11,18 @@ use strongroom_base::lock::{ForkGuard, Mutex, MutexGuard, Rank, RwLock};
 use strongroom_crypto::guarded::heap;
 
 /// The low bits of a handle hold the cell's index plus one.
-const PLACE_BITS: u32 = 24;
+const INDEX_BITS: u32 = 24;
 /// Size of the small first allocation. Few applications open more sessions, and a service has one table per
 /// application.
-const FEW: u64 = 8;
+const INITIAL_CELLS: u64 = 8;
 /// Further cells are allocated one row at a time, to bound the allocation in any one call.
-const ROW: u64 = 512;
-const ROWS: usize = 2048;
-const _: () = assert!(ROW * (ROWS as u64) < 1 << PLACE_BITS, "each place fits into a handle");
+const CELLS_PER_ROW: u64 = 512;
+const MAX_ROWS: usize = 2048;
+const _: () = assert!(CELLS_PER_ROW * (MAX_ROWS as u64) < 1 << INDEX_BITS, "each place fits into a handle");
 /// Rows are never freed, so a new one is allocated only if this much memory remains available.
-const LEFT: usize = 32 << 20;
+const MIN_FREE_MEMORY: usize = 32 << 20;
 
-pub(super) struct Cell<T> {
+pub(super) struct SessionCell<T> {
     /// The session's handle; 0 while there is none.
     handle: AtomicU64,
     /// The slot id, so that sessions can be filtered without taking their locks.
@@ -39,34 +39,34 @@ pub(super) struct Cell<T> {
 }
 
 /// The slot and access mode of a session that was just closed.
-pub(super) struct Ended {
+pub(super) struct ClosedSession {
     pub slot: u64,
     pub write: bool,
 }
 
-type Row<T> = OnceLock<Box<[Cell<T>]>>;
+type Row<T> = OnceLock<Box<[SessionCell<T>]>>;
 
 /// Maps session handles to per-session state `T`.
-pub(super) struct Table<T> {
-    few: Row<T>,
+pub(super) struct SessionTable<T> {
+    initial_cells: Row<T>,
     /// The first cells of the first row are never used.
     rows: OnceLock<Box<[Row<T>]>>,
-    free: RwLock<Free>,
+    free: RwLock<FreeList>,
     /// The number of forks between the original process and this one.
     forks: AtomicU64,
 }
 
 /// The list of free cells. It is linked through the cells, so that closing a session never allocates.
-pub(super) struct Free {
+pub(super) struct FreeList {
     /// The index of the first cell that has never been used.
     used: u64,
     /// The head of the list, encoded as in [`SessionCell::next`].
     first: u64,
 }
 
-impl<T: Default> Cell<T> {
-    fn new() -> Cell<T> {
-        Cell {
+impl<T: Default> SessionCell<T> {
+    fn new() -> SessionCell<T> {
+        SessionCell {
             handle: AtomicU64::new(0),
             slot: AtomicU64::new(0),
             write: AtomicBool::new(false),
@@ -88,35 +88,35 @@ impl<T: Default> Cell<T> {
     }
 }
 
-impl<T: Default> Table<T> {
-    pub const fn new() -> Table<T> {
-        Table {
-            few: OnceLock::new(),
+impl<T: Default> SessionTable<T> {
+    pub const fn new() -> SessionTable<T> {
+        SessionTable {
+            initial_cells: OnceLock::new(),
             rows: OnceLock::new(),
-            free: RwLock::new(Rank::Leaf, Free { used: 0, first: 0 }),
+            free: RwLock::new(Rank::Leaf, FreeList { used: 0, first: 0 }),
             forks: AtomicU64::new(0),
         }
     }
 
-    fn cell(&self, place: u64) -> Option<&Cell<T>> {
-        if place < FEW {
-            return self.few.get()?.get(place as usize);
+    fn cell(&self, index: u64) -> Option<&SessionCell<T>> {
+        if index < INITIAL_CELLS {
+            return self.initial_cells.get()?.get(index as usize);
         }
-        self.rows.get()?.get((place / ROW) as usize)?.get()?.get((place % ROW) as usize)
+        self.rows.get()?.get((index / CELLS_PER_ROW) as usize)?.get()?.get((index % CELLS_PER_ROW) as usize)
     }
 
-    fn of_handle(&self, handle: u64) -> Option<&Cell<T>> {
-        self.cell((handle & ((1 << PLACE_BITS) - 1)).checked_sub(1)?)
+    fn cell_for_handle(&self, handle: u64) -> Option<&SessionCell<T>> {
+        self.cell((handle & ((1 << INDEX_BITS) - 1)).checked_sub(1)?)
     }
 
     /// Returns whether a session is open. Takes no lock.
     pub fn is_open(&self, handle: u64) -> bool {
-        self.of_handle(handle).is_some_and(|cell| cell.handle.load(Ordering::Acquire) == handle)
+        self.cell_for_handle(handle).is_some_and(|cell| cell.handle.load(Ordering::Acquire) == handle)
     }
 
     /// Locks a session's state, waiting for any other call on the same session.
     pub fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
-        let cell = self.of_handle(handle).ok_or(Error::SessionHandleInvalid)?;
+        let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
         // The cell may hold another session by now, whose lock this call must not wait for.
         if cell.handle.load(Ordering::Acquire) != handle {
             return Err(Error::SessionHandleInvalid);
@@ -133,51 +133,53 @@ impl<T: Default> Table<T> {
     /// Opens a session and returns its handle, which is also passed to `state`. Returns `SessionCount` if the table is
     /// full.
     pub fn insert(&self, slot: u64, write: bool, state: impl FnOnce(u64) -> T) -> Result<u64> {
-        let (place, cell, mut held) = loop {
-            let place = self.free_place()?;
-            let cell = self.cell(place).ok_or(Error::GeneralError)?;
+        let (index, cell, mut held) = loop {
+            let index = self.allocate_cell()?;
+            let cell = self.cell(index).ok_or(Error::GeneralError)?;
             // In a forked child, even a free cell can be locked forever, if a parent thread had locked it only to find
             // its session closed. Such a cell is leaked.
             if let Ok(held) = cell.lock(self.forks()) {
-                break (place, cell, held);
+                break (index, cell, held);
             }
         };
         cell.slot.store(slot, Ordering::Relaxed);
         cell.write.store(write, Ordering::Relaxed);
         cell.forks.store(self.forks(), Ordering::Relaxed);
-        let handle = cell.uses.load(Ordering::Relaxed) << PLACE_BITS | (place + 1);
+        let handle = cell.uses.load(Ordering::Relaxed) << INDEX_BITS | (index + 1);
         *held = state(handle);
         cell.handle.store(handle, Ordering::Release);
         Ok(handle)
     }
 
-    fn free_place(&self) -> Result<u64> {
+    fn allocate_cell(&self) -> Result<u64> {
         let mut free = self.free.write();
-        if let Some(place) = free.first.checked_sub(1) {
-            free.first = self.cell(place).map_or(0, |cell| cell.next.load(Ordering::Relaxed));
-            return Ok(place);
+        if let Some(index) = free.first.checked_sub(1) {
+            free.first = self.cell(index).map_or(0, |cell| cell.next.load(Ordering::Relaxed));
+            return Ok(index);
         }
-        let place = free.used;
-        let (cells, length) = if place < FEW {
-            (&self.few, FEW)
+        let index = free.used;
+        let (cells, length) = if index < INITIAL_CELLS {
+            (&self.initial_cells, INITIAL_CELLS)
         } else {
-            let rows = self.rows.get_or_init(|| (0..ROWS).map(|_| Row::new()).collect());
-            (rows.get((place / ROW) as usize).ok_or(Error::SessionCount)?, ROW)
+            let rows = self.rows.get_or_init(|| (0..MAX_ROWS).map(|_| Row::new()).collect());
+            (rows.get((index / CELLS_PER_ROW) as usize).ok_or(Error::SessionCount)?, CELLS_PER_ROW)
         };
         if cells.get().is_none() {
-            heap::room_for(LEFT)?;
-            cells.get_or_init(|| (0..length).map(|_| Cell::new()).collect());
+            heap::check_allocation(MIN_FREE_MEMORY)?;
+            cells.get_or_init(|| (0..length).map(|_| SessionCell::new()).collect());
         }
         free.used += 1;
-        Ok(place)
+        Ok(index)
     }
 
     /// Ends a session and wipes its state. Waits for a call that is using the session.
-    pub fn remove(&self, handle: u64) -> Result<Ended> {
-        let cell = self.of_handle(handle).ok_or(Error::SessionHandleInvalid)?;
+    pub fn remove(&self, handle: u64) -> Result<ClosedSession> {
+        let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
         let state = self.lock(handle);
-        let ended =
-            Ended { slot: cell.slot.load(Ordering::Relaxed), write: cell.write.load(Ordering::Relaxed) };
+        let ended = ClosedSession {
+            slot: cell.slot.load(Ordering::Relaxed),
+            write: cell.write.load(Ordering::Relaxed),
+        };
         match state {
             Ok(mut state) => {
                 cell.handle.store(0, Ordering::Release);
@@ -186,7 +188,7 @@ impl<T: Default> Table<T> {
                 drop(state);
                 let mut free = self.free.write();
                 cell.next.store(free.first, Ordering::Relaxed);
-                free.first = handle & ((1 << PLACE_BITS) - 1);
+                free.first = handle & ((1 << INDEX_BITS) - 1);
             }
             // Locked forever by a parent thread that does not exist in this process, so the cell is leaked.
             Err(Error::FunctionFailed) => {
@@ -210,11 +212,11 @@ impl<T: Default> Table<T> {
     pub fn handles(&self, slot: Option<u64>) -> Vec<u64> {
         let used = self.free.read().used;
         (0..used)
-            .filter_map(|place| self.cell(place))
+            .filter_map(|index| self.cell(index))
             // The handle is read before the slot. In the other order, a cell that is reused in between would show a
             // new session under the old slot.
             .map(|cell| (cell.handle.load(Ordering::Acquire), cell.slot.load(Ordering::Relaxed)))
-            .filter(|(handle, its)| *handle != 0 && slot.is_none_or(|slot| *its == slot))
+            .filter(|(handle, cell_slot)| *handle != 0 && slot.is_none_or(|slot| *cell_slot == slot))
             .map(|(handle, _)| handle)
             .collect()
     }
@@ -231,7 +233,7 @@ impl<T: Default> Table<T> {
     }
 
     /// Held during a fork, so that the child's list of free cells is consistent.
-    pub fn fork_guard(&self) -> ForkGuard<'_, Free> {
+    pub fn fork_guard(&self) -> ForkGuard<'_, FreeList> {
         self.free.write_for_fork()
     }
 }
@@ -240,16 +242,16 @@ impl<T: Default> Table<T> {
 mod tests {
     use super::*;
 
-    fn insert(table: &Table<()>, slot: u64) -> u64 {
+    fn insert(table: &SessionTable<()>, slot: u64) -> u64 {
         table.insert(slot, true, |_| ()).unwrap()
     }
 
     #[test]
-    fn no_handle_comes_twice_and_closed_ones_are_invalid() {
-        let table = Table::new();
+    fn handles_never_repeat_and_closed_ones_are_invalid() {
+        let table = SessionTable::new();
         let mut seen = std::collections::HashSet::new();
         for _ in 0..3 {
-            let open: Vec<u64> = (0..2 * ROW).map(|n| insert(&table, n % 2)).collect();
+            let open: Vec<u64> = (0..2 * CELLS_PER_ROW).map(|n| insert(&table, n % 2)).collect();
             assert!(open.iter().all(|handle| seen.insert(*handle)));
             assert_eq!(table.handles(None).len(), open.len());
             assert_eq!(table.handles(Some(1)).len(), open.len() / 2);
@@ -261,27 +263,27 @@ mod tests {
     }
 
     /// Simulates a forked child by running `f` on a thread that does not own the locks.
-    fn in_a_child<T: Send>(table: &Table<()>, look: impl FnOnce() -> T + Send) -> T {
+    fn as_forked_child<T: Send>(table: &SessionTable<()>, f: impl FnOnce() -> T + Send) -> T {
         table.after_fork();
-        std::thread::scope(|scope| scope.spawn(look).join().unwrap())
+        std::thread::scope(|scope| scope.spawn(f).join().unwrap())
     }
 
     #[test]
     fn a_session_held_over_a_fork_fails_and_does_not_hang() {
-        let table = Table::new();
+        let table = SessionTable::new();
         let handle = insert(&table, 0);
         let _held = table.lock(handle).unwrap();
         let child = || (table.lock(handle).err(), table.remove(handle).is_ok(), table.handles(None).len());
-        assert_eq!(in_a_child(&table, child), (Some(Error::FunctionFailed), true, 0));
+        assert_eq!(as_forked_child(&table, child), (Some(Error::FunctionFailed), true, 0));
     }
 
     #[test]
-    fn a_free_cell_held_over_a_fork_is_passed_over() {
-        let table = Table::new();
+    fn free_cell_locked_across_fork_is_skipped() {
+        let table = SessionTable::new();
         let handle = insert(&table, 0);
         table.remove(handle).unwrap();
-        let _held = table.of_handle(handle).unwrap().state.lock();
-        assert!(in_a_child(&table, || table.is_open(insert(&table, 0))));
+        let _held = table.cell_for_handle(handle).unwrap().state.lock();
+        assert!(as_forked_child(&table, || table.is_open(insert(&table, 0))));
         assert!(!table.is_open(handle) && !table.is_open(0));
     }
 }

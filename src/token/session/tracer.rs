@@ -3,24 +3,24 @@
 //! When tracing is off, it costs one relaxed atomic load per C call. Nothing here is ever freed, because another thread
 //! may be writing.
 
-use super::sink::Sink;
+use super::sink::LogSink;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use strongroom_base::complaint::complain;
+use strongroom_base::warning::print_warning;
 use strongroom_model::config::{self, Config};
 
-static ON: AtomicBool = AtomicBool::new(false);
-static SINK: OnceLock<Option<Sink>> = OnceLock::new();
+static TRACE_ENABLED: AtomicBool = AtomicBool::new(false);
+static SINK: OnceLock<Option<LogSink>> = OnceLock::new();
 
 /// Whether calls are traced.
 #[inline(always)]
-pub fn on() -> bool {
-    ON.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    TRACE_ENABLED.load(Ordering::Relaxed)
 }
 
 /// Starts tracing if `STRONGROOM_TRACE` is set. Called by functions that may run before C_Initialize.
-pub fn from_environment() {
+pub fn start_from_environment() {
     if let Some(path) = config::variable("STRONGROOM_TRACE") {
         start(Path::new(&path));
     }
@@ -37,11 +37,11 @@ pub fn install(config: &Config) {
 /// reported once on standard error.
 fn start(path: &Path) {
     let sink = SINK.get_or_init(|| {
-        let opened = Sink::open(path, 0o600);
-        opened.inspect_err(|error| complain(format_args!("trace {}: {error}", path.display()))).ok()
+        let opened = LogSink::open(path, 0o600);
+        opened.inspect_err(|error| print_warning(format_args!("trace {}: {error}", path.display()))).ok()
     });
     if sink.is_some() {
-        ON.store(true, Ordering::Relaxed);
+        TRACE_ENABLED.store(true, Ordering::Relaxed);
     }
 }
 

@@ -1,28 +1,28 @@
 //! Key wrapping: C_WrapKey and C_WrapKeyAuthenticated (PKCS#11 3.2 §5.18.3, §5.18.4).
 
-use super::keys::of_wrapping;
+use super::keys::to_wrapping_key_error;
 use super::library::Library;
-use super::operation::made_iv;
-use super::running::Output;
+use super::operation::generate_token_iv;
+use super::running::OperationOutput;
 use super::state::Session;
 use crate::token::{Access, KeyUse, Login, Token, UsableKey};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_model::mechanism::{Key, Mechanism, Message, Params, Wrap, key};
+use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params, Wrap, key};
 use strongroom_model::token::Handle;
 
 /// The key to wrap, the mechanism, and the wrapping key.
 #[derive(Clone, Copy)]
 pub struct KeyToWrap {
     pub mechanism: &'static Mechanism,
-    pub by: Handle,
+    pub wrapping_key: Handle,
     pub key: Handle,
 }
 
 /// A wrap request that has passed the policy checks. Shared by all wrapping functions.
-struct Leaving<'a> {
+struct AuthorizedWrap<'a> {
     token: &'a Token,
     access: Access<'a>,
     mechanism: &'static Mechanism,
@@ -33,34 +33,34 @@ struct Leaving<'a> {
     plain: Secret,
 }
 
-impl<'a> Leaving<'a> {
-    /// `makes_nonce`: see [`KeyUse`].
+impl<'a> AuthorizedWrap<'a> {
+    /// `generates_nonce`: see [`KeyUse`].
     fn new(
         session: Session,
         login: &'a Option<Arc<Login>>,
-        KeyToWrap { mechanism, by, key }: KeyToWrap,
+        KeyToWrap { mechanism, wrapping_key, key }: KeyToWrap,
         params: &Params,
-        makes_nonce: bool,
-    ) -> Result<Leaving<'a>> {
+        generates_nonce: bool,
+    ) -> Result<AuthorizedWrap<'a>> {
         let (token, access) = (&session.slot.token, session.access(login));
         let wrap = mechanism.wrap.ok_or(Error::MechanismInvalid)?;
-        let wanted = KeyUse { makes_nonce, ..KeyUse::new(mechanism, CKA_WRAP, params) };
-        let wrapping = session.key_for_use(login, by, &wanted).map_err(of_wrapping)?;
-        let key = token.key_to_wrap(access, key, &wrapping, params.bits_between())?;
-        let plain = key::to_wrap(&key)?;
-        Ok(Leaving { token, access, mechanism, wrap, wrapping, key, plain })
+        let wanted = KeyUse { generates_nonce, ..KeyUse::new(mechanism, CKA_WRAP, params) };
+        let wrapping = session.key_for_use(login, wrapping_key, &wanted).map_err(to_wrapping_key_error)?;
+        let key = token.key_to_wrap(access, key, &wrapping, params.intermediate_key_bits())?;
+        let plain = key::encode_for_wrapping(&key)?;
+        Ok(AuthorizedWrap { token, access, mechanism, wrap, wrapping, key, plain })
     }
 
-    fn wrapped(&self, params: Params) -> Result<Secret> {
-        (self.wrap)(self.wrapping.unrecorded(), params, &self.plain).map_err(|error| match error {
+    fn wrap_key_bytes(&self, params: Params) -> Result<Secret> {
+        (self.wrap)(self.wrapping.key_without_audit(), params, &self.plain).map_err(|error| match error {
             Error::DataLenRange => Error::KeySizeRange,
-            other => of_wrapping(other),
+            other => to_wrapping_key_error(other),
         })
     }
 
     /// Writes the audit entry. Must be called before the wrapped key is released.
     fn record(&self) -> Result<()> {
-        let wrapping = self.wrapping.record()?;
+        let wrapping = self.wrapping.record_use()?;
         self.token.record_wrap(self.access, &self.key, wrapping, self.mechanism.name)
     }
 }
@@ -72,19 +72,19 @@ impl Library {
         session: u64,
         wrapping: KeyToWrap,
         mut params: Params,
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<Option<[u8; 12]>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        let iv = made_iv(&session.slot.token, &mut params)?;
-        let leaving = Leaving::new(session, &login, wrapping, &params, iv.is_some())?;
+        let iv = generate_token_iv(&session.slot.token, &mut params)?;
+        let authorized = AuthorizedWrap::new(session, &login, wrapping, &params, iv.is_some())?;
         if iv.is_some() {
-            leaving.wrapping.count_nonce()?;
+            authorized.wrapping.count_nonce()?;
         }
-        let wrapped = leaving.wrapped(params)?;
-        let Some(room) = output.room(wrapped.len())? else { return Ok(None) };
-        leaving.record()?;
-        room.copy_from_slice(&wrapped);
+        let wrapped = authorized.wrap_key_bytes(params)?;
+        let Some(destination) = output.reserve(wrapped.len())? else { return Ok(None) };
+        authorized.record()?;
+        destination.copy_from_slice(&wrapped);
         Ok(iv)
     }
 
@@ -94,23 +94,23 @@ impl Library {
         &self,
         session: u64,
         wrapping: KeyToWrap,
-        message: &mut Message,
+        message: &mut MessageParams,
         aad: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<bool> {
         let tag = message.tag.len();
         let buffer = output.buffer.as_deref_mut().map(|buffer| {
-            let room = buffer.len().saturating_sub(tag);
-            &mut buffer[..room]
+            let body_capacity = buffer.len().saturating_sub(tag);
+            &mut buffer[..body_capacity]
         });
-        let mut body = Output { buffer, length: 0 };
-        let done = self.wrap_key_authenticated(session, wrapping, message, aad, &mut body);
+        let mut body = OperationOutput { buffer, length: 0 };
+        let result = self.wrap_key_authenticated(session, wrapping, message, aad, &mut body);
         let length = body.length;
         output.length = length + tag;
-        if let (Ok(true), Some(buffer)) = (done, &mut output.buffer) {
+        if let (Ok(true), Some(buffer)) = (result, &mut output.buffer) {
             buffer[length..length + tag].copy_from_slice(&message.tag);
         }
-        done
+        result
     }
 
     /// C_WrapKeyAuthenticated. `message` receives the nonce and the tag. Returns false after a length query. A
@@ -120,27 +120,28 @@ impl Library {
         &self,
         session: u64,
         wrapping: KeyToWrap,
-        message: &mut Message,
+        message: &mut MessageParams,
         aad: &[u8],
-        output: &mut Output<'_>,
+        output: &mut OperationOutput<'_>,
     ) -> Result<bool> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let (mechanism, allowed) = (wrapping.mechanism, session.slot.token.allowed());
-        let makes_nonce = message.fixed_bits.is_some();
-        if !makes_nonce && mechanism.check_on(allowed, 0).is_ok() {
-            mechanism.check_on(allowed, CKF_WRAP).map_err(|_| Error::MechanismParamInvalid)?;
+        let generates_nonce = message.fixed_bits.is_some();
+        if !generates_nonce && mechanism.check_enabled(allowed, 0).is_ok() {
+            mechanism.check_enabled(allowed, CKF_WRAP).map_err(|_| Error::MechanismParamInvalid)?;
         }
-        let leaving = Leaving::new(session, &login, wrapping, &message.params(aad.to_vec())?, makes_nonce)?;
-        let Some(room) = output.room(leaving.plain.len())? else { return Ok(false) };
-        message.make_nonce(|nonces| leaving.wrapping.count_nonces(nonces))?;
-        let sealed = leaving.wrapped(message.params(aad.to_vec())?)?;
-        let (body, tag) = sealed.split_at_checked(room.len()).ok_or(Error::GeneralError)?;
+        let authorized =
+            AuthorizedWrap::new(session, &login, wrapping, &message.params(aad.to_vec())?, generates_nonce)?;
+        let Some(destination) = output.reserve(authorized.plain.len())? else { return Ok(false) };
+        message.generate_nonce(|nonces| authorized.wrapping.count_nonces(nonces))?;
+        let sealed = authorized.wrap_key_bytes(message.params(aad.to_vec())?)?;
+        let (body, tag) = sealed.split_at_checked(destination.len()).ok_or(Error::GeneralError)?;
         if tag.len() != message.tag.len() {
             return Err(Error::GeneralError);
         }
-        leaving.record()?;
-        room.copy_from_slice(body);
+        authorized.record()?;
+        destination.copy_from_slice(body);
         message.tag.copy_from_slice(tag);
         Ok(true)
     }

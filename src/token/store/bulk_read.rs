@@ -4,52 +4,52 @@
 //! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
 //! Repeating that for each record would make the cost of a listing grow faster than the number of records.
 
-use super::rows::{keys_of, terms_of};
+use super::export::{keys_of, terms_of};
 use super::search::select_with_row;
-use super::{Id, Kind, ReadRecords, RecordRow, RowId, Store, digest};
+use super::{Id, ReadRecords, RecordKind, RecordRow, RowId, Store, digest};
 use rusqlite::Connection;
 use strongroom_base::error::{Error, Result};
 
 /// Number of records read per transaction. A deletion waits for readers, and should not have to wait for a whole
 /// listing.
-const AT_ONCE: usize = 1000;
+const RECORDS_PER_TRANSACTION: usize = 1000;
 
 /// The result of reading one record.
-type Loaded = Result<Option<(RecordRow, RowId)>>;
+type LoadResult = Result<Option<(RecordRow, RowId)>>;
 
 impl Store {
     /// Loads the records with these ids and passes each to `visit`, in bucket order. As with [`Store::load`], a missing
     /// record yields `None` and a tampered one `DeviceError`.
     pub fn load_many(
         &self,
-        kind: Kind,
+        kind: RecordKind,
         mut ids: Vec<Id>,
-        take: &mut dyn FnMut(Id, Loaded) -> Result<()>,
+        visit: &mut dyn FnMut(Id, LoadResult) -> Result<()>,
     ) -> Result<()> {
         ids.sort_unstable_by_key(|id| (digest::bucket(*id), id.0));
         let mut checked = None;
-        for some in ids.chunks(AT_ONCE) {
+        for chunk in ids.chunks(RECORDS_PER_TRANSACTION) {
             // `visit` may also read the file, so it is called after the transaction ends.
             let rows = self.read(|connection| {
                 self.check_root(connection)?;
                 // Other connections may have written since the last transaction.
                 checked = None;
-                let row = |id: &Id| self.one_of_many(connection, kind, *id, &mut checked);
-                Ok(some.iter().map(row).collect::<Vec<_>>())
+                let row = |id: &Id| self.load_with_cached_bucket(connection, kind, *id, &mut checked);
+                Ok(chunk.iter().map(row).collect::<Vec<_>>())
             })?;
-            some.iter().zip(rows).try_for_each(|(id, row)| take(*id, row))?;
+            chunk.iter().zip(rows).try_for_each(|(id, row)| visit(*id, row))?;
         }
         Ok(())
     }
 
     /// Loads and verifies one record. `checked` caches the most recently verified bucket and the result of that check.
-    fn one_of_many(
+    fn load_with_cached_bucket(
         &self,
         connection: &Connection,
-        kind: Kind,
+        kind: RecordKind,
         id: Id,
-        checked: &mut Option<(u16, Result<digest::Bucket>)>,
-    ) -> Loaded {
+        checked: &mut Option<(u16, Result<digest::VerifiedBucket>)>,
+    ) -> LoadResult {
         let number = digest::bucket(id);
         checked.take_if(|(last, _)| *last != number);
         let (_, bucket) = checked.get_or_insert_with(|| (number, digest::check_bucket(connection, id)));
@@ -65,7 +65,7 @@ impl Store {
     }
 
     /// All records of a kind; `DeviceError` if one was altered.
-    pub fn load_all(&self, kind: Kind) -> Result<Vec<RecordRow>> {
+    pub fn load_all(&self, kind: RecordKind) -> Result<Vec<RecordRow>> {
         let ids = self.list(kind)?.into_iter().map(|header| header.id).collect();
         let mut rows = Vec::new();
         self.load_many(kind, ids, &mut |_, row| {
@@ -77,7 +77,7 @@ impl Store {
 }
 
 /// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
-pub fn unless_altered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
+pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
     match row {
         Err(Error::DeviceError) => Ok(None),
         other => other,

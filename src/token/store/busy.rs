@@ -4,7 +4,7 @@
 //! container) blocks all others for as long as it is stopped. A write therefore times out after ten seconds, with an
 //! error that names the blocking process.
 
-use super::connection::sql;
+use super::connection::sql_error;
 use rusqlite::{Connection, ErrorCode};
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
@@ -13,64 +13,64 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 
 /// How long a write waits for the lock by default.
-const USUAL: Duration = Duration::from_secs(10);
+const DEFAULT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The busy timeout for writes that can be postponed.
-const BRIEF: Duration = Duration::from_secs(1);
+const SHORT_BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
     // No destructors: a thread may exit before or after this library is unloaded.
-    static PATIENCE: Cell<Duration> = const { Cell::new(USUAL) };
-    static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
+    static BUSY_TIMEOUT: Cell<Duration> = const { Cell::new(DEFAULT_BUSY_TIMEOUT) };
+    static WAIT_STARTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// Returns whether this thread's wait for a lock has timed out. `attempts` is the number of polls so far; 0 starts a
 /// new wait. Measures elapsed time, because polls take longer on a loaded machine.
-pub fn gives_up(looks: i32) -> bool {
-    let since = SINCE.get().filter(|_| looks > 0).unwrap_or_else(Instant::now);
-    SINCE.set(Some(since));
-    since.elapsed() >= PATIENCE.get()
+pub fn has_timed_out(attempts: i32) -> bool {
+    let since = WAIT_STARTED_AT.get().filter(|_| attempts > 0).unwrap_or_else(Instant::now);
+    WAIT_STARTED_AT.set(Some(since));
+    since.elapsed() >= BUSY_TIMEOUT.get()
 }
 
 /// Runs a write that can be postponed, with a busy timeout of one second instead of ten.
-pub fn briefly<T>(change: impl FnOnce() -> T) -> T {
-    struct Before(Duration);
-    impl Drop for Before {
+pub fn with_short_timeout<T>(change: impl FnOnce() -> T) -> T {
+    struct RestoreTimeout(Duration);
+    impl Drop for RestoreTimeout {
         fn drop(&mut self) {
-            PATIENCE.set(self.0);
+            BUSY_TIMEOUT.set(self.0);
         }
     }
-    let _before = Before(PATIENCE.replace(BRIEF));
+    let _before = RestoreTimeout(BUSY_TIMEOUT.replace(SHORT_BUSY_TIMEOUT));
     change()
 }
 
 /// Converts an error from starting a transaction. `SQLITE_BUSY` becomes `FunctionFailed`, with a message that names the
 /// process holding the lock.
-pub fn named(connection: &Connection, error: rusqlite::Error) -> Error {
+pub fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) {
-        return sql(error);
+        return sql_error(error);
     }
-    let seconds = PATIENCE.get().as_secs();
-    let who = match connection.path().and_then(writer) {
+    let seconds = BUSY_TIMEOUT.get().as_secs();
+    let lock_holder = match connection.path().and_then(write_lock_holder) {
         Some(process) => format!("pid {process}; stop it, or resume it (kill -CONT {process})"),
         None => "its pid is unknown; it may be running in another container".to_owned(),
     };
     Error::FunctionFailed
-        .because(format_args!("another process has held the token's file for {seconds} s: {who}"))
+        .because(format_args!("another process has held the token's file for {seconds} s: {lock_holder}"))
 }
 
 /// Returns the PID of the process that holds the write lock of a database in WAL mode.
-fn writer(path: &str) -> Option<u32> {
+fn write_lock_holder(path: &str) -> Option<u32> {
     /// Byte offset of SQLite's write lock in the WAL index.
     const WRITE_LOCK: &str = "120";
     let index = format!("{path}-shm");
-    lockers(Path::new(&index), |kind, first| kind == "WRITE" && first == WRITE_LOCK).first().copied()
+    lock_holders(Path::new(&index), |kind, first| kind == "WRITE" && first == WRITE_LOCK).first().copied()
 }
 
 /// Returns the PIDs of the other local processes that have the token file open. Processes in other containers are not
 /// visible.
-pub fn users_of(token: &Path) -> Vec<u32> {
-    // Every such process holds advisory locks on the file (see `vfs/marks.rs`).
-    let mut users = lockers(token, |_, _| true);
+pub fn other_processes_using(token: &Path) -> Vec<u32> {
+    // Every such process holds advisory locks on the file (see `vfs/marker_locks.rs`).
+    let mut users = lock_holders(token, |_, _| true);
     users.sort_unstable();
     users.dedup();
     users.retain(|process| *process != 0 && *process != std::process::id());
@@ -80,14 +80,14 @@ pub fn users_of(token: &Path) -> Vec<u32> {
 /// Returns the PIDs holding a lock on `file` that matches `wanted`, which receives the lock type (READ or WRITE) and
 /// start offset. Reads `/proc/locks`, because opening and closing the file would release this process's own POSIX
 /// locks.
-fn lockers(file: &Path, wanted: impl Fn(&str, &str) -> bool) -> Vec<u32> {
+fn lock_holders(file: &Path, wanted: impl Fn(&str, &str) -> bool) -> Vec<u32> {
     let Ok(file) = std::fs::metadata(file) else { return Vec::new() };
     let inode = file.ino().to_string();
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
     // 1: POSIX  ADVISORY  WRITE 4711 fe:01:5505035 120 120
     let found = locks.lines().filter_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, "POSIX", _, kind, process, file, first, _] = words[..] else { return None };
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, "POSIX", _, kind, process, file, first, _] = fields[..] else { return None };
         let is_wanted = file.rsplit(':').next() == Some(&*inode) && wanted(kind, first);
         process.parse().ok().filter(|_| is_wanted)
     });

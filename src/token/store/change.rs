@@ -1,14 +1,14 @@
 //! Write transactions. One commit atomically updates records with their wrapped keys and search terms, the state
 //! digest, the change log and the audit log.
 
-use super::connection::sql;
-use super::digest::{self, State, Sum};
+use super::connection::sql_error;
+use super::digest::{self, DigestSum, StateRow};
+use super::encryption::{self, StoreKeys};
 use super::format;
-use super::read_records::{ReadRecords, Source};
+use super::key_slot::KeySlotKey;
+use super::read_records::{ReadRecords, RecordSource};
 use super::replica;
-use super::seal::{self, Keys};
-use super::wrapping::Wrapping;
-use super::{BodyKey, Changes, Header, Id, Kind, Record, RecordRow, Term, select};
+use super::{BodyKey, ChangeSet, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, select};
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Mutex;
@@ -18,48 +18,48 @@ use strongroom_base::lock::locked;
 use strongroom_crypto::Secret;
 
 /// Minimum number of entries kept in the change log, so that other processes can catch up.
-const LOG_LENGTH: i64 = 10_000;
+const MIN_CHANGE_LOG_LENGTH: i64 = 10_000;
 /// The change log is pruned in batches of this size. Pruning one entry at a time would rebalance its B-tree on every
 /// commit.
-const LOG_MORE: i64 = 1_000;
+const CHANGE_LOG_PRUNE_BATCH: i64 = 1_000;
 
 /// Size of the range of version numbers that a record has under one owner. A change of owner skips to the next range.
-const OF_AN_OWNER: u64 = 1 << 32;
+const VERSIONS_PER_OWNER: u64 = 1 << 32;
 
 /// A generation counter for cached account data, with the state root that it was last valid for. A different generation
 /// means that account records may have changed.
 #[derive(Default)]
-pub struct People(Mutex<(Sum, u64)>);
+pub struct AccountGeneration(Mutex<(DigestSum, u64)>);
 
 /// Returns a new generation number. The counter is process-wide, because a login may outlive the store that it was made
 /// on.
-fn next_number() -> u64 {
+fn next_generation() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
 }
 
-impl People {
+impl AccountGeneration {
     /// Returns the generation for the state with this root. An unexpected root starts a new generation.
-    fn as_of(&self, root: Sum) -> u64 {
+    fn for_root(&self, root: DigestSum) -> u64 {
         let mut last = locked(&self.0);
         if last.1 == 0 || last.0 != root {
-            *last = (root, next_number());
+            *last = (root, next_generation());
         }
         last.1
     }
 
     /// Records a root that this process has written. Starts a new generation only if accounts `changed`.
-    fn now(&self, root: Sum, changed: bool) {
+    fn record_write(&self, root: DigestSum, changed: bool) {
         let mut last = locked(&self.0);
-        *last = (root, if changed { next_number() } else { last.1 });
+        *last = (root, if changed { next_generation() } else { last.1 });
     }
 }
 
 /// An open write transaction.
-pub struct Change<'a> {
+pub struct WriteTransaction<'a> {
     pub(super) connection: &'a Connection,
-    pub(super) keys: &'a Keys,
-    pub(super) state: State,
+    pub(super) keys: &'a StoreKeys,
+    pub(super) state: StateRow,
     /// Whether the file has a valid state row. A file without one is new, and must be initialised with `clear`.
     has_state: bool,
     pub(super) removed: bool,
@@ -68,60 +68,60 @@ pub struct Change<'a> {
     /// Whether the changes must be replicated to the other members.
     pub(super) outgoing: bool,
     /// The records that this transaction put into the outbox.
-    pub(super) pending: Vec<Header>,
+    pub(super) pending: Vec<RecordHeader>,
     /// Whether this transaction may use the reserved disk space: see `Store::write_from_reserve`.
-    pub(super) scarce: bool,
+    pub(super) uses_reserve: bool,
     /// Lines that this transaction added to the audit log.
-    pub(super) lines: Vec<Vec<u8>>,
+    pub(super) audit_lines: Vec<Vec<u8>>,
     /// Modified records with their old digest elements. The new elements are computed before the commit.
-    touched: Vec<(Kind, Id, Sum)>,
+    touched: Vec<(RecordKind, Id, DigestSum)>,
     /// The ids and buckets of the records in `touched`, for fast lookup in large transactions.
-    pub(super) touched_ids: HashSet<(Kind, Id)>,
+    pub(super) touched_ids: HashSet<(RecordKind, Id)>,
     touched_buckets: HashSet<u16>,
     /// Whether `state` has changes that are not yet saved to the state row.
-    settled: bool,
+    state_dirty: bool,
     /// The account generation ([`AccountGeneration::for_root`]), and whether this transaction modifies accounts.
-    pub(super) people: (u64, bool),
+    pub(super) account_generation: (u64, bool),
 }
 
 /// Runs `f` in one write transaction and commits it.
 pub fn transact<T>(
     connection: &Connection,
-    keys: &Keys,
-    work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+    keys: &StoreKeys,
+    f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
 ) -> Result<T> {
-    let transaction =
-        rusqlite::Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql)?;
-    let (result, _) = make(&transaction, keys, work)?;
-    transaction.commit().map_err(sql)?;
+    let transaction = rusqlite::Transaction::new_unchecked(connection, TransactionBehavior::Immediate)
+        .map_err(sql_error)?;
+    let (result, _) = run_in_transaction(&transaction, keys, f)?;
+    transaction.commit().map_err(sql_error)?;
     Ok(result)
 }
 
 /// The side effects of a write transaction, which the caller acts on after the commit.
-pub struct Done {
+pub struct WriteEffects {
     /// The root of the state digest before and after.
-    pub roots: (Sum, Sum),
+    pub roots: (DigestSum, DigestSum),
     /// Whether any data was deleted.
     pub removed: bool,
     /// The records that must be replicated to the other members.
-    pub pending: Vec<Header>,
+    pub pending: Vec<RecordHeader>,
     /// Whether at least one record changed while the token is not in a cluster.
-    pub changed_alone: bool,
+    pub changed_standalone: bool,
     /// Whether audit entries were appended.
-    pub entered: bool,
+    pub audit_appended: bool,
 }
 
 /// Runs `f` in an already open transaction and updates the state digest. Does not commit.
-pub fn make<T>(
+pub fn run_in_transaction<T>(
     connection: &Connection,
-    keys: &Keys,
-    work: impl FnOnce(&mut Change<'_>) -> Result<T>,
-) -> Result<(T, Done)> {
+    keys: &StoreKeys,
+    f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
+) -> Result<(T, WriteEffects)> {
     keys.refresh(connection)?;
-    let state = State::read(connection, keys)?;
-    let people = (keys.people.as_of(state.unwrap_or_default().root), false);
-    let mut change = Change {
-        people,
+    let state = StateRow::read(connection, keys)?;
+    let account_generation = (keys.account_generation.for_root(state.unwrap_or_default().root), false);
+    let mut change = WriteTransaction {
+        account_generation,
         connection,
         keys,
         has_state: state.is_some(),
@@ -130,49 +130,52 @@ pub fn make<T>(
         member: replica::member_id(connection)?,
         outgoing: true,
         pending: Vec::new(),
-        scarce: false,
-        lines: Vec::new(),
+        uses_reserve: false,
+        audit_lines: Vec::new(),
         touched: Vec::new(),
         touched_ids: HashSet::new(),
         touched_buckets: HashSet::new(),
-        settled: false,
+        state_dirty: false,
     };
     let before = change.state.root;
     // In a new file, which has no state row, every operation except `clear` fails here.
-    let result = work(&mut change)?;
+    let result = f(&mut change)?;
     change.write_state()?;
-    keys.people.now(change.state.root, change.people.1);
-    let Change { removed, pending, lines, state, member, .. } = change;
-    let (roots, changed_alone) = ((before, state.root), member.is_none() && before != state.root);
-    Ok((result, Done { roots, removed, pending, changed_alone, entered: !lines.is_empty() }))
+    keys.account_generation.record_write(change.state.root, change.account_generation.1);
+    let WriteTransaction { removed, pending, audit_lines, state, member, .. } = change;
+    let (roots, changed_standalone) = ((before, state.root), member.is_none() && before != state.root);
+    Ok((
+        result,
+        WriteEffects { roots, removed, pending, changed_standalone, audit_appended: !audit_lines.is_empty() },
+    ))
 }
 
-impl Change<'_> {
+impl WriteTransaction<'_> {
     /// Deletes the file's contents and initialises a new token with this transaction's keys.
-    pub(super) fn clear(&mut self, wrapping: &Wrapping) -> Result<()> {
+    pub(super) fn clear(&mut self, wrapping: &KeySlotKey) -> Result<()> {
         for table in format::TABLES {
-            self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql)?;
+            self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql_error)?;
         }
-        self.state = State::default();
+        self.state = StateRow::default();
         // The new token is in no cluster, even if the old one was.
         self.member = None;
         self.removed = true;
         wrapping.save(self.connection, self.keys, 1, 0)?;
         self.keys.save_ring(self.connection, self.keys.ring())?;
         let query = "INSERT INTO meta (name, value) VALUES ('token', ?)";
-        self.connection.execute(query, [self.keys.token.0]).map_err(sql)?;
+        self.connection.execute(query, [self.keys.token.0]).map_err(sql_error)?;
         self.has_state = true;
         self.state.save(self.connection, self.keys)
     }
 
     /// Returns whether this transaction uses the reserved disk space (`Store::write_from_reserve`). If so, callers
     /// should skip optional writes.
-    pub fn is_room_scarce(&self) -> bool {
-        self.scarce
+    pub fn is_using_reserve(&self) -> bool {
+        self.uses_reserve
     }
 
     /// Loads and verifies a record as this transaction sees it, along with its stored digest element.
-    fn load_stored(&self, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
+    fn load_stored(&self, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
         let bucket = self.check_bucket(id)?;
         let Some((record, element)) = select(self.connection, kind, id)? else { return Ok(None) };
         if !self.touched_ids.contains(&(kind, id)) {
@@ -187,7 +190,7 @@ impl Change<'_> {
 
     /// Verifies the bucket of `id`. Returns `None` if this transaction has modified the bucket, and so has verified it
     /// already.
-    fn check_bucket(&self, id: Id) -> Result<Option<digest::Bucket>> {
+    fn check_bucket(&self, id: Id) -> Result<Option<digest::VerifiedBucket>> {
         match self.touched_buckets.contains(&digest::bucket(id)) {
             true => Ok(None),
             false => digest::check_bucket(self.connection, id).map(Some),
@@ -196,34 +199,36 @@ impl Change<'_> {
 
     /// Returns the account generation, which stays the same while no account record changes. `None` once this
     /// transaction has changed one.
-    pub fn people(&self) -> Option<u64> {
-        (!self.people.1).then_some(self.people.0)
+    pub fn account_generation(&self) -> Option<u64> {
+        (!self.account_generation.1).then_some(self.account_generation.0)
     }
 
     /// The headers of all objects of an owner.
-    pub fn owned(&mut self, owner: Id) -> Result<Vec<Header>> {
+    pub fn objects_owned_by(&mut self, owner: Id) -> Result<Vec<RecordHeader>> {
         let mut found = Vec::new();
-        super::search::search(self.connection, Kind::Object, owner, &[], &mut found)?;
+        super::search::search(self.connection, RecordKind::Object, owner, &[], &mut found)?;
         Ok(found)
     }
 
     /// Resets the tracking of modified records after all records were deleted, and schedules their removal from the
     /// WAL.
-    pub(super) fn forget_touched(&mut self) {
+    pub(super) fn reset_touched(&mut self) {
         self.removed = true;
-        self.people.1 = true;
+        self.account_generation.1 = true;
         self.touched.clear();
         self.touched_ids.clear();
         self.touched_buckets.clear();
     }
 
     /// Marks a record as about to be modified, and saves its current digest element. Verifies the record on first use.
-    pub(super) fn touch(&mut self, kind: Kind, id: Id) -> Result<Option<Header>> {
+    pub(super) fn touch(&mut self, kind: RecordKind, id: Id) -> Result<Option<RecordHeader>> {
         self.check_state()?;
         let stored = self.load_stored(kind, id)?;
-        self.people.1 |= kind != Kind::Object;
+        self.account_generation.1 |= kind != RecordKind::Object;
         if self.touched_ids.insert((kind, id)) {
-            let old = stored.as_ref().map_or(Ok(Sum::default()), |(_, element)| Sum::from_bytes(element))?;
+            let old = stored
+                .as_ref()
+                .map_or(Ok(DigestSum::default()), |(_, element)| DigestSum::from_bytes(element))?;
             self.touched.push((kind, id, old));
             self.touched_buckets.insert(digest::bucket(id));
         }
@@ -231,7 +236,7 @@ impl Change<'_> {
     }
 
     pub(super) fn check_state(&self) -> Result<()> {
-        if self.has_state { Ok(()) } else { State::load(self.connection, self.keys).map(drop) }
+        if self.has_state { Ok(()) } else { StateRow::load(self.connection, self.keys).map(drop) }
     }
 
     /// Inserts the data keys and terms of a record that has none in the file yet.
@@ -241,17 +246,19 @@ impl Change<'_> {
     }
 
     fn insert_keys(&self, row: &RecordRow) -> Result<()> {
-        let mut keys = self.connection.prepare_cached("INSERT INTO keys VALUES (?, ?, ?)").map_err(sql)?;
-        for (holder, wrapped) in &row.keys {
-            keys.execute(params![row.record.header.id.0, holder.0, wrapped]).map_err(sql)?;
+        let mut keys =
+            self.connection.prepare_cached("INSERT INTO keys VALUES (?, ?, ?)").map_err(sql_error)?;
+        for (grantee, wrapped) in &row.keys {
+            keys.execute(params![row.record.header.id.0, grantee.0, wrapped]).map_err(sql_error)?;
         }
         Ok(())
     }
 
     fn insert_terms(&self, new: impl IntoIterator<Item = ([u8; 16], Id)>) -> Result<()> {
-        let mut terms = self.connection.prepare_cached("INSERT INTO terms VALUES (?, ?)").map_err(sql)?;
+        let mut terms =
+            self.connection.prepare_cached("INSERT INTO terms VALUES (?, ?)").map_err(sql_error)?;
         for (term, object) in new {
-            terms.execute(params![term, object.0]).map_err(sql)?;
+            terms.execute(params![term, object.0]).map_err(sql_error)?;
         }
         Ok(())
     }
@@ -261,9 +268,9 @@ impl Change<'_> {
     ///
     /// Each bucket sum is updated only once. Terms are scattered across the index, so they are inserted in sorted
     /// order. Each page of a large file is thus written once, not once per record.
-    pub fn insert_whole(&mut self, rows: &[&RecordRow]) -> Result<()> {
+    pub fn bulk_insert(&mut self, rows: &[&RecordRow]) -> Result<()> {
         self.check_state()?;
-        self.people.1 = true;
+        self.account_generation.1 = true;
         let (mut terms, mut sums) = (Vec::new(), BTreeMap::new());
         for row in rows {
             let header = row.record.header;
@@ -271,21 +278,21 @@ impl Change<'_> {
             self.check_bucket(header.id)?;
             self.touched_buckets.insert(bucket);
             let element = digest::element_of(self.keys, row)?;
-            self.insert_with(&header, &row.record.body, &element.to_bytes())?;
+            self.insert_with_element(&header, &row.record.body, &element.to_bytes())?;
             self.insert_keys(row)?;
             terms.extend(row.terms.iter().map(|term| (*term, header.id)));
             self.note_outgoing(header)?;
             self.log_change(header.kind, header.id)?;
-            let sum = sums.entry(bucket).or_insert((header.id, Sum::default()));
+            let sum = sums.entry(bucket).or_insert((header.id, DigestSum::default()));
             sum.1 = sum.1.plus(element);
         }
         terms.sort_unstable();
         self.insert_terms(terms)?;
         for (id, sum) in sums.into_values() {
-            self.state.exchange(self.connection, self.keys, id, Sum::default(), sum)?;
+            self.state.replace_element(self.connection, self.keys, id, DigestSum::default(), sum)?;
         }
         self.state.records += rows.len() as u64;
-        self.settled |= !rows.is_empty();
+        self.state_dirty |= !rows.is_empty();
         Ok(())
     }
 
@@ -295,9 +302,15 @@ impl Change<'_> {
     /// When the owner changes, the version jumps high enough that the former owner's writes on another host cannot
     /// overtake it. `terms` are indexed in the scope of `header.owner`, and replace the record's previous terms in all
     /// scopes.
-    pub fn put(&mut self, header: Header, key: BodyKey<'_>, plain: &[u8], terms: &[Term]) -> Result<()> {
-        let epoch = self.keys.epoch_of_new(&header);
-        let mut header = Header { author: self.author(), epoch, ..header.sealed_once() };
+    pub fn put(
+        &mut self,
+        header: RecordHeader,
+        key: BodyKey<'_>,
+        plain: &[u8],
+        terms: &[IndexTerm],
+    ) -> Result<()> {
+        let epoch = self.keys.epoch_for_write(&header);
+        let mut header = RecordHeader { author: self.author(), epoch, ..header.without_double_encryption() };
         let before = self.touch(header.kind, header.id)?;
         let present = before.map_or(0, |before| before.version);
         if header.version != present + 1 {
@@ -306,26 +319,27 @@ impl Change<'_> {
             );
         }
         if before.is_some_and(|before| before.owner != header.owner) {
-            header.version = (present / OF_AN_OWNER + 1) * OF_AN_OWNER;
+            header.version = (present / VERSIONS_PER_OWNER + 1) * VERSIONS_PER_OWNER;
         }
-        let body = seal::seal(self.keys, &header, key, plain)?;
+        let body = encryption::encrypt_record(self.keys, &header, key, plain)?;
         self.insert(&header, &body)?;
-        let mut forget = self.connection.prepare_cached("DELETE FROM terms WHERE object = ?").map_err(sql)?;
-        forget.execute([header.id.0]).map_err(sql)?;
+        let mut delete =
+            self.connection.prepare_cached("DELETE FROM terms WHERE object = ?").map_err(sql_error)?;
+        delete.execute([header.id.0]).map_err(sql_error)?;
         self.write_terms(header.id, header.owner, terms)
     }
 
     /// Writes a record's row. Its digest element is filled in at the end of the transaction.
-    pub(super) fn insert(&self, header: &Header, body: &[u8]) -> Result<()> {
-        self.insert_with(header, body, b"")
+    pub(super) fn insert(&self, header: &RecordHeader, body: &[u8]) -> Result<()> {
+        self.insert_with_element(header, body, b"")
     }
 
-    fn insert_with(&self, header: &Header, body: &[u8], element: &[u8]) -> Result<()> {
+    fn insert_with_element(&self, header: &RecordHeader, body: &[u8], element: &[u8]) -> Result<()> {
         // A new version keeps the rowid, which orders search results. A new record gets NULL, and so the next rowid.
         let query = "INSERT OR REPLACE INTO records \
             (rowid, kind, id, version, epoch, author, owner, flags, bucket, element, body) VALUES \
             ((SELECT rowid FROM records WHERE kind = ?1 AND id = ?2), ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-        let mut statement = self.connection.prepare_cached(query).map_err(sql)?;
+        let mut statement = self.connection.prepare_cached(query).map_err(sql_error)?;
         let written = statement.execute(params![
             header.kind as u8,
             header.id.0,
@@ -338,39 +352,39 @@ impl Change<'_> {
             element,
             body
         ]);
-        written.map(drop).map_err(sql)
+        written.map(drop).map_err(sql_error)
     }
 
     /// Indexes an object's terms in an additional scope, so that searches in that scope also find it.
-    pub fn add_terms(&mut self, object: Id, scope: Id, terms: &[Term]) -> Result<()> {
-        self.touch(Kind::Object, object)?;
+    pub fn add_terms(&mut self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
+        self.touch(RecordKind::Object, object)?;
         self.write_terms(object, scope, terms)
     }
 
     /// Removes a term of an object from a scope, if it is there.
-    pub fn remove_term(&mut self, object: Id, scope: Id, term: &Term) -> Result<()> {
-        self.touch(Kind::Object, object)?;
+    pub fn remove_term(&mut self, object: Id, scope: Id, term: &IndexTerm) -> Result<()> {
+        self.touch(RecordKind::Object, object)?;
         let query = "DELETE FROM terms WHERE term = ? AND object = ?";
-        let mut forget = self.connection.prepare_cached(query).map_err(sql)?;
-        forget.execute(params![self.keys.term(scope, term), object.0]).map(drop).map_err(sql)
+        let mut delete = self.connection.prepare_cached(query).map_err(sql_error)?;
+        delete.execute(params![self.keys.term(scope, term), object.0]).map(drop).map_err(sql_error)
     }
 
-    fn write_terms(&self, object: Id, scope: Id, terms: &[Term]) -> Result<()> {
-        let mut remember =
-            self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql)?;
+    fn write_terms(&self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
+        let mut insert =
+            self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql_error)?;
         for term in terms {
-            remember.execute(params![self.keys.term(scope, term), object.0]).map_err(sql)?;
+            insert.execute(params![self.keys.term(scope, term), object.0]).map_err(sql_error)?;
         }
         Ok(())
     }
 
     /// Restores blind index entries that the object had earlier, keeping its current ones.
-    pub fn put_terms_back(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
-        self.touch(Kind::Object, object)?;
-        let mut remember =
-            self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql)?;
+    pub fn restore_terms(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
+        self.touch(RecordKind::Object, object)?;
+        let mut insert =
+            self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql_error)?;
         for term in terms {
-            remember.execute(params![term, object.0]).map_err(sql)?;
+            insert.execute(params![term, object.0]).map_err(sql_error)?;
         }
         Ok(())
     }
@@ -379,64 +393,72 @@ impl Change<'_> {
     /// must encrypt it.
     pub fn set_local(&mut self, name: &str, value: &[u8]) -> Result<()> {
         let insert = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
-        self.connection.execute(insert, params![name, value]).map_err(sql)?;
+        self.connection.execute(insert, params![name, value]).map_err(sql_error)?;
         Ok(())
     }
 
     /// Stores an object's data key, wrapped for a grantee. Replacing an existing key counts as a deletion.
-    pub fn put_key(&mut self, object: Id, holder: Id, wrapped: &[u8]) -> Result<()> {
-        if !self.touched_ids.contains(&(Kind::Object, object)) {
-            self.touch(Kind::Object, object)?;
+    pub fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {
+        if !self.touched_ids.contains(&(RecordKind::Object, object)) {
+            self.touch(RecordKind::Object, object)?;
         }
-        self.removed |= load_key(self.connection, object, holder)?.is_some();
-        let mut statement =
-            self.connection.prepare_cached("INSERT OR REPLACE INTO keys VALUES (?, ?, ?)").map_err(sql)?;
-        statement.execute(params![object.0, holder.0, wrapped]).map_err(sql)?;
+        self.removed |= load_key(self.connection, object, grantee)?.is_some();
+        let mut statement = self
+            .connection
+            .prepare_cached("INSERT OR REPLACE INTO keys VALUES (?, ?, ?)")
+            .map_err(sql_error)?;
+        statement.execute(params![object.0, grantee.0, wrapped]).map_err(sql_error)?;
         Ok(())
     }
 
     /// Deletes a grantee's wrapped data key, and overwrites it in the file.
-    pub fn remove_key(&mut self, object: Id, holder: Id) -> Result<()> {
-        self.touch(Kind::Object, object)?;
+    pub fn remove_key(&mut self, object: Id, grantee: Id) -> Result<()> {
+        self.touch(RecordKind::Object, object)?;
         self.removed = true;
         let mut statement = self
             .connection
             .prepare_cached("DELETE FROM keys WHERE object = ? AND holder = ?")
-            .map_err(sql)?;
-        statement.execute(params![object.0, holder.0]).map_err(sql)?;
+            .map_err(sql_error)?;
+        statement.execute(params![object.0, grantee.0]).map_err(sql_error)?;
         Ok(())
     }
 
     /// Deletes a record with its terms and data keys, and overwrites them in the file. In a cluster it leaves a
     /// tombstone (kind `Gone`), so that the other members delete it too.
-    pub fn remove(&mut self, kind: Kind, id: Id) -> Result<()> {
+    pub fn remove(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         let Some(old) = self.touch(kind, id)? else { return Ok(()) };
         self.erase(kind, id)?;
-        if self.member.is_some() { self.put_gone(old) } else { Ok(()) }
+        if self.member.is_some() { self.put_tombstone(old) } else { Ok(()) }
     }
 
     /// Removes the terms and data keys of a record that was passed to `touch`, and whose row is about to be replaced.
     pub(super) fn erase_keys_and_terms(&mut self, id: Id) -> Result<()> {
         self.removed = true;
         for query in ["DELETE FROM terms WHERE object = ?", "DELETE FROM keys WHERE object = ?"] {
-            self.connection.prepare_cached(query).map_err(sql)?.execute([id.0]).map_err(sql)?;
+            self.connection.prepare_cached(query).map_err(sql_error)?.execute([id.0]).map_err(sql_error)?;
         }
         Ok(())
     }
 
     /// Removes the rows of a record that was passed to `touch`.
-    pub(super) fn erase(&mut self, kind: Kind, id: Id) -> Result<()> {
+    pub(super) fn erase(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         self.erase_keys_and_terms(id)?;
-        let mut statement =
-            self.connection.prepare_cached("DELETE FROM records WHERE kind = ? AND id = ?").map_err(sql)?;
-        statement.execute(params![kind as u8, id.0]).map_err(sql)?;
+        let mut statement = self
+            .connection
+            .prepare_cached("DELETE FROM records WHERE kind = ? AND id = ?")
+            .map_err(sql_error)?;
+        statement.execute(params![kind as u8, id.0]).map_err(sql_error)?;
         Ok(())
     }
 
     /// Computes the new digest elements of the modified records, and writes the state row and the change log.
     pub(super) fn write_state(&mut self) -> Result<()> {
-        if self.touched.is_empty() && !self.settled {
-            return if self.lines.is_empty() { Ok(()) } else { self.state.save(self.connection, self.keys) };
+        if self.touched.is_empty() && !self.state_dirty {
+            return if self.audit_lines.is_empty() {
+                Ok(())
+            } else {
+                self.state.save(self.connection, self.keys)
+            };
         }
         self.touched_ids.clear();
         self.touched_buckets.clear();
@@ -447,32 +469,34 @@ impl Change<'_> {
                     let mut statement = self
                         .connection
                         .prepare_cached("UPDATE records SET element = ? WHERE kind = ? AND id = ?")
-                        .map_err(sql)?;
-                    statement.execute(params![new.to_bytes(), kind as u8, id.0]).map_err(sql)?;
+                        .map_err(sql_error)?;
+                    statement.execute(params![new.to_bytes(), kind as u8, id.0]).map_err(sql_error)?;
                     self.note_outgoing(record.header)?;
                     new
                 }
-                None => Sum::default(),
+                None => DigestSum::default(),
             };
-            self.account((kind, id), old, new)?;
+            self.update_digest((kind, id), old, new)?;
         }
-        self.settled = false;
+        self.state_dirty = false;
         let mut prune = self
             .connection
             .prepare_cached(
                 "DELETE FROM changes WHERE seq <= (SELECT max(seq) FROM changes) - ?1 \
                  AND (SELECT min(seq) FROM changes) <= (SELECT max(seq) FROM changes) - ?2",
             )
-            .map_err(sql)?;
-        prune.execute([LOG_LENGTH, LOG_LENGTH + LOG_MORE]).map_err(sql)?;
+            .map_err(sql_error)?;
+        prune
+            .execute([MIN_CHANGE_LOG_LENGTH, MIN_CHANGE_LOG_LENGTH + CHANGE_LOG_PRUNE_BATCH])
+            .map_err(sql_error)?;
         self.state.save(self.connection, self.keys)
     }
 
     /// Replaces a record's element in the digest (zero means no record), and logs the change for other processes.
-    fn account(&mut self, (kind, id): (Kind, Id), old: Sum, new: Sum) -> Result<()> {
-        self.settled = true;
-        self.state.exchange(self.connection, self.keys, id, old, new)?;
-        match (old == Sum::default(), new == Sum::default()) {
+    fn update_digest(&mut self, (kind, id): (RecordKind, Id), old: DigestSum, new: DigestSum) -> Result<()> {
+        self.state_dirty = true;
+        self.state.replace_element(self.connection, self.keys, id, old, new)?;
+        match (old == DigestSum::default(), new == DigestSum::default()) {
             (true, false) => self.state.records += 1,
             (false, true) => self.state.records -= 1,
             _ => {}
@@ -480,64 +504,67 @@ impl Change<'_> {
         self.log_change(kind, id)
     }
 
-    fn log_change(&self, kind: Kind, id: Id) -> Result<()> {
-        let mut log =
-            self.connection.prepare_cached("INSERT INTO changes (kind, id) VALUES (?, ?)").map_err(sql)?;
-        log.execute(params![kind as u8, id.0]).map(drop).map_err(sql)
+    fn log_change(&self, kind: RecordKind, id: Id) -> Result<()> {
+        let mut log = self
+            .connection
+            .prepare_cached("INSERT INTO changes (kind, id) VALUES (?, ?)")
+            .map_err(sql_error)?;
+        log.execute(params![kind as u8, id.0]).map(drop).map_err(sql_error)
     }
 }
 
-impl Source for Change<'_> {
-    fn keys(&self) -> &Keys {
+impl RecordSource for WriteTransaction<'_> {
+    fn keys(&self) -> &StoreKeys {
         self.keys
     }
 
-    fn look<T>(&self, mut work: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
-        work(self.connection)
+    fn with_connection<T>(&self, mut f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
+        f(self.connection)
     }
 
-    fn is_changed(&self, kind: Kind, id: Id) -> bool {
+    fn is_changed(&self, kind: RecordKind, id: Id) -> bool {
         self.touched_ids.contains(&(kind, id))
     }
 }
 
-impl ReadRecords for Change<'_> {
-    fn load(&self, kind: Kind, id: Id) -> Result<Option<Record>> {
+impl ReadRecords for WriteTransaction<'_> {
+    fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
         Ok(self.load_stored(kind, id)?.map(|(record, _)| record))
     }
 
-    fn open_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
-        seal::open(self.keys, record, key)
+    fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
+        encryption::decrypt_record(self.keys, record, key)
     }
 }
 
 /// Runs a query and returns the ids in its first column.
-pub fn ids(connection: &Connection, query: &str, values: impl rusqlite::Params) -> Result<Vec<Id>> {
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
-    let mut rows = statement.query(values).map_err(sql)?;
+pub fn query_ids(connection: &Connection, query: &str, values: impl rusqlite::Params) -> Result<Vec<Id>> {
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+    let mut rows = statement.query(values).map_err(sql_error)?;
     let mut found = Vec::new();
-    while let Some(row) = rows.next().map_err(sql)? {
-        found.push(row.get(0).map(Id).map_err(sql)?);
+    while let Some(row) = rows.next().map_err(sql_error)? {
+        found.push(row.get(0).map(Id).map_err(sql_error)?);
     }
     Ok(found)
 }
 
-pub fn load_key(connection: &Connection, object: Id, holder: Id) -> Result<Option<Vec<u8>>> {
-    let mut statement =
-        connection.prepare_cached("SELECT wrapped FROM keys WHERE object = ? AND holder = ?").map_err(sql)?;
-    statement.query_row(params![object.0, holder.0], |row| row.get(0)).optional().map_err(sql)
+pub fn load_key(connection: &Connection, object: Id, grantee: Id) -> Result<Option<Vec<u8>>> {
+    let mut statement = connection
+        .prepare_cached("SELECT wrapped FROM keys WHERE object = ? AND holder = ?")
+        .map_err(sql_error)?;
+    statement.query_row(params![object.0, grantee.0], |row| row.get(0)).optional().map_err(sql_error)
 }
 
 /// Returns the change log entries after sequence number `since`.
-pub fn changes(connection: &Connection, keys: &Keys, since: u64) -> Result<Changes> {
-    State::load(connection, keys)?;
+pub fn changes(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
+    StateRow::load(connection, keys)?;
     // Each subquery is a single B-tree lookup. With `min` and `max` in one query, SQLite would scan all rows.
     let bounds =
         "SELECT ifnull((SELECT min(seq) FROM changes), 0), ifnull((SELECT max(seq) FROM changes), 0)";
-    let mut bounds = connection.prepare_cached(bounds).map_err(sql)?;
+    let mut bounds = connection.prepare_cached(bounds).map_err(sql_error)?;
     let (oldest, newest): (i64, i64) =
-        bounds.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(sql)?;
-    let mut changes = Changes { upto: newest as u64, ..Changes::default() };
+        bounds.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(sql_error)?;
+    let mut changes = ChangeSet { upto: newest as u64, ..ChangeSet::default() };
     if since == u64::MAX || since == changes.upto {
         return Ok(changes);
     }
@@ -546,11 +573,11 @@ pub fn changes(connection: &Connection, keys: &Keys, since: u64) -> Result<Chang
         return Ok(changes);
     }
     let mut statement =
-        connection.prepare_cached("SELECT kind, id FROM changes WHERE seq > ?").map_err(sql)?;
-    let mut rows = statement.query([since as i64]).map_err(sql)?;
-    while let Some(row) = rows.next().map_err(sql)? {
-        let kind = Kind::from_row(row.get(0).map_err(sql)?)?;
-        changes.records.push((kind, row.get(1).map(Id).map_err(sql)?));
+        connection.prepare_cached("SELECT kind, id FROM changes WHERE seq > ?").map_err(sql_error)?;
+    let mut rows = statement.query([since as i64]).map_err(sql_error)?;
+    while let Some(row) = rows.next().map_err(sql_error)? {
+        let kind = RecordKind::from_row(row.get(0).map_err(sql_error)?)?;
+        changes.records.push((kind, row.get(1).map(Id).map_err(sql_error)?));
     }
     Ok(changes)
 }

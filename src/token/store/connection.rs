@@ -4,7 +4,7 @@
 //! closed before a fork, because the child would rely on file locks that it does not inherit. `vfork` and `posix_spawn`
 //! do not incur this cost.
 
-use super::{READERS, busy, vfs};
+use super::{READER_TIMEOUT, busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
@@ -18,14 +18,14 @@ use strongroom_base::lock::{Rank, RwLock};
 
 /// Read-locked while a connection is in use, and write-locked around a fork: SQLite's locks and mappings must not be
 /// carried into a child.
-pub static GATE: RwLock<()> = RwLock::new(Rank::StoreGate, ());
+pub static FORK_GATE: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 
 /// SQLite busy handler: sleeps briefly while another process writes. Returns `false` after ten seconds, or after one
 /// within [`busy::with_short_timeout`]. SQLite's default handler backs off to ten polls per second, and would be
 /// starved by a process that writes continuously.
-pub fn wait_for_writer(looks: i32) -> bool {
-    let pause = match looks {
-        _ if busy::gives_up(looks) => return false,
+pub fn wait_for_writer(attempts: i32) -> bool {
+    let pause = match attempts {
+        _ if busy::has_timed_out(attempts) => return false,
         0..20 => 100,
         20..2_000 => 500,
         _ => 2_000,
@@ -40,24 +40,24 @@ thread_local! {
 }
 
 /// Runs `f` without logging disk-full errors. `f` retries, and reports the final result itself.
-pub fn expecting_full_disk<T>(work: impl FnOnce() -> T) -> T {
+pub fn expecting_full_disk<T>(f: impl FnOnce() -> T) -> T {
     let before = EXPECTS_FULL_DISK.replace(true);
-    let result = work();
+    let result = f();
     EXPECTS_FULL_DISK.set(before);
     result
 }
 
 /// Returns `DeviceMemory`, and logs the reason except within [`expecting_full_disk`].
-pub fn full(why: impl Display) -> Error {
-    if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(why) }
+pub fn disk_full_error(reason: impl Display) -> Error {
+    if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(reason) }
 }
 
 /// Converts a SQLite error to a PKCS#11 error, and logs the reason.
-pub fn sql(error: rusqlite::Error) -> Error {
-    if let Some(refused) = vfs::refusal() {
+pub fn sql_error(error: rusqlite::Error) -> Error {
+    if let Some(refused) = vfs::take_wal_conflict() {
         return refused;
     }
-    let ours = match error.sqlite_error_code() {
+    let mapped = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => Error::DeviceMemory,
         Some(ErrorCode::ReadOnly) => Error::TokenWriteProtected,
         Some(ErrorCode::OutOfMemory) => Error::HostMemory,
@@ -68,80 +68,81 @@ pub fn sql(error: rusqlite::Error) -> Error {
         }
         _ => Error::DeviceError,
     };
-    match ours {
-        Error::DeviceMemory => full("token file: the disk is full"),
-        _ => ours.because(format_args!("token file: {error}")),
+    match mapped {
+        Error::DeviceMemory => disk_full_error("token file: the disk is full"),
+        _ => mapped.because(format_args!("token file: {error}")),
     }
 }
 
 /// Returns whether a read failed only because SQLite cannot create the WAL or WAL index, for lack of space or
 /// permission.
-pub fn is_for_want_of_an_index(error: &rusqlite::Error) -> bool {
+pub fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
     use rusqlite::ffi::{SQLITE_IOERR_SHMMAP, SQLITE_IOERR_SHMOPEN};
-    const INDEX: [i32; 3] = [SQLITE_IOERR_SHMSIZE, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMMAP];
+    const WAL_INDEX_ERRORS: [i32; 3] = [SQLITE_IOERR_SHMSIZE, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMMAP];
     let code = error.sqlite_error_code();
     matches!(code, Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::DiskFull))
-        || error.sqlite_error().is_some_and(|error| INDEX.contains(&error.extended_code))
+        || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code))
 }
 
 /// Converts an I/O error to a PKCS#11 error, and logs the reason.
-pub fn io(path: &Path, error: &std::io::Error) -> Error {
-    let ours = match error.kind() {
+pub fn io_error(path: &Path, error: &std::io::Error) -> Error {
+    let mapped = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => Error::DeviceMemory,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => Error::TokenWriteProtected,
         _ => Error::DeviceError,
     };
-    ours.because(format_args!("{}: {error}", path.display()))
+    mapped.because(format_args!("{}: {error}", path.display()))
 }
 
 /// Opens a database for writing through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into
 /// other files.
-pub fn open_watched(path: &Path, flags: OpenFlags) -> Result<Connection> {
-    let connection = Connection::open_with_flags_and_vfs(path, flags, vfs::name()?).map_err(sql)?;
-    connection.pragma_update(None, "temp_store", "MEMORY").map_err(sql)?;
+pub fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
+    let connection = Connection::open_with_flags_and_vfs(path, flags, vfs::name()?).map_err(sql_error)?;
+    connection.pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
     Ok(connection)
 }
 
 /// Sets whether each commit is synced to disk. Unsynced commits still reach the disk in order: a power failure may lose
 /// the most recent ones, but leaves no gaps.
-pub fn wait_for_disk(connection: &Connection, wait: bool) -> Result<()> {
-    connection.pragma_update(None, "synchronous", if wait { "FULL" } else { "NORMAL" }).map_err(sql)
+pub fn set_synchronous(connection: &Connection, wait: bool) -> Result<()> {
+    connection.pragma_update(None, "synchronous", if wait { "FULL" } else { "NORMAL" }).map_err(sql_error)
 }
 
 /// WAL size in pages at which a commit triggers a checkpoint, which syncs to disk. This is SQLite's default.
 /// `BULK_CHECKPOINT_PAGES` is for long runs of commits, which modify the same pages repeatedly.
-pub const LOG: u32 = 1_000;
-const LONG_LOG: u32 = 8_000;
+pub const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
+const BULK_CHECKPOINT_PAGES: u32 = 8_000;
 
 /// Raises the checkpoint threshold if `bulk` is set, and otherwise restores the default.
-pub fn let_log_grow(connection: &Connection, many: bool) -> Result<()> {
-    let pages = if many { LONG_LOG } else { LOG };
-    connection.pragma_update(None, "wal_autocheckpoint", pages).map_err(sql)
+pub fn set_checkpoint_threshold(connection: &Connection, bulk: bool) -> Result<()> {
+    let pages = if bulk { BULK_CHECKPOINT_PAGES } else { DEFAULT_CHECKPOINT_PAGES };
+    connection.pragma_update(None, "wal_autocheckpoint", pages).map_err(sql_error)
 }
 
 /// Makes earlier unsynced commits durable.
-pub fn sync_log(connection: &Connection) -> Result<()> {
+pub fn sync_wal(connection: &Connection) -> Result<()> {
     // A synced commit also makes everything before it in the WAL durable.
-    connection.execute("UPDATE meta SET value = value WHERE name = 'state'", []).map(drop).map_err(sql)
+    connection.execute("UPDATE meta SET value = value WHERE name = 'state'", []).map(drop).map_err(sql_error)
 }
 
 /// Closes a connection without a checkpoint, which would take too long before a fork.
-pub fn close_quickly(connection: Option<Connection>) {
+pub fn close_without_checkpoint(connection: Option<Connection>) {
     if let Some(connection) = connection {
         let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
     }
 }
 
-/// Reads a value from the `meta` table.
-pub fn meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>> {
-    let mut statement = connection.prepare_cached("SELECT value FROM meta WHERE name = ?").map_err(sql)?;
-    statement.query_row([name], |row| row.get(0)).optional().map_err(sql)
+/// Reads a value from the `read_meta` table.
+pub fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>> {
+    let mut statement =
+        connection.prepare_cached("SELECT value FROM meta WHERE name = ?").map_err(sql_error)?;
+    statement.query_row([name], |row| row.get(0)).optional().map_err(sql_error)
 }
 
 /// Checkpoints the WAL as far as disk space allows. The next commit then writes from the start of the WAL and needs no
 /// new space. The WAL is not truncated, so that other files cannot take its disk space.
-pub fn restart_log(connection: &mut Connection) {
-    let _ = connection.busy_timeout(READERS);
+pub fn restart_wal(connection: &mut Connection) {
+    let _ = connection.busy_timeout(READER_TIMEOUT);
     let _ = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()));
     let _ = connection.busy_handler(Some(wait_for_writer));
 }
@@ -151,7 +152,7 @@ pub fn restart_log(connection: &mut Connection) {
 /// restarted.
 ///
 /// `wait` is the timeout for active readers, which still need the WAL. Returns whether the WAL is now empty.
-pub fn truncate_log(connection: &mut Connection, wait: Duration) -> bool {
+pub fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
     let _ = connection.busy_timeout(wait);
     let busy: rusqlite::Result<i64> =
         connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));

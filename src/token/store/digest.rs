@@ -2,45 +2,48 @@
 //!
 //! Each record has an *element*: an HMAC over its header, body, wrapped keys and terms. Records are assigned to buckets
 //! by id. The table `digest` holds each bucket's sum of elements modulo 2^256. The *root* is the sum over all buckets
-//! of HMAC(bucket number, sum), and is stored in `meta` with a separate MAC.
+//! of HMAC(bucket number, sum), and is stored in `read_meta` with a separate MAC.
 //!
 //! Modifying, deleting, adding, swapping or rolling back a row invalidates its bucket; rolling back a bucket
 //! invalidates the root. A write updates one element, one sum and the root.
 
-use super::connection::{meta, sql};
-use super::rows::RecordRow;
-use super::seal::{Keys, header_bytes};
-use super::{Id, Kind, Record};
-use crate::audit::Tip;
+use super::connection::{read_meta, sql_error};
+use super::encryption::{StoreKeys, header_bytes};
+use super::export::RecordRow;
+use super::{Id, Record, RecordKind};
+use crate::audit::AuditTip;
 use rusqlite::types::{FromSql, FromSqlResult, ValueRef};
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
 
-const BUCKETS: u16 = 4096;
+const BUCKET_COUNT: u16 = 4096;
 
 /// A number modulo 2^256.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sum([u64; 4]);
+pub struct DigestSum([u64; 4]);
 
-impl FromSql for Sum {
-    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Sum> {
-        FromSql::column_result(value).map(|bytes| Sum::of(&bytes))
+impl FromSql for DigestSum {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<DigestSum> {
+        FromSql::column_result(value).map(|bytes| DigestSum::from_array(&bytes))
     }
 }
 
-impl Sum {
-    fn of(bytes: &[u8; 32]) -> Sum {
+impl DigestSum {
+    fn from_array(bytes: &[u8; 32]) -> DigestSum {
         let mut limbs = [0; 4];
         for (limb, part) in limbs.iter_mut().zip(bytes.as_chunks::<8>().0) {
             *limb = u64::from_le_bytes(*part);
         }
-        Sum(limbs)
+        DigestSum(limbs)
     }
 
-    pub fn from_bytes(bytes: &[u8]) -> Result<Sum> {
-        bytes.try_into().map(Sum::of).map_err(|_| Error::DeviceError.because("a digest of the wrong length"))
+    pub fn from_bytes(bytes: &[u8]) -> Result<DigestSum> {
+        bytes
+            .try_into()
+            .map(DigestSum::from_array)
+            .map_err(|_| Error::DeviceError.because("a digest of the wrong length"))
     }
 
     pub fn to_bytes(self) -> [u8; 32] {
@@ -51,46 +54,47 @@ impl Sum {
         out
     }
 
-    pub fn plus(self, other: Sum) -> Sum {
+    pub fn plus(self, other: DigestSum) -> DigestSum {
         let (mut out, mut carry) = ([0; 4], false);
         for (position, limb) in out.iter_mut().enumerate() {
             let (partial, first) = self.0[position].overflowing_add(other.0[position]);
             let (total, second) = partial.overflowing_add(u64::from(carry));
             (*limb, carry) = (total, first | second);
         }
-        Sum(out)
+        DigestSum(out)
     }
 
-    pub fn minus(self, other: Sum) -> Sum {
-        self.plus(Sum(other.0.map(|limb| !limb))).plus(Sum([1, 0, 0, 0]))
+    pub fn minus(self, other: DigestSum) -> DigestSum {
+        self.plus(DigestSum(other.0.map(|limb| !limb))).plus(DigestSum([1, 0, 0, 0]))
     }
 }
 
 pub fn bucket(id: Id) -> u16 {
-    u16::from_be_bytes([id.0[0], id.0[1]]) % BUCKETS
+    u16::from_be_bytes([id.0[0], id.0[1]]) % BUCKET_COUNT
 }
 
 /// Returns a bucket's contribution to the root, which is zero for an empty bucket.
-fn weight(keys: &Keys, bucket: u16, sum: Sum) -> Sum {
-    if sum == Sum::default() {
+fn root_contribution(keys: &StoreKeys, bucket: u16, sum: DigestSum) -> DigestSum {
+    if sum == DigestSum::default() {
         return sum;
     }
     let hash = keys.digest.sha256(&[b"bucket", &bucket.to_le_bytes(), &sum.to_bytes()]);
-    Sum::of(&hash)
+    DigestSum::from_array(&hash)
 }
 
 /// Computes a record's digest element, which covers everything stored for the record.
-pub fn element(connection: &Connection, keys: &Keys, record: &Record) -> Result<Sum> {
-    let mut attached = Attached::new();
+pub fn element(connection: &Connection, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
+    let mut attached = AttachmentHasher::new();
     for query in [
         "SELECT holder, wrapped FROM keys WHERE object = ? ORDER BY holder",
         "SELECT term, x'' FROM terms WHERE object = ? ORDER BY term",
     ] {
-        let mut statement = connection.prepare_cached(query).map_err(sql)?;
-        let mut rows = statement.query([record.header.id.0]).map_err(sql)?;
-        while let Some(row) = rows.next().map_err(sql)? {
+        let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+        let mut rows = statement.query([record.header.id.0]).map_err(sql_error)?;
+        while let Some(row) = rows.next().map_err(sql_error)? {
             for column in 0..2 {
-                attached.add(row.get_ref(column).map_err(sql)?.as_bytes().map_err(|_| Error::DeviceError)?);
+                attached
+                    .add(row.get_ref(column).map_err(sql_error)?.as_bytes().map_err(|_| Error::DeviceError)?);
             }
         }
         attached.end_list();
@@ -99,11 +103,11 @@ pub fn element(connection: &Connection, keys: &Keys, record: &Record) -> Result<
 }
 
 /// Hashes the rows attached to a record: its wrapped keys sorted by grantee, then its sorted terms.
-struct Attached(Context);
+struct AttachmentHasher(Context);
 
-impl Attached {
-    fn new() -> Attached {
-        Attached(Context::new(Hash::Sha256))
+impl AttachmentHasher {
+    fn new() -> AttachmentHasher {
+        AttachmentHasher(Context::new(Hash::Sha256))
     }
 
     fn add(&mut self, bytes: &[u8]) {
@@ -115,19 +119,19 @@ impl Attached {
         self.0.update(b"|");
     }
 
-    fn element(mut self, keys: &Keys, record: &Record) -> Result<Sum> {
+    fn element(mut self, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
         let mut attached = [0; 32];
         self.0.finish(&mut attached);
         let header = header_bytes(&record.header);
-        Sum::from_bytes(&keys.digest.sha256(&[b"record", &header, &attached, &record.body]))
+        DigestSum::from_bytes(&keys.digest.sha256(&[b"record", &header, &attached, &record.body]))
     }
 }
 
 /// Like [`element`], for a record in memory. Its keys and terms must be sorted as in the file.
-pub fn element_of(keys: &Keys, row: &RecordRow) -> Result<Sum> {
-    let mut attached = Attached::new();
-    for (holder, wrapped) in &row.keys {
-        attached.add(&holder.0);
+pub fn element_of(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
+    let mut attached = AttachmentHasher::new();
+    for (grantee, wrapped) in &row.keys {
+        attached.add(&grantee.0);
         attached.add(wrapped);
     }
     attached.end_list();
@@ -140,14 +144,16 @@ pub fn element_of(keys: &Keys, row: &RecordRow) -> Result<Sum> {
 }
 
 /// Computes the root from these bucket sums.
-pub fn root_of(keys: &Keys, sums: impl IntoIterator<Item = (u16, Sum)>) -> Sum {
-    sums.into_iter().fold(Sum::default(), |root, (bucket, sum)| root.plus(weight(keys, bucket, sum)))
+pub fn root_of(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16, DigestSum)>) -> DigestSum {
+    sums.into_iter()
+        .fold(DigestSum::default(), |root, (bucket, sum)| root.plus(root_contribution(keys, bucket, sum)))
 }
 
 /// The sum of a bucket as stored in the table `digest`.
-fn stored_sum(connection: &Connection, bucket: u16) -> Result<Sum> {
-    let mut statement = connection.prepare_cached("SELECT sum FROM digest WHERE bucket = ?").map_err(sql)?;
-    let sum = statement.query_row([bucket], |row| row.get(0)).optional().map_err(sql)?;
+fn stored_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
+    let mut statement =
+        connection.prepare_cached("SELECT sum FROM digest WHERE bucket = ?").map_err(sql_error)?;
+    let sum = statement.query_row([bucket], |row| row.get(0)).optional().map_err(sql_error)?;
     Ok(sum.unwrap_or_default())
 }
 
@@ -155,12 +161,12 @@ fn stored_sum(connection: &Connection, bucket: u16) -> Result<Sum> {
 ///
 /// They are read from the index `records_by_bucket`, whereas records are read from the table. A rolled-back table page
 /// holds an old record with a matching old element, so a record is current only if its element also appears here.
-pub struct Bucket(Vec<Sum>);
+pub struct VerifiedBucket(Vec<DigestSum>);
 
-impl Bucket {
+impl VerifiedBucket {
     /// `DeviceError` if the record's stored element is not in this bucket.
     pub fn check_contains(&self, id: Id, stored: &[u8]) -> Result<()> {
-        if self.0.contains(&Sum::from_bytes(stored)?) { Ok(()) } else { Err(not_in_bucket(id)) }
+        if self.0.contains(&DigestSum::from_bytes(stored)?) { Ok(()) } else { Err(not_in_bucket(id)) }
     }
 }
 
@@ -170,106 +176,119 @@ fn not_in_bucket(id: Id) -> Error {
 
 /// Verifies the bucket of `id` against its stored sum. Returns `DeviceError` if a record was deleted, added or rolled
 /// back.
-pub fn check_bucket(connection: &Connection, id: Id) -> Result<Bucket> {
+pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
     let bucket = bucket(id);
     let mut statement =
-        connection.prepare_cached("SELECT element FROM records WHERE bucket = ?").map_err(sql)?;
-    let mut rows = statement.query([bucket]).map_err(sql)?;
-    let (mut elements, mut sum) = (Vec::new(), Sum::default());
-    while let Some(row) = rows.next().map_err(sql)? {
-        let element = row.get(0).map_err(sql)?;
+        connection.prepare_cached("SELECT element FROM records WHERE bucket = ?").map_err(sql_error)?;
+    let mut rows = statement.query([bucket]).map_err(sql_error)?;
+    let (mut elements, mut sum) = (Vec::new(), DigestSum::default());
+    while let Some(row) = rows.next().map_err(sql_error)? {
+        let element = row.get(0).map_err(sql_error)?;
         sum = sum.plus(element);
         elements.push(element);
     }
     if stored_sum(connection, bucket)? != sum {
         return Err(Error::DeviceError.because(format_args!("bucket {bucket} of the token file was altered")));
     }
-    Ok(Bucket(elements))
+    Ok(VerifiedBucket(elements))
 }
 
 /// Like [`VerifiedBucket::check_contains`], for when the bucket was not read or has been modified by the transaction.
 pub fn check_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
     let query = "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND element = ?";
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
-    if statement.exists(params![bucket(id), stored]).map_err(sql)? { Ok(()) } else { Err(not_in_bucket(id)) }
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+    if statement.exists(params![bucket(id), stored]).map_err(sql_error)? {
+        Ok(())
+    } else {
+        Err(not_in_bucket(id))
+    }
 }
 
 /// Confirms that a record not found by primary key is also absent from its bucket, so that a corrupt index cannot hide
 /// it.
-pub fn check_absent(connection: &Connection, kind: Kind, id: Id) -> Result<()> {
+pub fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result<()> {
     let query =
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
-    if statement.exists(params![bucket(id), kind as u8, id.0]).map_err(sql)? {
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+    if statement.exists(params![bucket(id), kind as u8, id.0]).map_err(sql_error)? {
         return Err(Error::DeviceError.because(format_args!("record {id} is there but its index is damaged")));
     }
     Ok(())
 }
 
 /// Verifies a record against its stored digest element.
-pub fn check_element(connection: &Connection, keys: &Keys, record: &Record, stored: &[u8]) -> Result<()> {
-    if element(connection, keys, record)? != Sum::from_bytes(stored)? {
+pub fn check_element(
+    connection: &Connection,
+    keys: &StoreKeys,
+    record: &Record,
+    stored: &[u8],
+) -> Result<()> {
+    if element(connection, keys, record)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", record.header.id)));
     }
     Ok(())
 }
 
 /// As [`check_element`], for a record that was read with its keys and terms.
-pub fn check_element_of(keys: &Keys, row: &RecordRow, stored: &[u8]) -> Result<()> {
-    if element_of(keys, row)? != Sum::from_bytes(stored)? {
+pub fn check_element_of(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
+    if element_of(keys, row)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", row.record.header.id)));
     }
     Ok(())
 }
 
 /// The root, computed from the table `digest`.
-pub fn sum_of_buckets(connection: &Connection, keys: &Keys) -> Result<Sum> {
-    let mut statement = connection.prepare_cached("SELECT bucket, sum FROM digest").map_err(sql)?;
-    let mut rows = statement.query([]).map_err(sql)?;
-    let mut root = Sum::default();
-    while let Some(row) = rows.next().map_err(sql)? {
-        let sum = row.get(1).map_err(sql)?;
-        root = root.plus(weight(keys, row.get(0).map_err(sql)?, sum));
+pub fn sum_of_buckets(connection: &Connection, keys: &StoreKeys) -> Result<DigestSum> {
+    let mut statement = connection.prepare_cached("SELECT bucket, sum FROM digest").map_err(sql_error)?;
+    let mut rows = statement.query([]).map_err(sql_error)?;
+    let mut root = DigestSum::default();
+    while let Some(row) = rows.next().map_err(sql_error)? {
+        let sum = row.get(1).map_err(sql_error)?;
+        root = root.plus(root_contribution(keys, row.get(0).map_err(sql_error)?, sum));
     }
     Ok(root)
 }
 
-/// The `state` row of `meta`: root (32), number of records (u64 LE), the audit log's last sequence (u64
+/// The `state` row of `read_meta`: root (32), number of records (u64 LE), the audit log's last sequence (u64
 /// LE) and the hash of its last line (32), HMAC over all (32).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct State {
-    pub root: Sum,
+pub struct StateRow {
+    pub root: DigestSum,
     pub records: u64,
-    pub log: Tip,
+    pub log: AuditTip,
 }
 
-impl State {
-    pub fn load(connection: &Connection, keys: &Keys) -> Result<State> {
+impl StateRow {
+    pub fn load(connection: &Connection, keys: &StoreKeys) -> Result<StateRow> {
         Self::read(connection, keys)?.ok_or_else(|| {
             Error::DeviceError.because("the token's state row was altered, or the token was reinitialised")
         })
     }
 
     /// Reads the state row. Returns `None` if there is no valid row under these keys, as during token initialisation.
-    pub fn read(connection: &Connection, keys: &Keys) -> Result<Option<State>> {
-        Self::parse(&meta(connection, "state")?.unwrap_or_default(), keys)
+    pub fn read(connection: &Connection, keys: &StoreKeys) -> Result<Option<StateRow>> {
+        Self::parse(&read_meta(connection, "state")?.unwrap_or_default(), keys)
     }
 
     /// Parses and authenticates a state row from any source. Returns `None` if it is not valid under these keys.
-    pub fn parse(row: &[u8], keys: &Keys) -> Result<Option<State>> {
-        let Some((said, mac)) = row.split_last_chunk::<32>() else { return Ok(None) };
-        if keys.state.sha256(&[said]) != *mac {
+    pub fn parse(row: &[u8], keys: &StoreKeys) -> Result<Option<StateRow>> {
+        let Some((payload, mac)) = row.split_last_chunk::<32>() else { return Ok(None) };
+        if keys.state.sha256(&[payload]) != *mac {
             return Ok(None);
         }
-        let number = |at: usize| said.get(at..at + 8)?.try_into().map(u64::from_le_bytes).ok();
-        let hash = said.get(48..).and_then(|hash| hash.try_into().ok());
+        let number = |at: usize| payload.get(at..at + 8)?.try_into().map(u64::from_le_bytes).ok();
+        let hash = payload.get(48..).and_then(|hash| hash.try_into().ok());
         let (Some(records), Some(sequence), Some(hash)) = (number(32), number(40), hash) else {
             return Ok(None);
         };
-        Ok(Some(State { root: Sum::from_bytes(&said[..32])?, records, log: Tip { sequence, hash } }))
+        Ok(Some(StateRow {
+            root: DigestSum::from_bytes(&payload[..32])?,
+            records,
+            log: AuditTip { sequence, hash },
+        }))
     }
 
-    pub fn save(&self, connection: &Connection, keys: &Keys) -> Result<()> {
+    pub fn save(&self, connection: &Connection, keys: &StoreKeys) -> Result<()> {
         let mut row = self.root.to_bytes().to_vec();
         row.extend_from_slice(&self.records.to_le_bytes());
         row.extend_from_slice(&self.log.sequence.to_le_bytes());
@@ -278,28 +297,31 @@ impl State {
         row.extend_from_slice(&mac);
         let mut statement = connection
             .prepare_cached("INSERT OR REPLACE INTO meta (name, value) VALUES ('state', ?)")
-            .map_err(sql)?;
-        statement.execute([row]).map_err(sql)?;
+            .map_err(sql_error)?;
+        statement.execute([row]).map_err(sql_error)?;
         Ok(())
     }
 
     /// Replaces an element in the bucket of `id`, updating both the `digest` table and the root.
-    pub fn exchange(
+    pub fn replace_element(
         &mut self,
         connection: &Connection,
-        keys: &Keys,
+        keys: &StoreKeys,
         id: Id,
-        old: Sum,
-        new: Sum,
+        old: DigestSum,
+        new: DigestSum,
     ) -> Result<()> {
         let bucket = bucket(id);
         let before = stored_sum(connection, bucket)?;
         let after = before.minus(old).plus(new);
         let mut statement = connection
             .prepare_cached("INSERT OR REPLACE INTO digest (bucket, sum) VALUES (?, ?)")
-            .map_err(sql)?;
-        statement.execute(params![bucket, after.to_bytes()]).map_err(sql)?;
-        self.root = self.root.minus(weight(keys, bucket, before)).plus(weight(keys, bucket, after));
+            .map_err(sql_error)?;
+        statement.execute(params![bucket, after.to_bytes()]).map_err(sql_error)?;
+        self.root = self
+            .root
+            .minus(root_contribution(keys, bucket, before))
+            .plus(root_contribution(keys, bucket, after));
         Ok(())
     }
 }
@@ -312,11 +334,11 @@ mod tests {
     proptest! {
         #[test]
         fn sums_form_a_group(a in any::<[u64; 4]>(), b in any::<[u64; 4]>(), c in any::<[u64; 4]>()) {
-            let (a, b, c) = (Sum(a), Sum(b), Sum(c));
+            let (a, b, c) = (DigestSum(a), DigestSum(b), DigestSum(c));
             prop_assert_eq!(a.plus(b).minus(b), a);
             prop_assert_eq!(a.plus(b), b.plus(a));
             prop_assert_eq!(a.plus(b).plus(c), a.plus(b.plus(c)));
-            prop_assert_eq!(Sum::from_bytes(&a.to_bytes()).unwrap(), a);
+            prop_assert_eq!(DigestSum::from_bytes(&a.to_bytes()).unwrap(), a);
         }
     }
 }

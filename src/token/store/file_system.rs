@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 /// File systems that several hosts can mount: the `statfs` magic number (linux/magic.h) and the name.
-const SHARED_BY_HOSTS: &[(u32, &str)] = &[
+const NETWORK_FILE_SYSTEMS: &[(u32, &str)] = &[
     (0x0000_6969, "NFS"),
     (0x0000_517b, "SMB"),
     (0xff53_4d42, "SMB"),
@@ -36,7 +36,7 @@ const SHARED_BY_HOSTS: &[(u32, &str)] = &[
 ];
 
 /// All FUSE file systems share one magic number. The mount type distinguishes them, if the FUSE daemon sets a subtype.
-const FUSE: u32 = 0x6573_5546;
+const FUSE_MAGIC: u32 = 0x6573_5546;
 
 /// FUSE file systems that store their files on local disks.
 const LOCAL_FUSE: &[&str] =
@@ -44,25 +44,25 @@ const LOCAL_FUSE: &[&str] =
 
 /// Returns the file system's name if several hosts may use it at once, or `None` if it is local. `magic` comes from
 /// `statfs`, and `mount_type` from /proc/self/mountinfo.
-fn shared_by_hosts(magic: u32, mount_type: &str) -> Option<String> {
-    if magic == FUSE {
+fn network_file_system_name(magic: u32, mount_type: &str) -> Option<String> {
+    if magic == FUSE_MAGIC {
         return (!LOCAL_FUSE.contains(&mount_type)).then(|| match mount_type.strip_prefix("fuse.") {
             Some(program) => format!("FUSE ({program})"),
             None if mount_type == "virtiofs" => "virtiofs".to_owned(),
             None => "FUSE".to_owned(),
         });
     }
-    SHARED_BY_HOSTS.iter().find(|(number, _)| *number == magic).map(|(_, name)| (*name).to_owned())
+    NETWORK_FILE_SYSTEMS.iter().find(|(number, _)| *number == magic).map(|(_, name)| (*name).to_owned())
 }
 
 /// Returns the name of a directory's file system if several hosts may use it at once.
-pub fn network_of(folder: &Path) -> Option<String> {
+pub fn network_file_system_of(directory: &Path) -> Option<String> {
     // Magic numbers have 32 bits; some platforms sign-extend them.
-    let magic = rustix::fs::statfs(folder).ok()?.f_type as u32;
-    let device = rustix::fs::stat(folder).ok()?.st_dev;
-    let mounts = if magic == FUSE { mounts() } else { String::new() };
+    let magic = rustix::fs::statfs(directory).ok()?.f_type as u32;
+    let device = rustix::fs::stat(directory).ok()?.st_dev;
+    let mounts = if magic == FUSE_MAGIC { mounts() } else { String::new() };
     let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    shared_by_hosts(magic, type_of(&mounts, &number).unwrap_or_default())
+    network_file_system_name(magic, mount_type_of(&mounts, &number).unwrap_or_default())
 }
 
 fn mounts() -> String {
@@ -72,15 +72,15 @@ fn mounts() -> String {
 }
 
 /// The type of the mount with this device number (proc(5): the third field, and the first after the dash).
-fn type_of<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
+fn mount_type_of<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
     let line = mounts.lines().rfind(|line| line.split(' ').nth(2) == Some(device))?;
     line.split_once(" - ")?.1.split(' ').next()
 }
 
 /// Returns whether a file is bind-mounted separately from its directory, as with `docker run -v …/token.db:…/token.db`.
-pub fn is_mounted_apart(file: &Path, folder: &Path) -> bool {
-    match (mount_id(file), mount_id(folder)) {
-        (Some(file), Some(folder)) => file != folder,
+pub fn is_mounted_separately(file: &Path, directory: &Path) -> bool {
+    match (mount_id(file), mount_id(directory)) {
+        (Some(file), Some(directory)) => file != directory,
         _ => is_mount_point(&mounts(), file),
     }
 }
@@ -110,45 +110,45 @@ mod tests {
 ";
 
     #[test]
-    fn local_disks_are_taken_and_what_other_hosts_mount_is_not() {
+    fn local_file_systems_are_accepted_and_network_ones_rejected() {
         // ext4, XFS, Btrfs, ZFS, F2FS, tmpfs, overlayfs
         for local in [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x0102_1994, 0x794c_7630] {
-            assert_eq!(shared_by_hosts(local, ""), None, "{local:x}");
+            assert_eq!(network_file_system_name(local, ""), None, "{local:x}");
         }
         for (magic, name) in
             [(0x6969, "NFS"), (0xff53_4d42, "SMB"), (0x0102_1997, "9P"), (0x0131_11a8, "IBRIX")]
         {
-            assert_eq!(shared_by_hosts(magic, "").as_deref(), Some(name));
+            assert_eq!(network_file_system_name(magic, "").as_deref(), Some(name));
         }
     }
 
     #[test]
-    fn of_fuse_only_what_is_known_to_be_local_is_taken() {
+    fn only_known_local_fuse_types_are_accepted() {
         for local in ["fuseblk", "fuse.fuse-overlayfs", "fuse.gocryptfs"] {
-            assert_eq!(shared_by_hosts(FUSE, local), None, "{local}");
+            assert_eq!(network_file_system_name(FUSE_MAGIC, local), None, "{local}");
         }
-        for (far, name) in
+        for (remote, name) in
             [("fuse.sshfs", "FUSE (sshfs)"), ("fuse", "FUSE"), ("virtiofs", "virtiofs"), ("", "FUSE")]
         {
-            assert_eq!(shared_by_hosts(FUSE, far).as_deref(), Some(name));
+            assert_eq!(network_file_system_name(FUSE_MAGIC, remote).as_deref(), Some(name));
         }
     }
 
     #[test]
-    fn mounts_are_read_as_the_kernel_writes_them() {
-        assert_eq!(type_of(MOUNTS, "0:41"), Some("fuse.sshfs"));
-        assert_eq!(type_of(MOUNTS, "0:42"), Some("fuseblk"));
-        assert_eq!(type_of(MOUNTS, "0:4"), None);
+    fn mountinfo_is_parsed() {
+        assert_eq!(mount_type_of(MOUNTS, "0:41"), Some("fuse.sshfs"));
+        assert_eq!(mount_type_of(MOUNTS, "0:42"), Some("fuseblk"));
+        assert_eq!(mount_type_of(MOUNTS, "0:4"), None);
         assert!(is_mount_point(MOUNTS, Path::new("/var/lib/my keys/token.db")));
         assert!(!is_mount_point(MOUNTS, Path::new("/var/lib/my keys")));
     }
 
     #[test]
-    fn a_file_and_its_folder_are_one_mount_here() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("token.db");
+    fn separate_mounts_are_detected() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("token.db");
         std::fs::write(&file, "").unwrap();
-        assert!(!is_mounted_apart(&file, folder.path()));
-        assert!(is_mounted_apart(Path::new("/proc"), Path::new("/")));
+        assert!(!is_mounted_separately(&file, directory.path()));
+        assert!(is_mounted_separately(Path::new("/proc"), Path::new("/")));
     }
 }

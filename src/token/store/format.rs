@@ -3,7 +3,7 @@
 //! A file in an older format is read as it is, and migrated on its first write. To change the format, append a
 //! migration to [`MIGRATIONS`], add any new table to [`TABLES`], and describe the change in docs/file-format.md.
 
-use super::connection::sql;
+use super::connection::sql_error;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use std::path::Path;
 use strongroom_base::error::{Error, Result};
@@ -11,9 +11,9 @@ use strongroom_base::error::{Error, Result};
 /// ASCII "Strg". Distinguishes token files from other SQLite databases.
 const APPLICATION_ID: i64 = 0x5374_7267;
 /// The format version of the first release, which [`SCHEMA`] creates.
-const FIRST: i64 = 4;
+const FIRST_FORMAT_VERSION: i64 = 4;
 /// The format version that this build writes.
-const FORMAT: i64 = after(MIGRATIONS);
+const CURRENT_FORMAT_VERSION: i64 = version_after(MIGRATIONS);
 
 /// The tables that are emptied when a token is reinitialised.
 pub const TABLES: &[&str] =
@@ -44,75 +44,77 @@ CREATE TABLE overruled (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NU
 ";
 
 /// Returns the format version after these migrations.
-const fn after(migrations: &[&str]) -> i64 {
-    FIRST + migrations.len() as i64
+const fn version_after(migrations: &[&str]) -> i64 {
+    FIRST_FORMAT_VERSION + migrations.len() as i64
 }
 
 /// Creates the tables of a new file.
-pub fn make(connection: &Connection) -> Result<()> {
-    make_by(connection, MIGRATIONS)
+pub fn create_schema(connection: &Connection) -> Result<()> {
+    create_schema_with(connection, MIGRATIONS)
 }
 
-fn make_by(connection: &Connection, migrations: &[&str]) -> Result<()> {
-    connection.execute_batch(SCHEMA).map_err(sql)?;
+fn create_schema_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
+    connection.execute_batch(SCHEMA).map_err(sql_error)?;
     for migration in migrations {
-        connection.execute_batch(migration).map_err(sql)?;
+        connection.execute_batch(migration).map_err(sql_error)?;
     }
-    connection.pragma_update(None, "application_id", APPLICATION_ID).map_err(sql)?;
-    connection.pragma_update(None, "user_version", after(migrations)).map_err(sql)
+    connection.pragma_update(None, "application_id", APPLICATION_ID).map_err(sql_error)?;
+    connection.pragma_update(None, "user_version", version_after(migrations)).map_err(sql_error)
 }
 
 /// Reads a file's format version.
-fn number(connection: &Connection) -> Result<i64> {
-    connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql)
+fn read_version(connection: &Connection) -> Result<i64> {
+    connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql_error)
 }
 
 /// Atomically migrates a file to the current format. Builds that support only the older format reject the file
 /// afterwards.
 pub fn migrate(connection: &Connection) -> Result<()> {
-    migrate_by(connection, MIGRATIONS)
+    migrate_with(connection, MIGRATIONS)
 }
 
-fn migrate_by(connection: &Connection, migrations: &[&str]) -> Result<()> {
-    if number(connection)? == after(migrations) {
+fn migrate_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
+    if read_version(connection)? == version_after(migrations) {
         return Ok(());
     }
-    let transaction = Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql)?;
+    let transaction =
+        Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql_error)?;
     // Another process may have migrated the file meanwhile.
-    let done = usize::try_from(number(&transaction)? - FIRST).unwrap_or(usize::MAX);
-    for migration in migrations.get(done..).unwrap_or_default() {
-        transaction.execute_batch(migration).map_err(sql)?;
+    let applied = usize::try_from(read_version(&transaction)? - FIRST_FORMAT_VERSION).unwrap_or(usize::MAX);
+    for migration in migrations.get(applied..).unwrap_or_default() {
+        transaction.execute_batch(migration).map_err(sql_error)?;
     }
-    if done < migrations.len() {
-        transaction.pragma_update(None, "user_version", after(migrations)).map_err(sql)?;
+    if applied < migrations.len() {
+        transaction.pragma_update(None, "user_version", version_after(migrations)).map_err(sql_error)?;
     }
-    transaction.commit().map_err(sql)
+    transaction.commit().map_err(sql_error)
 }
 
 /// Returns `TokenNotRecognized` if the file is not a token file, or has an unsupported format version.
 pub fn check(connection: &Connection, path: &Path) -> Result<()> {
     let pragma = |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
-    let not_ours = |why: &str| Error::TokenNotRecognized.because(format_args!("{}: {why}", path.display()));
+    let unrecognized =
+        |reason: &str| Error::TokenNotRecognized.because(format_args!("{}: {reason}", path.display()));
     let application = pragma("application_id").map_err(|error| match error.sqlite_error_code() {
-        Some(ErrorCode::NotADatabase) => not_ours("not a token file"),
-        _ => sql(error),
+        Some(ErrorCode::NotADatabase) => unrecognized("not a token file"),
+        _ => sql_error(error),
     })?;
     if application != APPLICATION_ID {
-        return Err(not_ours("not a Strongroom token file"));
+        return Err(unrecognized("not a Strongroom token file"));
     }
     // `auto_vacuum` adds pointer-map pages, which `vfs` would mistake for B-tree pages.
-    if pragma("auto_vacuum").map_err(sql)? != 0 {
-        return Err(not_ours(
+    if pragma("auto_vacuum").map_err(sql_error)? != 0 {
+        return Err(unrecognized(
             "rewritten by SQLite with auto_vacuum, which token files do not support: set it to 0 and VACUUM",
         ));
     }
-    match pragma("user_version").map_err(sql)? {
-        FIRST..=FORMAT => Ok(()),
-        newer if newer > FORMAT => Err(not_ours("made by a newer Strongroom")),
-        old @ 1..FIRST => {
-            Err(not_ours(&format!("of format {old}, which only pre-release builds created")))
+    match pragma("user_version").map_err(sql_error)? {
+        FIRST_FORMAT_VERSION..=CURRENT_FORMAT_VERSION => Ok(()),
+        newer if newer > CURRENT_FORMAT_VERSION => Err(unrecognized("made by a newer Strongroom")),
+        old @ 1..FIRST_FORMAT_VERSION => {
+            Err(unrecognized(&format!("of format {old}, which only pre-release builds created")))
         }
-        _ => Err(not_ours("of an unknown format")),
+        _ => Err(unrecognized("of an unknown format")),
     }
 }
 
@@ -121,36 +123,40 @@ mod tests {
     use super::*;
 
     /// Migrations to two hypothetical future formats.
-    const LATER: &[&str] =
+    const FUTURE_MIGRATIONS: &[&str] =
         &["CREATE TABLE notes (text TEXT) STRICT;", "ALTER TABLE notes ADD COLUMN author BLOB;"];
 
     fn new_file(migrations: &[&str]) -> Connection {
         let file = Connection::open_in_memory().unwrap();
-        make_by(&file, migrations).unwrap();
+        create_schema_with(&file, migrations).unwrap();
         file
     }
 
     /// Returns the file's schema and format version.
-    fn shape(file: &Connection) -> (Vec<(String, Option<String>)>, i64) {
+    fn schema_and_version(file: &Connection) -> (Vec<(String, Option<String>)>, i64) {
         let mut statement = file.prepare("SELECT name, sql FROM sqlite_master ORDER BY name").unwrap();
         let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
-        (rows.map(|row| row.unwrap()).collect(), number(file).unwrap())
+        (rows.map(|row| row.unwrap()).collect(), read_version(file).unwrap())
     }
 
     #[test]
-    fn an_earlier_file_becomes_like_a_new_one() {
-        for done in 0..=LATER.len() {
-            let file = new_file(&LATER[..done]);
-            migrate_by(&file, LATER).unwrap();
-            assert_eq!(shape(&file), shape(&new_file(LATER)), "{done} migrations were done");
+    fn migrated_schema_matches_new_schema() {
+        for applied in 0..=FUTURE_MIGRATIONS.len() {
+            let file = new_file(&FUTURE_MIGRATIONS[..applied]);
+            migrate_with(&file, FUTURE_MIGRATIONS).unwrap();
+            assert_eq!(
+                schema_and_version(&file),
+                schema_and_version(&new_file(FUTURE_MIGRATIONS)),
+                "{applied} migrations were done"
+            );
         }
     }
 
     #[test]
     fn a_migration_that_fails_changes_nothing() {
         let file = new_file(&[]);
-        assert!(migrate_by(&file, &[LATER[0], "no SQL"]).is_err());
-        assert_eq!(shape(&file), shape(&new_file(&[])));
+        assert!(migrate_with(&file, &[FUTURE_MIGRATIONS[0], "no SQL"]).is_err());
+        assert_eq!(schema_and_version(&file), schema_and_version(&new_file(&[])));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! other, and before a fork all connections are closed without a checkpoint. Each process therefore checks again after
 //! closing the file.
 
-use super::connection::open_watched;
+use super::connection::open_with_vfs;
 use super::vfs;
 use rusqlite::OpenFlags;
 use std::fs::{self, File};
@@ -13,17 +13,17 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 /// Attempt limit, for when processes that exit together keep leaving the checkpoint to each other.
-const TRIES: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// Checkpoints a file that this process has closed. Does nothing if there is no WAL, or if another process is using the
 /// file.
-pub fn move_log(path: &Path) {
-    for _ in 0..TRIES {
-        if !has_log(path) || is_in_use(path) {
+pub fn checkpoint_if_unused(path: &Path) {
+    for _ in 0..MAX_ATTEMPTS {
+        if !has_wal(path) || is_in_use(path) {
             return;
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let Ok(connection) = open_watched(path, flags) else { return };
+        let Ok(connection) = open_with_vfs(path, flags) else { return };
         // A connection that has read from the WAL checkpoints it on close.
         let read = connection.query_row("PRAGMA schema_version", [], |row| row.get::<_, i64>(0));
         if read.is_err() || connection.is_readonly("main").unwrap_or(true) {
@@ -32,11 +32,11 @@ pub fn move_log(path: &Path) {
     }
 }
 
-fn has_log(path: &Path) -> bool {
+fn has_wal(path: &Path) -> bool {
     let Ok(file) = super::real_path(path) else { return false };
-    let mut log = file.into_os_string();
-    log.push("-wal");
-    fs::metadata(log).is_ok_and(|log| log.len() > 0)
+    let mut wal = file.into_os_string();
+    wal.push("-wal");
+    fs::metadata(wal).is_ok_and(|wal| wal.len() > 0)
 }
 
 fn is_in_use(path: &Path) -> bool {

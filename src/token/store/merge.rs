@@ -3,18 +3,18 @@
 //! Versions are totally ordered by [`Precedence`], and the greater one wins. All hosts therefore converge on the same
 //! version, regardless of delivery order, duplicates or the route that a version took.
 
-use super::{Id, Kind, RecordRow};
+use super::{Id, RecordKind, RecordRow};
 use std::cmp::{Ordering, Reverse};
 use strongroom_crypto::Hash;
 
 /// The sort key for resolving a conflict between two versions of a record. Fields are compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp {
+pub struct Precedence {
     /// How often an officer has explicitly restored the record ([`Change::bring_back`](super::Change::bring_back)). A
     /// higher count overrides all earlier changes, including deletion.
-    returns: u32,
+    restore_count: u32,
     /// A tombstone wins over a live record.
-    gone: bool,
+    is_tombstone: bool,
     /// For objects: restrictions, which can be added but not lifted. For users: a counter of password changes and
     /// unlocks, and whether the account is locked.
     strictness: u32,
@@ -24,7 +24,7 @@ pub struct Stamp {
     author: Id,
     /// Removing an account deletes its wrapped data keys without a version bump, since encrypting a new version needs
     /// the data key. The version with fewer grantees therefore wins.
-    holders: Reverse<usize>,
+    grantees: Reverse<usize>,
     /// Removing a grantee in that way adds a term to the object, as does rewrapping a data key for a user's new keys.
     /// The version with more terms therefore wins.
     terms: usize,
@@ -33,21 +33,21 @@ pub struct Stamp {
     hash: [u8; 32],
 }
 
-impl Stamp {
-    pub fn of(whole: &RecordRow) -> Stamp {
-        let header = &whole.record.header;
-        let gone = header.kind == Kind::Gone;
+impl Precedence {
+    pub fn of(row: &RecordRow) -> Precedence {
+        let header = &row.record.header;
+        let is_tombstone = header.kind == RecordKind::Gone;
         let mut hash = [0; 32];
-        hash.copy_from_slice(&Hash::Sha256.digest(&whole.encode()));
-        Stamp {
-            returns: header.returns(),
-            gone,
-            strictness: if gone { 0 } else { header.strictness() },
+        hash.copy_from_slice(&Hash::Sha256.digest(&row.encode()));
+        Precedence {
+            restore_count: header.restore_count(),
+            is_tombstone,
+            strictness: if is_tombstone { 0 } else { header.strictness() },
             version: header.version,
             epoch: header.epoch,
             author: header.author,
-            holders: Reverse(whole.keys.len()),
-            terms: whole.terms.len(),
+            grantees: Reverse(row.keys.len()),
+            terms: row.terms.len(),
             hash,
         }
     }
@@ -55,40 +55,42 @@ impl Stamp {
 
 /// What to do with another member's version of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    Same,
+pub enum MergeOutcome {
+    Identical,
     /// The remote version wins: adopt it.
-    Theirs,
+    TakeRemote,
     /// The local version wins: keep it and replicate it.
-    Ours,
+    KeepLocal,
     /// The remote record has the same id but a different kind. No correct member writes such a record.
-    Foreign,
+    KindMismatch,
 }
 
 /// Resolves a conflict. `local` is this file's record with the same id, if any.
-pub fn decide(ours: Option<&RecordRow>, theirs: &RecordRow) -> Verdict {
-    let Some(ours) = ours else { return Verdict::Theirs };
-    let (mine, other) = (ours.record.header.kind, theirs.record.header.kind);
-    if mine != other && mine != Kind::Gone && other != Kind::Gone {
-        return Verdict::Foreign;
+pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
+    let Some(local) = local else { return MergeOutcome::TakeRemote };
+    let (mine, other) = (local.record.header.kind, remote.record.header.kind);
+    if mine != other && mine != RecordKind::Gone && other != RecordKind::Gone {
+        return MergeOutcome::KindMismatch;
     }
-    match Stamp::of(theirs).cmp(&Stamp::of(ours)) {
-        Ordering::Equal => Verdict::Same,
-        Ordering::Greater => Verdict::Theirs,
-        Ordering::Less => Verdict::Ours,
+    match Precedence::of(remote).cmp(&Precedence::of(local)) {
+        Ordering::Equal => MergeOutcome::Identical,
+        Ordering::Greater => MergeOutcome::TakeRemote,
+        Ordering::Less => MergeOutcome::KeepLocal,
     }
 }
 
 /// Like [`resolve`], for when etcd has `remote` but not yet `local`. If both are successors of the same version, the
 /// one in etcd wins, because that write has already been acknowledged to its author.
-pub fn decide_unsent(ours: &RecordRow, theirs: &RecordRow) -> Verdict {
-    let (mine, other) = (&ours.record.header, &theirs.record.header);
-    let rank = |whole: &RecordRow| {
-        let Stamp { returns, gone, strictness, version, epoch, .. } = Stamp::of(whole);
-        (returns, gone, strictness, version, epoch)
+pub fn resolve_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
+    let (mine, other) = (&local.record.header, &remote.record.header);
+    let rank = |row: &RecordRow| {
+        let Precedence { restore_count, is_tombstone, strictness, version, epoch, .. } = Precedence::of(row);
+        (restore_count, is_tombstone, strictness, version, epoch)
     };
-    match decide(Some(ours), theirs) {
-        Verdict::Ours if mine.author != other.author && rank(ours) == rank(theirs) => Verdict::Theirs,
+    match resolve(Some(local), remote) {
+        MergeOutcome::KeepLocal if mine.author != other.author && rank(local) == rank(remote) => {
+            MergeOutcome::TakeRemote
+        }
         verdict => verdict,
     }
 }
@@ -96,53 +98,53 @@ pub fn decide_unsent(ours: &RecordRow, theirs: &RecordRow) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Header, Record};
+    use crate::store::{Record, RecordHeader};
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn record(kind: Kind, version: u64, author: u8, flags: u32, body: u8) -> RecordRow {
+    fn record(kind: RecordKind, version: u64, author: u8, flags: u32, body: u8) -> RecordRow {
         let (id, author) = (Id([1; 16]), Id([author; 16]));
-        let header = Header { kind, id, version, epoch: 1, author, owner: Id::NONE, flags };
+        let header = RecordHeader { kind, id, version, epoch: 1, author, owner: Id::NONE, flags };
         RecordRow { record: Record { header, body: vec![body] }, keys: Vec::new(), terms: Vec::new() }
     }
 
-    fn beats(greater: &RecordRow, less: &RecordRow) {
-        assert_eq!(decide(Some(less), greater), Verdict::Theirs);
-        assert_eq!(decide(Some(greater), less), Verdict::Ours);
+    fn assert_wins(greater: &RecordRow, less: &RecordRow) {
+        assert_eq!(resolve(Some(less), greater), MergeOutcome::TakeRemote);
+        assert_eq!(resolve(Some(greater), less), MergeOutcome::KeepLocal);
     }
 
     #[test]
-    fn destroyed_then_stricter_then_newer_then_author() {
-        let object = |version, author, flags| record(Kind::Object, version, author, flags, 0);
-        beats(&record(Kind::Gone, 2, 1, 3, 0), &object(9, 9, 63));
-        beats(&object(2, 1, 3), &object(9, 1, 1));
-        beats(&object(3, 1, 1), &object(2, 9, 1));
-        beats(&object(2, 2, 1), &object(2, 1, 1));
-        let mut anew = object(2, 1, 1);
-        anew.record.header.epoch = 2;
-        beats(&anew, &object(2, 2, 1));
-        beats(&object(3, 1, 1), &anew);
-        assert_eq!(decide(Some(&object(2, 2, 1)), &object(2, 2, 1)), Verdict::Same);
-        assert_eq!(decide(None, &object(1, 1, 0)), Verdict::Theirs);
+    fn precedence_is_tombstone_then_strictness_then_version_then_author() {
+        let object = |version, author, flags| record(RecordKind::Object, version, author, flags, 0);
+        assert_wins(&record(RecordKind::Gone, 2, 1, 3, 0), &object(9, 9, 63));
+        assert_wins(&object(2, 1, 3), &object(9, 1, 1));
+        assert_wins(&object(3, 1, 1), &object(2, 9, 1));
+        assert_wins(&object(2, 2, 1), &object(2, 1, 1));
+        let mut reencrypted = object(2, 1, 1);
+        reencrypted.record.header.epoch = 2;
+        assert_wins(&reencrypted, &object(2, 2, 1));
+        assert_wins(&object(3, 1, 1), &reencrypted);
+        assert_eq!(resolve(Some(&object(2, 2, 1)), &object(2, 2, 1)), MergeOutcome::Identical);
+        assert_eq!(resolve(None, &object(1, 1, 0)), MergeOutcome::TakeRemote);
         // A restored record wins over its earlier deletion, but not over a later one.
         let back = |flags: u32| 1 << 20 | flags;
-        beats(&object(1, 1, back(0)), &record(Kind::Gone, 9, 1, Kind::Object as u32, 0));
-        beats(&object(1, 1, back(0)), &object(9, 9, 63));
-        beats(&record(Kind::Gone, 2, 1, back(3), 0), &object(9, 9, back(63)));
-        beats(&object(2, 1, back(0)), &object(1, 9, back(0) | 1 << 19));
+        assert_wins(&object(1, 1, back(0)), &record(RecordKind::Gone, 9, 1, RecordKind::Object as u32, 0));
+        assert_wins(&object(1, 1, back(0)), &object(9, 9, 63));
+        assert_wins(&record(RecordKind::Gone, 2, 1, back(3), 0), &object(9, 9, back(63)));
+        assert_wins(&object(2, 1, back(0)), &object(1, 9, back(0) | 1 << 19));
         // Of two concurrent changes, the one in etcd wins, unless the other is newer or stricter.
-        assert_eq!(decide_unsent(&object(2, 2, 1), &object(2, 1, 1)), Verdict::Theirs);
-        assert_eq!(decide_unsent(&object(3, 2, 1), &object(2, 1, 1)), Verdict::Ours);
-        assert_eq!(decide_unsent(&object(2, 2, 3), &object(2, 1, 1)), Verdict::Ours);
+        assert_eq!(resolve_unreplicated(&object(2, 2, 1), &object(2, 1, 1)), MergeOutcome::TakeRemote);
+        assert_eq!(resolve_unreplicated(&object(3, 2, 1), &object(2, 1, 1)), MergeOutcome::KeepLocal);
+        assert_eq!(resolve_unreplicated(&object(2, 2, 3), &object(2, 1, 1)), MergeOutcome::KeepLocal);
         let held = RecordRow { keys: vec![(Id([7; 16]), vec![1])], ..object(2, 2, 1) };
-        beats(&object(2, 2, 1), &held);
+        assert_wins(&object(2, 2, 1), &held);
         let rewrapped =
             RecordRow { terms: vec![[1; 16]], keys: vec![(Id([7; 16]), vec![2])], ..held.clone() };
-        beats(&rewrapped, &held);
+        assert_wins(&rewrapped, &held);
         // A rolled-back host wrote the same version twice: all hosts must pick the same winner.
-        let (one, two) = (record(Kind::Object, 2, 1, 1, 0), record(Kind::Object, 2, 1, 1, 1));
-        assert_ne!(decide(Some(&one), &two), decide(Some(&two), &one));
-        assert_eq!(decide(Some(&one), &record(Kind::User, 9, 9, 9, 0)), Verdict::Foreign);
+        let (one, two) = (record(RecordKind::Object, 2, 1, 1, 0), record(RecordKind::Object, 2, 1, 1, 1));
+        assert_ne!(resolve(Some(&one), &two), resolve(Some(&two), &one));
+        assert_eq!(resolve(Some(&one), &record(RecordKind::User, 9, 9, 9, 0)), MergeOutcome::KindMismatch);
     }
 
     /// A model cluster: each host's records by name, and every message ever sent.
@@ -165,7 +167,7 @@ mod tests {
             record: u8,
         },
         /// An officer restores the record.
-        Return {
+        Restore {
             host: u8,
             record: u8,
         },
@@ -181,16 +183,16 @@ mod tests {
             4 => (0..4u8, 0..3u8, any::<bool>(), any::<u8>())
                 .prop_map(|(host, record, stricter, body)| Step::Change { host, record, stricter, body }),
             1 => (0..4u8, 0..3u8).prop_map(|(host, record)| Step::Destroy { host, record }),
-            1 => (0..4u8, 0..3u8).prop_map(|(host, record)| Step::Return { host, record }),
+            1 => (0..4u8, 0..3u8).prop_map(|(host, record)| Step::Restore { host, record }),
             6 => (0..4u8, any::<u16>()).prop_map(|(host, message)| Step::Deliver { host, message }),
         ]
     }
 
     impl Model {
-        fn take(&mut self, host: usize, name: u8, theirs: &RecordRow) {
-            let ours = self.hosts[host].get(&name);
-            if decide(ours, theirs) == Verdict::Theirs {
-                self.hosts[host].insert(name, theirs.clone());
+        fn receive(&mut self, host: usize, name: u8, remote: &RecordRow) {
+            let local = self.hosts[host].get(&name);
+            if resolve(local, remote) == MergeOutcome::TakeRemote {
+                self.hosts[host].insert(name, remote.clone());
             }
         }
 
@@ -198,54 +200,58 @@ mod tests {
             match *step {
                 Step::Change { host, record: name, stricter, body } => {
                     let now = self.hosts[usize::from(host)].get(&name);
-                    if now.is_some_and(|now| now.record.header.kind == Kind::Gone) {
+                    if now.is_some_and(|now| now.record.header.kind == RecordKind::Gone) {
                         return;
                     }
                     let (version, flags) =
                         now.map_or((0, 0), |now| (now.record.header.version, now.record.header.flags));
                     let flags = if stricter { flags | 1 << (body % 4) } else { flags };
-                    self.write(host, name, record(Kind::Object, version + 1, host, flags, body));
+                    self.write(host, name, record(RecordKind::Object, version + 1, host, flags, body));
                 }
                 Step::Destroy { host, record: name } => {
                     if let Some(now) = self.hosts[usize::from(host)].get(&name) {
                         let (version, flags) =
-                            (now.record.header.version + 1, now.record.header.flags_when_gone());
-                        self.write(host, name, record(Kind::Gone, version, host, flags, 0));
+                            (now.record.header.version + 1, now.record.header.tombstone_flags());
+                        self.write(host, name, record(RecordKind::Gone, version, host, flags, 0));
                     }
                 }
-                Step::Return { host, record: name } => {
+                Step::Restore { host, record: name } => {
                     if let Some(now) = self.hosts[usize::from(host)].get(&name) {
-                        let (returns, version) =
-                            (now.record.header.returns() + 1, now.record.header.version + 1);
-                        self.write(host, name, record(Kind::Object, version, host, returns << 20, 0));
+                        let (restore_count, version) =
+                            (now.record.header.restore_count() + 1, now.record.header.version + 1);
+                        self.write(
+                            host,
+                            name,
+                            record(RecordKind::Object, version, host, restore_count << 20, 0),
+                        );
                     }
                 }
                 Step::Deliver { host, message } => {
                     let Some(last) = self.sent.len().checked_sub(1) else { return };
-                    let (name, whole) = self.sent[usize::from(message) % (last + 1)].clone();
-                    self.take(usize::from(host), name, &whole);
+                    let (name, row) = self.sent[usize::from(message) % (last + 1)].clone();
+                    self.receive(usize::from(host), name, &row);
                 }
             }
         }
 
-        fn write(&mut self, host: u8, name: u8, whole: RecordRow) {
-            self.hosts[usize::from(host)].insert(name, whole.clone());
-            self.sent.push((name, whole));
+        fn write(&mut self, host: u8, name: u8, row: RecordRow) {
+            self.hosts[usize::from(host)].insert(name, row.clone());
+            self.sent.push((name, row));
         }
 
         /// Delivers all hosts' records to every host, in a different order for each.
-        fn settle(&mut self, order: &[u16]) {
+        fn converge(&mut self, order: &[u16]) {
             let have: Vec<(u8, RecordRow)> = self
                 .hosts
                 .iter()
-                .flat_map(|host| host.iter().map(|(name, whole)| (*name, whole.clone())))
+                .flat_map(|host| host.iter().map(|(name, row)| (*name, row.clone())))
                 .collect();
             for host in 0..self.hosts.len() {
-                let mut mail = have.clone();
-                for (place, to) in order.iter().enumerate().filter(|_| !have.is_empty()) {
-                    mail.swap(place % have.len(), (usize::from(*to) + host) % have.len());
+                let mut messages = have.clone();
+                for (position, to) in order.iter().enumerate().filter(|_| !have.is_empty()) {
+                    messages.swap(position % have.len(), (usize::from(*to) + host) % have.len());
                 }
-                mail.iter().for_each(|(name, whole)| self.take(host, *name, whole));
+                messages.iter().for_each(|(name, row)| self.receive(host, *name, row));
             }
         }
     }
@@ -253,36 +259,36 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
         #[test]
-        fn every_history_ends_the_same_everywhere(
+        fn all_hosts_converge(
             steps in proptest::collection::vec(step(), 0..60),
             order in proptest::collection::vec(any::<u16>(), 12),
         ) {
             let mut model = Model { hosts: vec![BTreeMap::new(); 4], sent: Vec::new() };
             steps.iter().for_each(|step| model.run(step));
-            model.settle(&order);
+            model.converge(&order);
             for host in &model.hosts[1..] {
                 prop_assert_eq!(host, &model.hosts[0]);
             }
-            for (name, whole) in &model.sent {
+            for (name, row) in &model.sent {
                 let end = &model.hosts[0][name];
                 // A deleted record never reappears without a restore, and strictness never decreases.
-                let (end, whole) = (&end.record.header, &whole.record.header);
-                prop_assert!(end.returns() >= whole.returns());
-                if end.returns() == whole.returns() {
-                    prop_assert!(whole.kind != Kind::Gone || end.kind == Kind::Gone);
-                    prop_assert!(end.kind == Kind::Gone || end.strictness() >= whole.strictness());
+                let (end, row) = (&end.record.header, &row.record.header);
+                prop_assert!(end.restore_count() >= row.restore_count());
+                if end.restore_count() == row.restore_count() {
+                    prop_assert!(row.kind != RecordKind::Gone || end.kind == RecordKind::Gone);
+                    prop_assert!(end.kind == RecordKind::Gone || end.strictness() >= row.strictness());
                 }
             }
         }
 
         #[test]
-        fn a_record_travels_whole(body in any::<Vec<u8>>(), keys in any::<Vec<([u8; 16], Vec<u8>)>>(),
+        fn record_encoding_round_trips(body in any::<Vec<u8>>(), keys in any::<Vec<([u8; 16], Vec<u8>)>>(),
                                   terms in any::<Vec<[u8; 16]>>(), cut in any::<u16>()) {
             let keys = keys.into_iter().map(|(holder, key)| (Id(holder), key)).collect();
-            let mut whole = RecordRow { keys, terms, ..record(Kind::Object, 7, 1, 3, 0) };
-            whole.record.body = body;
-            let bytes = whole.encode();
-            prop_assert_eq!(RecordRow::decode(&bytes), Some(whole));
+            let mut row = RecordRow { keys, terms, ..record(RecordKind::Object, 7, 1, 3, 0) };
+            row.record.body = body;
+            let bytes = row.encode();
+            prop_assert_eq!(RecordRow::decode(&bytes), Some(row));
             prop_assert_eq!(RecordRow::decode(&bytes[..usize::from(cut) % bytes.len()]), None);
             prop_assert_eq!(RecordRow::decode(&[&bytes[..], &[0]].concat()), None);
         }

@@ -10,91 +10,91 @@
 //!
 //! docs/file-format.md describes the format, and `format.rs` defines its version.
 
+mod audit_table;
 mod bulk_read;
 mod busy;
-mod bytes;
 mod change;
 mod connection;
+mod connector;
 mod digest;
-mod draft;
+mod encoding;
+mod encryption;
+mod export;
 mod file_system;
 mod format;
+mod group_commit;
+mod key_ring;
+mod key_slot;
 mod last_close;
-mod log;
-mod lost_log;
+pub mod library_claim;
+mod location;
 pub mod merge;
 mod new_file;
-pub mod one_copy;
 mod opening;
-mod place;
 pub mod process_lock;
 mod provider;
 mod read_records;
 mod reader;
 mod real_path;
 mod record;
-mod reopening;
 mod replica;
 mod reserve;
 mod restored;
-mod ring;
-mod rows;
-mod seal;
 mod seals;
 mod search;
 pub mod sync_lock;
+mod temp_file;
+mod unlinked_wal;
 mod verify;
 mod vfs;
-mod wrapping;
-mod writing;
 
 #[cfg(test)]
 mod tests;
 
-pub use bulk_read::unless_altered;
-pub use busy::{briefly, users_of};
-pub use change::{Change, Done};
-pub use connection::{GATE, expecting_full_disk, io as file_error};
-pub use draft::sync_folder;
-pub use log::{Line, Log};
-pub use lost_log::holds_removed_log_alone;
-pub use new_file::{make_file, make_folder};
-pub use place::refused;
-pub use provider::{Provider, forbidden_bits, passphrase};
+pub use audit_table::{AuditLine, AuditLogEnd};
+pub use bulk_read::skip_if_tampered;
+pub use busy::{other_processes_using, with_short_timeout};
+pub use change::{WriteEffects, WriteTransaction};
+pub use connection::{FORK_GATE, expecting_full_disk, io_error as file_error};
+pub use export::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
+pub use key_ring::{KeyRing, ReencryptCursor};
+pub use key_slot::{KeySlotKey, UnlockedKeySlot};
+pub use location::setup_error;
+pub use new_file::{create_directory, create_file};
+pub use provider::{SealProvider, forbidden_mode_bits, passphrase};
 pub use read_records::ReadRecords;
 pub use real_path::real_path;
-pub use record::{BodyKey, Header, Kind, Record, Term};
-pub use replica::{Fate, OutboxMark, Position};
+pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
+pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};
 pub use reserve::free_space;
-pub use ring::{Mark, Ring};
-pub use rows::{Check, Identity, RecordRow, Row};
-pub use seals::{Rotation, SealInfo, SealState};
+pub use seals::{SealInfo, SealRotation, SealState};
 pub use search::RowId;
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use strongroom_model::Id;
-pub use wrapping::{Opened, Wrapping};
+pub use temp_file::sync_parent_directory;
+pub use unlinked_wal::is_sole_user_of_unlinked_wal;
 
-use digest::Sum;
-use read_records::Source;
+use connector::Connector;
+use digest::DigestSum;
+use encryption::StoreKeys;
+use group_commit::Writer;
+use read_records::RecordSource;
 use reader::Reader;
-use record::{HEADER, header};
-use reopening::Link;
+use record::{HEADER_COLUMNS, header};
 use rusqlite::Connection;
-use seal::Keys;
 use search::{find, select, select_with_row};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::Mutex;
 use strongroom_crypto::Secret;
-use writing::Writer;
 
 /// The records changed since a given position in the change log.
 #[derive(Clone, Debug, Default)]
-pub struct Changes {
+pub struct ChangeSet {
     /// The current position in the change log. Pass it to the next call.
     pub upto: u64,
-    pub records: Vec<(Kind, Id)>,
+    pub records: Vec<(RecordKind, Id)>,
     /// Set if the change log does not reach back to that position. The caller must then discard all cached records.
     pub reset: bool,
 }
@@ -104,17 +104,17 @@ pub type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
 
 /// The durability of a transaction that has returned `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Commit {
+pub enum CommitMode {
     /// Survives `kill -9` and power failure.
     Durable,
     /// Survives `kill -9`. A power failure may lose the most recent such commits, but never loses one while keeping a
     /// later commit of any kind. For data that can be fetched again from elsewhere.
-    InOrder,
+    Ordered,
 }
 
 /// The result of `verify`.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct IntegrityReport {
     pub records: u64,
     /// Number of audit log entries.
     pub entries: u64,
@@ -123,97 +123,97 @@ pub struct Report {
 }
 
 /// How long a deletion waits for readers to finish, so that the deleted data can be purged from the WAL.
-const READERS: Duration = Duration::from_millis(50);
+const READER_TIMEOUT: Duration = Duration::from_millis(50);
 
-const NO_TRACES: u8 = 0;
+const NO_RESIDUE: u8 = 0;
 /// A killed process may have left deleted data in the WAL. Writes do not wait for readers in order to purge it.
-const OTHERS: u8 = 1;
+const FOREIGN_RESIDUE: u8 = 1;
 /// Data deleted by this process is still in the WAL, for example because a reader was active.
-const OURS: u8 = 2;
+const OWN_RESIDUE: u8 = 2;
 
 /// Attempt limit for a read that has to restart because other processes changed the file.
-const LOOKS: u32 = 100;
+const MAX_READ_ATTEMPTS: u32 = 100;
 
 /// Sentinel for "no data version".
-const NEVER: i64 = -1;
+const NO_DATA_VERSION: i64 = -1;
 
 /// Returns the next value of a process-wide counter of opened connections.
-fn next_opening() -> u32 {
-    static OPENINGS: AtomicU32 = AtomicU32::new(0);
-    OPENINGS.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
+fn next_connection_serial() -> u32 {
+    static CONNECTIONS_OPENED: AtomicU32 = AtomicU32::new(0);
+    CONNECTIONS_OPENED.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
 }
 
 /// An open token file.
 pub struct Store {
-    keys: Keys,
+    keys: StoreKeys,
     reader: Mutex<Option<Reader>>,
     writer: Mutex<Option<Writer>>,
     /// Number of threads waiting to write.
-    coming: AtomicU32,
+    waiting_writers: AtomicU32,
     /// The state digest root that was most recently verified against all buckets.
-    proven: Mutex<Option<Sum>>,
+    verified_root: Mutex<Option<DigestSum>>,
     /// The serial number of the read connection ([`next_connection_serial`]).
-    opening: AtomicU32,
+    reader_serial: AtomicU32,
     /// Distinguishes the stores that a process opens over time.
-    number: u32,
+    instance_id: u32,
     /// The data version at which the file was last confirmed to hold the opened token, or [`NO_DATA_VERSION`].
-    current: AtomicI64,
+    confirmed_version: AtomicI64,
     /// Whether the WAL may still hold deleted data: [`NO_RESIDUE`], [`FOREIGN_RESIDUE`] or [`OWN_RESIDUE`].
-    traces: AtomicU8,
+    wal_residue: AtomicU8,
     /// Set by [`Store::expect_more`].
-    many: AtomicBool,
+    bulk_mode: AtomicBool,
     /// Declared after the connections so that it is dropped after them: dropping it releases this process's claim on
     /// the file.
-    link: Link,
+    connector: Connector,
 }
 
 impl Store {
     pub fn read_only(&self) -> bool {
-        self.link.read_only()
+        self.connector.read_only()
     }
 
     /// Returns an id that differs from that of every store opened earlier in this process.
-    pub fn number(&self) -> u32 {
-        self.number
+    pub fn instance_id(&self) -> u32 {
+        self.instance_id
     }
 
     /// Runs `f` in one read transaction. Retries if another process changed the file meanwhile and SQLite could not
     /// isolate the reader from that.
-    fn read<T>(&self, mut work: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
-        self.with_reader(|reader| reader.read(&mut work))
+    fn read<T>(&self, mut f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
+        self.with_reader(|reader| reader.read(&mut f))
     }
 
     /// Runs `attempt` on the read connection. Reopens the connection and retries if it returns `None`, or if the
     /// application has closed the connection's descriptors.
-    fn with_reader<T>(&self, mut look: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
-        let _gate = GATE.read();
+    fn with_reader<T>(&self, mut attempt: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
+        let _gate = FORK_GATE.read();
         let mut slot = self.reader.lock();
-        for _ in 0..LOOKS {
+        for _ in 0..MAX_READ_ATTEMPTS {
             slot.take_if(|reader| reader.is_revoked());
             if slot.is_none() {
-                *slot = Some(self.link.reader()?);
-                self.opening.store(next_opening(), Ordering::Relaxed);
+                *slot = Some(self.connector.reader()?);
+                self.reader_serial.store(next_connection_serial(), Ordering::Relaxed);
             }
             if let Some(reader) = slot.as_ref()
-                && let Some(seen) = look(reader)
-                && (seen.is_ok() || !reader.is_revoked())
+                && let Some(result) = attempt(reader)
+                && (result.is_ok() || !reader.is_revoked())
             {
-                return seen;
+                return result;
             }
             // Close it before opening the next one: POSIX locks are per process, not per connection.
             *slot = None;
         }
-        Err(self.link.never_at_rest())
+        Err(self.connector.too_many_retries_error())
     }
 
     /// Closes the read connection if it was opened read-only, since it would prevent this process from writing.
-    pub fn stop_reading_only(&self) {
-        if self.link.reads_only() {
+    pub fn close_read_only_reader(&self) {
+        if self.connector.is_reader_read_only() {
             *self.reader.lock() = None;
         }
     }
 
-    fn load_in(&self, connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, RowId)>> {
+    fn load_in(&self, connection: &Connection, kind: RecordKind, id: Id) -> Result<Option<(Record, RowId)>> {
         let record = select_with_row(connection, kind, id)?;
         let bucket = digest::check_bucket(connection, id)?;
         self.check_root(connection)?;
@@ -228,24 +228,24 @@ impl Store {
 
     /// Verifies the state digest root against all buckets, unless this root was the last one verified.
     fn check_root(&self, connection: &Connection) -> Result<()> {
-        let root = digest::State::load(connection, &self.keys)?.root;
-        if *self.proven.lock() != Some(root) {
+        let root = digest::StateRow::load(connection, &self.keys)?.root;
+        if *self.verified_root.lock() != Some(root) {
             if digest::sum_of_buckets(connection, &self.keys)? != root {
                 return Err(
                     Error::DeviceError.because("the state digest does not match: the token file was altered")
                 );
             }
-            *self.proven.lock() = Some(root);
+            *self.verified_root.lock() = Some(root);
         }
         Ok(())
     }
 
     /// Like `load`, but also returns the row id and the data key wrapped for `grantee`.
-    pub fn load_with_key(&self, kind: Kind, id: Id, holder: Id) -> Result<Option<RecordWithKey>> {
+    pub fn load_with_key(&self, kind: RecordKind, id: Id, grantee: Id) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
             let record = self.load_in(connection, kind, id)?;
             record
-                .map(|(record, row)| Ok((record, row, change::load_key(connection, id, holder)?)))
+                .map(|(record, row)| Ok((record, row, change::load_key(connection, id, grantee)?)))
                 .transpose()
         })
     }
@@ -253,12 +253,12 @@ impl Store {
     /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first has the objects that the user
     /// owns and whose wrapped data key is `own_length` bytes long. The second has the user's other objects, and those
     /// with the term `shared`.
-    pub fn objects_of(&self, user: Id, own_length: usize, shared: &Term) -> Result<(Vec<Id>, Vec<Id>)> {
+    pub fn objects_of(&self, user: Id, own_length: usize, shared: &IndexTerm) -> Result<(Vec<Id>, Vec<Id>)> {
         self.read(|connection| search::objects_of(connection, &self.keys, user, own_length, shared))
     }
 
     /// Like `find`, but returns only the ids. Twice as fast for large results.
-    pub fn ids(&self, kind: Kind, scopes: &[Id], terms: &[Term]) -> Result<Vec<Id>> {
+    pub fn find_ids(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<Id>> {
         self.read(|connection| find(connection, &self.keys, kind, scopes, terms))
     }
 
@@ -266,7 +266,7 @@ impl Store {
     pub fn data_version(&self) -> Result<i64> {
         let version = self.with_reader(Reader::data_version)?;
         // SQLite's counter has 32 bits and restarts with each connection, so by itself it could repeat after a fork.
-        Ok((i64::from(self.opening.load(Ordering::Relaxed)) << 32) | version)
+        Ok((i64::from(self.reader_serial.load(Ordering::Relaxed)) << 32) | version)
     }
 
     /// Returns whether the file still holds the token that was opened. Another process may have reinitialised it.
@@ -277,68 +277,68 @@ impl Store {
     /// As [`Store::data_version`]; `None` if the file no longer holds the token that was opened.
     pub fn current_version(&self) -> Result<Option<i64>> {
         let version = self.data_version()?;
-        if self.current.load(Ordering::Acquire) == version {
+        if self.confirmed_version.load(Ordering::Acquire) == version {
             return Ok(Some(version));
         }
-        let token = self.read(|connection| connection::meta(connection, "token"))?;
+        let token = self.read(|connection| connection::read_meta(connection, "token"))?;
         let same = token.is_some_and(|id| id == self.keys.token.0);
-        self.current.store(if same { version } else { NEVER }, Ordering::Release);
+        self.confirmed_version.store(if same { version } else { NO_DATA_VERSION }, Ordering::Release);
         Ok(same.then_some(version))
     }
 
     /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
-    pub fn changes(&self, since: u64) -> Result<Changes> {
+    pub fn changes(&self, since: u64) -> Result<ChangeSet> {
         self.read(|connection| change::changes(connection, &self.keys, since))
     }
 
     /// Verifies the whole file against the state digest. Never modifies the file.
-    pub fn verify(&self) -> Result<Report> {
-        self.verify_watched(&mut |_, _| {})
+    pub fn verify(&self) -> Result<IntegrityReport> {
+        self.verify_with_progress(&mut |_, _| {})
     }
 
     /// Like [`Store::verify`], calling `progress` with the number of records verified and the total.
-    pub fn verify_watched(&self, watch: &mut dyn FnMut(u64, u64)) -> Result<Report> {
-        self.read(|connection| verify::verify(connection, &self.keys, watch))
+    pub fn verify_with_progress(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
+        self.read(|connection| verify::verify(connection, &self.keys, progress))
     }
 
     /// Closes the connections so that a fork inherits none; the next use opens them again. The
-    /// caller holds [`GATE`] for writing.
-    pub fn suspend(&self) {
-        self.save_log_at_end();
-        connection::close_quickly(self.reader.lock().take().map(Reader::into_connection));
-        connection::close_quickly(self.writer.lock().take().map(|writer| writer.connection));
+    /// caller holds [`FORK_GATE`] for writing.
+    pub fn close_for_fork(&self) {
+        self.checkpoint_unlinked_wal_before_close();
+        connection::close_without_checkpoint(self.reader.lock().take().map(Reader::into_connection));
+        connection::close_without_checkpoint(self.writer.lock().take().map(|writer| writer.connection));
     }
 }
 
-impl Source for Store {
-    fn keys(&self) -> &Keys {
+impl RecordSource for Store {
+    fn keys(&self) -> &StoreKeys {
         &self.keys
     }
 
-    fn look<T>(&self, work: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
-        self.read(work)
+    fn with_connection<T>(&self, f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
+        self.read(f)
     }
 
-    fn is_changed(&self, _: Kind, _: Id) -> bool {
+    fn is_changed(&self, _: RecordKind, _: Id) -> bool {
         false
     }
 }
 
 impl ReadRecords for Store {
-    fn load(&self, kind: Kind, id: Id) -> Result<Option<Record>> {
+    fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
         Ok(self.read(|connection| self.load_in(connection, kind, id))?.map(|(record, _)| record))
     }
 
-    fn open_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
-        self.know_epoch_of(record)?;
+    fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
+        self.ensure_epoch_loaded(record)?;
         let ring = self.keys.ring();
-        seal::open(&self.keys, record, key).or_else(|error| {
+        encryption::decrypt_record(&self.keys, record, key).or_else(|error| {
             // Another process may have restored a backup with a different secret for the same epoch.
             self.refresh()?;
             if std::ptr::eq(ring, self.keys.ring()) {
                 return Err(error);
             }
-            seal::open(&self.keys, record, key)
+            encryption::decrypt_record(&self.keys, record, key)
         })
     }
 }
@@ -346,7 +346,7 @@ impl ReadRecords for Store {
 impl Drop for Store {
     fn drop(&mut self) {
         // Do this while the connections are open: an unlinked WAL is lost when the last one closes.
-        self.save_log_at_end();
+        self.checkpoint_unlinked_wal_before_close();
         self.refill_reserve();
     }
 }

@@ -1,11 +1,14 @@
 //! Creating, reinitialising and opening a token file.
 
-use super::connection::{self, GATE};
-use super::provider::{self, Provider};
-use super::reopening::Link;
-use super::seal::Keys;
-use super::wrapping::{self, Wrapping};
-use super::{Change, LOOKS, NEVER, OTHERS, Store, change, next_opening};
+use super::connection::{self, FORK_GATE};
+use super::connector::Connector;
+use super::encryption::StoreKeys;
+use super::key_slot::{self, KeySlotKey};
+use super::provider::{self, SealProvider};
+use super::{
+    FOREIGN_RESIDUE, MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WriteTransaction, change,
+    next_connection_serial,
+};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
@@ -26,32 +29,35 @@ impl Store {
     ///
     /// An existing file is reinitialised in one transaction, as an empty token with a new file key. The keys of other
     /// processes that have it open then no longer decrypt anything.
-    pub fn create(config: &SlotConfig, first: impl FnOnce(&mut Change<'_>) -> Result<()>) -> Result<Store> {
-        Self::create_with(config, Keys::random()?, first)
+    pub fn create(
+        config: &SlotConfig,
+        populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
+    ) -> Result<Store> {
+        Self::create_with(config, StoreKeys::random()?, populate)
     }
 
     pub(super) fn create_with(
         config: &SlotConfig,
-        keys: Keys,
-        first: impl FnOnce(&mut Change<'_>) -> Result<()>,
+        keys: StoreKeys,
+        populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
-        Self::create_under(config, keys, &provider::material_or_new(&config.seal)?, first)
+        Self::create_sealed_with(config, keys, &provider::load_or_create_material(&config.seal)?, populate)
     }
 
     /// Creates the token, sealed with `material`. Returns `FunctionFailed` if the configured key or passphrase no
     /// longer equals `material` once the existing file is locked: it was rotated concurrently, and the new token could
     /// not be opened later.
-    pub(super) fn create_under(
+    pub(super) fn create_sealed_with(
         config: &SlotConfig,
-        keys: Keys,
+        keys: StoreKeys,
         material: &Secret,
-        first: impl FnOnce(&mut Change<'_>) -> Result<()>,
+        populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
-        let wrapping = Wrapping::under(Provider::of(&config.seal), material)?;
-        let _gate = GATE.read();
+        let wrapping = KeySlotKey::from_material(SealProvider::of(&config.seal), material)?;
+        let _gate = FORK_GATE.read();
         if Self::exists(config) {
-            let (link, _) = Link::open(config)?;
-            let mut connection = link.writer()?;
+            let (connector, _) = Connector::open(config)?;
+            let mut connection = connector.writer()?;
             change::transact(&connection, &keys, |change| {
                 if provider::material(&config.seal)? != *material {
                     return Err(Error::FunctionFailed.because(
@@ -59,28 +65,28 @@ impl Store {
                     ));
                 }
                 change.clear(&wrapping)?;
-                first(change)
+                populate(change)
             })?;
-            connection::truncate_log(&mut connection, Duration::ZERO);
-            return Ok(Store::with(link, keys));
+            connection::truncate_wal(&mut connection, Duration::ZERO);
+            return Ok(Store::from_parts(connector, keys));
         }
-        Self::make(config, keys, &wrapping, first)
+        Self::create_new_file(config, keys, &wrapping, populate)
     }
 
     /// Atomically creates a new file with these keys.
-    pub(super) fn make(
+    pub(super) fn create_new_file(
         config: &SlotConfig,
-        keys: Keys,
-        wrapping: &Wrapping,
-        first: impl FnOnce(&mut Change<'_>) -> Result<()>,
+        keys: StoreKeys,
+        wrapping: &KeySlotKey,
+        populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
-        let link = Link::make(config, |connection| {
+        let connector = Connector::create(config, |connection| {
             change::transact(connection, &keys, |change| {
                 change.clear(wrapping)?;
-                first(change)
+                populate(change)
             })
         })?;
-        Ok(Store::with(link, keys))
+        Ok(Store::from_parts(connector, keys))
     }
 
     /// Opens a token file, in time independent of the number of records. The token is opened read-only if the file or
@@ -89,13 +95,13 @@ impl Store {
     /// Errors, each logged with advice: `TokenNotRecognized` if the key or passphrase is missing, unreadable or wrong,
     /// or the file is not a token file or has a newer format; `DeviceError` if it is corrupt.
     pub fn open(config: &SlotConfig) -> Result<Store> {
-        let _gate = GATE.read();
-        for _ in 0..LOOKS {
-            let (link, reader) = Link::open(config)?;
+        let _gate = FORK_GATE.read();
+        for _ in 0..MAX_READ_ATTEMPTS {
+            let (connector, reader) = Connector::open(config)?;
             // Not in a transaction, because unsealing rereads the file if the seal key is being rotated.
-            let keys = wrapping::unseal(reader.connection(), config);
+            let keys = key_slot::unseal(reader.connection(), config);
             if reader.is_current() {
-                let store = Store::with(link, keys?);
+                let store = Store::from_parts(connector, keys?);
                 *store.reader.lock() = Some(reader);
                 return Ok(store);
             }
@@ -103,19 +109,19 @@ impl Store {
         Err(Error::FunctionFailed)
     }
 
-    pub(super) fn with(link: Link, keys: Keys) -> Store {
+    pub(super) fn from_parts(connector: Connector, keys: StoreKeys) -> Store {
         Store {
-            link,
+            connector,
             keys,
             reader: Mutex::new(Rank::Store, None),
             writer: Mutex::new(Rank::Store, None),
-            coming: AtomicU32::new(0),
-            proven: Mutex::new(Rank::Leaf, None),
-            opening: AtomicU32::new(0),
-            number: next_opening(),
-            current: AtomicI64::new(NEVER),
-            traces: AtomicU8::new(OTHERS),
-            many: AtomicBool::new(false),
+            waiting_writers: AtomicU32::new(0),
+            verified_root: Mutex::new(Rank::Leaf, None),
+            reader_serial: AtomicU32::new(0),
+            instance_id: next_connection_serial(),
+            confirmed_version: AtomicI64::new(NO_DATA_VERSION),
+            wal_residue: AtomicU8::new(FOREIGN_RESIDUE),
+            bulk_mode: AtomicBool::new(false),
         }
     }
 }

@@ -6,8 +6,8 @@
 //! process closes any descriptor of the file, and they do not exclude other threads. So all locks of this process are
 //! tracked in one list, and a file in that list is never opened a second time.
 
-use super::connection::io;
-use super::new_file::make_file;
+use super::connection::io_error;
+use super::new_file::create_file;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, fcntl_getlk};
@@ -20,27 +20,27 @@ use std::sync::{Mutex, MutexGuard};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 
-static HELD: Mutex<Vec<Held>> = Mutex::new(Vec::new());
+static HELD: Mutex<Vec<HeldLock>> = Mutex::new(Vec::new());
 
-struct Held {
+struct HeldLock {
     /// The PID that took the lock. A forked child inherits the list, but none of the locks.
     process: u32,
-    is: (u64, u64),
+    file_id: (u64, u64),
     /// Distinguishes successive locks that this process takes on one file.
     serial: u64,
     file: Option<File>,
 }
 
-impl Held {
+impl HeldLock {
     /// Returns whether the descriptor still refers to the lock file. An application that closes all descriptors
     /// releases the lock, and may reuse the number.
     fn is_open(&self) -> bool {
         let now = self.file.as_ref().and_then(|file| file.metadata().ok());
-        now.is_some_and(|now| (now.dev(), now.ino()) == self.is)
+        now.is_some_and(|now| (now.dev(), now.ino()) == self.file_id)
     }
 }
 
-impl Drop for Held {
+impl Drop for HeldLock {
     fn drop(&mut self) {
         let is_open = self.is_open();
         if let Some(file) = self.file.take().filter(|_| !is_open) {
@@ -60,40 +60,40 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
     std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
-fn held() -> MutexGuard<'static, Vec<Held>> {
+fn held() -> MutexGuard<'static, Vec<HeldLock>> {
     let mut held = locked(&HELD);
-    held.retain(|one| one.process == std::process::id() && one.is_open());
+    held.retain(|lock| lock.process == std::process::id() && lock.is_open());
     held
 }
 
 impl ProcessLock {
     /// Acquires the lock at `path`, creating the lock file if needed. Returns `None` if the lock is held, by this
     /// process or another.
-    pub fn take(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
+    pub fn try_acquire(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
         let mut held = held();
-        if identity(path).is_some_and(|is| held.iter().any(|one| one.is == is)) {
+        if identity(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
             return Ok(None);
         }
         // Fails if the file exists, in which case it is simply opened.
-        let _ = make_file(path, 0o600, Some(token));
-        let file = OpenOptions::new().read(true).write(true).open(path).map_err(|e| io(path, &e))?;
+        let _ = create_file(path, 0o600, Some(token));
+        let file = OpenOptions::new().read(true).write(true).open(path).map_err(|e| io_error(path, &e))?;
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::AGAIN | Errno::ACCESS) => return Ok(None),
-            Err(e) => return Err(io(path, &e.into())),
+            Err(e) => return Err(io_error(path, &e.into())),
         }
-        let is = file.metadata().map(|file| (file.dev(), file.ino())).map_err(|e| io(path, &e))?;
+        let file_id = file.metadata().map(|file| (file.dev(), file.ino())).map_err(|e| io_error(path, &e))?;
         static TAKEN: AtomicU64 = AtomicU64::new(0);
         let (process, serial) = (std::process::id(), TAKEN.fetch_add(1, Ordering::Relaxed));
-        held.push(Held { process, is, serial, file: Some(file) });
+        held.push(HeldLock { process, file_id, serial, file: Some(file) });
         Ok(Some(ProcessLock { process, serial }))
     }
 
     /// Returns the PID of the lock holder. `Some(0)` means a process in another PID namespace, such as a container.
     pub fn holder(path: &Path) -> Option<u32> {
         let held = held();
-        let is = identity(path)?;
-        if held.iter().any(|one| one.is == is) {
+        let file_id = identity(path)?;
+        if held.iter().any(|lock| lock.file_id == file_id) {
             return Some(std::process::id());
         }
         let file = File::open(path).ok()?;
@@ -106,20 +106,20 @@ impl Drop for ProcessLock {
     fn drop(&mut self) {
         // In a forked child the lock is still the parent's.
         if self.process == std::process::id() {
-            held().retain(|one| one.serial != self.serial);
+            held().retain(|lock| lock.serial != self.serial);
         }
     }
 }
 
 /// Held during a fork, so that the child finds the list complete and unlocked.
-pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<Held>>);
+pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
 
 pub fn fork_guard() -> ForkGuard {
     ForkGuard(locked(&HELD))
 }
 
 /// In a forked child, closes the inherited descriptors of the parent's lock files. The parent keeps its locks.
-pub fn forget_parents() {
+pub fn close_inherited_locks() {
     drop(held());
 }
 
@@ -133,8 +133,8 @@ mod tests {
         let mut other = Command::new(std::env::current_exe().unwrap());
         other.args(["--exact", "store::process_lock::tests::role_other", "--ignored"]).env("LOCK", path);
         let output = other.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(said.contains("running 1 test"), "{said}");
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(stdout.contains("running 1 test"), "{stdout}");
         output.status.success()
     }
 
@@ -142,25 +142,25 @@ mod tests {
     #[ignore = "the other process of the test below"]
     fn role_other() {
         let path = std::env::var_os("LOCK").unwrap();
-        assert!(ProcessLock::take(Path::new(&path), Path::new("")).unwrap().is_some());
+        assert!(ProcessLock::try_acquire(Path::new(&path), Path::new("")).unwrap().is_some());
     }
 
     #[test]
-    fn one_at_a_time_and_looking_does_not_give_it_free() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("lock");
+    fn lock_is_exclusive_and_survives_holder_queries() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
         assert_eq!(ProcessLock::holder(&path), None);
-        let lock = ProcessLock::take(&path, folder.path()).unwrap().unwrap();
-        let link = folder.path().join("link");
+        let lock = ProcessLock::try_acquire(&path, directory.path()).unwrap().unwrap();
+        let link = directory.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         for name in [&path, &link] {
-            assert!(ProcessLock::take(name, folder.path()).unwrap().is_none());
+            assert!(ProcessLock::try_acquire(name, directory.path()).unwrap().is_none());
             assert_eq!(ProcessLock::holder(name), Some(std::process::id()));
         }
         assert!(!is_free_to_others(&path));
         drop(lock);
         assert_eq!(ProcessLock::holder(&path), None);
         assert!(is_free_to_others(&path));
-        assert!(ProcessLock::take(&path, folder.path()).unwrap().is_some());
+        assert!(ProcessLock::try_acquire(&path, directory.path()).unwrap().is_some());
     }
 }

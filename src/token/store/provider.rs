@@ -1,66 +1,74 @@
 //! Seal providers: the sources of a token's seal key, which are a key file, a systemd credential or a passphrase. A
-//! provider supplies key *material*, from which a KDF derives the key that wraps the file key. `wrapping.rs` manages
+//! provider supplies key *material*, from which a KDF derives the key that wraps the file key. `key_slot.rs` manages
 //! the key slots in the token file.
 //!
 //! A credential has the same content as a key file, and the token file records both as the same provider; only the
 //! configuration distinguishes them. To add a provider, add a variant to [`SealProvider`], an arm to [`material`] and
 //! to [`SealProvider::derive_key`], and an option to `config`.
 
-use super::connection::io;
-use super::draft::{draft_of, sync_folder};
-use super::new_file::make_folder;
+use super::connection::io_error;
+use super::new_file::create_directory;
+use super::temp_file::{sync_parent_directory, temp_path_for};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, argon2id, derive};
-use strongroom_model::config::{PassphraseSource, SealConfig, password_in, read_small, without_line_ends};
+use strongroom_model::config::{
+    PassphraseSource, SealConfig, parse_password_file, read_small, trim_line_endings,
+};
 
-const FIRST_LINE: &str =
+const KEY_FILE_HEADER: &str =
     "# Strongroom seal key. Whoever has this and the token's file can try passwords. Keep a copy.\n";
 
 /// The kind of secret that protects a key slot. The discriminant is stored in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Provider {
+pub enum SealProvider {
     /// 32 random bytes, from a key file or a credential.
     Key = 1,
     Passphrase = 2,
 }
 
-impl Provider {
-    pub fn of(config: &SealConfig) -> Provider {
+impl SealProvider {
+    pub fn of(config: &SealConfig) -> SealProvider {
         match config {
-            SealConfig::KeyFile(_) | SealConfig::Credential { .. } => Provider::Key,
-            SealConfig::Passphrase(_) => Provider::Passphrase,
+            SealConfig::KeyFile(_) | SealConfig::Credential { .. } => SealProvider::Key,
+            SealConfig::Passphrase(_) => SealProvider::Passphrase,
         }
     }
 
-    pub fn from_number(number: u8) -> Option<Provider> {
-        [Provider::Key, Provider::Passphrase].into_iter().find(|provider| *provider as u8 == number)
+    pub fn from_number(number: u8) -> Option<SealProvider> {
+        [SealProvider::Key, SealProvider::Passphrase].into_iter().find(|provider| *provider as u8 == number)
     }
 
     /// The name in commands and in the audit log.
     pub fn name(self) -> &'static str {
         match self {
-            Provider::Key => "key",
-            Provider::Passphrase => "passphrase",
+            SealProvider::Key => "key",
+            SealProvider::Passphrase => "passphrase",
         }
     }
 
     /// Derives the wrapping key from this material. `memory_kib` and `passes` are Argon2id parameters, used only for
     /// passphrases.
-    pub fn stretch(self, material: &Secret, salt: &[u8; 16], memory_kib: u32, passes: u32) -> Result<Secret> {
+    pub fn derive_key(
+        self,
+        material: &Secret,
+        salt: &[u8; 16],
+        memory_kib: u32,
+        passes: u32,
+    ) -> Result<Secret> {
         match self {
-            Provider::Key => Ok(derive::hkdf_sha256(salt, material, b"strongroom key file", 32)),
-            Provider::Passphrase => argon2id::derive(material, salt, memory_kib, passes),
+            SealProvider::Key => Ok(derive::hkdf_sha256(salt, material, b"strongroom key file", 32)),
+            SealProvider::Passphrase => argon2id::derive(material, salt, memory_kib, passes),
         }
     }
 }
 
 /// Describes the source of the configured seal key, for messages.
-pub fn described(config: &SealConfig) -> String {
+pub fn describe_source(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
         SealConfig::Credential { name, .. } => format!("credential {name}"),
@@ -75,11 +83,13 @@ pub fn described(config: &SealConfig) -> String {
 /// logs the reason, if it is missing or invalid.
 pub fn material(config: &SealConfig) -> Result<Secret> {
     match config {
-        SealConfig::KeyFile(path) => key_in(path, forbidden_bits),
+        SealConfig::KeyFile(path) => read_key_file(path, forbidden_mode_bits),
         // systemd grants the service's user access through an ACL, which shows up in the group permission bits.
-        SealConfig::Credential { name, folder } => key_in(&credential(name, folder.as_deref())?, |_| 0o007),
+        SealConfig::Credential { name, directory } => {
+            read_key_file(&credential_path(name, directory.as_deref())?, |_| 0o007)
+        }
         SealConfig::Passphrase(PassphraseSource::File(path)) => {
-            passphrase(password_in(read_small(path).map_err(|e| unreadable(path, &e))?))
+            passphrase(parse_password_file(read_small(path).map_err(|e| unreadable_error(path, &e))?))
         }
         SealConfig::Passphrase(PassphraseSource::Environment) => {
             let unset = || Error::TokenNotRecognized.because("STRONGROOM_SEAL_PASSPHRASE is not set");
@@ -94,22 +104,22 @@ pub fn material(config: &SealConfig) -> Result<Secret> {
 pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
     let SealConfig::Passphrase(PassphraseSource::File(path)) = config else { return None };
     let bytes = read_small(path).ok()?;
-    let undecoded = without_line_ends(bytes.clone());
-    (undecoded != password_in(bytes)).then(|| Secret::from(undecoded))
+    let undecoded = trim_line_endings(bytes.clone());
+    (undecoded != parse_password_file(bytes)).then(|| Secret::from(undecoded))
 }
 
 /// Like `material`, but creates the key file if it is missing.
-pub fn material_or_new(config: &SealConfig) -> Result<Secret> {
+pub fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
     if let SealConfig::KeyFile(path) = config
         && !path.exists()
     {
-        make_key_file(path)?;
+        create_key_file(path)?;
     }
     material(config)
 }
 
-fn credential(name: &str, folder: Option<&Path>) -> Result<PathBuf> {
-    folder.map(|folder| folder.join(name)).ok_or_else(|| {
+fn credential_path(name: &str, directory: Option<&Path>) -> Result<PathBuf> {
+    directory.map(|directory| directory.join(name)).ok_or_else(|| {
         Error::TokenNotRecognized.because(format_args!(
             "seal key: there is no credential {name}, because CREDENTIALS_DIRECTORY is not set: systemd sets it \
              for a service with LoadCredentialEncrypted={name}"
@@ -119,26 +129,26 @@ fn credential(name: &str, folder: Option<&Path>) -> Result<PathBuf> {
 
 /// Turns bytes into a passphrase by stripping trailing newlines. An empty passphrase is rejected.
 pub fn passphrase(bytes: Vec<u8>) -> Result<Secret> {
-    let secret = Secret::from(without_line_ends(bytes));
+    let secret = Secret::from(trim_line_endings(bytes));
     if secret.is_empty() {
         return Err(Error::TokenNotRecognized.because("the seal passphrase is empty"));
     }
     Ok(secret)
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Error {
+fn unreadable_error(path: &Path, error: &std::io::Error) -> Error {
     Error::TokenNotRecognized.because(format_args!("seal key {}: {error}", path.display()))
 }
 
 /// Returns the permission bits that a secret file must not have. As in PostgreSQL, a root-owned file may be
 /// group-readable, which is how service groups and Kubernetes provide secrets.
-pub fn forbidden_bits(file: &fs::Metadata) -> u32 {
+pub fn forbidden_mode_bits(file: &fs::Metadata) -> u32 {
     if file.uid() == 0 { 0o037 } else { 0o077 }
 }
 
 /// Reads the 32-byte key from a key file. Rejects the file if it has any of the `forbidden` permission bits.
-fn key_in(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
-    let file = fs::metadata(path).map_err(|e| unreadable(path, &e))?;
+fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
+    let file = fs::metadata(path).map_err(|e| unreadable_error(path, &e))?;
     if file.mode() & forbidden(&file) != 0 {
         return Err(Error::TokenNotRecognized.because(format_args!(
             "seal key {} may be read by others (mode {:o}): chmod 600 it; a file owned by root may have mode 640",
@@ -146,7 +156,7 @@ fn key_in(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
             file.mode() & 0o777
         )));
     }
-    let text = Secret::from(read_small(path).map_err(|e| unreadable(path, &e))?);
+    let text = Secret::from(read_small(path).map_err(|e| unreadable_error(path, &e))?);
     let line =
         text.split(|b| *b == b'\n').find(|line| !line.is_empty() && line[0] != b'#').unwrap_or_default();
     decode_hex(line).ok_or_else(|| {
@@ -167,10 +177,10 @@ fn decode_hex(line: &[u8]) -> Option<Secret> {
 }
 
 /// Formats the contents of a key file.
-fn key_text(key: &Secret) -> Secret {
-    let mut text = Secret::zeroed(FIRST_LINE.len() + 65);
-    let (head, digits) = text.split_at_mut(FIRST_LINE.len());
-    head.copy_from_slice(FIRST_LINE.as_bytes());
+fn format_key_file(key: &Secret) -> Secret {
+    let mut text = Secret::zeroed(KEY_FILE_HEADER.len() + 65);
+    let (head, digits) = text.split_at_mut(KEY_FILE_HEADER.len());
+    head.copy_from_slice(KEY_FILE_HEADER.as_bytes());
     for (pair, byte) in digits.chunks_exact_mut(2).zip(key.iter()) {
         let hex = b"0123456789abcdef";
         pair.copy_from_slice(&[hex[usize::from(byte >> 4)], hex[usize::from(byte & 15)]]);
@@ -179,86 +189,86 @@ fn key_text(key: &Secret) -> Secret {
     text
 }
 
-fn make_key_file(path: &Path) -> Result<()> {
-    if let Some(folder) = path.parent() {
-        make_folder(folder, None)?;
+fn create_key_file(path: &Path) -> Result<()> {
+    if let Some(directory) = path.parent() {
+        create_directory(directory, None)?;
     }
-    let text = key_text(&Secret::random(32)?);
+    let text = format_key_file(&Secret::random(32)?);
     // Create the file atomically. If another process is creating it too, the first one wins.
-    let draft = draft_of(path);
-    let linked = write_draft(&draft, &text).and_then(|()| fs::hard_link(&draft, path));
-    let _ = fs::remove_file(&draft);
+    let temp_path = temp_path_for(path);
+    let linked = write_temp_file(&temp_path, &text).and_then(|()| fs::hard_link(&temp_path, path));
+    let _ = fs::remove_file(&temp_path);
     match linked {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         // Sync the directory: if a power failure lost the key file, the token would be lost too.
-        other => other.and_then(|()| sync_folder(path)).map_err(|e| io(path, &e)),
+        other => other.and_then(|()| sync_parent_directory(path)).map_err(|e| io_error(path, &e)),
     }
 }
 
-fn write_draft(draft: &Path, text: &[u8]) -> std::io::Result<()> {
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(draft)?;
+fn write_temp_file(temp_path: &Path, text: &[u8]) -> std::io::Result<()> {
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path)?;
     file.write_all(text)?;
     file.sync_all()
 }
 
 /// New seal key material, staged in a temporary file next to the file that it will replace. The temporary file is
 /// removed on drop unless it was installed.
-pub struct Successor {
+pub struct StagedSealKey {
     pub material: Secret,
-    draft: PathBuf,
-    place: PathBuf,
+    temp_path: PathBuf,
+    target: PathBuf,
 }
 
-impl Successor {
+impl StagedSealKey {
     /// Stages a new random key for a key file, or `new_passphrase` for a passphrase file, preserving owner and mode.
     /// Returns `ActionProhibited` for an environment variable or a credential, which this code cannot write.
-    pub fn write(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<Successor> {
+    pub fn write(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<StagedSealKey> {
         let (path, material, text) = match (config, new_passphrase) {
             (SealConfig::KeyFile(path), None) => {
                 let key = Secret::random(32)?;
-                let text = key_text(&key);
+                let text = format_key_file(&key);
                 (path, key, text)
             }
-            (SealConfig::Passphrase(PassphraseSource::File(path)), Some(words)) => {
-                let text = Secret::from([&words[..], b"\n"].concat());
-                (path, words, text)
+            (SealConfig::Passphrase(PassphraseSource::File(path)), Some(passphrase_bytes)) => {
+                let text = Secret::from([&passphrase_bytes[..], b"\n"].concat());
+                (path, passphrase_bytes, text)
             }
             _ => {
                 return Err(Error::ActionProhibited.because(format_args!(
                     "the {} cannot be replaced from here: add a seal, update the configuration, then remove this \
                      one",
-                    described(config)
+                    describe_source(config)
                 )));
             }
         };
         // If the path is a symlink, its target is replaced.
-        let place = super::real_path(path).map_err(|e| unreadable(path, &e))?;
-        let successor = Successor { material, draft: draft_of(&place), place };
-        successor.fill(&text).map_err(|e| io(&successor.place, &e))?;
+        let target = super::real_path(path).map_err(|e| unreadable_error(path, &e))?;
+        let successor = StagedSealKey { material, temp_path: temp_path_for(&target), target };
+        successor.write_staged_file(&text).map_err(|e| io_error(&successor.target, &e))?;
         Ok(successor)
     }
 
     /// Writes the temporary file, with the same owner, group and mode as the file that it replaces.
-    fn fill(&self, text: &[u8]) -> std::io::Result<()> {
-        let present = fs::metadata(&self.place)?;
-        write_draft(&self.draft, text)?;
-        let made = fs::metadata(&self.draft)?;
-        if (made.uid(), made.gid()) != (present.uid(), present.gid()) {
-            chown(&self.draft, Some(present.uid()), Some(present.gid()))?;
+    fn write_staged_file(&self, text: &[u8]) -> std::io::Result<()> {
+        let existing = fs::metadata(&self.target)?;
+        write_temp_file(&self.temp_path, text)?;
+        let made = fs::metadata(&self.temp_path)?;
+        if (made.uid(), made.gid()) != (existing.uid(), existing.gid()) {
+            chown(&self.temp_path, Some(existing.uid()), Some(existing.gid()))?;
         }
-        fs::set_permissions(&self.draft, fs::Permissions::from_mode(present.mode() & 0o777))?;
-        fs::File::open(&self.draft)?.sync_all()
+        fs::set_permissions(&self.temp_path, fs::Permissions::from_mode(existing.mode() & 0o777))?;
+        fs::File::open(&self.temp_path)?.sync_all()
     }
 
     /// Atomically and durably replaces the old file with the staged one.
-    pub fn put_in_place(&self) -> Result<()> {
-        let moved = fs::rename(&self.draft, &self.place);
-        moved.and_then(|()| sync_folder(&self.place)).map_err(|e| io(&self.place, &e))
+    pub fn install(&self) -> Result<()> {
+        let moved = fs::rename(&self.temp_path, &self.target);
+        moved.and_then(|()| sync_parent_directory(&self.target)).map_err(|e| io_error(&self.target, &e))
     }
 }
 
-impl Drop for Successor {
+impl Drop for StagedSealKey {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.draft);
+        let _ = fs::remove_file(&self.temp_path);
     }
 }

@@ -8,42 +8,42 @@ use std::io::{Error, ErrorKind, Result};
 use std::path::{Component, Path, PathBuf};
 
 /// The same limit as in Linux.
-const MOST_LINKS: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 
 pub fn real_path(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().is_empty() {
         return Err(ErrorKind::NotFound.into());
     }
-    let mut found = match path.is_absolute() {
+    let mut resolved = match path.is_absolute() {
         true => PathBuf::from("/"),
         false => std::env::current_dir()?,
     };
-    let mut rest: VecDeque<PathBuf> = steps(path).collect();
+    let mut rest: VecDeque<PathBuf> = path_components(path).collect();
     let mut links = 0;
     while let Some(step) = rest.pop_front() {
         if step.as_os_str() == ".." {
-            found.pop();
+            resolved.pop();
             continue;
         }
-        let next = found.join(&step);
+        let next = resolved.join(&step);
         if !fs::symlink_metadata(&next)?.is_symlink() {
-            found = next;
+            resolved = next;
             continue;
         }
         links += 1;
-        if links > MOST_LINKS {
+        if links > MAX_SYMLINKS {
             return Err(Error::from_raw_os_error(libc::ELOOP));
         }
         let target = fs::read_link(&next)?;
         if target.is_absolute() {
-            found = PathBuf::from("/");
+            resolved = PathBuf::from("/");
         }
-        steps(&target).rev().for_each(|step| rest.push_front(step));
+        path_components(&target).rev().for_each(|step| rest.push_front(step));
     }
-    Ok(found)
+    Ok(resolved)
 }
 
-fn steps(path: &Path) -> impl DoubleEndedIterator<Item = PathBuf> + '_ {
+fn path_components(path: &Path) -> impl DoubleEndedIterator<Item = PathBuf> + '_ {
     path.components().filter_map(|step| match step {
         Component::Normal(_) | Component::ParentDir => Some(PathBuf::from(step.as_os_str())),
         _ => None,
@@ -57,9 +57,9 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn it_is_what_the_c_library_says() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+    fn matches_canonicalize() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
         fs::create_dir_all(at("a/b")).unwrap();
         fs::write(at("a/b/file"), "").unwrap();
         symlink("a/b", at("inside")).unwrap();
@@ -84,9 +84,9 @@ mod tests {
             "../..",
         ];
         for name in names {
-            let (ours, theirs) = (real_path(&at(name)), fs::canonicalize(at(name)));
+            let (actual, expected) = (real_path(&at(name)), fs::canonicalize(at(name)));
             let code = |e: Error| e.raw_os_error();
-            assert_eq!(ours.map_err(code), theirs.map_err(code), "{name}");
+            assert_eq!(actual.map_err(code), expected.map_err(code), "{name}");
         }
         for name in [".", "src/../Cargo.toml", ""] {
             assert_eq!(real_path(Path::new(name)).ok(), fs::canonicalize(name).ok(), "{name}");

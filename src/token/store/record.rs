@@ -1,14 +1,14 @@
 //! The record type: a plaintext header, which includes the record's kind, and an encrypted body.
 
 use super::Id;
-use super::connection::sql;
+use super::connection::sql_error;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 /// The type of a stored record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum Kind {
+pub enum RecordKind {
     /// The token's metadata. There is exactly one.
     Token = 1,
     User = 2,
@@ -21,17 +21,24 @@ pub enum Kind {
     Epoch = 6,
 }
 
-impl Kind {
-    pub const ALL: [Kind; 6] = [Kind::Token, Kind::User, Kind::Object, Kind::Gone, Kind::Member, Kind::Epoch];
+impl RecordKind {
+    pub const ALL: [RecordKind; 6] = [
+        RecordKind::Token,
+        RecordKind::User,
+        RecordKind::Object,
+        RecordKind::Gone,
+        RecordKind::Member,
+        RecordKind::Epoch,
+    ];
 
-    pub(super) fn from_row(number: i64) -> Result<Kind> {
+    pub(super) fn from_row(number: i64) -> Result<RecordKind> {
         match number {
-            1 => Ok(Kind::Token),
-            2 => Ok(Kind::User),
-            3 => Ok(Kind::Object),
-            4 => Ok(Kind::Gone),
-            5 => Ok(Kind::Member),
-            6 => Ok(Kind::Epoch),
+            1 => Ok(RecordKind::Token),
+            2 => Ok(RecordKind::User),
+            3 => Ok(RecordKind::Object),
+            4 => Ok(RecordKind::Gone),
+            5 => Ok(RecordKind::Member),
+            6 => Ok(RecordKind::Epoch),
             _ => Err(Error::DeviceError.because("a record of an unknown kind")),
         }
     }
@@ -39,8 +46,8 @@ impl Kind {
 
 /// The plaintext, authenticated part of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
-    pub kind: Kind,
+pub struct RecordHeader {
+    pub kind: RecordKind,
     pub id: Id,
     /// Counts the changes of this record, from 1.
     pub version: u64,
@@ -52,15 +59,15 @@ pub struct Header {
     /// The owner of a private object, or `Id::NONE` for a record without an owner. This is also the scope of the
     /// record's search terms. A shared object also has terms in its grantees' scopes.
     pub owner: Id,
-    /// The first criteria in conflict resolution: the version with the greater [`Header::returns`] wins, then the one
-    /// with the greater [`Header::strictness`]. The `token` module defines what strictness means.
+    /// The first criteria in conflict resolution: the version with the greater [`RecordHeader::returns`] wins, then the one
+    /// with the greater [`RecordHeader::strictness`]. The `token` module defines what strictness means.
     pub flags: u32,
 }
 
 /// A record as stored on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    pub header: Header,
+    pub header: RecordHeader,
     /// The encrypted content.
     pub body: Vec<u8>,
 }
@@ -75,19 +82,19 @@ pub enum BodyKey<'a> {
 }
 
 /// A searchable value: attribute type and value; stored only as a keyed hash with its scope.
-pub type Term = (u64, Vec<u8>);
+pub type IndexTerm = (u64, Vec<u8>);
 
 /// The columns of a [`RecordHeader`], in the order that [`header`] reads them.
-pub(super) const HEADER: &str = "kind, id, version, epoch, author, owner, flags";
+pub(super) const HEADER_COLUMNS: &str = "kind, id, version, epoch, author, owner, flags";
 
-pub(super) fn header(row: &rusqlite::Row<'_>) -> Result<Header> {
-    Ok(Header {
-        kind: Kind::from_row(row.get(0).map_err(sql)?)?,
-        id: row.get(1).map(Id).map_err(sql)?,
-        version: row.get::<_, i64>(2).map_err(sql)? as u64,
-        epoch: row.get(3).map_err(sql)?,
-        author: row.get(4).map(Id).map_err(sql)?,
-        owner: row.get(5).map(Id).map_err(sql)?,
-        flags: row.get(6).map_err(sql)?,
+pub(super) fn header(row: &rusqlite::Row<'_>) -> Result<RecordHeader> {
+    Ok(RecordHeader {
+        kind: RecordKind::from_row(row.get(0).map_err(sql_error)?)?,
+        id: row.get(1).map(Id).map_err(sql_error)?,
+        version: row.get::<_, i64>(2).map_err(sql_error)? as u64,
+        epoch: row.get(3).map_err(sql_error)?,
+        author: row.get(4).map(Id).map_err(sql_error)?,
+        owner: row.get(5).map(Id).map_err(sql_error)?,
+        flags: row.get(6).map_err(sql_error)?,
     })
 }

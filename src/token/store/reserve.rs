@@ -4,10 +4,10 @@
 //! releases chunks of the reserve until it fits. The reserve is refilled as soon as there is space. Only failed-login
 //! counters may use it; otherwise an attacker who fills the disk could guess passwords without limit.
 
-use super::connection::{self, GATE, full};
-use super::new_file::make_file;
-use super::reader::beside;
-use super::{Change, Store, change};
+use super::connection::{self, FORK_GATE, disk_full_error};
+use super::new_file::create_file;
+use super::reader::sidecar_path;
+use super::{Store, WriteTransaction, change};
 use rustix::fs::{FallocateFlags, OFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -17,20 +17,20 @@ use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 
 /// The unit in which the reserve is released. One counter update needs two to four chunks.
-const PART: u64 = 32 << 10;
-const WHOLE: u64 = 32 * PART;
+const CHUNK_SIZE: u64 = 32 << 10;
+const RESERVE_SIZE: u64 = 32 * CHUNK_SIZE;
 /// No reserve is created on a disk with less free space than this, where a megabyte is too costly.
-const ROOMY: u64 = 8 * WHOLE;
+const MIN_FREE_SPACE: u64 = 8 * RESERVE_SIZE;
 
 /// The preallocated file that holds the reserved space.
-pub struct Reserve {
+pub struct DiskReserve {
     path: PathBuf,
 }
 
-impl Reserve {
+impl DiskReserve {
     /// Returns the reserve for the token file at this path.
-    pub fn of(token: &Path) -> Reserve {
-        Reserve { path: beside(token, "-reserve") }
+    pub fn of(token: &Path) -> DiskReserve {
+        DiskReserve { path: sidecar_path(token, "-reserve") }
     }
 
     fn length(&self) -> u64 {
@@ -51,51 +51,51 @@ impl Reserve {
     /// preallocate or the file cannot be created, returns `true`, since that is no evidence of a full disk.
     fn grow(&self, token: &Path, to: u64) -> bool {
         let mut length = self.length();
-        if length >= to || !self.path.exists() && !is_roomy(token) {
+        if length >= to || !self.path.exists() && !has_space_for_reserve(token) {
             return true;
         }
-        let Ok(file) = self.make(token) else { return true };
+        let Ok(file) = self.open_or_create(token) else { return true };
         while length < to {
-            if let Err(error) = fallocate(&file, FallocateFlags::empty(), length, PART) {
+            if let Err(error) = fallocate(&file, FallocateFlags::empty(), length, CHUNK_SIZE) {
                 return !matches!(error, Errno::NOSPC | Errno::DQUOT);
             }
-            length += PART;
+            length += CHUNK_SIZE;
         }
         true
     }
 
     /// Returns whether part of the reserve is used up and cannot be refilled for lack of space.
-    fn is_in_use(&self, token: &Path) -> bool {
-        self.path.exists() && !self.grow(token, WHOLE)
+    fn is_depleted(&self, token: &Path) -> bool {
+        self.path.exists() && !self.grow(token, RESERVE_SIZE)
     }
 
     /// Returns whether the disk has space for the full reserve plus one chunk.
-    fn has_room_beside(&self, token: &Path) -> bool {
-        let has = self.grow(token, WHOLE + PART);
-        if self.length() > WHOLE {
-            let _ = self.cut(WHOLE);
+    fn has_spare_space(&self, token: &Path) -> bool {
+        let has = self.grow(token, RESERVE_SIZE + CHUNK_SIZE);
+        if self.length() > RESERVE_SIZE {
+            let _ = self.truncate(RESERVE_SIZE);
         }
         has
     }
 
-    fn cut(&self, length: u64) -> std::io::Result<()> {
+    fn truncate(&self, length: u64) -> std::io::Result<()> {
         self.open()?.set_len(length)
     }
 
     /// Opens the file, creating it if needed with the same permissions as the token file.
-    fn make(&self, token: &Path) -> std::io::Result<File> {
+    fn open_or_create(&self, token: &Path) -> std::io::Result<File> {
         let mode = std::fs::metadata(token)?.mode() & 0o666;
-        match make_file(&self.path, mode, Some(token)) {
+        match create_file(&self.path, mode, Some(token)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => self.open(),
             made => made,
         }
     }
 
     /// Releases one chunk to the file system. Returns `false` if none is left.
-    fn give_part(&self) -> bool {
+    fn release_chunk(&self) -> bool {
         let length = self.length();
-        let cut = || self.cut(length.saturating_sub(PART));
-        length > 0 && cut().or_else(|_| std::fs::remove_file(&self.path)).is_ok()
+        let truncate = || self.truncate(length.saturating_sub(CHUNK_SIZE));
+        length > 0 && truncate().or_else(|_| std::fs::remove_file(&self.path)).is_ok()
     }
 }
 
@@ -105,75 +105,83 @@ pub fn free_space(file: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-fn is_roomy(token: &Path) -> bool {
-    free_space(token).is_some_and(|free| free >= ROOMY)
+fn has_space_for_reserve(token: &Path) -> bool {
+    free_space(token).is_some_and(|free| free >= MIN_FREE_SPACE)
 }
 
 impl Store {
     /// Prepares for an ordinary write. Returns `DeviceMemory` if the write would use space released from the reserve.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
-        self.stop_reading_only();
-        match self.link.reserve().is_in_use(self.link.real()) {
-            true => Err(full("the disk is full, except for the space reserved for counting wrong passwords")),
+        self.close_read_only_reader();
+        match self.connector.reserve().is_depleted(self.connector.resolved_path()) {
+            true => Err(disk_full_error(
+                "the disk is full, except for the space reserved for counting wrong passwords",
+            )),
             false => Ok(()),
         }
     }
 
     /// Returns whether a failed login could be recorded now, because reserve or free space remains. Refills the reserve
     /// if possible.
-    pub fn has_room_to_count(&self) -> bool {
+    pub fn can_record_failed_login(&self) -> bool {
         self.renew_reserve();
-        self.link.reserve().length() > 0 || free_space(self.link.real()).is_none_or(|free| free >= WHOLE)
+        self.connector.reserve().length() > 0
+            || free_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }
 
     /// Refills the reserve. Returns `false` if there is not enough space.
     pub fn renew_reserve(&self) -> bool {
-        self.link.reserve().grow(self.link.real(), WHOLE)
+        self.connector.reserve().grow(self.connector.resolved_path(), RESERVE_SIZE)
     }
 
     /// Like [`Store::write`], but may use the reserve. `f` is retried after each released chunk, and must skip optional
-    /// writes (`Change::is_room_scarce`). Returns `DeviceMemory` once the reserve is exhausted.
-    pub fn write_from_reserve<T>(&self, mut work: impl FnMut(&mut Change<'_>) -> Result<T>) -> Result<T> {
+    /// writes (`WriteTransaction::is_using_reserve`). Returns `DeviceMemory` once the reserve is exhausted.
+    pub fn write_from_reserve<T>(
+        &self,
+        mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
+    ) -> Result<T> {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }
-        self.link.in_place()?;
-        let _gate = GATE.read();
+        self.connector.check_not_moved()?;
+        let _gate = FORK_GATE.read();
         loop {
-            self.stop_reading_only();
+            self.close_read_only_reader();
             // When there is no space for the WAL or WAL index, SQLite reports errors other than disk-full.
-            let error = match self.write_apart(&mut work) {
+            let error = match self.write_unbatched(&mut f) {
                 Err(error @ (Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected)) => error,
                 other => return other,
             };
-            let reserve = self.link.reserve();
-            if error != Error::DeviceMemory && reserve.has_room_beside(self.link.real()) {
+            let reserve = self.connector.reserve();
+            if error != Error::DeviceMemory && reserve.has_spare_space(self.connector.resolved_path()) {
                 return Err(error);
             }
-            if !reserve.give_part() {
-                return Err(full("the disk is full, and the space reserved for counting wrong passwords is used up"));
+            if !reserve.release_chunk() {
+                return Err(disk_full_error(
+                    "the disk is full, and the space reserved for counting wrong passwords is used up",
+                ));
             }
         }
     }
 
     /// Commits `f` by itself, outside any group commit.
-    fn write_apart<T>(&self, work: &mut impl FnMut(&mut Change<'_>) -> Result<T>) -> Result<T> {
-        let mut connection = self.link.writer()?;
-        connection::restart_log(&mut connection);
+    fn write_unbatched<T>(&self, f: &mut impl FnMut(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
+        let mut connection = self.connector.writer()?;
+        connection::restart_wal(&mut connection);
         change::transact(&connection, &self.keys, |change| {
-            change.scarce = true;
-            work(change)
+            change.uses_reserve = true;
+            f(change)
         })
     }
 
     /// If the reserve is depleted, closes the connections to free the WAL's disk space, and refills the reserve from
     /// it.
     pub(super) fn refill_reserve(&mut self) {
-        let reserve = self.link.reserve();
-        if !self.read_only() && reserve.is_in_use(self.link.real()) {
+        let reserve = self.connector.reserve();
+        if !self.read_only() && reserve.is_depleted(self.connector.resolved_path()) {
             *self.reader.lock() = None;
             *self.writer.lock() = None;
-            reserve.grow(self.link.real(), WHOLE);
+            reserve.grow(self.connector.resolved_path(), RESERVE_SIZE);
         }
     }
 }

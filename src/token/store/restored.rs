@@ -9,68 +9,70 @@
 //! encrypted a second time, under the token's own key and with the new header. The next update by a grantee removes the
 //! outer layer.
 
-use super::ring::follows_epoch;
-use super::seal::{self, Keys};
-use super::{BodyKey, Change, Header, Id, Kind, ReadRecords, Record, RecordRow, Store, replica};
+use super::encryption::{self, StoreKeys};
+use super::key_ring::uses_epoch_key;
+use super::{
+    BodyKey, Id, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction, replica,
+};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-const RETURNS: u32 = 20;
-const MOST_RETURNS: u32 = u32::MAX >> RETURNS;
-const TWICE: u32 = 1 << 19;
-const STRICTNESS: u32 = TWICE - 1;
+const RESTORE_COUNT_SHIFT: u32 = 20;
+const MAX_RESTORE_COUNT: u32 = u32::MAX >> RESTORE_COUNT_SHIFT;
+const DOUBLE_ENCRYPTED_FLAG: u32 = 1 << 19;
+const STRICTNESS_MASK: u32 = DOUBLE_ENCRYPTED_FLAG - 1;
 /// Length of an encoded header in bytes.
-const HEADER: usize = 65;
+const HEADER_LENGTH: usize = 65;
 
-impl Header {
+impl RecordHeader {
     /// How often an officer has restored the record. A restore supersedes all earlier changes.
-    pub fn returns(&self) -> u32 {
-        self.flags >> RETURNS
+    pub fn restore_count(&self) -> u32 {
+        self.flags >> RESTORE_COUNT_SHIFT
     }
 
     /// The strictness part of the flags, which only increases until an officer restores the record.
     pub fn strictness(&self) -> u32 {
-        self.flags & STRICTNESS
+        self.flags & STRICTNESS_MASK
     }
 
     pub fn set_strictness(&mut self, strictness: u32) {
-        self.flags = self.flags & !STRICTNESS | strictness.min(STRICTNESS);
+        self.flags = self.flags & !STRICTNESS_MASK | strictness.min(STRICTNESS_MASK);
     }
 
     /// Returns whether this is the tombstone of a record of this kind.
-    pub fn was(&self, kind: Kind) -> bool {
-        self.kind == Kind::Gone && self.strictness() == kind as u32
+    pub fn is_tombstone_of(&self, kind: RecordKind) -> bool {
+        self.kind == RecordKind::Gone && self.strictness() == kind as u32
     }
 
     /// Returns the flags for this record's tombstone.
-    pub(super) fn flags_when_gone(&self) -> u32 {
-        self.returns() << RETURNS | self.kind as u32
+    pub(super) fn tombstone_flags(&self) -> u32 {
+        self.restore_count() << RESTORE_COUNT_SHIFT | self.kind as u32
     }
 
     /// Returns whether the body is encrypted twice. The outer layer belongs to no epoch and is never re-encrypted,
     /// because the inner body is still encrypted for its grantees.
-    pub(super) fn is_sealed_twice(&self) -> bool {
-        self.flags & TWICE != 0
+    pub(super) fn is_double_encrypted(&self) -> bool {
+        self.flags & DOUBLE_ENCRYPTED_FLAG != 0
     }
 
-    pub(super) fn sealed_once(self) -> Header {
-        Header { flags: self.flags & !TWICE, ..self }
+    pub(super) fn without_double_encryption(self) -> RecordHeader {
+        RecordHeader { flags: self.flags & !DOUBLE_ENCRYPTED_FLAG, ..self }
     }
 }
 
 /// Unwraps a double-encrypted record, or returns `None` for an ordinary one. Returns `DeviceError` if it was tampered
 /// with.
-pub(super) fn inner(keys: &Keys, record: &Record) -> Result<Option<Record>> {
+pub(super) fn inner(keys: &StoreKeys, record: &Record) -> Result<Option<Record>> {
     let outer = record.header;
-    if !outer.is_sealed_twice() {
+    if !outer.is_double_encrypted() {
         return Ok(None);
     }
-    let plain = seal::open_once(keys, record, BodyKey::Seal)?;
-    let inner = plain.split_first_chunk::<HEADER>();
-    let inner = inner.and_then(|(header, body)| Some((Header::from_bytes(header).ok()?, body)));
-    let same = |header: &Header| {
+    let plain = encryption::decrypt_outer_layer(keys, record, BodyKey::Seal)?;
+    let inner = plain.split_first_chunk::<HEADER_LENGTH>();
+    let inner = inner.and_then(|(header, body)| Some((RecordHeader::from_bytes(header).ok()?, body)));
+    let same = |header: &RecordHeader| {
         (header.kind, header.id, header.owner) == (outer.kind, outer.id, outer.owner)
-            && !header.is_sealed_twice()
+            && !header.is_double_encrypted()
     };
     match inner.filter(|(header, _)| same(header)) {
         Some((header, body)) => Ok(Some(Record { header, body: body.to_vec() })),
@@ -78,51 +80,54 @@ pub(super) fn inner(keys: &Keys, record: &Record) -> Result<Option<Record>> {
     }
 }
 
-impl Change<'_> {
+impl WriteTransaction<'_> {
     /// Restores a record, replacing the current one with its id. In a cluster, or over a tombstone, its restore count
     /// and version are increased so that it wins conflict resolution. Returns `ActionProhibited` after 4,095 restores.
-    pub fn bring_back(&mut self, row: &RecordRow) -> Result<()> {
+    pub fn restore_record(&mut self, row: &RecordRow) -> Result<()> {
         let header = row.record.header;
-        match replica::present(self.connection, header.id)? {
-            Some(now) if self.member_id().is_some() || now.kind == Kind::Gone => {
-                let returns = now.returns().max(header.returns()) + 1;
-                let raised = self.raised(row, now.version.max(header.version) + 1, returns)?;
-                self.adopt(&raised)
+        match replica::header_by_id(self.connection, header.id)? {
+            Some(now) if self.member_id().is_some() || now.kind == RecordKind::Gone => {
+                let restore_count = now.restore_count().max(header.restore_count()) + 1;
+                let restored =
+                    self.with_new_version(row, now.version.max(header.version) + 1, restore_count)?;
+                self.apply_remote(&restored)
             }
-            _ => self.put_back(row),
+            _ => self.import_record(row),
         }
     }
 
     /// Increments the version of a private object, for a caller that changed its grantees or terms but cannot decrypt
     /// it. At an equal version, the other members would keep the copy with fewer grantees.
-    pub fn next_version(&mut self, id: Id) -> Result<()> {
-        let Some(row) = self.whole(id)? else { return Ok(()) };
+    pub fn bump_version(&mut self, id: Id) -> Result<()> {
+        let Some(row) = self.full_record(id)? else { return Ok(()) };
         let header = row.record.header;
-        let raised = self.raised(&row, header.version + 1, header.returns())?;
+        let bumped = self.with_new_version(&row, header.version + 1, header.restore_count())?;
         self.touch(header.kind, id)?;
-        self.insert(&raised.record.header, &raised.record.body)
+        self.insert(&bumped.record.header, &bumped.record.body)
     }
 
     /// Returns the record with a new version and restore count, decryptable by the same users as before.
-    fn raised(&self, row: &RecordRow, version: u64, returns: u32) -> Result<RecordRow> {
-        let was = row.record.header;
-        if returns > MOST_RETURNS {
-            return Err(Error::ActionProhibited
-                .because(format_args!("{} has been restored {MOST_RETURNS} times, which is the limit", was.id)));
+    fn with_new_version(&self, row: &RecordRow, version: u64, restore_count: u32) -> Result<RecordRow> {
+        let old_header = row.record.header;
+        if restore_count > MAX_RESTORE_COUNT {
+            return Err(Error::ActionProhibited.because(format_args!(
+                "{} has been restored {MAX_RESTORE_COUNT} times, which is the limit",
+                old_header.id
+            )));
         }
-        let private = was.kind == Kind::Object && was.owner != Id::NONE;
-        let twice = if private { TWICE } else { 0 };
-        let flags = returns << RETURNS | twice | was.strictness();
-        let epoch = self.keys.epoch_of_new(&was);
-        let header = Header { version, epoch, author: self.author(), flags, ..was };
+        let private = old_header.kind == RecordKind::Object && old_header.owner != Id::NONE;
+        let twice = if private { DOUBLE_ENCRYPTED_FLAG } else { 0 };
+        let flags = restore_count << RESTORE_COUNT_SHIFT | twice | old_header.strictness();
+        let epoch = self.keys.epoch_for_write(&old_header);
+        let header = RecordHeader { version, epoch, author: self.author(), flags, ..old_header };
         let plain = if private {
             let inside = inner(self.keys, &row.record)?;
             let Record { header, body } = inside.as_ref().unwrap_or(&row.record);
             [&header.to_bytes()[..], body].concat().into()
         } else {
-            seal::open(self.keys, &row.record, BodyKey::Seal)?
+            encryption::decrypt_record(self.keys, &row.record, BodyKey::Seal)?
         };
-        let body = seal::seal(self.keys, &header, BodyKey::Seal, &plain)?;
+        let body = encryption::encrypt_record(self.keys, &header, BodyKey::Seal, &plain)?;
         Ok(RecordRow { record: Record { header, body }, ..row.clone() })
     }
 }
@@ -136,118 +141,122 @@ impl Store {
     /// Re-encrypts a record from another file of this token for this file's current epoch. `open` decrypts the
     /// original. The record is returned unchanged if it is already under that epoch's key, or is encrypted for its
     /// grantees. The output is deterministic.
-    pub fn sealed_here(
+    pub fn reencrypt_for_current_epoch(
         &self,
         row: &RecordRow,
         open: impl FnOnce(&Record) -> Result<Secret>,
     ) -> Result<RecordRow> {
-        let was = row.record.header;
-        let epoch = self.keys.epoch_of_new(&was);
-        let opens = || was.epoch == epoch && self.opens(&row.record);
-        if !follows_epoch(&was) || opens() {
+        let old_header = row.record.header;
+        let epoch = self.keys.epoch_for_write(&old_header);
+        let is_decryptable = || old_header.epoch == epoch && self.is_decryptable(&row.record);
+        if !uses_epoch_key(&old_header) || is_decryptable() {
             return Ok(row.clone());
         }
-        let header = Header { epoch, ..was };
-        let body = seal::seal_again(&self.keys, &header, &open(&row.record)?)?;
+        let header = RecordHeader { epoch, ..old_header };
+        let body = encryption::encrypt_record_deterministic(&self.keys, &header, &open(&row.record)?)?;
         Ok(RecordRow { record: Record { header, body }, ..row.clone() })
     }
 
-    fn opens(&self, record: &Record) -> bool {
-        seal::tried(&self.keys, record).is_some()
+    fn is_decryptable(&self, record: &Record) -> bool {
+        encryption::try_decrypt_record(&self.keys, record).is_some()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::merge::{Verdict, decide};
+    use crate::store::merge::{MergeOutcome, resolve};
     use strongroom_model::config::SlotConfig;
 
     /// A member's file with one private object, and its row.
     fn member() -> (tempfile::TempDir, Store, Secret, RecordRow) {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::create(&SlotConfig::for_test(folder.path()), |_| Ok(())).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
         let (id, owner, key) = (Id([5; 16]), Id([6; 16]), Secret::random(32).unwrap());
-        let header = Header { kind: Kind::Object, id, version: 1, epoch: 1, author: id, owner, flags: 3 };
+        let header =
+            RecordHeader { kind: RecordKind::Object, id, version: 1, epoch: 1, author: id, owner, flags: 3 };
         let row = store
             .write(|change| {
-                change.enlist(Id([1; 16]))?;
+                change.join_cluster(Id([1; 16]))?;
                 change.put(header, BodyKey::Data(&key), b"body", &[(1, vec![2])])?;
                 change.put_key(id, owner, &[9; 60])?;
-                change.whole(id)
+                change.full_record(id)
             })
             .unwrap()
             .unwrap();
-        (folder, store, key, row)
+        (directory, store, key, row)
     }
 
     #[test]
-    fn what_is_brought_back_beats_its_destruction_and_opens() {
+    fn restored_record_wins_over_tombstone_and_decrypts() {
         let (_folder, store, key, row) = member();
         let id = row.record.header.id;
-        for returns in 1..=3 {
-            store.write(|change| change.remove(Kind::Object, id)).unwrap();
-            let gone = store.whole(id).unwrap().unwrap();
-            assert!(gone.record.header.was(Kind::Object));
-            assert_eq!(decide(Some(&gone), &row), Verdict::Ours, "by itself it stays destroyed");
-            store.write(|change| change.bring_back(&row)).unwrap();
-            let back = store.whole(id).unwrap().unwrap();
-            assert_eq!(decide(Some(&gone), &back), Verdict::Theirs);
-            assert_eq!((back.record.header.returns(), back.record.header.strictness()), (returns, 3));
+        for restore_count in 1..=3 {
+            store.write(|change| change.remove(RecordKind::Object, id)).unwrap();
+            let gone = store.full_record(id).unwrap().unwrap();
+            assert!(gone.record.header.is_tombstone_of(RecordKind::Object));
+            assert_eq!(resolve(Some(&gone), &row), MergeOutcome::KeepLocal, "by itself it stays destroyed");
+            store.write(|change| change.restore_record(&row)).unwrap();
+            let back = store.full_record(id).unwrap().unwrap();
+            assert_eq!(resolve(Some(&gone), &back), MergeOutcome::TakeRemote);
+            assert_eq!(
+                (back.record.header.restore_count(), back.record.header.strictness()),
+                (restore_count, 3)
+            );
             assert_eq!((&back.keys, &back.terms), (&row.keys, &row.terms));
-            assert_eq!(&store.open_body(&back.record, BodyKey::Data(&key)).unwrap()[..], b"body");
-            assert!(store.open_body(&back.record, BodyKey::Data(&Secret::random(32).unwrap())).is_err());
+            assert_eq!(&store.decrypt_body(&back.record, BodyKey::Data(&key)).unwrap()[..], b"body");
+            assert!(store.decrypt_body(&back.record, BodyKey::Data(&Secret::random(32).unwrap())).is_err());
             // The next version is an ordinary record again, and can be destroyed.
-            let next = Header { version: back.record.header.version + 1, ..back.record.header };
+            let next = RecordHeader { version: back.record.header.version + 1, ..back.record.header };
             store.write(|change| change.put(next, BodyKey::Data(&key), b"new", &[])).unwrap();
-            let changed = store.whole(id).unwrap().unwrap();
-            assert_eq!(decide(Some(&back), &changed), Verdict::Theirs);
-            assert_eq!(&store.open_body(&changed.record, BodyKey::Data(&key)).unwrap()[..], b"new");
+            let changed = store.full_record(id).unwrap().unwrap();
+            assert_eq!(resolve(Some(&back), &changed), MergeOutcome::TakeRemote);
+            assert_eq!(&store.decrypt_body(&changed.record, BodyKey::Data(&key)).unwrap()[..], b"new");
         }
         assert!(store.verify().unwrap().faults.is_empty());
     }
 
     #[test]
-    fn it_is_bound_to_its_header_and_is_never_sealed_three_times() {
+    fn outer_encryption_authenticates_header_and_does_not_nest() {
         let (_folder, store, key, row) = member();
         let id = row.record.header.id;
-        store.write(|change| change.bring_back(&row)).unwrap();
-        let once = store.whole(id).unwrap().unwrap();
-        store.write(|change| change.bring_back(&once)).unwrap();
-        let again = store.whole(id).unwrap().unwrap();
+        store.write(|change| change.restore_record(&row)).unwrap();
+        let once = store.full_record(id).unwrap().unwrap();
+        store.write(|change| change.restore_record(&once)).unwrap();
+        let again = store.full_record(id).unwrap().unwrap();
         assert_eq!(again.record.body.len(), once.record.body.len());
-        assert_eq!(decide(Some(&once), &again), Verdict::Theirs);
-        assert_eq!(&store.open_body(&again.record, BodyKey::Data(&key)).unwrap()[..], b"body");
+        assert_eq!(resolve(Some(&once), &again), MergeOutcome::TakeRemote);
+        assert_eq!(&store.decrypt_body(&again.record, BodyKey::Data(&key)).unwrap()[..], b"body");
         for alter in [
-            |header: &mut Header| header.version += 1,
-            |header: &mut Header| header.flags ^= 1 << RETURNS,
-            |header: &mut Header| header.flags ^= TWICE,
-            |header: &mut Header| header.owner = Id([7; 16]),
+            |header: &mut RecordHeader| header.version += 1,
+            |header: &mut RecordHeader| header.flags ^= 1 << RESTORE_COUNT_SHIFT,
+            |header: &mut RecordHeader| header.flags ^= DOUBLE_ENCRYPTED_FLAG,
+            |header: &mut RecordHeader| header.owner = Id([7; 16]),
         ] {
             let mut record = again.record.clone();
             alter(&mut record.header);
-            assert!(store.open_body(&record, BodyKey::Data(&key)).is_err());
+            assert!(store.decrypt_body(&record, BodyKey::Data(&key)).is_err());
         }
-        let mut worn = again.clone();
-        worn.record.header.flags |= MOST_RETURNS << RETURNS;
-        assert_eq!(store.write(|change| change.bring_back(&worn)), Err(Error::ActionProhibited));
+        let mut at_limit = again.clone();
+        at_limit.record.header.flags |= MAX_RESTORE_COUNT << RESTORE_COUNT_SHIFT;
+        assert_eq!(store.write(|change| change.restore_record(&at_limit)), Err(Error::ActionProhibited));
     }
 
     #[test]
-    fn a_holder_more_reaches_the_members() {
+    fn added_grantee_replicates_after_version_bump() {
         let (_folder, store, key, row) = member();
         let id = row.record.header.id;
-        let more = |change: &mut Change<'_>| change.put_key(id, Id([8; 16]), &[8; 80]);
+        let more = |change: &mut WriteTransaction<'_>| change.put_key(id, Id([8; 16]), &[8; 80]);
         store.write(more).unwrap();
         assert_eq!(
-            decide(Some(&row), &store.whole(id).unwrap().unwrap()),
-            Verdict::Ours,
+            resolve(Some(&row), &store.full_record(id).unwrap().unwrap()),
+            MergeOutcome::KeepLocal,
             "alone it does not"
         );
-        store.write(|change| change.next_version(id)).unwrap();
-        let now = store.whole(id).unwrap().unwrap();
-        assert_eq!(decide(Some(&row), &now), Verdict::Theirs);
+        store.write(|change| change.bump_version(id)).unwrap();
+        let now = store.full_record(id).unwrap().unwrap();
+        assert_eq!(resolve(Some(&row), &now), MergeOutcome::TakeRemote);
         assert_eq!(now.keys.len(), 2);
-        assert_eq!(&store.open_body(&now.record, BodyKey::Data(&key)).unwrap()[..], b"body");
+        assert_eq!(&store.decrypt_body(&now.record, BodyKey::Data(&key)).unwrap()[..], b"body");
     }
 }

@@ -10,26 +10,26 @@
 //! A process killed before the last step completes leaves one extra key slot. That slot records which one it was meant
 //! to replace, so the next rotation removes it.
 
-use super::digest::State;
-use super::provider::{self, Provider, Successor};
-use super::wrapping::{self, Opened, Row, Wrapping};
-use super::{Change, Keys, Store};
+use super::digest::StateRow;
+use super::key_slot::{self, KeySlotKey, KeySlotRow, UnlockedKeySlot};
+use super::provider::{self, SealProvider, StagedSealKey};
+use super::{Store, StoreKeys, WriteTransaction};
 use std::collections::BTreeSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SealConfig;
 
 /// Limit on seals per token, because opening the token may cost one Argon2id run per seal.
-const MOST: usize = 8;
+const MAX_SEALS: usize = 8;
 
 /// The non-secret description of a seal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealInfo {
     pub number: u32,
     /// `None` if the row is damaged or of a newer version.
-    pub provider: Option<Provider>,
+    pub provider: Option<SealProvider>,
     /// Creation time in Unix seconds. `None` if the row is corrupt or of a newer version.
-    pub made: Option<u64>,
+    pub created_at: Option<u64>,
     pub state: SealState,
 }
 
@@ -45,23 +45,24 @@ pub enum SealState {
 }
 
 /// A seal rotation in progress. The new key is staged in a file next to the old one.
-pub struct Rotation {
-    old: Opened,
-    new: Wrapping,
+pub struct SealRotation {
+    old: UnlockedKeySlot,
+    new: KeySlotKey,
     /// `None` if the passphrase is kept and only the salt changes.
-    successor: Option<Successor>,
+    staged_key: Option<StagedSealKey>,
 }
 
-fn changed() -> Error {
+fn concurrent_change_error() -> Error {
     Error::FunctionFailed.because("another process changed the token's seals in the meantime")
 }
 
 /// Returns the numbers of `old` and of all seals left by interrupted rotations of it. Each seal records which one it
 /// replaces, and numbers are not reused while a later seal exists. Seals are therefore related if one replaces the
 /// other, or if both replace the same seal, which may have been deleted.
-fn exchanged(old: &Row, rows: &[Row], keys: &Keys) -> BTreeSet<u32> {
-    let replaces = |row: &Row| row.fields().map(|said| said.replaces).filter(|number| *number != 0);
-    let intact = rows.iter().filter(|row| *row == old || row.intact(keys));
+fn rotation_group(old: &KeySlotRow, rows: &[KeySlotRow], keys: &StoreKeys) -> BTreeSet<u32> {
+    let replaces =
+        |row: &KeySlotRow| row.fields().map(|fields| fields.replaces).filter(|number| *number != 0);
+    let intact = rows.iter().filter(|row| *row == old || row.is_authentic(keys));
     let pairs: Vec<_> = intact.filter_map(|row| Some([row.number, replaces(row)?])).collect();
     let mut found = BTreeSet::from([old.number]);
     // Transitive closure: each round adds at least one seal until none is left to add.
@@ -75,31 +76,32 @@ fn exchanged(old: &Row, rows: &[Row], keys: &Keys) -> BTreeSet<u32> {
 
 impl Store {
     /// Returns the seal that the configured key or passphrase opens, if any. Holds no lock while trying them.
-    pub fn opened_by(&self, config: &SealConfig) -> Result<Option<Opened>> {
-        wrapping::find(|| self.read(wrapping::rows), self.keys.token, config)
+    pub fn opened_by(&self, config: &SealConfig) -> Result<Option<UnlockedKeySlot>> {
+        key_slot::find(|| self.read(key_slot::rows), self.keys.token, config)
     }
 
     /// Lists all seals. `in_use` is the one that the configured key or passphrase opens.
-    pub fn seals(&self, in_use: Option<&Opened>) -> Result<Vec<SealInfo>> {
-        let rows = self.read(wrapping::rows)?;
-        let exchanged = in_use.map(|opened| exchanged(&opened.row, &rows, &self.keys)).unwrap_or_default();
-        let state = |row: &Row| {
+    pub fn seals(&self, in_use: Option<&UnlockedKeySlot>) -> Result<Vec<SealInfo>> {
+        let rows = self.read(key_slot::rows)?;
+        let rotation_group =
+            in_use.map(|opened| rotation_group(&opened.row, &rows, &self.keys)).unwrap_or_default();
+        let state = |row: &KeySlotRow| {
             if in_use.is_some_and(|opened| opened.row == *row) {
                 return SealState::InUse;
             }
-            match row.intact(&self.keys) {
+            match row.is_authentic(&self.keys) {
                 false => SealState::Altered,
-                _ if exchanged.contains(&row.number) => SealState::LeftOver,
-                _ if row.is_successor(&rows) => SealState::LeftOver,
+                _ if rotation_group.contains(&row.number) => SealState::LeftOver,
+                _ if row.is_pending_replacement(&rows) => SealState::LeftOver,
                 true => SealState::Intact,
             }
         };
-        let info = |row: &Row| {
-            let said = row.fields();
+        let info = |row: &KeySlotRow| {
+            let fields = row.fields();
             SealInfo {
                 number: row.number,
-                provider: said.as_ref().map(|said| said.provider),
-                made: said.map(|said| said.made),
+                provider: fields.as_ref().map(|fields| fields.provider),
+                created_at: fields.map(|fields| fields.created_at),
                 state: state(row),
             }
         };
@@ -107,15 +109,16 @@ impl Store {
     }
 }
 
-impl Change<'_> {
+impl WriteTransaction<'_> {
     /// Adds a seal. `replaces` is the number of the seal that it will replace, or 0. Returns `ActionProhibited` if the
     /// limit is reached.
-    fn insert_seal(&mut self, wrapping: &Wrapping, replaces: u32) -> Result<Row> {
-        State::load(self.connection, self.keys)?;
-        let rows = wrapping::rows(self.connection)?;
-        if rows.len() >= MOST && replaces == 0 {
-            return Err(Error::ActionProhibited
-                .because(format_args!("a token has at most {MOST} seals: remove one that nobody needs")));
+    fn insert_seal(&mut self, wrapping: &KeySlotKey, replaces: u32) -> Result<KeySlotRow> {
+        StateRow::load(self.connection, self.keys)?;
+        let rows = key_slot::rows(self.connection)?;
+        if rows.len() >= MAX_SEALS && replaces == 0 {
+            return Err(Error::ActionProhibited.because(format_args!(
+                "a token has at most {MAX_SEALS} seals: remove one that nobody needs"
+            )));
         }
         let greatest = rows.last().map_or(0, |row| row.number);
         let none_left =
@@ -125,7 +128,7 @@ impl Change<'_> {
     }
 
     /// Adds a seal and returns its number.
-    pub fn add_seal(&mut self, wrapping: &Wrapping) -> Result<u32> {
+    pub fn add_seal(&mut self, wrapping: &KeySlotKey) -> Result<u32> {
         self.insert_seal(wrapping, 0).map(|row| row.number)
     }
 
@@ -134,56 +137,63 @@ impl Change<'_> {
     pub fn remove_seal(
         &mut self,
         number: u32,
-        in_use: Option<&Opened>,
+        in_use: Option<&UnlockedKeySlot>,
         config: &SealConfig,
         force: bool,
     ) -> Result<()> {
-        State::load(self.connection, self.keys)?;
-        let rows = wrapping::rows(self.connection)?;
-        let (gone, rest): (Vec<Row>, Vec<Row>) = rows.iter().cloned().partition(|row| row.number == number);
-        if gone.is_empty() {
+        StateRow::load(self.connection, self.keys)?;
+        let rows = key_slot::rows(self.connection)?;
+        let (removed, rest): (Vec<KeySlotRow>, Vec<KeySlotRow>) =
+            rows.iter().cloned().partition(|row| row.number == number);
+        if removed.is_empty() {
             return Err(Error::ArgumentsBad.because(format_args!("there is no seal {number}")));
         }
-        if in_use.is_some_and(|opened| !opened.still_true(&rows, config)) {
-            return Err(changed());
+        if in_use.is_some_and(|opened| !opened.is_still_current(&rows, config)) {
+            return Err(concurrent_change_error());
         }
-        let is_used = |row: &Row| in_use.is_some_and(|opened| opened.row == *row);
+        let is_used = |row: &KeySlotRow| in_use.is_some_and(|opened| opened.row == *row);
         // An interrupted rotation leaves two seals, of which only the one in use opens the token. If neither is in use,
         // the older one counts as valid, because the newer one's key file was never installed.
-        let exchanged = in_use.map(|opened| exchanged(&opened.row, &rows, self.keys)).unwrap_or_default();
-        let left_over = |row: &Row| row.is_successor(&rows) || exchanged.contains(&row.number);
-        let opens = |row: &Row| is_used(row) || (row.intact(self.keys) && !left_over(row));
+        let rotation_group =
+            in_use.map(|opened| rotation_group(&opened.row, &rows, self.keys)).unwrap_or_default();
+        let left_over =
+            |row: &KeySlotRow| row.is_pending_replacement(&rows) || rotation_group.contains(&row.number);
+        let opens = |row: &KeySlotRow| is_used(row) || (row.is_authentic(self.keys) && !left_over(row));
         if !rest.iter().any(opens) {
             return Err(Error::ActionProhibited.because(format_args!(
                 "seal {number} is the last good one: without it the token cannot be opened"
             )));
         }
-        if !force && gone.iter().any(is_used) {
+        if !force && removed.iter().any(is_used) {
             return Err(Error::ActionProhibited.because(format_args!(
                 "seal {number} is the one that this configuration opens the token with"
             )));
         }
         self.removed = true;
-        gone.iter().try_for_each(|row| row.delete(self.connection))
+        removed.iter().try_for_each(|row| row.delete(self.connection))
     }
 }
 
-impl Rotation {
+impl SealRotation {
     /// Stages the new key or passphrase in a file next to the old one. If no new passphrase is given, the old one is
     /// kept with a new salt. Returns `ActionProhibited` if the source cannot be written, or if the new passphrase
     /// equals the old one.
-    pub fn begin(old: Opened, config: &SealConfig, new_passphrase: Option<Secret>) -> Result<Rotation> {
-        let provider = Provider::of(config);
-        if provider == Provider::Passphrase && new_passphrase.is_none() {
-            let new = Wrapping::under(provider, &old.material)?;
-            return Ok(Rotation { old, new, successor: None });
+    pub fn begin(
+        old: UnlockedKeySlot,
+        config: &SealConfig,
+        new_passphrase: Option<Secret>,
+    ) -> Result<SealRotation> {
+        let provider = SealProvider::of(config);
+        if provider == SealProvider::Passphrase && new_passphrase.is_none() {
+            let new = KeySlotKey::from_material(provider, &old.material)?;
+            return Ok(SealRotation { old, new, staged_key: None });
         }
         if new_passphrase.as_ref() == Some(&old.material) {
             return Err(Error::ActionProhibited.because("the new passphrase is the same as the old one"));
         }
-        let successor = Successor::write(config, new_passphrase)?;
-        let new = Wrapping::under(provider, &successor.material)?;
-        Ok(Rotation { old, new, successor: Some(successor) })
+        let staged_key = StagedSealKey::write(config, new_passphrase)?;
+        let new = KeySlotKey::from_material(provider, &staged_key.material)?;
+        Ok(SealRotation { old, new, staged_key: Some(staged_key) })
     }
 
     /// The number of the seal that is replaced.
@@ -191,21 +201,21 @@ impl Rotation {
         self.old.row.number
     }
 
-    pub fn provider(&self) -> Provider {
+    pub fn provider(&self) -> SealProvider {
         self.new.provider()
     }
 
     /// Returns whether the key or passphrase changes, rather than only the salt.
-    pub fn exchanges(&self) -> bool {
-        self.successor.is_some()
+    pub fn changes_key(&self) -> bool {
+        self.staged_key.is_some()
     }
 
     /// Adds the new key slot alongside the old one, and returns its number. Only for a rotation with a new key or
     /// passphrase. The old slot must still exist; otherwise the new one would look like a valid seal if this process
     /// were killed now.
-    pub fn add(&self, change: &mut Change<'_>) -> Result<u32> {
-        if !wrapping::rows(change.connection)?.contains(&self.old.row) {
-            return Err(changed());
+    pub fn add(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
+        if !key_slot::rows(change.connection)?.contains(&self.old.row) {
+            return Err(concurrent_change_error());
         }
         change.insert_seal(&self.new, self.replaces()).map(|row| row.number)
     }
@@ -214,44 +224,44 @@ impl Rotation {
     /// Returns the numbers of the seal now in use and of the deleted seals.
     pub fn finish(
         &self,
-        change: &mut Change<'_>,
+        change: &mut WriteTransaction<'_>,
         config: &SealConfig,
         number: Option<u32>,
     ) -> Result<(u32, Vec<u32>)> {
-        State::load(change.connection, change.keys)?;
-        let rows = wrapping::rows(change.connection)?;
-        if !self.old.still_true(&rows, config) {
-            return Err(changed());
+        StateRow::load(change.connection, change.keys)?;
+        let rows = key_slot::rows(change.connection)?;
+        if !self.old.is_still_current(&rows, config) {
+            return Err(concurrent_change_error());
         }
-        let number = match (&self.successor, number) {
-            (Some(successor), Some(number)) => {
-                let ours = |row: &&Row| row.number == number && row.intact(change.keys);
-                let said = rows.iter().find(ours).and_then(Row::fields);
-                if said.is_none_or(|said| said.replaces != self.replaces()) {
-                    return Err(changed());
+        let number = match (&self.staged_key, number) {
+            (Some(staged_key), Some(number)) => {
+                let ours = |row: &&KeySlotRow| row.number == number && row.is_authentic(change.keys);
+                let fields = rows.iter().find(ours).and_then(KeySlotRow::fields);
+                if fields.is_none_or(|fields| fields.replaces != self.replaces()) {
+                    return Err(concurrent_change_error());
                 }
-                successor.put_in_place()?;
+                staged_key.install()?;
                 number
             }
             _ => change.insert_seal(&self.new, self.replaces())?.number,
         };
         change.removed = true;
-        let exchanged = exchanged(&self.old.row, &rows, change.keys);
-        let mut gone = Vec::new();
+        let rotation_group = rotation_group(&self.old.row, &rows, change.keys);
+        let mut removed = Vec::new();
         for row in rows.iter().filter(|row| row.number != number) {
-            let swept = row.intact(change.keys) && exchanged.contains(&row.number);
+            let swept = row.is_authentic(change.keys) && rotation_group.contains(&row.number);
             if *row == self.old.row || swept {
                 row.delete(change.connection)?;
-                gone.push(row.number);
+                removed.push(row.number);
             }
         }
-        Ok((number, gone))
+        Ok((number, removed))
     }
 
     /// Returns whether the new key file may have been installed, in which case its key slot must be kept. Also true if
     /// the key file is unreadable, since the failure that stopped the rotation may affect reading too.
-    pub fn may_be_in_place(&self, config: &SealConfig) -> bool {
-        let Some(successor) = &self.successor else { return false };
-        provider::material(config).map_or(true, |now| now == successor.material)
+    pub fn may_be_installed(&self, config: &SealConfig) -> bool {
+        let Some(staged_key) = &self.staged_key else { return false };
+        provider::material(config).map_or(true, |now| now == staged_key.material)
     }
 }

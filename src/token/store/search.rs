@@ -3,10 +3,10 @@
 //! A search does not decrypt records. A corrupt object is therefore still listed, and the error appears when an
 //! application uses it.
 
-use super::connection::sql;
-use super::record::{HEADER, header};
-use super::seal::Keys;
-use super::{Change, Header, Id, Kind, Record, Term, change};
+use super::connection::sql_error;
+use super::encryption::StoreKeys;
+use super::record::{HEADER_COLUMNS, header};
+use super::{Id, IndexTerm, Record, RecordHeader, RecordKind, WriteTransaction, change};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
@@ -16,54 +16,55 @@ use strongroom_base::error::{Error, Result};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowId(i64);
 
-impl Change<'_> {
+impl WriteTransaction<'_> {
     /// Finds a record id with this prefix. The result is not authenticated until the record is loaded.
-    pub fn id_with_prefix(&self, kind: Kind, prefix: &[u8]) -> Result<Option<Id>> {
-        let filled =
+    pub fn id_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Option<Id>> {
+        let padded_prefix =
             |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
         let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ? LIMIT 1";
-        let mut statement = self.connection.prepare_cached(query).map_err(sql)?;
+        let mut statement = self.connection.prepare_cached(query).map_err(sql_error)?;
         statement
-            .query_row(params![kind as u8, filled(0), filled(0xff)], |row| row.get(0).map(Id))
+            .query_row(params![kind as u8, padded_prefix(0), padded_prefix(0xff)], |row| row.get(0).map(Id))
             .optional()
-            .map_err(sql)
+            .map_err(sql_error)
     }
 }
 
 /// A record with its stored element of the state digest.
-pub(super) fn select(connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
+pub(super) fn select(connection: &Connection, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
     Ok(select_with_row(connection, kind, id)?.map(|(record, element, _)| (record, element)))
 }
 
 pub(super) fn select_with_row(
     connection: &Connection,
-    kind: Kind,
+    kind: RecordKind,
     id: Id,
 ) -> Result<Option<(Record, Vec<u8>, RowId)>> {
-    let query = format!("SELECT {HEADER}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
-    let mut statement = connection.prepare_cached(&query).map_err(sql)?;
+    let query =
+        format!("SELECT {HEADER_COLUMNS}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
+    let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get(8)?, RowId(row.get(9)?)));
-    let found = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql)?;
+    let found = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql_error)?;
     found.map(|(header, body, element, row)| Ok((Record { header: header?, body }, element, row))).transpose()
 }
 
 /// The headers of all records of a kind.
-pub(super) fn list(connection: &Connection, kind: Kind) -> Result<Vec<Header>> {
-    let query = format!("SELECT {HEADER} FROM records WHERE kind = ?");
-    let mut statement = connection.prepare_cached(&query).map_err(sql)?;
-    let mut rows = statement.query([kind as u8]).map_err(sql)?;
+pub(super) fn list(connection: &Connection, kind: RecordKind) -> Result<Vec<RecordHeader>> {
+    let query = format!("SELECT {HEADER_COLUMNS} FROM records WHERE kind = ?");
+    let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
+    let mut rows = statement.query([kind as u8]).map_err(sql_error)?;
     let mut headers = Vec::new();
-    while let Some(row) = rows.next().map_err(sql)? {
+    while let Some(row) = rows.next().map_err(sql_error)? {
         headers.push(header(row)?);
     }
     Ok(headers)
 }
 
 /// What a search returns for each matching record: its header, or only its id.
-pub(super) trait Found: Sized {
+pub(super) trait SearchResult: Sized {
     const COLUMNS: &str;
     /// Returns the start of a query by terms. `t0` is the first term.
-    fn by_term() -> String {
+    fn term_query() -> String {
         // CROSS JOIN forces SQLite's planner to start with the first term.
         format!(
             "SELECT {} FROM terms t0 CROSS JOIN records r ON r.kind = ?1 AND r.id = t0.object",
@@ -73,31 +74,31 @@ pub(super) trait Found: Sized {
     fn read(row: &Row<'_>) -> Result<Self>;
 }
 
-impl Found for Header {
-    const COLUMNS: &str = HEADER;
-    fn read(row: &Row<'_>) -> Result<Header> {
+impl SearchResult for RecordHeader {
+    const COLUMNS: &str = HEADER_COLUMNS;
+    fn read(row: &Row<'_>) -> Result<RecordHeader> {
         header(row)
     }
 }
 
-impl Found for Id {
+impl SearchResult for Id {
     const COLUMNS: &str = "id";
     /// The kind is not checked: callers know what kind of record has the term.
-    fn by_term() -> String {
+    fn term_query() -> String {
         "SELECT object FROM terms t0".to_owned()
     }
     fn read(row: &Row<'_>) -> Result<Id> {
-        row.get(0).map(Id).map_err(sql)
+        row.get(0).map(Id).map_err(sql_error)
     }
 }
 
 /// Implements [`super::Store::find`].
-pub(super) fn find<T: Found>(
+pub(super) fn find<T: SearchResult>(
     connection: &Connection,
-    keys: &Keys,
-    kind: Kind,
+    keys: &StoreKeys,
+    kind: RecordKind,
     scopes: &[Id],
-    terms: &[Term],
+    terms: &[IndexTerm],
 ) -> Result<Vec<T>> {
     let mut found = Vec::new();
     for scope in scopes {
@@ -110,9 +111,9 @@ pub(super) fn find<T: Found>(
 /// Appends the records that have all these hashed terms to `found`. SQLite looks up the first term and filters by the
 /// rest. Each hash includes its scope, so `owner` is used only if there are no hashes: the result is then the owner's
 /// records in [`RowId`] order.
-pub(super) fn search<T: Found>(
+pub(super) fn search<T: SearchResult>(
     connection: &Connection,
-    kind: Kind,
+    kind: RecordKind,
     owner: Id,
     hashes: &[[u8; 16]],
     found: &mut Vec<T>,
@@ -120,7 +121,7 @@ pub(super) fn search<T: Found>(
     let mut query;
     let mut values: Vec<rusqlite::types::Value> = vec![i64::from(kind as u8).into()];
     if let Some(rest) = hashes.len().checked_sub(1) {
-        query = T::by_term() + " WHERE t0.term = ?2";
+        query = T::term_query() + " WHERE t0.term = ?2";
         for number in 0..rest {
             let parameter = number + 3;
             query += &format!(
@@ -131,10 +132,10 @@ pub(super) fn search<T: Found>(
         query = format!("SELECT {} FROM records WHERE kind = ?1 AND owner = ?2 ORDER BY rowid", T::COLUMNS);
         values.push(owner.0.to_vec().into());
     }
-    let mut statement = connection.prepare_cached(&query).map_err(sql)?;
+    let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     values.extend(hashes.iter().map(|hash| hash.to_vec().into()));
-    let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(sql)?;
-    while let Some(row) = rows.next().map_err(sql)? {
+    let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(sql_error)?;
+    while let Some(row) = rows.next().map_err(sql_error)? {
         // The result may be very large. If memory runs out, fail the search instead of aborting the application.
         found.try_reserve(1).map_err(|_| Error::HostMemory)?;
         found.push(T::read(row)?);
@@ -143,26 +144,26 @@ pub(super) fn search<T: Found>(
 }
 
 /// The queries that list a user's objects. `keys` has no index by grantee, so there are two equivalent plans.
-struct Plan {
+struct ListingPlan {
     /// Selects the ids of the user's records in rowid order, as one comma-separated value; a row per id would cost 25%
     /// more. Only objects are owned by users.
     owned: &'static str,
     /// Selects objects whose data key, wrapped for user ?1, has a length other than ?2. Covers at least all such
     /// objects that the user owns.
-    given: &'static str,
+    other_key_length: &'static str,
 }
 
 /// Uses the owner index, and so skips other users' records and data keys.
-const BY_INDEX: Plan = Plan {
+const INDEX_PLAN: ListingPlan = ListingPlan {
     owned: "SELECT group_concat(id) FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
-    given: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
+    other_key_length: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
         WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
 };
 
 /// Scans both tables once. Less than half the cost for a user who owns the whole token.
-const BY_SCAN: Plan = Plan {
+const SCAN_PLAN: ListingPlan = ListingPlan {
     owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
-    given: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
+    other_key_length: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
 };
 
 /// Estimates from a few evenly spaced rows whether the user owns most records. An exact count would add a third to the
@@ -170,11 +171,11 @@ const BY_SCAN: Plan = Plan {
 fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
     const SAMPLES: i64 = 3;
     let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut owned = 0;
     for sample in 1..=SAMPLES {
         let is_user = |row: &Row<'_>| Ok(row.get_ref(0)?.as_bytes().is_ok_and(|owner| owner == user.0));
-        let is_owned = statement.query_row([SAMPLES + 1, sample], is_user).optional().map_err(sql)?;
+        let is_owned = statement.query_row([SAMPLES + 1, sample], is_user).optional().map_err(sql_error)?;
         owned += i64::from(is_owned == Some(true));
     }
     Ok(owned > SAMPLES / 2)
@@ -182,11 +183,11 @@ fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
 
 /// Runs the query [`ListingPlan::owned`].
 fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
-    let mut rows = statement.query([user.0]).map_err(sql)?;
-    let Some(row) = rows.next().map_err(sql)? else { return Ok(Vec::new()) };
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+    let mut rows = statement.query([user.0]).map_err(sql_error)?;
+    let Some(row) = rows.next().map_err(sql_error)? else { return Ok(Vec::new()) };
     // NULL if the user has no objects.
-    let bytes = row.get_ref(0).map_err(sql)?.as_bytes().unwrap_or_default();
+    let bytes = row.get_ref(0).map_err(sql_error)?.as_bytes().unwrap_or_default();
     let (with_commas, last) = bytes.as_chunks::<17>();
     let mut found = Vec::new();
     found.try_reserve_exact(with_commas.len() + 1).map_err(|_| Error::HostMemory)?;
@@ -200,34 +201,35 @@ fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Ve
 /// Implements [`super::Store::objects_of`].
 pub(super) fn objects_of(
     connection: &Connection,
-    keys: &Keys,
+    keys: &StoreKeys,
     user: Id,
     own_length: usize,
-    shared: &Term,
+    shared: &IndexTerm,
 ) -> Result<(Vec<Id>, Vec<Id>)> {
-    let plan = if owns_most_records(connection, user)? { BY_SCAN } else { BY_INDEX };
+    let plan = if owns_most_records(connection, user)? { SCAN_PLAN } else { INDEX_PLAN };
     let mut owned = concatenated_ids(connection, plan.owned, user)?;
-    let given = change::ids(connection, plan.given, params![user.0, own_length as i64])?;
-    let mut others = find(connection, keys, Kind::Object, &[user], std::slice::from_ref(shared))?;
-    if !given.is_empty() {
-        let given: HashSet<Id> = given.into_iter().collect();
-        others.extend(owned.extract_if(.., |id| given.contains(id)));
+    let other_key_length =
+        change::query_ids(connection, plan.other_key_length, params![user.0, own_length as i64])?;
+    let mut others = find(connection, keys, RecordKind::Object, &[user], std::slice::from_ref(shared))?;
+    if !other_key_length.is_empty() {
+        let other_key_length: HashSet<Id> = other_key_length.into_iter().collect();
+        others.extend(owned.extract_if(.., |id| other_key_length.contains(id)));
     }
-    Ok((owned, by_row(connection, others)?))
+    Ok((owned, sort_by_row_id(connection, others)?))
 }
 
 /// Sorts objects by [`RowId`], and drops ids that have no record.
-fn by_row(connection: &Connection, objects: Vec<Id>) -> Result<Vec<Id>> {
+fn sort_by_row_id(connection: &Connection, objects: Vec<Id>) -> Result<Vec<Id>> {
     if objects.is_empty() {
         return Ok(objects);
     }
     let query = "SELECT rowid FROM records WHERE kind = ? AND id = ?";
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut rows = Vec::new();
     rows.try_reserve_exact(objects.len()).map_err(|_| Error::HostMemory)?;
     for id in objects {
-        let row = statement.query_row(params![Kind::Object as u8, id.0], |row| row.get(0)).optional();
-        rows.extend(row.map_err(sql)?.map(|row| (RowId(row), id)));
+        let row = statement.query_row(params![RecordKind::Object as u8, id.0], |row| row.get(0)).optional();
+        rows.extend(row.map_err(sql_error)?.map(|row| (RowId(row), id)));
     }
     rows.sort_unstable();
     rows.dedup();

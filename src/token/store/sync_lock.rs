@@ -7,10 +7,10 @@
 //! All of this is advisory coordination between local processes. The files hold no secrets, and anyone who can write to
 //! them could stop replication anyway.
 
-use super::connection::io;
-use super::draft::draft_of;
-use super::new_file::make_file;
+use super::connection::io_error;
+use super::new_file::create_file;
 use super::process_lock::ProcessLock;
+use super::temp_file::temp_path_for;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use strongroom_base::error::{Error, Result};
 /// The status of the process that replicates the token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Condition {
+pub struct ReplicationStatus {
     pub pid: u32,
     /// Whether etcd is reachable and this host has caught up with it.
     pub connected: bool,
@@ -40,12 +40,12 @@ pub struct Condition {
     pub resynced: String,
     /// The status of the other hosts, as far as this process knows.
     #[serde(rename = "peers")]
-    pub members: Vec<SeenMember>,
+    pub members: Vec<MemberSyncStatus>,
 }
 
 /// The status of another cluster member. Times are Unix seconds by this host's clock; 0 means never.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeenMember {
+pub struct MemberSyncStatus {
     /// The member's id.
     #[serde(rename = "peer")]
     pub id: String,
@@ -53,7 +53,7 @@ pub struct SeenMember {
     pub heard: u64,
     /// When the member was last known to be in sync.
     pub in_step: u64,
-    pub standing: Standing,
+    pub standing: MemberSyncState,
     /// When the member entered its current state.
     pub since: u64,
 }
@@ -61,7 +61,7 @@ pub struct SeenMember {
 /// The replication state of another member, as seen from this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Standing {
+pub enum MemberSyncState {
     InStep,
     /// The member has not yet received or sent all changes.
     Behind,
@@ -80,110 +80,110 @@ pub struct SyncLock {
 }
 
 /// The lock of this host's agent. Released like [`SyncLock`].
-pub struct Agent(#[allow(dead_code)] ProcessLock);
+pub struct AgentLock(#[allow(dead_code)] ProcessLock);
 
 /// Returns the lock file's path. Its modification time also signals changes to replicate: see [`notify_changes`].
-pub fn lock_of(token: &Path) -> PathBuf {
+pub fn lock_path(token: &Path) -> PathBuf {
     token.with_extension("sync-lock")
 }
 
-fn condition_of(token: &Path) -> PathBuf {
+fn status_path(token: &Path) -> PathBuf {
     token.with_extension("sync")
 }
 
-fn request_of(token: &Path) -> PathBuf {
+fn resync_request_path(token: &Path) -> PathBuf {
     token.with_extension("sync-request")
 }
 
 /// Atomically replaces a file next to the token file.
-fn put_in_place(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
-    let draft = draft_of(path);
-    let written = make_file(&draft, 0o666, Some(token)).and_then(|mut file| file.write_all(text));
-    let written = written.and_then(|()| std::fs::rename(&draft, path));
-    written.map_err(|e| io(path, &e))
+fn write_atomically(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
+    let temp_path = temp_path_for(path);
+    let written = create_file(&temp_path, 0o666, Some(token)).and_then(|mut file| file.write_all(text));
+    let written = written.and_then(|()| std::fs::rename(&temp_path, path));
+    written.map_err(|e| io_error(path, &e))
 }
 
 /// Requests a full resync from the replicating process, and returns the request id. [`ReplicationStatus::resynced`]
 /// holds that id once the resync is complete.
-pub fn ask_to_read_again(token: &Path) -> Result<String> {
+pub fn request_resync(token: &Path) -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let name = format!("{}-{}", std::process::id(), now.as_nanos());
-    put_in_place(token, &request_of(token), name.as_bytes())?;
+    write_atomically(token, &resync_request_path(token), name.as_bytes())?;
     Ok(name)
 }
 
 /// Notifies the replicating process of new changes by touching the lock file, which it watches. Watching the token's
 /// own files would not work: they change before a commit becomes visible, not after.
-pub fn ring(token: &Path) {
+pub fn notify_changes(token: &Path) {
     use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let times = Timestamps { last_access: now, last_modification: now };
     // The file does not exist if the token has never been replicated.
-    let _ = utimensat(CWD, lock_of(token), &times, AtFlags::empty());
+    let _ = utimensat(CWD, lock_path(token), &times, AtFlags::empty());
 }
 
 impl SyncLock {
     /// Acquires the lock. Returns `None` if it is already held.
-    pub fn become_for(token: &Path) -> Result<Option<SyncLock>> {
-        let Some(lock) = ProcessLock::take(&lock_of(token), token)? else { return Ok(None) };
+    pub fn try_acquire(token: &Path) -> Result<Option<SyncLock>> {
+        let Some(lock) = ProcessLock::try_acquire(&lock_path(token), token)? else { return Ok(None) };
         // A killed process may have left a stale status file.
-        let _ = std::fs::remove_file(condition_of(token));
+        let _ = std::fs::remove_file(status_path(token));
         Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
     }
 
     /// Publishes this process's status for other processes to read.
-    pub fn tell(&self, condition: &Condition) -> Result<()> {
-        let text = serde_json::to_vec(condition).map_err(|e| Error::GeneralError.because(e))?;
-        let path = condition_of(&self.token);
-        put_in_place(&self.token, &path, &text).inspect_err(|_| {
+    pub fn publish_status(&self, status: &ReplicationStatus) -> Result<()> {
+        let text = serde_json::to_vec(status).map_err(|e| Error::GeneralError.because(e))?;
+        let path = status_path(&self.token);
+        write_atomically(&self.token, &path, &text).inspect_err(|_| {
             // The previous status may be stale now.
             let _ = std::fs::remove_file(&path);
         })
     }
 
     /// Returns the id of the pending resync request, if any. It stays pending until completed.
-    pub fn asked_to_read_again(&self) -> Option<String> {
-        std::fs::read_to_string(request_of(&self.token)).ok()
+    pub fn pending_resync_request(&self) -> Option<String> {
+        std::fs::read_to_string(resync_request_path(&self.token)).ok()
     }
 
     /// Removes a completed resync request. A newer request is kept.
-    pub fn has_read_again(&self, request: &str) {
-        if self.asked_to_read_again().is_some_and(|name| name == request) {
-            let _ = std::fs::remove_file(request_of(&self.token));
+    pub fn complete_resync_request(&self, request: &str) {
+        if self.pending_resync_request().is_some_and(|name| name == request) {
+            let _ = std::fs::remove_file(resync_request_path(&self.token));
         }
     }
 }
 
 impl Drop for SyncLock {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(condition_of(&self.token));
+        let _ = std::fs::remove_file(status_path(&self.token));
     }
 }
 
-impl Agent {
+impl AgentLock {
     /// Acquires the agent lock. Returns `None` if another process is the agent.
-    pub fn become_for(token: &Path) -> Result<Option<Agent>> {
-        Ok(ProcessLock::take(&token.with_extension("sync-agent"), token)?.map(Agent))
+    pub fn try_acquire(token: &Path) -> Result<Option<AgentLock>> {
+        Ok(ProcessLock::try_acquire(&token.with_extension("sync-agent"), token)?.map(AgentLock))
     }
 }
 
 /// Returns the PID of the process that is, or is becoming, this host's agent.
-pub fn agent(token: &Path) -> Option<u32> {
+pub fn agent_pid(token: &Path) -> Option<u32> {
     ProcessLock::holder(&token.with_extension("sync-agent"))
 }
 
 /// Returns the PID of the process that replicates this token.
-pub fn holder(token: &Path) -> Option<u32> {
-    ProcessLock::holder(&lock_of(token))
+pub fn holder_pid(token: &Path) -> Option<u32> {
+    ProcessLock::holder(&lock_path(token))
 }
 
 /// Returns the status of the replicating process, or `None` if there is no such process. One that has not published a
 /// status yet is reported as disconnected, with no error.
-pub fn condition(token: &Path) -> Option<Condition> {
-    let pid = holder(token)?;
-    let said = std::fs::read(condition_of(token)).ok();
-    let said = said.and_then(|said| serde_json::from_slice(&said).ok());
-    Some(said.unwrap_or(Condition { pid, ..Condition::default() }))
+pub fn read_status(token: &Path) -> Option<ReplicationStatus> {
+    let pid = holder_pid(token)?;
+    let status = std::fs::read(status_path(token)).ok();
+    let status = status.and_then(|status| serde_json::from_slice(&status).ok());
+    Some(status.unwrap_or(ReplicationStatus { pid, ..ReplicationStatus::default() }))
 }
 
 #[cfg(test)]
@@ -191,37 +191,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_one_at_a_time_and_it_is_heard() {
-        let folder = tempfile::tempdir().unwrap();
-        let token = folder.path().join("token.db");
-        assert_eq!(condition(&token), None);
+    fn sync_lock_is_exclusive_and_publishes_status() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = directory.path().join("token.db");
+        assert_eq!(read_status(&token), None);
         std::fs::write(token.with_extension("sync"), "{\"connected\":true}").unwrap();
-        let sync_lock = SyncLock::become_for(&token).unwrap().unwrap();
-        assert!(SyncLock::become_for(&token).unwrap().is_none());
-        let nothing = Condition { pid: std::process::id(), ..Condition::default() };
-        assert_eq!(condition(&token), Some(nothing), "of one that was killed");
-        let said = Condition { pid: 7, connected: true, ..Condition::default() };
-        sync_lock.tell(&said).unwrap();
-        assert_eq!(condition(&token), Some(said));
-        assert_eq!(sync_lock.asked_to_read_again(), None);
-        let name = ask_to_read_again(&token).unwrap();
-        assert_eq!(sync_lock.asked_to_read_again(), Some(name));
-        sync_lock.has_read_again("another");
-        assert!(sync_lock.asked_to_read_again().is_some(), "until it is done");
+        let sync_lock = SyncLock::try_acquire(&token).unwrap().unwrap();
+        assert!(SyncLock::try_acquire(&token).unwrap().is_none());
+        let nothing = ReplicationStatus { pid: std::process::id(), ..ReplicationStatus::default() };
+        assert_eq!(read_status(&token), Some(nothing), "of one that was killed");
+        let status = ReplicationStatus { pid: 7, connected: true, ..ReplicationStatus::default() };
+        sync_lock.publish_status(&status).unwrap();
+        assert_eq!(read_status(&token), Some(status));
+        assert_eq!(sync_lock.pending_resync_request(), None);
+        let name = request_resync(&token).unwrap();
+        assert_eq!(sync_lock.pending_resync_request(), Some(name));
+        sync_lock.complete_resync_request("another");
+        assert!(sync_lock.pending_resync_request().is_some(), "until it is done");
         drop(sync_lock);
-        assert_eq!(condition(&token), None);
-        assert!(SyncLock::become_for(&token).unwrap().is_some());
+        assert_eq!(read_status(&token), None);
+        assert!(SyncLock::try_acquire(&token).unwrap().is_some());
     }
 
     #[test]
-    fn there_is_one_agent() {
-        let folder = tempfile::tempdir().unwrap();
-        let token = folder.path().join("token.db");
-        assert_eq!(agent(&token), None);
-        let first = Agent::become_for(&token).unwrap().unwrap();
-        assert_eq!(agent(&token), Some(std::process::id()));
-        assert!(Agent::become_for(&token).unwrap().is_none());
+    fn agent_lock_is_exclusive() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = directory.path().join("token.db");
+        assert_eq!(agent_pid(&token), None);
+        let first = AgentLock::try_acquire(&token).unwrap().unwrap();
+        assert_eq!(agent_pid(&token), Some(std::process::id()));
+        assert!(AgentLock::try_acquire(&token).unwrap().is_none());
         drop(first);
-        assert_eq!(agent(&token), None);
+        assert_eq!(agent_pid(&token), None);
     }
 }

@@ -4,22 +4,30 @@ use super::*;
 use rusqlite::params;
 use strongroom_model::config::{SealConfig, SlotConfig};
 
-fn record(id: u8, version: u64, owner: Id) -> Header {
-    Header { kind: Kind::Object, id: Id([id; 16]), version, epoch: 1, author: Id::NONE, owner, flags: 7 }
+fn record(id: u8, version: u64, owner: Id) -> RecordHeader {
+    RecordHeader {
+        kind: RecordKind::Object,
+        id: Id([id; 16]),
+        version,
+        epoch: 1,
+        author: Id::NONE,
+        owner,
+        flags: 7,
+    }
 }
 
-fn fresh() -> (tempfile::TempDir, SlotConfig, Store) {
-    let folder = tempfile::tempdir().unwrap();
-    let config = SlotConfig::for_test(folder.path());
+fn new_store() -> (tempfile::TempDir, SlotConfig, Store) {
+    let directory = tempfile::tempdir().unwrap();
+    let config = SlotConfig::for_test(directory.path());
     let store = Store::create(&config, |_| Ok(())).unwrap();
-    (folder, config, store)
+    (directory, config, store)
 }
 
 fn put(store: &Store, id: u8, version: u64, text: &str) -> Result<()> {
     store.write(|change| put_in(change, id, version, text))
 }
 
-fn put_in(change: &mut Change<'_>, id: u8, version: u64, text: &str) -> Result<()> {
+fn put_in(change: &mut WriteTransaction<'_>, id: u8, version: u64, text: &str) -> Result<()> {
     let term = (3, text.as_bytes().to_vec());
     change.put(record(id, version, Id::NONE), BodyKey::Seal, text.as_bytes(), &[term])?;
     change.put_key(Id([id; 16]), Id([9; 16]), b"wrapped key")
@@ -29,22 +37,22 @@ mod residue;
 mod ring;
 mod unused;
 
-fn text(store: &Store, id: u8) -> Result<Option<String>> {
-    let Some(record) = store.load(Kind::Object, Id([id; 16]))? else { return Ok(None) };
-    Ok(Some(String::from_utf8(store.open_body(&record, BodyKey::Seal)?.to_vec()).unwrap()))
+fn read_text(store: &Store, id: u8) -> Result<Option<String>> {
+    let Some(record) = store.load(RecordKind::Object, Id([id; 16]))? else { return Ok(None) };
+    Ok(Some(String::from_utf8(store.decrypt_body(&record, BodyKey::Seal)?.to_vec()).unwrap()))
 }
 
-fn raw(config: &SlotConfig) -> rusqlite::Connection {
+fn raw_connection(config: &SlotConfig) -> rusqlite::Connection {
     rusqlite::Connection::open(&config.path).unwrap()
 }
 
 #[test]
-fn a_commit_between_two_forks_is_seen() {
-    let (_folder, config, store) = fresh();
+fn data_version_changes_across_close_for_fork() {
+    let (_directory, config, store) = new_store();
     let other = Store::open(&config).unwrap();
     for version in 1..4 {
         let before = other.data_version().unwrap();
-        other.suspend();
+        other.close_for_fork();
         put(&store, 1, version, "changed").unwrap();
         assert_ne!(other.data_version().unwrap(), before);
     }
@@ -52,19 +60,22 @@ fn a_commit_between_two_forks_is_seen() {
 
 #[test]
 fn a_record_keeps_its_position_when_this_host_or_another_modifies_it() {
-    let (_folder, _config, store) = fresh();
+    let (_directory, _config, store) = new_store();
     for id in [3, 1, 2] {
         put(&store, id, 1, "first").unwrap();
     }
     put(&store, 3, 2, "second").unwrap();
-    let received = store.whole(Id([1; 16])).unwrap().unwrap();
-    store.write(|change| change.adopt(&received)).unwrap();
-    assert_eq!(store.ids(Kind::Object, &[Id::NONE], &[]).unwrap(), [3, 1, 2].map(|id| Id([id; 16])));
+    let received = store.full_record(Id([1; 16])).unwrap().unwrap();
+    store.write(|change| change.apply_remote(&received)).unwrap();
+    assert_eq!(
+        store.find_ids(RecordKind::Object, &[Id::NONE], &[]).unwrap(),
+        [3, 1, 2].map(|id| Id([id; 16]))
+    );
 }
 
 #[test]
-fn what_is_written_comes_back_in_every_process() {
-    let (_folder, config, store) = fresh();
+fn writes_are_visible_to_other_stores() {
+    let (_directory, config, store) = new_store();
     let other = Store::open(&config).unwrap();
     let before = other.data_version().unwrap();
     let start = other.changes(u64::MAX).unwrap().upto;
@@ -72,27 +83,27 @@ fn what_is_written_comes_back_in_every_process() {
     put(&store, 2, 1, "second").unwrap();
     assert_ne!(other.data_version().unwrap(), before);
     assert_eq!(other.changes(start).unwrap().records.len(), 2);
-    assert_eq!(text(&other, 1).unwrap().as_deref(), Some("first"));
+    assert_eq!(read_text(&other, 1).unwrap().as_deref(), Some("first"));
     put(&other, 1, 2, "changed").unwrap();
     assert_eq!(put(&store, 1, 2, "late"), Err(Error::FunctionFailed));
-    assert_eq!(text(&store, 1).unwrap().as_deref(), Some("changed"));
-    assert_eq!(store.find(Kind::Object, &[Id::NONE], &[(3, b"changed".to_vec())]).unwrap().len(), 1);
-    assert!(store.find(Kind::Object, &[Id::NONE], &[(3, b"first".to_vec())]).unwrap().is_empty());
-    assert!(store.find(Kind::Object, &[Id([5; 16])], &[]).unwrap().is_empty());
-    assert_eq!(store.find(Kind::Object, &[Id::NONE], &[]).unwrap().len(), 2);
-    store.write(|change| change.remove(Kind::Object, Id([1; 16]))).unwrap();
-    assert_eq!(text(&other, 1).unwrap(), None);
+    assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("changed"));
+    assert_eq!(store.find(RecordKind::Object, &[Id::NONE], &[(3, b"changed".to_vec())]).unwrap().len(), 1);
+    assert!(store.find(RecordKind::Object, &[Id::NONE], &[(3, b"first".to_vec())]).unwrap().is_empty());
+    assert!(store.find(RecordKind::Object, &[Id([5; 16])], &[]).unwrap().is_empty());
+    assert_eq!(store.find(RecordKind::Object, &[Id::NONE], &[]).unwrap().len(), 2);
+    store.write(|change| change.remove(RecordKind::Object, Id([1; 16]))).unwrap();
+    assert_eq!(read_text(&other, 1).unwrap(), None);
     assert_eq!(other.load_key(Id([1; 16]), Id([9; 16])).unwrap(), None);
     assert_eq!(other.verify().unwrap().faults, Vec::<String>::new());
 }
 
 #[test]
-fn a_new_file_is_not_put_beside_a_former_ones_log() {
-    let (_folder, config, store) = fresh();
+fn create_rejects_leftover_wal() {
+    let (_directory, config, store) = new_store();
     put(&store, 1, 1, "former").unwrap();
     let beside = |suffix: &str| std::path::PathBuf::from(format!("{}{suffix}", config.path.display()));
     // Capture a WAL like one left by a killed process.
-    let former = raw(&config);
+    let former = raw_connection(&config);
     former.execute_batch("UPDATE records SET version = 7").unwrap();
     let log = std::fs::read(beside("-wal")).unwrap();
     assert!(!log.is_empty());
@@ -109,29 +120,29 @@ fn a_new_file_is_not_put_beside_a_former_ones_log() {
         }
         std::fs::remove_file(beside(suffix)).unwrap();
         let store = Store::create(&config, |_| Ok(())).unwrap();
-        assert_eq!(text(&store, 1).unwrap(), None);
+        assert_eq!(read_text(&store, 1).unwrap(), None);
         assert_eq!(store.verify().unwrap().faults, Vec::<String>::new());
     }
 }
 
 #[test]
 fn a_failed_write_changes_nothing() {
-    let (_folder, _config, store) = fresh();
+    let (_directory, _config, store) = new_store();
     put(&store, 1, 1, "kept").unwrap();
     let failed: Result<()> = store.write(|change| {
         change.put(record(1, 2, Id::NONE), BodyKey::Seal, b"gone", &[])?;
-        change.remove(Kind::Object, Id([1; 16]))?;
+        change.remove(RecordKind::Object, Id([1; 16]))?;
         Err(Error::FunctionCanceled)
     });
     assert_eq!(failed, Err(Error::FunctionCanceled));
-    assert_eq!(text(&store, 1).unwrap().as_deref(), Some("kept"));
+    assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("kept"));
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
 /// Threat model, "Write access": nothing else
 #[test]
-fn tampering_is_noticed_and_the_rest_is_served() {
-    let tricks = [
+fn tampered_record_is_rejected_and_others_stay_readable() {
+    let attacks = [
         "UPDATE records SET body = CAST(substr(body, 1, 20) || iif(substr(body, 21, 1) = x'00', x'01', x'00') \
          || substr(body, 22) AS BLOB) WHERE id = ?1",
         "UPDATE records SET flags = 6 WHERE id = ?1",
@@ -145,37 +156,37 @@ fn tampering_is_noticed_and_the_rest_is_served() {
         "UPDATE keys SET wrapped = x'00' WHERE object = ?1",
         "UPDATE digest SET sum = zeroblob(32) WHERE bucket = (SELECT bucket FROM records WHERE id = ?1)",
     ];
-    for trick in tricks {
-        let (_folder, config, store) = fresh();
+    for attack in attacks {
+        let (_directory, config, store) = new_store();
         put(&store, 1, 1, "victim").unwrap();
         put(&store, 2, 1, "bystander").unwrap();
-        let changed = raw(&config).execute(trick, [[1u8; 16]]).unwrap();
-        assert!(changed > 0, "{trick}");
+        let changed = raw_connection(&config).execute(attack, [[1u8; 16]]).unwrap();
+        assert!(changed > 0, "{attack}");
         let again = Store::open(&config).unwrap();
-        assert_eq!(text(&again, 1), Err(Error::DeviceError), "{trick}");
-        assert!(put(&again, 1, 2, "over it").is_err(), "{trick}");
-        assert!(!again.verify().unwrap().faults.is_empty(), "{trick}");
+        assert_eq!(read_text(&again, 1), Err(Error::DeviceError), "{attack}");
+        assert!(put(&again, 1, 2, "over it").is_err(), "{attack}");
+        assert!(!again.verify().unwrap().faults.is_empty(), "{attack}");
         // A bulk read gives the same result for each record as a single read.
-        let mut told = Vec::new();
-        let many = again.load_many(Kind::Object, vec![Id([2; 16]), Id([1; 16])], &mut |id, row| {
-            told.push((id.0[0], row.map(|row| row.is_some())));
+        let mut results = Vec::new();
+        let many = again.load_many(RecordKind::Object, vec![Id([2; 16]), Id([1; 16])], &mut |id, row| {
+            results.push((id.0[0], row.map(|row| row.is_some())));
             Ok(())
         });
         // A corrupt bucket sum also invalidates the root; any other tampering leaves other records usable.
-        if trick.contains("digest") {
-            assert_eq!(many, Err(Error::DeviceError), "{trick}");
+        if attack.contains("digest") {
+            assert_eq!(many, Err(Error::DeviceError), "{attack}");
         } else {
-            assert_eq!(text(&again, 2).unwrap().as_deref(), Some("bystander"), "{trick}");
-            assert_eq!(told, [(1, Err(Error::DeviceError)), (2, Ok(true))], "{trick}");
+            assert_eq!(read_text(&again, 2).unwrap().as_deref(), Some("bystander"), "{attack}");
+            assert_eq!(results, [(1, Err(Error::DeviceError)), (2, Ok(true))], "{attack}");
         }
     }
 }
 
 #[test]
-fn an_older_row_is_noticed_even_with_its_bucket() {
-    let (_folder, config, store) = fresh();
+fn rollback_of_row_and_bucket_is_detected() {
+    let (_directory, config, store) = new_store();
     put(&store, 1, 1, "old").unwrap();
-    let connection = raw(&config);
+    let connection = raw_connection(&config);
     connection
         .execute_batch("CREATE TABLE r AS SELECT * FROM records; CREATE TABLE d AS SELECT * FROM digest;")
         .unwrap();
@@ -188,34 +199,34 @@ fn an_older_row_is_noticed_even_with_its_bucket() {
         )
         .unwrap();
     for store in [store, Store::open(&config).unwrap()] {
-        assert_eq!(text(&store, 1), Err(Error::DeviceError));
+        assert_eq!(read_text(&store, 1), Err(Error::DeviceError));
         assert!(!store.verify().unwrap().faults.is_empty());
     }
 }
 
 #[test]
 fn a_flipped_byte_never_gives_an_altered_record() {
-    let (_folder, config, store) = fresh();
+    let (_directory, config, store) = new_store();
     for id in 1..20 {
         put(&store, id, 1, &format!("text of record {id}")).unwrap();
     }
-    store.suspend();
-    raw(&config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+    store.close_for_fork();
+    raw_connection(&config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     let clean = std::fs::read(&config.path).unwrap();
     let mut noticed = 0;
     for offset in (0..clean.len()).step_by(211) {
         let mut bytes = clean.clone();
         bytes[offset] ^= 0x10;
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut altered = config.clone();
-        altered.path = folder.path().join("token.db");
+        altered.path = directory.path().join("token.db");
         std::fs::write(&altered.path, &bytes).unwrap();
         let Ok(store) = Store::open(&altered) else {
             noticed += 1;
             continue;
         };
         for id in 1..20 {
-            match text(&store, id) {
+            match read_text(&store, id) {
                 Ok(Some(read)) => assert_eq!(read, format!("text of record {id}"), "offset {offset}"),
                 Ok(None) => panic!("record {id} vanished without an error, offset {offset}"),
                 Err(_) => noticed += 1,
@@ -227,34 +238,34 @@ fn a_flipped_byte_never_gives_an_altered_record() {
 
 #[test]
 fn the_file_holds_nothing_in_the_clear() {
-    let (folder, _config, store) = fresh();
+    let (directory, _config, store) = new_store();
     put(&store, 1, 1, "a very visible text").unwrap();
-    for entry in std::fs::read_dir(folder.path()).unwrap() {
+    for entry in std::fs::read_dir(directory.path()).unwrap() {
         let bytes = std::fs::read(entry.unwrap().path()).unwrap();
         assert!(!bytes.windows(12).any(|window| window == b"very visible"));
     }
 }
 
 #[test]
-fn a_removed_record_leaves_no_bytes() {
-    let (folder, config, store) = fresh();
+fn deleted_record_is_erased_from_disk() {
+    let (directory, config, store) = new_store();
     put(&store, 1, 1, "to be removed").unwrap();
-    let body = store.load(Kind::Object, Id([1; 16])).unwrap().unwrap().body;
+    let body = store.load(RecordKind::Object, Id([1; 16])).unwrap().unwrap().body;
     let traces = || {
-        let files = std::fs::read_dir(folder.path())
+        let files = std::fs::read_dir(directory.path())
             .unwrap()
             .map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
         files.filter(|bytes| bytes.windows(16).any(|window| window == &body[..16])).count()
     };
     assert!(traces() > 0);
-    store.write(|change| change.remove(Kind::Object, Id([1; 16]))).unwrap();
+    store.write(|change| change.remove(RecordKind::Object, Id([1; 16]))).unwrap();
     assert_eq!(traces(), 0, "{}", config.path.display());
 }
 
 #[test]
-fn the_seal_key_must_be_there_and_right() {
-    let (folder, config, _store) = fresh();
-    let key = folder.path().join("token.seal");
+fn missing_or_wrong_seal_key_is_rejected() {
+    let (directory, config, _store) = new_store();
+    let key = directory.path().join("token.seal");
     let good = std::fs::read(&key).unwrap();
     let opens = || Store::open(&config).map(drop);
     std::fs::remove_file(&key).unwrap();
@@ -275,49 +286,49 @@ fn the_seal_key_must_be_there_and_right() {
 }
 
 #[test]
-fn a_passphrase_seals_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = SlotConfig::for_test(folder.path());
-    let file = folder.path().join("passphrase");
+fn token_can_be_sealed_with_passphrase() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = SlotConfig::for_test(directory.path());
+    let file = directory.path().join("passphrase");
     config.seal = SealConfig::Passphrase(strongroom_model::config::PassphraseSource::File(file.clone()));
     std::fs::write(&file, "correct horse\n").unwrap();
     let store = Store::create(&config, |_| Ok(())).unwrap();
     put(&store, 1, 1, "sealed").unwrap();
-    assert_eq!(text(&Store::open(&config).unwrap(), 1).unwrap().as_deref(), Some("sealed"));
+    assert_eq!(read_text(&Store::open(&config).unwrap(), 1).unwrap().as_deref(), Some("sealed"));
     std::fs::write(&file, "wrong horse\n").unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
 }
 
 #[test]
-fn a_token_made_anew_forgets_everything() {
-    let (_folder, config, store) = fresh();
+fn reinitialisation_deletes_all_records() {
+    let (_directory, config, store) = new_store();
     put(&store, 1, 1, "old").unwrap();
     let again =
         Store::create(&config, |change| change.put(record(2, 1, Id::NONE), BodyKey::Seal, b"new", &[]))
             .unwrap();
     assert_ne!(again.token_id(), store.token_id());
-    assert_eq!(text(&again, 1).unwrap(), None);
-    assert_eq!(text(&again, 2).unwrap().as_deref(), Some("new"));
-    assert!(text(&store, 2).is_err(), "the old seal key opens nothing of the new token");
+    assert_eq!(read_text(&again, 1).unwrap(), None);
+    assert_eq!(read_text(&again, 2).unwrap().as_deref(), Some("new"));
+    assert!(read_text(&store, 2).is_err(), "the old seal key opens nothing of the new token");
     assert!(again.verify().unwrap().faults.is_empty());
 }
 
 #[test]
-fn other_files_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = SlotConfig::for_test(folder.path());
+fn non_token_files_are_rejected() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = SlotConfig::for_test(directory.path());
     assert!(!Store::exists(&config));
     std::fs::write(&config.path, b"this is no database, but it is long enough to be looked at as one ......")
         .unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
     std::fs::remove_file(&config.path).unwrap();
-    raw(&config).execute_batch("CREATE TABLE x (y)").unwrap();
+    raw_connection(&config).execute_batch("CREATE TABLE x (y)").unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
 }
 
 #[test]
 fn a_full_disk_loses_nothing() {
-    let (_folder, _config, store) = fresh();
+    let (_directory, _config, store) = new_store();
     put(&store, 1, 1, "kept").unwrap();
     store.write(|_| Ok(())).unwrap();
     {
@@ -328,16 +339,16 @@ fn a_full_disk_loses_nothing() {
     }
     let long = "x".repeat(100_000);
     assert_eq!(put(&store, 2, 1, &long), Err(Error::DeviceMemory));
-    assert_eq!(text(&store, 1).unwrap().as_deref(), Some("kept"));
-    assert_eq!(text(&store, 2).unwrap(), None);
+    assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("kept"));
+    assert_eq!(read_text(&store, 2).unwrap(), None);
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
 /// Nothing is written to the WAL before the commit, however large the transaction. Otherwise parts of a rolled-back
 /// transaction could later overwrite other writers' data.
 #[test]
-fn a_large_change_that_is_undone_leaves_the_log_alone() {
-    let (_folder, config, store) = fresh();
+fn large_rolled_back_transaction_leaves_wal_unchanged() {
+    let (_directory, config, store) = new_store();
     put(&store, 1, 1, "kept").unwrap();
     let log = || std::fs::read(config.path.with_file_name("token.db-wal")).unwrap();
     let before = log();
@@ -353,7 +364,7 @@ fn a_large_change_that_is_undone_leaves_the_log_alone() {
 
 #[test]
 fn many_writers_share_the_file() {
-    let (_folder, config, store) = fresh();
+    let (_directory, config, store) = new_store();
     std::thread::scope(|scope| {
         for thread in 0..4u8 {
             let config = &config;
@@ -365,7 +376,7 @@ fn many_writers_share_the_file() {
             });
         }
     });
-    assert_eq!(store.list(Kind::Object).unwrap().len(), 80);
+    assert_eq!(store.list(RecordKind::Object).unwrap().len(), 80);
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
@@ -375,26 +386,26 @@ mod seals;
 mod writing;
 
 #[test]
-fn drafts_of_killed_processes_go_with_the_next_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let place = |name: &str| folder.path().join(name);
+fn stale_temp_files_are_removed() {
+    let directory = tempfile::tempdir().unwrap();
+    let path_of = |name: &str| directory.path().join(name);
     let stale =
         ["token.draft-1-0", "token.draft-1-0-wal", "token.draft-1-0-shm", "token.draft-77-12-journal"];
     let others =
         ["token.draft-1", "token.draft-1-0-notes", "token.draft-x-0", "token2.draft-1-0", "token.db-wal"];
     let hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
     for name in stale.iter().chain(&others) {
-        std::fs::File::create(place(name)).unwrap().set_modified(hour_ago).unwrap();
+        std::fs::File::create(path_of(name)).unwrap().set_modified(hour_ago).unwrap();
     }
-    std::fs::write(place("token.draft-2-0"), "somebody is making it now").unwrap();
-    let _ = super::draft::draft_of(&place("token.db"));
-    assert!(stale.iter().all(|name| !place(name).exists()));
-    assert!(others.iter().chain(&["token.draft-2-0"]).all(|name| place(name).exists()));
+    std::fs::write(path_of("token.draft-2-0"), "somebody is making it now").unwrap();
+    let _ = super::temp_file::temp_path_for(&path_of("token.db"));
+    assert!(stale.iter().all(|name| !path_of(name).exists()));
+    assert!(others.iter().chain(&["token.draft-2-0"]).all(|name| path_of(name).exists()));
 }
 
 #[test]
-fn ids_of_records_that_follow_each_other_share_a_page_for_a_while() {
-    let ids: Vec<Id> = (0..320).map(|_| Id::of_next().unwrap()).collect();
+fn consecutive_record_ids_share_a_prefix() {
+    let ids: Vec<Id> = (0..320).map(|_| Id::random_clustered().unwrap()).collect();
     let starts: std::collections::BTreeSet<_> = ids.iter().map(|id| [id.0[0], id.0[1]]).collect();
     // Other tests in this process also generate ids.
     assert!((10..=80).contains(&starts.len()), "{}", starts.len());

@@ -3,26 +3,26 @@
 //! With `secure_delete`, SQLite overwrites the cells and pages that it frees. But when it splits or merges B-tree pages
 //! (`rebuildPage`), copies of cells remain in the gap between the cell pointers and the cell content, and are not
 //! overwritten when the rows are deleted. This VFS zeroes that gap whenever a page is written to the database file,
-//! that is, at a checkpoint. `connection::truncate_log` removes the copies in the WAL and in memory.
+//! that is, at a checkpoint. `connection::truncate_wal` removes the copies in the WAL and in memory.
 //!
 //! It is SQLite's "unix" VFS with a different `xOpen`, and a different `xWrite` for the database file. WAL pages are
 //! not zeroed, because they are checksummed: see [`frames`]. Temporary files are rejected, because they would hold
 //! copies of pages; `temp_store = MEMORY` stops SQLite from requesting them.
 //!
-//! [`index`] ensures that all processes open the same WAL and WAL index. [`descriptors`] stops SQLite from using
+//! [`wal_hooks`] ensures that all processes open the same WAL and WAL index. [`descriptors`] stops SQLite from using
 //! descriptors that the application has closed.
 #![allow(unsafe_code)]
 
-mod common_log;
 mod descriptors;
 mod frames;
-mod index;
-mod marks;
+mod marker_locks;
+mod shared_wal;
+mod wal_hooks;
 
-pub use common_log::{is_removed_and_held_alone, stray as stray_log};
 pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
-pub use index::refusal;
-pub use marks::is_used_by_others;
+pub use marker_locks::is_used_by_others;
+pub use shared_wal::{find_unlinked_wal as stray_log, holds_unlinked_wal_alone};
+pub use wal_hooks::take_wal_conflict;
 
 use rusqlite::ffi;
 use std::ffi::{CStr, c_int, c_void};
@@ -30,21 +30,21 @@ use std::ops::Range;
 use std::sync::OnceLock;
 use strongroom_base::error::{Error, Result};
 
-const UNIX: &CStr = c"unix";
-const OURS: &CStr = c"strongroom";
+const UNIX_VFS_NAME: &CStr = c"unix";
+const VFS_NAME: &CStr = c"strongroom";
 
 /// Page limit for a file. A non-B-tree page starts with a page number, whose first byte is 0 or 1 up to this limit. Any
 /// page that starts with 2 or more is therefore a B-tree page.
-pub const MOST_PAGES: u32 = 0x01ff_ffff;
+pub const MAX_PAGES: u32 = 0x01ff_ffff;
 
 /// SQLite's original I/O methods for a database file, and our overridden copy.
-static METHODS: OnceLock<(&'static ffi::sqlite3_io_methods, ffi::sqlite3_io_methods)> = OnceLock::new();
+static IO_METHODS: OnceLock<(&'static ffi::sqlite3_io_methods, ffi::sqlite3_io_methods)> = OnceLock::new();
 
 /// Registers this VFS with SQLite if necessary, and returns its name.
 pub fn name() -> Result<&'static CStr> {
     static REGISTERED: OnceLock<bool> = OnceLock::new();
     if *REGISTERED.get_or_init(register) {
-        return Ok(OURS);
+        return Ok(VFS_NAME);
     }
     Err(Error::GeneralError.because("cannot install the hooks that monitor SQLite's writes"))
 }
@@ -54,20 +54,23 @@ fn register() -> bool {
     // SQLite is already initialised, the call fails harmlessly.
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) };
     // SAFETY: `sqlite3_vfs_find` returns null or a structure that is never freed.
-    let Some(unix) = (unsafe { ffi::sqlite3_vfs_find(UNIX.as_ptr()).as_ref() }) else { return false };
+    let Some(unix) = (unsafe { ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr()).as_ref() }) else {
+        return false;
+    };
     // SAFETY: as above.
     let hooked = unsafe {
-        let unix = ffi::sqlite3_vfs_find(UNIX.as_ptr());
-        descriptors::install(unix) && index::watch_names(unix)
+        let unix = ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr());
+        descriptors::install(unix) && wal_hooks::install_open_hook(unix)
     };
     if !hooked {
         return false;
     }
-    let size = unix.szOsFile + frames::room(unix.szOsFile);
-    let ours = ffi::sqlite3_vfs { zName: OURS.as_ptr(), szOsFile: size, xOpen: Some(open), ..*unix };
+    let size = unix.szOsFile + frames::extra_file_size(unix.szOsFile);
+    let overridden =
+        ffi::sqlite3_vfs { zName: VFS_NAME.as_ptr(), szOsFile: size, xOpen: Some(open), ..*unix };
     // SAFETY: the name and the structure are never freed, and from here on only SQLite modifies the structure
     // (`pNext`).
-    unsafe { ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0) == ffi::SQLITE_OK }
+    unsafe { ffi::sqlite3_vfs_register(Box::leak(Box::new(overridden)), 0) == ffi::SQLITE_OK }
 }
 
 /// `xOpen`: calls SQLite's implementation, then installs our I/O methods on database and WAL files.
@@ -83,12 +86,12 @@ unsafe extern "C" fn open(
     // not depend on its address.
     unsafe {
         (*file).pMethods = std::ptr::null();
-        let unix = ffi::sqlite3_vfs_find(UNIX.as_ptr());
+        let unix = ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr());
         let Some(open) = unix.as_ref().and_then(|unix| unix.xOpen) else { return ffi::SQLITE_CANTOPEN };
         if flags & ffi::SQLITE_OPEN_DELETEONCLOSE != 0 {
             return ffi::SQLITE_CANTOPEN;
         }
-        if flags & ffi::SQLITE_OPEN_WAL != 0 && !index::may_open_log(path) {
+        if flags & ffi::SQLITE_OPEN_WAL != 0 && !wal_hooks::may_open_wal(path) {
             return ffi::SQLITE_CANTOPEN;
         }
         // A read-only connection must not create a WAL.
@@ -97,15 +100,16 @@ unsafe extern "C" fn open(
         let flags = if reads { flags & !ffi::SQLITE_OPEN_CREATE } else { flags };
         let code = open(unix, path, file, flags, flags_out);
         if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
-            let theirs = &*(*file).pMethods;
-            let ours = || {
-                let ours = ffi::sqlite3_io_methods { xWrite: Some(write), xSync: Some(sync), ..*theirs };
-                (theirs, index::watched(ours))
+            let original = &*(*file).pMethods;
+            let overridden = || {
+                let overridden =
+                    ffi::sqlite3_io_methods { xWrite: Some(write), xSync: Some(sync), ..*original };
+                (original, wal_hooks::with_wal_hooks(overridden))
             };
-            (*file).pMethods = &raw const METHODS.get_or_init(ours).1;
+            (*file).pMethods = &raw const IO_METHODS.get_or_init(overridden).1;
         }
         if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_WAL != 0 {
-            frames::watch(file);
+            frames::enable_buffering(file);
         }
         code
     }
@@ -118,11 +122,11 @@ unsafe extern "C" fn write(
     length: c_int,
     at: i64,
 ) -> c_int {
-    let theirs = METHODS.get().and_then(|(theirs, _)| theirs.xWrite);
-    let (Some(write), Ok(size)) = (theirs, usize::try_from(length)) else { return ffi::SQLITE_IOERR_WRITE };
+    let original = IO_METHODS.get().and_then(|(original, _)| original.xWrite);
+    let (Some(write), Ok(size)) = (original, usize::try_from(length)) else { return ffi::SQLITE_IOERR_WRITE };
     // SAFETY: SQLite passes `length` readable bytes, and the original `xWrite` reads that many from either buffer.
     unsafe {
-        match blanked(std::slice::from_raw_parts(bytes.cast(), size), at == 0) {
+        match with_gap_zeroed(std::slice::from_raw_parts(bytes.cast(), size), at == 0) {
             Some(page) => write(file, page.as_ptr().cast(), length, at),
             None => write(file, bytes, length, at),
         }
@@ -142,24 +146,24 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
 /// `file` must have been opened by SQLite's "unix" VFS.
 unsafe fn sync_data(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: guaranteed by the caller.
-    let number = unsafe { index::descriptor(file) };
+    let fd = unsafe { wal_hooks::descriptor(file) };
     // The descriptor is validated afterwards, so that no lock is held during disk I/O. Syncing an application's file by
     // mistake is harmless.
     // SAFETY: the call takes no pointers.
-    let synced = unsafe { libc::fdatasync(number) } == 0;
-    if synced && descriptors::is_intact(number) { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC }
+    let synced = unsafe { libc::fdatasync(fd) } == 0;
+    if synced && descriptors::is_intact(fd) { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC }
 }
 
 /// Returns a copy of a B-tree page with its unused gap zeroed, or `None` for any other page.
-fn blanked(page: &[u8], first: bool) -> Option<Vec<u8>> {
-    let gap = gap(page, first)?;
+fn with_gap_zeroed(page: &[u8], first: bool) -> Option<Vec<u8>> {
+    let unused_gap = unused_gap(page, first)?;
     let mut page = page.to_vec();
-    page.get_mut(gap)?.fill(0);
+    page.get_mut(unused_gap)?.fill(0);
     Some(page)
 }
 
 /// Returns the gap between the cell pointers and the cell content of a B-tree page (SQLite file format, 1.6).
-fn gap(page: &[u8], first: bool) -> Option<Range<usize>> {
+fn unused_gap(page: &[u8], first: bool) -> Option<Range<usize>> {
     // The first page starts with the 100-byte database header.
     let head = if first { 100 } else { 0 };
     let number = |at: usize| Some(usize::from(u16::from_be_bytes([*page.get(at)?, *page.get(at + 1)?])));
@@ -187,8 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn only_the_gap_of_a_trees_page_is_blanked() {
-        for (first, kind, gap) in [
+    fn only_the_gap_of_a_btree_page_is_zeroed() {
+        for (first, kind, unused_gap) in [
             (false, 13, 14..300),
             (false, 10, 14..300),
             (false, 5, 18..300),
@@ -196,26 +200,32 @@ mod tests {
             (true, 13, 114..300),
         ] {
             let before = page(if first { 100 } else { 0 }, kind, 3, 300);
-            let after = blanked(&before, first).unwrap();
-            assert!(after[gap.clone()].iter().all(|byte| *byte == 0));
-            assert_eq!((&after[..gap.start], &after[gap.end..]), (&before[..gap.start], &before[gap.end..]));
+            let after = with_gap_zeroed(&before, first).unwrap();
+            assert!(after[unused_gap.clone()].iter().all(|byte| *byte == 0));
+            assert_eq!(
+                (&after[..unused_gap.start], &after[unused_gap.end..]),
+                (&before[..unused_gap.start], &before[unused_gap.end..])
+            );
         }
     }
 
     #[test]
-    fn other_pages_and_damaged_ones_are_left_alone() {
+    fn non_btree_and_corrupt_pages_are_unchanged() {
         // First, pages that start with a page number, including the highest. Then gaps that start after their end, or
         // extend past the page.
         for kind in [0, 1, 3, 14] {
-            assert_eq!(blanked(&page(0, kind, 3, 300), false), None);
+            assert_eq!(with_gap_zeroed(&page(0, kind, 3, 300), false), None);
         }
-        assert!(MOST_PAGES.to_be_bytes()[0] < 2 && (MOST_PAGES + 1).to_be_bytes()[0] == 2);
+        assert!(MAX_PAGES.to_be_bytes()[0] < 2 && (MAX_PAGES + 1).to_be_bytes()[0] == 2);
         for (cells, content) in [(200, 300), (3, 513), (u16::MAX, u16::MAX), (3, 0)] {
-            assert_eq!(blanked(&page(0, 13, cells, content), false), None);
+            assert_eq!(with_gap_zeroed(&page(0, 13, cells, content), false), None);
         }
         for length in 0..110 {
             let part = &page(100, 13, 3, 300)[..length];
-            assert_eq!((blanked(part, true), blanked(&part[..length.min(7)], false)), (None, None));
+            assert_eq!(
+                (with_gap_zeroed(part, true), with_gap_zeroed(&part[..length.min(7)], false)),
+                (None, None)
+            );
         }
     }
 }

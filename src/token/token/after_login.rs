@@ -9,11 +9,11 @@ use strongroom_base::error::Result;
 impl Token {
     pub(in crate::token) fn after_login(&self, login: &Arc<Login>) -> Result<()> {
         let store = self.store()?;
-        self.note_rules(&store, login)?;
+        self.audit_rule_changes(&store, login)?;
         if login.role == Role::Officer {
-            self.give_appliance(&store)?;
+            self.ensure_host_identity(&store)?;
         }
-        self.mend(&store, login);
+        self.repair_after_login(&store, login);
         Ok(())
     }
 }

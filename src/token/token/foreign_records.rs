@@ -13,18 +13,18 @@
 //! (`backup/restore.rs`). Cluster members must all reach the same decision with nobody logged in (`receive.rs` in the
 //! replication crate).
 
-use crate::store::merge::{Verdict, decide};
-use crate::store::{Change, Kind, ReadRecords, RecordRow};
+use crate::store::merge::{MergeOutcome, resolve};
+use crate::store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 use crate::token::Login;
 use crate::token::cluster::reconciliation::inherit;
-use crate::token::objects::restrictions::{AllSaid, returned_term};
+use crate::token::objects::restrictions::{AllRestrictions, restored_term};
 use crate::token::objects::trusted;
-use crate::token::records::object::is_version;
-use crate::token::records::resets::Part;
-use crate::token::records::token::ReadOwnRecord;
+use crate::token::records::object::is_version_of;
+use crate::token::records::resets::ShareholderStatus;
+use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
-use crate::token::resets::reset_key::{ResetKey, rejoin};
+use crate::token::resets::reset_key::{ResetKey, rekey_imported_user};
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -34,20 +34,20 @@ use strongroom_model::token::Role;
 
 /// The outcome of importing one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum ImportOutcome {
     /// The record was stored.
-    Done,
+    Imported,
     /// This version was already present.
-    Same,
+    Unchanged,
     /// The local version is newer, and was kept.
-    Newer,
+    LocalIsNewer,
     /// The record was destroyed locally, and stays destroyed.
     Destroyed,
-    Refused(Refusal),
+    Rejected(ImportRejection),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ImportRejection {
     /// A local record of another kind has the same id.
     OtherKind,
     /// Another local user has the same name.
@@ -58,19 +58,21 @@ pub enum Refusal {
 
 /// Returns the reason to skip an incoming record, or `None` if it should be stored. `local` is the existing record with
 /// the same id.
-pub fn not_wanted(ours: Option<&RecordRow>, theirs: &RecordRow) -> Option<Taken> {
-    let is_gone = |row: &RecordRow| row.record.header.kind == Kind::Gone;
-    match decide(ours, theirs) {
-        Verdict::Theirs => None,
-        Verdict::Ours if ours.is_some_and(is_gone) && !is_gone(theirs) => Some(Taken::Destroyed),
-        Verdict::Ours if !ours.is_some_and(is_gone) => Some(Taken::Newer),
-        Verdict::Same | Verdict::Ours => Some(Taken::Same),
-        Verdict::Foreign => Some(Taken::Refused(Refusal::OtherKind)),
+pub fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) -> Option<ImportOutcome> {
+    let is_gone = |row: &RecordRow| row.record.header.kind == RecordKind::Gone;
+    match resolve(local, incoming) {
+        MergeOutcome::TakeRemote => None,
+        MergeOutcome::KeepLocal if local.is_some_and(is_gone) && !is_gone(incoming) => {
+            Some(ImportOutcome::Destroyed)
+        }
+        MergeOutcome::KeepLocal if !local.is_some_and(is_gone) => Some(ImportOutcome::LocalIsNewer),
+        MergeOutcome::Identical | MergeOutcome::KeepLocal => Some(ImportOutcome::Unchanged),
+        MergeOutcome::KindMismatch => Some(ImportOutcome::Rejected(ImportRejection::OtherKind)),
     }
 }
 
 /// The source of imported records, with the users as recorded at that source.
-pub enum Origin<'a> {
+pub enum ImportSource<'a> {
     Backup(&'a BTreeMap<Id, User>),
     /// A clone, with its reset key if that is known.
     Clone(&'a BTreeMap<Id, User>, Option<ResetKey>),
@@ -78,7 +80,7 @@ pub enum Origin<'a> {
 
 /// Whether a user can decrypt what was encrypted for them at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opens {
+pub enum Decryptability {
     Yes,
     /// Only after the user has entered their former password once.
     WithFormerPassword,
@@ -86,191 +88,201 @@ pub enum Opens {
 }
 
 /// Imports records within one transaction, on behalf of an officer or the objects' owner.
-pub struct ForeignRecords<'a> {
+pub struct RecordImporter<'a> {
     login: &'a Login,
     policy: ResetPolicy,
     users: &'a BTreeMap<Id, User>,
     from_backup: bool,
     reset_keys: Vec<ResetKey>,
-    opens: BTreeMap<Id, Opens>,
-    said: AllSaid,
+    can_decrypt: BTreeMap<Id, Decryptability>,
+    restrictions: AllRestrictions,
     distrusted: &'a BTreeSet<Id>,
 }
 
-impl<'a> ForeignRecords<'a> {
+impl<'a> RecordImporter<'a> {
     /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`cluster/history.rs`).
     /// The caller must store any imported restrictions first.
     pub fn new(
-        change: &Change<'_>,
+        change: &WriteTransaction<'_>,
         login: &'a Login,
-        origin: Origin<'a>,
+        origin: ImportSource<'a>,
         distrusted: &'a BTreeSet<Id>,
-    ) -> Result<ForeignRecords<'a>> {
+    ) -> Result<RecordImporter<'a>> {
         let (users, from_backup, of_clone) = match origin {
-            Origin::Backup(users) => (users, true, None),
-            Origin::Clone(users, reset_key) => (users, false, reset_key),
+            ImportSource::Backup(users) => (users, true, None),
+            ImportSource::Clone(users, reset_key) => (users, false, reset_key),
         };
         let now = change.user(login.user)?;
         let of_record = |record: &User| {
-            let secret = login.take_reset_key(record)?;
-            Some(ResetKey { secret, which: record.reset_which })
+            let secret = login.current_reset_key(record)?;
+            Some(ResetKey { secret, key_id: record.reset_key_id })
         };
         let records = now.iter().chain(users.get(&login.user)).filter(|record| !record.reset_key.is_empty());
         let mut reset_keys: Vec<_> = records.filter_map(of_record).chain(of_clone).collect();
         reset_keys.extend(now.iter().flat_map(|now| login.former_reset_keys(now)));
-        Ok(ForeignRecords {
+        Ok(RecordImporter {
             login,
             policy: change.reset_policy()?,
             users,
             from_backup,
             reset_keys,
-            opens: BTreeMap::new(),
-            said: AllSaid::load(change)?,
+            can_decrypt: BTreeMap::new(),
+            restrictions: AllRestrictions::load(change)?,
             distrusted,
         })
     }
 
     /// Stores a record unless the local version wins. With `by_name`, an officer requested it explicitly, so it
     /// replaces any local version.
-    pub fn take(&mut self, change: &mut Change<'_>, row: &RecordRow, by_name: bool) -> Result<Taken> {
-        let ours = change.whole(row.record.header.id)?;
-        if let Some(known) = not_wanted(ours.as_ref(), row).filter(|_| !by_name) {
+    pub fn import(
+        &mut self,
+        change: &mut WriteTransaction<'_>,
+        row: &RecordRow,
+        by_name: bool,
+    ) -> Result<ImportOutcome> {
+        let local = change.full_record(row.record.header.id)?;
+        if let Some(known) = reason_to_skip(local.as_ref(), row).filter(|_| !by_name) {
             return Ok(known);
         }
-        let comes_back = self.from_backup && (by_name || ours.is_none());
+        let is_restored = self.from_backup && (by_name || local.is_none());
         match row.record.header.kind {
-            Kind::Object => self.take_object(change, row, (by_name, comes_back)),
-            Kind::User => self.take_user(change, row, ours.as_ref(), (by_name, comes_back)),
-            _ => change.adopt(row).map(|()| Taken::Done),
+            RecordKind::Object => self.import_object(change, row, (by_name, is_restored)),
+            RecordKind::User => self.import_user(change, row, local.as_ref(), (by_name, is_restored)),
+            _ => change.apply_remote(row).map(|()| ImportOutcome::Imported),
         }
     }
 
     /// Imports an object. Its data key is kept only for users who can decrypt it and whose access was not revoked.
-    fn take_object(
+    fn import_object(
         &mut self,
-        change: &mut Change<'_>,
+        change: &mut WriteTransaction<'_>,
         row: &RecordRow,
-        (by_name, comes_back): (bool, bool),
-    ) -> Result<Taken> {
+        (by_name, is_restored): (bool, bool),
+    ) -> Result<ImportOutcome> {
         let (id, owner) = (row.record.header.id, row.record.header.owner);
         // Only a restore by name accepts, and reports, a key whose owner must first enter a former password.
-        let is_of_use = match owner {
+        let is_usable = match owner {
             Id::NONE => true,
-            _ if by_name => self.owner_opens(change, owner)? != Opens::No,
-            _ => self.opens(change, owner)?,
+            _ if by_name => self.owner_can_decrypt(change, owner)? != Decryptability::No,
+            _ => self.can_decrypt(change, owner)?,
         };
-        if !is_of_use {
-            return Ok(Taken::Refused(Refusal::NoOwner));
+        if !is_usable {
+            return Ok(ImportOutcome::Rejected(ImportRejection::NoOwner));
         }
         let mut keys = Vec::new();
-        for (holder, wrapped) in &row.keys {
-            if *holder == owner || self.opens(change, *holder)? && !self.is_ended(change, row, *holder) {
-                keys.push((*holder, wrapped.clone()));
+        for (grantee, wrapped) in &row.keys {
+            if *grantee == owner
+                || self.can_decrypt(change, *grantee)? && !self.is_access_revoked(change, row, *grantee)
+            {
+                keys.push((*grantee, wrapped.clone()));
             }
         }
-        let holders: Vec<Id> = keys.iter().map(|(holder, _)| *holder).collect();
+        let grantees: Vec<Id> = keys.iter().map(|(grantee, _)| *grantee).collect();
         store(change, &RecordRow { keys, ..row.clone() }, by_name)?;
-        for holder in holders.into_iter().filter(|_| comes_back) {
-            change.add_terms(id, holder, &[returned_term()])?;
+        for grantee in grantees.into_iter().filter(|_| is_restored) {
+            change.add_terms(id, grantee, &[restored_term()])?;
         }
         if self.distrusted.contains(&id) {
             trusted::distrust(change, id, owner)?;
         }
-        Ok(Taken::Done)
+        Ok(ImportOutcome::Imported)
     }
 
     /// Imports a user. The user is moved to the current reset key, and any reset request from the source is dropped.
-    fn take_user(
+    fn import_user(
         &mut self,
-        change: &mut Change<'_>,
+        change: &mut WriteTransaction<'_>,
         row: &RecordRow,
-        ours: Option<&RecordRow>,
-        (by_name, comes_back): (bool, bool),
-    ) -> Result<Taken> {
+        local: Option<&RecordRow>,
+        (by_name, is_restored): (bool, bool),
+    ) -> Result<ImportOutcome> {
         let id = row.record.header.id;
-        let name = change.opened_user(&row.record)?.name;
+        let name = change.decrypt_user(&row.record)?.name;
         if change.user_named(&name)?.is_some_and(|other| other.header.id != id) {
-            return Ok(Taken::Refused(Refusal::NameTaken));
+            return Ok(ImportOutcome::Rejected(ImportRejection::NameTaken));
         }
         store(change, row, by_name)?;
-        ours.filter(|_| !by_name).map_or(Ok(()), |ours| inherit(change, ours))?;
+        local.filter(|_| !by_name).map_or(Ok(()), |local| inherit(change, local))?;
         let mut user = change.user(id)?.ok_or(Error::GeneralError)?;
-        let opens = |reset: &&ResetKey| match user.role {
-            Role::User => {
-                UserKeys::unwrap_for_reset(&reset.secret, &user.keys_for_reset, user.public).is_ok()
-            }
+        let can_decrypt = |reset: &&ResetKey| match user.role {
+            Role::User => UserKeys::unwrap_for_reset(&reset.secret, &user.escrowed_keys, user.public).is_ok(),
             // An officer of a backup gets the present reset key in any case.
-            _ => !self.from_backup && reset.which == user.reset_which,
+            _ => !self.from_backup && reset.key_id == user.reset_key_id,
         };
-        let of_then = self.reset_keys.iter().find(opens).map(|reset| &reset.secret);
+        let former_reset_key = self.reset_keys.iter().find(can_decrypt).map(|reset| &reset.secret);
         let mut is_changed = user.link_by_reset_key(&self.reset_keys)?;
-        is_changed |= rejoin(change, self.login, self.policy, of_then, &mut user)?;
+        is_changed |= rekey_imported_user(change, self.login, self.policy, former_reset_key, &mut user)?;
         is_changed |= user.request.take().is_some();
-        if comes_back {
+        if is_restored {
             // Invalidate the hosts' cached verifiers of later passwords.
-            user.credential += 1;
+            user.credential_version += 1;
             is_changed = true;
         }
-        let has_part = matches!(self.policy, ResetPolicy::Quorum { .. }) && user.part != Part::Given;
+        let has_part = matches!(self.policy, ResetPolicy::Quorum { .. })
+            && user.shareholder_status != ShareholderStatus::TemporaryPassword;
         if !self.from_backup && user.role == Role::Officer && has_part {
             // This officer has not yet received any shares from this cluster's officers.
-            user.part = Part::Given;
+            user.shareholder_status = ShareholderStatus::TemporaryPassword;
             is_changed = true;
         }
         if is_changed {
             user.save(change)?;
         }
-        Ok(Taken::Done)
+        Ok(ImportOutcome::Imported)
     }
 
     /// Returns the owner's restrictions on the key of which this record is a version.
-    pub fn restrictions_of(&self, change: &Change<'_>, row: &RecordRow) -> Option<&Restrictions> {
-        self.said.of(|first| is_version(change, row, first))
+    pub fn restrictions_of(&self, change: &WriteTransaction<'_>, row: &RecordRow) -> Option<&Restrictions> {
+        self.restrictions.find(|first| is_version_of(change, row, first))
     }
 
     /// Returns whether the owner revoked a user's access to this key.
-    pub fn is_ended(&self, change: &Change<'_>, row: &RecordRow, user: Id) -> bool {
-        self.restrictions_of(change, row).is_some_and(|said| said.is_ended(user.0, row.record.header.id.0))
+    pub fn is_access_revoked(&self, change: &WriteTransaction<'_>, row: &RecordRow, user: Id) -> bool {
+        self.restrictions_of(change, row)
+            .is_some_and(|restrictions| restrictions.is_share_revoked(user.0, row.record.header.id.0))
     }
 
-    fn opens(&mut self, change: &mut Change<'_>, id: Id) -> Result<bool> {
-        self.link(change, id, false).map(|opens| opens != Opens::No)
+    fn can_decrypt(&mut self, change: &mut WriteTransaction<'_>, id: Id) -> Result<bool> {
+        self.link(change, id, false).map(|can_decrypt| can_decrypt != Decryptability::No)
     }
 
     /// Returns whether an owner can decrypt what was encrypted for them at the source, possibly only with a former
     /// password.
-    pub fn owner_opens(&mut self, change: &mut Change<'_>, id: Id) -> Result<Opens> {
+    pub fn owner_can_decrypt(&mut self, change: &mut WriteTransaction<'_>, id: Id) -> Result<Decryptability> {
         self.link(change, id, true)
     }
 
     /// Links a user's current keys to their keys at the source, so that they can decrypt imported objects.
-    fn link(&mut self, change: &mut Change<'_>, id: Id, is_owner: bool) -> Result<Opens> {
-        if let Some(known) = self.opens.get(&id) {
+    fn link(&mut self, change: &mut WriteTransaction<'_>, id: Id, is_owner: bool) -> Result<Decryptability> {
+        if let Some(known) = self.can_decrypt.get(&id) {
             return Ok(*known);
         }
-        let opens = match (self.users.get(&id), change.user(id)?) {
-            (Some(then), Some(mut now)) if !now.earlier_keys.opens(&now.public, &then.public) => {
-                now.earlier_keys.join(&now.public, &then.earlier_keys, then.gives_way());
+        let can_decrypt = match (self.users.get(&id), change.user(id)?) {
+            (Some(at_source), Some(mut now))
+                if !now.earlier_keys.can_decrypt(&now.public, &at_source.public) =>
+            {
+                now.earlier_keys.merge(&now.public, &at_source.earlier_keys, at_source.keys_to_preserve());
                 now.link_by_reset_key(&self.reset_keys)?;
-                let waits = now.earlier_keys.unlinked.iter().any(|keys| keys.public == then.public);
-                let opens = match now.earlier_keys.opens(&now.public, &then.public) {
-                    true => Opens::Yes,
-                    false if waits && is_owner => Opens::WithFormerPassword,
-                    false => Opens::No,
+                let is_unlinked =
+                    now.earlier_keys.unlinked.iter().any(|keys| keys.public == at_source.public);
+                let can_decrypt = match now.earlier_keys.can_decrypt(&now.public, &at_source.public) {
+                    true => Decryptability::Yes,
+                    false if is_unlinked && is_owner => Decryptability::WithFormerPassword,
+                    false => Decryptability::No,
                 };
-                if opens != Opens::No {
+                if can_decrypt != Decryptability::No {
                     now.save(change)?;
                 }
-                opens
+                can_decrypt
             }
-            (Some(_), Some(_)) => Opens::Yes,
-            _ => Opens::No,
+            (Some(_), Some(_)) => Decryptability::Yes,
+            _ => Decryptability::No,
         };
-        self.opens.insert(id, opens);
-        Ok(opens)
+        self.can_decrypt.insert(id, can_decrypt);
+        Ok(can_decrypt)
     }
 }
 
-fn store(change: &mut Change<'_>, row: &RecordRow, by_name: bool) -> Result<()> {
-    if by_name { change.bring_back(row) } else { change.adopt(row) }
+fn store(change: &mut WriteTransaction<'_>, row: &RecordRow, by_name: bool) -> Result<()> {
+    if by_name { change.restore_record(row) } else { change.apply_remote(row) }
 }

@@ -4,14 +4,13 @@
 //! and consult the table in `policy.rs`. No lock is held while a mechanism or a password KDF runs. Signing calls into
 //! this module only for [`Token::key_for_use`], at C_SignInit, which is served from memory.
 
+mod accounts;
 mod after_login;
 mod audit;
 pub mod backup;
 pub mod cluster;
 mod foreign_records;
-pub mod marks;
 mod objects;
-mod people;
 pub mod policy;
 pub mod records;
 mod resets;
@@ -19,33 +18,34 @@ mod seal;
 #[cfg(test)]
 mod tests;
 mod transaction;
+pub mod write_tokens;
 
-pub use audit::{Filter, Named, Pruned, Verification};
-pub use cluster::members::{JoinRequest, Joined, Joining, Member, Welcome};
-pub use foreign_records::Taken;
+pub use accounts::resumable_logins::boot_id;
+pub use audit::{AuditFilter, AuditPruneResult, AuditUserFilter, AuditVerification};
+pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
+pub use foreign_records::ImportOutcome;
+pub use objects::idempotency;
 pub use objects::key_use::{KeyUse, UsableKey};
-pub use objects::numbered;
 pub use objects::profile;
-pub use objects::sealed::Sealed;
-pub use people::kept::boot_id;
+pub use objects::sealed::SealedObject;
 pub use records::client::Client;
-pub use records::host::Appliance;
+pub use records::host::HostIdentity;
 pub use records::login::Login;
-pub use records::resets::Part;
+pub use records::resets::ShareholderStatus;
 pub use resets::approvals::PendingReset;
-pub use seal::SealRotated;
-use strongroom_model::token::{Handle, Info, Role};
+pub use seal::SealRotationResult;
+use strongroom_model::token::{Handle, Role, TokenDetails};
 
 pub use crate::store::{SealInfo, SealState};
 
-use crate::store::{ReadRecords, Report, Store};
-use crate::token::records::token::ReadOwnRecord;
+use crate::store::{IntegrityReport, ReadRecords, Store};
+use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::ReadUsers;
-use audit::Repeats;
-use cluster::majority::{ByOthers, MajorityWriter};
+use accounts::{LocalFailures, PasswordCache};
+use audit::PendingLoginCounts;
+use cluster::majority::{AgentOnlyWriter, MajorityWriter};
 use cryptoki_sys::*;
-use objects::handles::Index;
-use people::{LocalFailures, Verifiers};
+use objects::handles::HandleTable;
 use records::host;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -54,7 +54,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{ForkGuard, Rank, RwLock, WriteGuard};
 use strongroom_crypto::random;
 use strongroom_model::Id;
-use strongroom_model::config::{Allowed, SlotConfig};
+use strongroom_model::config::{AllowedSwitches, SlotConfig};
 
 /// The login and the session that a call comes from.
 #[derive(Clone, Copy)]
@@ -75,16 +75,16 @@ pub struct UserInfo {
     pub locked: bool,
     pub failures: u32,
     /// Whether the password is temporary: someone else set it, or may know the keys that it protects.
-    pub given: bool,
+    pub has_temporary_password: bool,
     /// An officer's status as a shareholder under reset policy `quorum`. `None` in all other cases.
-    pub part: Option<Part>,
+    pub part: Option<ShareholderStatus>,
 }
 
 /// The maximum number of attempts at a change that races with another process.
-const TRIES: usize = 5;
+const MAX_WRITE_ATTEMPTS: usize = 5;
 
 /// How long [`Token::close`] waits for readers, if removed data is still in SQLite's write-ahead log.
-const LAST_READERS: Duration = Duration::from_secs(1);
+const CLOSE_READER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum password length in bytes.
 pub const MAX_PIN_LENGTH: usize = 255;
@@ -95,19 +95,19 @@ pub struct Token {
     config: Arc<SlotConfig>,
     majority_writer: &'static dyn MajorityWriter,
     store: Arc<RwLock<Option<Arc<Store>>>>,
-    verifiers: Arc<RwLock<Verifiers>>,
-    index: RwLock<Index>,
+    verifiers: Arc<RwLock<PasswordCache>>,
+    index: RwLock<HandleTable>,
     /// This application's logins that have not been written to the audit log yet.
-    repeats: RwLock<Repeats>,
+    repeats: RwLock<PendingLoginCounts>,
     /// The users that this application may log in as. Empty means any user.
-    admitted: RwLock<Vec<String>>,
+    allowed_users: RwLock<Vec<String>>,
     /// Whether this application is a service client that may not initialise the token.
-    is_strangers: AtomicBool,
+    unprivileged_client: AtomicBool,
     info: Arc<RwLock<Option<CachedInfo>>>,
     /// When this process last polled the file for other processes' changes, in milliseconds.
-    looked: AtomicU64,
-    /// Identifies the token file whose audit log already records this process's rules ([`Token::note_rules`]).
-    noted: AtomicU64,
+    last_poll_ms: AtomicU64,
+    /// Identifies the token file whose audit log already records this process's rules ([`Token::audit_rule_changes`]).
+    rules_logged_for: AtomicU64,
     /// Incremented by every event that may invalidate a previously looked-up key.
     generation: AtomicU64,
 }
@@ -117,7 +117,7 @@ struct CachedInfo {
     /// The file's data version when this was read.
     version: i64,
     /// Without the flags for the officer's PIN, which depend on the caller.
-    info: Info,
+    info: TokenDetails,
     /// The default officer's failed logins: the count in the user record, and the per-caller counts.
     officer_failures: (u32, LocalFailures),
 }
@@ -125,17 +125,17 @@ struct CachedInfo {
 /// Guards for all of a token's locks, held across a fork.
 pub struct ForkGuards<'a> {
     store: ForkGuard<'a, Option<Arc<Store>>>,
-    _verifiers: ForkGuard<'a, Verifiers>,
-    _index: ForkGuard<'a, Index>,
-    _repeats: ForkGuard<'a, Repeats>,
+    _verifiers: ForkGuard<'a, PasswordCache>,
+    _index: ForkGuard<'a, HandleTable>,
+    _repeats: ForkGuard<'a, PendingLoginCounts>,
     _info: ForkGuard<'a, Option<CachedInfo>>,
 }
 
 impl ForkGuards<'_> {
-    /// Closes the file's connections; the caller holds `store::GATE` for writing.
+    /// Closes the file's connections; the caller holds `store::FORK_GATE` for writing.
     pub fn suspend(&self) {
         if let Some(store) = &*self.store {
-            store.suspend();
+            store.close_for_fork();
         }
     }
 }
@@ -143,8 +143,8 @@ impl ForkGuards<'_> {
 impl Token {
     /// Creates a token with the same configuration for a forked child. The password cache is moved to it, so that a web
     /// server's workers do not each run the KDF on the same PIN.
-    pub fn afresh(&self) -> Token {
-        let token = Token::new(SlotConfig::clone(&self.config)).carried_by(self.majority_writer);
+    pub fn for_forked_child(&self) -> Token {
+        let token = Token::new(SlotConfig::clone(&self.config)).with_majority_writer(self.majority_writer);
         let proved = std::mem::take(&mut *self.verifiers.write());
         *token.verifiers.write() = proved;
         token
@@ -155,16 +155,16 @@ impl Token {
     pub fn new(config: SlotConfig) -> Token {
         Token {
             config: Arc::new(config),
-            majority_writer: &ByOthers,
+            majority_writer: &AgentOnlyWriter,
             store: Arc::new(RwLock::new(Rank::Login, None)),
-            verifiers: Arc::new(RwLock::new(Rank::Login, Verifiers::default())),
-            index: RwLock::new(Rank::TokenIndex, Index::new()),
-            repeats: RwLock::new(Rank::Login, Repeats::default()),
-            admitted: RwLock::new(Rank::Leaf, Vec::new()),
-            is_strangers: AtomicBool::new(false),
+            verifiers: Arc::new(RwLock::new(Rank::Login, PasswordCache::default())),
+            index: RwLock::new(Rank::TokenIndex, HandleTable::new()),
+            repeats: RwLock::new(Rank::Login, PendingLoginCounts::default()),
+            allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
+            unprivileged_client: AtomicBool::new(false),
             info: Arc::new(RwLock::new(Rank::Login, None)),
-            looked: AtomicU64::new(0),
-            noted: AtomicU64::new(u64::MAX),
+            last_poll_ms: AtomicU64::new(0),
+            rules_logged_for: AtomicU64::new(u64::MAX),
             generation: AtomicU64::new(0),
         }
     }
@@ -175,48 +175,48 @@ impl Token {
     /// A stored object has the same handle in all applications, even across restarts. Handles of in-memory objects
     /// start at a random value, so that a client that outlives a service restart does not find a different key under an
     /// old handle.
-    pub fn for_another(&self) -> Result<Token> {
+    pub fn for_new_application(&self) -> Result<Token> {
         let mut start = [0; 4];
         random::fill(&mut start)?;
-        let index = Index::lasting(Handle::from(u32::from_le_bytes(start)) << 24);
+        let index = HandleTable::lasting(Handle::from(u32::from_le_bytes(start)) << 24);
         Ok(Token {
             config: Arc::clone(&self.config),
             majority_writer: self.majority_writer,
             store: Arc::clone(&self.store),
             verifiers: Arc::clone(&self.verifiers),
             index: RwLock::new(Rank::TokenIndex, index),
-            repeats: RwLock::new(Rank::Login, Repeats::default()),
-            admitted: RwLock::new(Rank::Leaf, Vec::new()),
-            is_strangers: AtomicBool::new(true),
+            repeats: RwLock::new(Rank::Login, PendingLoginCounts::default()),
+            allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
+            unprivileged_client: AtomicBool::new(true),
             info: Arc::clone(&self.info),
-            looked: AtomicU64::new(0),
-            noted: AtomicU64::new(u64::MAX),
+            last_poll_ms: AtomicU64::new(0),
+            rules_logged_for: AtomicU64::new(u64::MAX),
             generation: AtomicU64::new(0),
         })
     }
 
     /// Clears all per-application state, so that another application can reuse this value. The file stays open.
-    pub fn change_hands(&self) {
-        self.write_repeats();
-        self.admit_only(&[]);
-        self.is_strangers.store(true, Ordering::Relaxed);
+    pub fn reset_application_state(&self) {
+        self.flush_login_counts();
+        self.set_allowed_users(&[]);
+        self.unprivileged_client.store(true, Ordering::Relaxed);
         let mut index = self.index_for_change();
-        *index = Index::lasting(index.last());
+        *index = HandleTable::lasting(index.last());
     }
 
     /// Sets the writer that replicates changes to the other cluster members while no agent runs on this host.
-    pub fn carried_by(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
+    pub fn with_majority_writer(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
         self.majority_writer = majority_writer;
         self
     }
 
     /// Returns the open token file. Fails with `TokenNotRecognized` if it is missing or unusable.
     pub fn store(&self) -> Result<Arc<Store>> {
-        self.store_as_of().map(|(store, _)| store)
+        self.store_with_version().map(|(store, _)| store)
     }
 
     /// Returns the open token file and its data version.
-    fn store_as_of(&self) -> Result<(Arc<Store>, i64)> {
+    fn store_with_version(&self) -> Result<(Arc<Store>, i64)> {
         let open = self.store.read().clone();
         if let Some(store) = open {
             if let Some(version) = store.current_version()? {
@@ -235,15 +235,15 @@ impl Token {
         let store = Arc::new(Store::open(&self.config)?);
         *slot = Some(Arc::clone(&store));
         drop(slot);
-        self.end_others_logins(&store);
+        self.end_logins_of_previous_token(&store);
         let version = store.data_version()?;
         Ok((store, version))
     }
 
     /// Returns the open token file, after invalidating cached data that other processes changed.
-    fn looked(&self) -> Result<Arc<Store>> {
-        let (store, version) = self.store_as_of()?;
-        self.look_at(&store, version)?;
+    fn refreshed_store(&self) -> Result<Arc<Store>> {
+        let (store, version) = self.store_with_version()?;
+        self.refresh_cache_at(&store, version)?;
         Ok(store)
     }
 
@@ -253,7 +253,7 @@ impl Token {
     }
 
     /// Write-locks the index for a change that may invalidate a key.
-    fn index_for_change(&self) -> WriteGuard<'_, Index> {
+    fn index_for_change(&self) -> WriteGuard<'_, HandleTable> {
         let index = self.index.write();
         self.generation.fetch_add(1, Ordering::AcqRel);
         index
@@ -262,30 +262,30 @@ impl Token {
     /// Replaces or removes the store, and clears everything cached from the old one.
     fn replace_store(&self, store: Option<Arc<Store>>) {
         *self.store.write() = store;
-        self.verifiers.write().forget();
-        *self.repeats.write() = Repeats::default();
+        self.verifiers.write().clear_passwords();
+        *self.repeats.write() = PendingLoginCounts::default();
         *self.info.write() = None;
-        self.index_for_change().forget_token();
+        self.index_for_change().clear_token_objects();
     }
 
     /// Checks that sessions can be opened. Fails with `TokenNotRecognized` if the token is uninitialised or unusable.
     /// The result may be up to 50 ms stale.
-    pub fn ready(&self) -> Result<()> {
-        if !self.is_fresh() || self.store.read().is_none() {
-            let (store, version) = self.store_as_of()?;
+    pub fn check_ready(&self) -> Result<()> {
+        if !self.is_cache_fresh() || self.store.read().is_none() {
+            let (store, version) = self.store_with_version()?;
             // Faults in the file's contents are reported when the contents are used.
-            let _ = self.look_at(&store, version);
+            let _ = self.refresh_cache_at(&store, version);
         }
         Ok(())
     }
 
     /// Returns the token information. Fails with `TokenNotRecognized` if the file exists but is unusable. If it is
     /// missing, the token is reported as uninitialised (without CKF_TOKEN_INITIALIZED).
-    pub fn info(&self) -> Result<Info> {
-        let bounds = Info {
+    pub fn info(&self) -> Result<TokenDetails> {
+        let bounds = TokenDetails {
             min_pin_length: self.config.min_pin_length,
             max_pin_length: MAX_PIN_LENGTH,
-            ..Info::default()
+            ..TokenDetails::default()
         };
         if self.store.read().is_none() && !Store::exists(&self.config) {
             return Ok(bounds);
@@ -297,7 +297,7 @@ impl Token {
             let source = self.officer_failure_source(&self.config.default_officer);
             let own = source.map_or(0, |source| local.count(source, self.config.max_failures));
             let officer = [CKF_SO_PIN_COUNT_LOW, CKF_SO_PIN_FINAL_TRY, CKF_SO_PIN_LOCKED];
-            Info {
+            TokenDetails {
                 flags: info.flags | protected | self.pin_flags(own.max(*failures), officer),
                 ..info.clone()
             }
@@ -337,39 +337,39 @@ impl Token {
 
     /// Wipes everything that is held in memory.
     pub fn close(&self) {
-        self.write_repeats();
+        self.flush_login_counts();
         let store = self.store.read().clone();
-        store.inspect(|store| store.tidy(LAST_READERS));
+        store.inspect(|store| store.purge_deleted_data(CLOSE_READER_TIMEOUT));
         self.replace_store(None);
-        self.index_for_change().drop_sessions(|_| true);
+        self.index_for_change().drop_session_objects_if(|_| true);
     }
 
     /// Closes the token permanently. The index is emptied too, because threads still in a call keep the token in
     /// memory.
     pub fn retire(&self) {
         self.close();
-        *self.index_for_change() = Index::empty();
+        *self.index_for_change() = HandleTable::empty();
     }
 
     /// Verifies all records and the audit log against the token's digests. Runs as the appliance user (AU), regardless
     /// of any login. `progress` receives the number of records checked so far and the total.
-    pub fn verify(&self, watch: &mut dyn FnMut(u64, u64)) -> Result<Report> {
+    pub fn verify(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
         let store = self.store()?;
-        let host = Login::of_host(&store)?;
+        let host = Login::for_appliance_user(&store)?;
         let access = Access { login: Some(&host), write: false, session: 0 };
         policy::may_manage(access, policy::Operation::CheckState)?;
-        let mut report = store.verify_watched(watch)?;
+        let mut report = store.verify_with_progress(progress)?;
         if host::load(&store).is_err() {
             report.faults.push("this host's identity (AU) was altered".to_owned());
         }
-        let log = self.audit_verify(None)?.found;
+        let log = self.audit_verify(None)?.chain_report;
         report.entries = log.entries;
         report.faults.extend(log.faults.into_iter().map(|fault| format!("audit log: {fault}")));
         Ok(report)
     }
 
     /// Returns whether the token file exists, even if it is unusable.
-    pub fn is_made(&self) -> bool {
+    pub fn file_exists(&self) -> bool {
         Store::exists(&self.config)
     }
 
@@ -379,7 +379,7 @@ impl Token {
     }
 
     /// The security rules that this host's configuration relaxes.
-    pub fn allowed(&self) -> Allowed {
+    pub fn allowed(&self) -> AllowedSwitches {
         self.config.allow
     }
 

@@ -9,7 +9,7 @@ pub mod defaults;
 #[cfg(test)]
 mod page;
 
-use super::records::object::Opened;
+use super::records::object::DecryptedObject;
 use super::{Access, Login, Role};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
-use strongroom_model::object::template::Asker;
+use strongroom_model::object::template::CallerRole;
 
 /// The caller's relationship to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
-    Nobody,
+pub enum Principal {
+    Anonymous,
     /// A crypto user (CU), for objects that they create or own, session objects, and objects without an owner.
     User,
     /// A CU with whom the owner shares the object.
-    Sharer,
+    Grantee,
     /// A CU, for a public object that another user owns.
-    Stranger,
+    OtherUser,
     Officer,
     /// The appliance user (AU), which is the host itself.
     Appliance,
@@ -95,16 +95,20 @@ use Target::*;
 
 type Verdict = std::result::Result<(), Error>;
 
-struct Row {
+struct PolicyRow {
     operations: &'static [Operation],
     targets: &'static [Target],
-    /// One verdict per kind of caller, in the order of [`CallerRole`]. The table's heading calls `Anonymous` "nobody",
+    /// One verdict per kind of caller, in the order of [`Principal`]. The table's heading calls `Anonymous` "nobody",
     /// `Grantee` "sharer" and `OtherUser` "stranger".
     verdicts: [Verdict; 6],
 }
 
-const fn row(operations: &'static [Operation], targets: &'static [Target], verdicts: [Verdict; 6]) -> Row {
-    Row { operations, targets, verdicts }
+const fn row(
+    operations: &'static [Operation],
+    targets: &'static [Target],
+    verdicts: [Verdict; 6],
+) -> PolicyRow {
+    PolicyRow { operations, targets, verdicts }
 }
 
 const YES: Verdict = Ok(());
@@ -124,7 +128,7 @@ const PRIVATE: &[Target] = &[SessionPrivate, TokenPrivate];
 /// grantees may derive from a shared key, but a derivation that copies its base key counts as [`Copy`]
 /// (`session/derive.rs`).
 #[rustfmt::skip]
-const TABLE: &[Row] = &[
+const POLICY_TABLE: &[PolicyRow] = &[
     //                                                  nobody  user  sharer     stranger   officer  appliance
     row(&[See],                            PUBLIC,     [YES,    YES,  YES,       YES,       YES,     YES]),
     row(&[UsePublic],                      PUBLIC,     [YES,    YES,  YES,       YES,       YES,     NO_USE]),
@@ -171,7 +175,7 @@ const TABLE: &[Row] = &[
 impl Operation {
     /// Returns whether the operation modifies anything. If so, it needs a read-write session unless the target is a
     /// session object.
-    const fn writes(self) -> bool {
+    const fn is_write(self) -> bool {
         matches!(
             self,
             Make | Change
@@ -206,7 +210,7 @@ impl Target {
 /// times.
 static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] = {
     let mut verdicts = [[[Err(Error::GeneralError); 6]; Token as usize + 1]; ManageSeal as usize + 1];
-    let mut rest = TABLE;
+    let mut rest = POLICY_TABLE;
     while let [row, after @ ..] = rest {
         let mut operations = row.operations;
         while let [operation, others @ ..] = operations {
@@ -222,75 +226,81 @@ static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] =
     verdicts
 };
 
-fn verdict(who: Who, operation: Operation, target: Target) -> Verdict {
+fn verdict(who: Principal, operation: Operation, target: Target) -> Verdict {
     VERDICTS[operation as usize][target as usize][who as usize]
 }
 
 /// Returns the caller's role, regardless of any object.
-fn who(login: Option<&Arc<Login>>) -> Who {
-    match login.filter(|login| !login.ended()).map(|login| login.role) {
-        None => Who::Nobody,
-        Some(Role::User) => Who::User,
-        Some(Role::Officer) => Who::Officer,
-        Some(Role::Appliance) => Who::Appliance,
+fn who(login: Option<&Arc<Login>>) -> Principal {
+    match login.filter(|login| !login.has_ended()).map(|login| login.role) {
+        None => Principal::Anonymous,
+        Some(Role::User) => Principal::User,
+        Some(Role::Officer) => Principal::Officer,
+        Some(Role::Appliance) => Principal::Appliance,
     }
 }
 
 /// Returns the caller's relationship to a token object.
-fn who_to(login: Option<&Arc<Login>>, found: &Opened) -> Who {
-    let Some(login) = login.filter(|_| who(login) == Who::User) else { return who(login) };
+fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Principal {
+    let Some(login) = login.filter(|_| who(login) == Principal::User) else { return who(login) };
     if found.header.owner != Id::NONE {
-        return if found.header.owner == login.user { Who::User } else { Who::Sharer };
+        return if found.header.owner == login.user { Principal::User } else { Principal::Grantee };
     }
     let owner = found.key.object().bytes(CKA_STRONGROOM_OWNER);
-    if owner.is_empty() || owner == login.user.0 { Who::User } else { Who::Stranger }
+    if owner.is_empty() || owner == login.user.0 { Principal::User } else { Principal::OtherUser }
 }
 
-pub fn asker(login: Option<&Arc<Login>>) -> Asker {
+pub fn asker(login: Option<&Arc<Login>>) -> CallerRole {
     match who(login) {
-        Who::Nobody | Who::Appliance => Asker::Public,
-        Who::Officer => Asker::Officer,
-        _ => Asker::User,
+        Principal::Anonymous | Principal::Appliance => CallerRole::Public,
+        Principal::Officer => CallerRole::Officer,
+        _ => CallerRole::User,
     }
 }
 
-fn writable(access: Access<'_>, operation: Operation, target: Target) -> Result<()> {
-    let read_only = operation.writes() && !matches!(target, SessionPublic | SessionPrivate) && !access.write;
+fn check_session_writable(access: Access<'_>, operation: Operation, target: Target) -> Result<()> {
+    let read_only =
+        operation.is_write() && !matches!(target, SessionPublic | SessionPrivate) && !access.write;
     if read_only { Err(Error::SessionReadOnly) } else { Ok(()) }
 }
 
 /// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
-pub fn may_make(access: Access<'_>, object: &Object) -> Result<()> {
+pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
     let target = Target::of(object.is_token(), object.is_private());
     verdict(who(access.login), Make, target)?;
-    writable(access, Make, target)
+    check_session_writable(access, Make, target)
 }
 
 /// Checks that the caller may perform `operation` on an object. Fails with the table's error, or `SessionReadOnly`.
 /// `found` is `None` for an in-memory object.
-pub fn may(access: Access<'_>, operation: Operation, key: &Key, found: Option<&Opened>) -> Result<()> {
-    let who = found.map_or_else(|| who(access.login), |found| who_to(access.login, found));
+pub fn may(
+    access: Access<'_>,
+    operation: Operation,
+    key: &Key,
+    found: Option<&DecryptedObject>,
+) -> Result<()> {
+    let who = found.map_or_else(|| who(access.login), |found| role_for_object(access.login, found));
     let target = Target::of(key.is_token(), key.is_private());
     verdict(who, operation, target)?;
-    writable(access, operation, target)
+    check_session_writable(access, operation, target)
 }
 
 /// Checks that the caller may perform `operation` on a record that has not been decrypted. `owner` is its owner, or the
 /// creator of a public object.
-pub fn may_to_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
+pub fn may_access_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
     let who = match (who(access.login), access.login) {
-        (Who::User, Some(login)) if login.user != owner => Who::Stranger,
+        (Principal::User, Some(login)) if login.user != owner => Principal::OtherUser,
         (who, _) => who,
     };
     let target = Target::of(true, private);
     verdict(who, operation, target)?;
-    writable(access, operation, target)
+    check_session_writable(access, operation, target)
 }
 
 /// Checks that the caller may perform a management operation on the token or its users.
 pub fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
     verdict(who(access.login), operation, Token)?;
-    writable(access, operation, Token)
+    check_session_writable(access, operation, Token)
 }
 
 /// Returns whether the caller may see objects of this kind at all. Ownership and sharing are checked separately.
@@ -299,7 +309,7 @@ pub fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
 }
 
 /// Returns the operation that a cryptographic use of this key counts as.
-pub fn using(key: &Key) -> Operation {
+pub fn use_operation(key: &Key) -> Operation {
     if matches!(key.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) { UseSecret } else { UsePublic }
 }
 
@@ -308,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_question_has_one_answer() {
+    fn each_operation_and_target_has_exactly_one_row() {
         let objects = [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate];
         let all = [
             See, UseSecret, UsePublic, Reveal, Export, Make, Change, Copy, Destroy, Suspend, Rotate, Share,
@@ -319,7 +329,7 @@ mod tests {
             [ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, CheckState, Backup]
                 .map(|operation| (operation, Token)),
         ) {
-            let rows = TABLE.iter();
+            let rows = POLICY_TABLE.iter();
             let rows =
                 rows.filter(|row| row.operations.contains(&operation) && row.targets.contains(&target));
             assert_eq!(rows.count(), 1, "{operation:?} {target:?}");
@@ -327,18 +337,20 @@ mod tests {
     }
 
     #[test]
-    fn what_must_hold() {
+    fn policy_table_upholds_security_invariants() {
         for target in [SessionPrivate, TokenPrivate] {
             for operation in
                 [See, UseSecret, UsePublic, Reveal, Export, Change, Copy, Destroy, Suspend, Rotate]
             {
-                for who in [Who::Nobody, Who::Stranger, Who::Officer, Who::Appliance] {
+                for who in
+                    [Principal::Anonymous, Principal::OtherUser, Principal::Officer, Principal::Appliance]
+                {
                     assert!(verdict(who, operation, target).is_err(), "{who:?} {operation:?}");
                 }
             }
         }
         for operation in [UseSecret, Reveal, Export, Suspend, Rotate] {
-            assert!(verdict(Who::Officer, operation, TokenPublic).is_err(), "{operation:?}");
+            assert!(verdict(Principal::Officer, operation, TokenPublic).is_err(), "{operation:?}");
         }
         // The appliance user only reads basic information and checks digests. It cannot use keys or manage users.
         for target in [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate] {
@@ -347,17 +359,20 @@ mod tests {
                 Transfer, Replicate,
             ];
             for operation in all {
-                assert!(verdict(Who::Appliance, operation, target).is_err(), "{operation:?} {target:?}");
+                assert!(
+                    verdict(Principal::Appliance, operation, target).is_err(),
+                    "{operation:?} {target:?}"
+                );
             }
         }
-        assert_eq!(verdict(Who::Appliance, ManageUsers, Token), FORBIDDEN);
-        assert_eq!(verdict(Who::Appliance, ReadLog, Token), FORBIDDEN);
-        assert_eq!(verdict(Who::Appliance, CheckState, Token), YES);
+        assert_eq!(verdict(Principal::Appliance, ManageUsers, Token), FORBIDDEN);
+        assert_eq!(verdict(Principal::Appliance, ReadLog, Token), FORBIDDEN);
+        assert_eq!(verdict(Principal::Appliance, CheckState, Token), YES);
         for operation in [Reveal, Export, Change, Copy, Destroy, Suspend, Rotate, Share, Transfer, Replicate]
         {
-            assert!(verdict(Who::Sharer, operation, TokenPrivate).is_err(), "{operation:?}");
+            assert!(verdict(Principal::Grantee, operation, TokenPrivate).is_err(), "{operation:?}");
         }
-        for who in [Who::Nobody, Who::User, Who::Sharer, Who::Stranger] {
+        for who in [Principal::Anonymous, Principal::User, Principal::Grantee, Principal::OtherUser] {
             assert_eq!(verdict(who, ManageUsers, Token), LOGIN);
             assert_eq!(verdict(who, Backup, Token), LOGIN);
             assert_eq!(verdict(who, ManageSeal, Token), LOGIN);

@@ -1,11 +1,11 @@
 //! Seal management: officers add, rotate and remove the keys that unlock the token file. Other processes are
 //! unaffected, because the file key that they hold does not change.
 
-use crate::audit::{Event, Note};
-use crate::store::{Opened, Provider, Rotation, SealInfo, Store, Wrapping, passphrase};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{KeySlotKey, SealInfo, SealProvider, SealRotation, Store, UnlockedKeySlot, passphrase};
 use crate::token::policy::Operation;
-use crate::token::records::login::still_good;
-use crate::token::transaction::Durable;
+use crate::token::records::login::check_login_valid;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -14,21 +14,21 @@ use strongroom_model::config::SealConfig;
 
 /// The result of a seal rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SealRotated {
+pub struct SealRotationResult {
     /// Number of the seal in use now.
     pub number: u32,
-    pub provider: Provider,
+    pub provider: SealProvider,
     /// The numbers of the removed seals: the one previously in use, and leftovers of earlier rotations.
     pub removed: Vec<u32>,
     /// False when the passphrase stays and only gets a fresh salt.
     pub new_key: bool,
 }
 
-fn note(event: Event, number: u32, provider: Provider) -> Note {
-    Note::of(event).detail("seal", number).detail("provider", provider.name())
+fn note(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
+    PendingAuditEntry::of(event).detail("seal", number).detail("provider", provider.name())
 }
 
-fn listed(numbers: &[u32]) -> String {
+fn format_seal_numbers(numbers: &[u32]) -> String {
     numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -41,12 +41,13 @@ impl Token {
     }
 
     /// Checks that the caller may manage seals and that the file can be written, before anything is made on the disk.
-    fn for_seals<'a>(&self, access: Access<'a>) -> Result<(&'a Arc<Login>, Arc<Store>)> {
-        let officer = Self::officer(access, Operation::ManageSeal)?;
+    fn authorize_seal_change<'a>(&self, access: Access<'a>) -> Result<(&'a Arc<Login>, Arc<Store>)> {
+        let officer = Self::require_officer(access, Operation::ManageSeal)?;
         let store = self.store()?;
         if store.read_only() {
-            let why = "the token's file or directory cannot be written by this user: its seals are unchanged";
-            return Err(Error::TokenWriteProtected.because(why));
+            let reason =
+                "the token's file or directory cannot be written by this user: its seals are unchanged";
+            return Err(Error::TokenWriteProtected.because(reason));
         }
         Ok((officer, store))
     }
@@ -54,15 +55,15 @@ impl Token {
     /// Adds a seal and returns its number. Creates the key file if it is missing. Fails with `ArgumentsBad` if `seal`
     /// already unlocks the token.
     pub fn add_seal(&self, access: Access<'_>, seal: &SealConfig) -> Result<u32> {
-        let (officer, store) = self.for_seals(access)?;
-        let wrapping = Wrapping::fresh(seal)?;
+        let (officer, store) = self.authorize_seal_change(access)?;
+        let wrapping = KeySlotKey::from_config(seal)?;
         if let Some(opened) = store.opened_by(seal)? {
             return Err(
                 Error::ArgumentsBad.because(format_args!("this opens seal {} already", opened.number()))
             );
         }
-        self.write(&store, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             let number = change.add_seal(&wrapping)?;
             change.audit(Some(officer), note(Event::SealAdded, number, wrapping.provider()))?;
             Ok(number)
@@ -72,7 +73,7 @@ impl Token {
     /// Removes a seal permanently. Fails with `ArgumentsBad` if no seal has this number. Fails with `ActionProhibited`
     /// for the last valid seal and, unless `force` is set, for the configured one.
     pub fn remove_seal(&self, access: Access<'_>, number: u32, force: bool) -> Result<()> {
-        let (officer, store) = self.for_seals(access)?;
+        let (officer, store) = self.authorize_seal_change(access)?;
         // With `force`, ignore an unreadable configured key: it may be the one that was lost.
         let in_use = match store.opened_by(&self.config.seal) {
             Err(_) if force => None,
@@ -80,10 +81,10 @@ impl Token {
         };
         let before = store.seals(in_use.as_ref())?;
         let provider = before.iter().find(|seal| seal.number == number).and_then(|seal| seal.provider);
-        self.write(&store, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             change.remove_seal(number, in_use.as_ref(), &self.config.seal, force)?;
-            let gone = Note::of(Event::SealRemoved).detail("seal", number);
+            let gone = PendingAuditEntry::of(Event::SealRemoved).detail("seal", number);
             change.audit(
                 Some(officer),
                 provider.iter().fold(gone, |note, provider| note.detail("provider", provider.name())),
@@ -95,31 +96,34 @@ impl Token {
     /// the passphrase is kept with a new salt. The configured file can unlock the token at every point during the
     /// rotation. Fails with `ActionProhibited` if the seal's source cannot be written: a credential or an environment
     /// variable.
-    pub fn rotate_seal(&self, access: Access<'_>, new_passphrase: Option<Secret>) -> Result<SealRotated> {
-        let (officer, store) = self.for_seals(access)?;
-        let new = new_passphrase.map(|words| passphrase(words.to_vec())).transpose()?;
-        let rotation = Rotation::begin(self.seal_in_use(&store)?, &self.config.seal, new)?;
+    pub fn rotate_seal(
+        &self,
+        access: Access<'_>,
+        new_passphrase: Option<Secret>,
+    ) -> Result<SealRotationResult> {
+        let (officer, store) = self.authorize_seal_change(access)?;
+        let new = new_passphrase.map(|secret| passphrase(secret.to_vec())).transpose()?;
+        let rotation = SealRotation::begin(self.seal_in_use(&store)?, &self.config.seal, new)?;
         let number = self.add_successor(officer, &store, &rotation)?;
-        let finished = self.write(&store, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        let finished = self.write(&store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             let (number, removed) = rotation.finish(change, &self.config.seal, number)?;
-            let note =
-                note(Event::SealRotated, number, rotation.provider()).detail("removed", listed(&removed));
+            let note = note(Event::SealRotated, number, rotation.provider())
+                .detail("removed", format_seal_numbers(&removed));
             change.audit(Some(officer), note)?;
             Ok((number, removed))
         });
         if let (Err(_), Some(number)) = (&finished, number) {
-            self.forget_successor(officer, &store, &rotation, number);
+            self.roll_back_successor(officer, &store, &rotation, number);
         }
-        let (provider, new_key) = (rotation.provider(), rotation.exchanges());
-        finished.map(|(number, removed)| SealRotated { number, provider, removed, new_key })
+        let (provider, new_key) = (rotation.provider(), rotation.changes_key());
+        finished.map(|(number, removed)| SealRotationResult { number, provider, removed, new_key })
     }
 
-    fn seal_in_use(&self, store: &Store) -> Result<Opened> {
+    fn seal_in_use(&self, store: &Store) -> Result<UnlockedKeySlot> {
         store.opened_by(&self.config.seal)?.ok_or_else(|| {
-            Error::TokenNotRecognized.because(
-                "the configured seal key no longer opens the token: it was replaced or removed",
-            )
+            Error::TokenNotRecognized
+                .because("the configured seal key no longer opens the token: it was replaced or removed")
         })
     }
 
@@ -128,13 +132,13 @@ impl Token {
         &self,
         officer: &Arc<Login>,
         store: &Store,
-        rotation: &Rotation,
+        rotation: &SealRotation,
     ) -> Result<Option<u32>> {
-        if !rotation.exchanges() {
+        if !rotation.changes_key() {
             return Ok(None);
         }
-        self.write(store, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        self.write(store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             let number = rotation.add(change)?;
             let note =
                 note(Event::SealAdded, number, rotation.provider()).detail("replaces", rotation.replaces());
@@ -145,17 +149,17 @@ impl Token {
 
     /// Removes the seal that `add_successor` created, after a failed rotation: its new key was never installed, so the
     /// seal is useless. If the removal fails too, or the key may have been installed, the next rotation cleans up.
-    pub(in crate::token) fn forget_successor(
+    pub(in crate::token) fn roll_back_successor(
         &self,
         officer: &Arc<Login>,
         store: &Store,
-        rotation: &Rotation,
+        rotation: &SealRotation,
         number: u32,
     ) {
-        if rotation.may_be_in_place(&self.config.seal) {
+        if rotation.may_be_installed(&self.config.seal) {
             return;
         }
-        let _ = self.write(store, Durable::OnDisk, |change| {
+        let _ = self.write(store, WriteDurability::OnDisk, |change| {
             change.remove_seal(number, None, &self.config.seal, true)?;
             change.audit(Some(officer), note(Event::SealRemoved, number, rotation.provider()))
         });

@@ -1,23 +1,23 @@
 //! Tests of accounts and object access, and the shared fixture. Several `Token` values on one file simulate several
 //! processes.
 
-mod altered;
 mod deletion;
 mod end_logins;
 mod epochs;
-mod family;
 mod host;
-mod kept;
+mod key_versions;
+mod resumable_logins;
+mod tampering;
 
 use super::*;
-use crate::audit::{Event, Note};
+use crate::audit::{Event, PendingAuditEntry};
 use strongroom_model::config::SealConfig;
-use strongroom_model::object::template::{Draft, Origin};
+use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Value};
 
+mod key_renewal;
 mod logins;
 mod members;
-mod new_keys;
 mod races;
 mod replicate;
 pub(in crate::token) mod reset;
@@ -27,35 +27,40 @@ mod shareholders;
 mod sharing;
 mod tickets;
 
-pub struct House {
-    _folder: tempfile::TempDir,
+pub struct TokenFixture {
+    _directory: tempfile::TempDir,
     pub config: SlotConfig,
 }
 
-pub const OFFICER: &[u8] = b"officer-1";
+pub const OFFICER_PIN: &[u8] = b"officer-1";
 
-impl House {
-    pub fn new() -> House {
-        House::of(strongroom_model::config::ResetPolicy::Keeps, &[])
+impl TokenFixture {
+    pub fn new() -> TokenFixture {
+        TokenFixture::with_policy(strongroom_model::config::ResetPolicy::Keeps, &[])
     }
 
     /// Creates a fixture with additional officers. Like users, they have the password `pw-name`.
-    pub fn of(reset_policy: strongroom_model::config::ResetPolicy, officers: &[&str]) -> House {
-        let folder = tempfile::tempdir().unwrap();
-        let config = SlotConfig { reset_policy, ..SlotConfig::for_test(folder.path()) };
-        let house = House { _folder: folder, config };
-        let token = house.process();
-        token.initialize(OFFICER, "test").unwrap();
-        let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+    pub fn with_policy(
+        reset_policy: strongroom_model::config::ResetPolicy,
+        officers: &[&str],
+    ) -> TokenFixture {
+        let directory = tempfile::tempdir().unwrap();
+        let config = SlotConfig { reset_policy, ..SlotConfig::for_test(directory.path()) };
+        let fixture = TokenFixture { _directory: directory, config };
+        let token = fixture.open_token();
+        token.initialize(OFFICER_PIN, "test").unwrap();
+        let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
         for (earlier, name) in officers.iter().enumerate() {
             token
                 .create_user(access(&officer), name, Role::Officer, format!("pw-{name}").as_bytes())
                 .unwrap();
-            shareholders::own_password(&token, name);
-            if shareholders::part(&token, name) == Some(Part::Waits) {
+            shareholders::choose_password(&token, name);
+            if shareholders::shareholder_status(&token, name) == Some(ShareholderStatus::AwaitingApproval) {
                 token.request_reset(access(&officer), name).unwrap();
                 let mut others = officers[..earlier].iter();
-                while shareholders::part(&token, name) == Some(Part::Waits) {
+                while shareholders::shareholder_status(&token, name)
+                    == Some(ShareholderStatus::AwaitingApproval)
+                {
                     let other = shareholders::officer(&token, others.next().unwrap());
                     token.approve_reset(access(&other), name).unwrap();
                 }
@@ -64,11 +69,11 @@ impl House {
         for name in ["user", "alice", "bob"] {
             token.create_user(access(&officer), name, Role::User, format!("pw-{name}").as_bytes()).unwrap();
         }
-        house
+        fixture
     }
 
     /// Opens the token as a separate process would.
-    pub fn process(&self) -> Token {
+    pub fn open_token(&self) -> Token {
         Token::new(self.config.clone())
     }
 }
@@ -78,22 +83,24 @@ pub fn access(login: &Arc<Login>) -> Access<'_> {
 }
 
 pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handle> {
-    token.insert_all(access, vec![object], &|| Note::of(Event::Generate)).map(|handles| handles[0])
+    token
+        .insert_all(access, vec![object], &|| PendingAuditEntry::of(Event::Generate))
+        .map(|handles| handles[0])
 }
 
 /// Returns the headers of all objects, excluding client records and logout counters, which are stored as the same kind.
-fn objects(store: &Store) -> Vec<crate::store::Header> {
-    let all = store.list(crate::store::Kind::Object).unwrap();
+fn objects(store: &Store) -> Vec<crate::store::RecordHeader> {
+    let all = store.list(crate::store::RecordKind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_record(header)).collect()
 }
 
 /// Returns this thread's CPU time, which is unaffected by other load on the machine.
-pub fn processor_time() -> std::time::Duration {
+pub fn thread_cpu_time() -> std::time::Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-const NOBODY: Access<'static> = Access { login: None, write: true, session: 1 };
+const ANONYMOUS: Access<'static> = Access { login: None, write: true, session: 1 };
 
 pub fn key(label: &str, private: bool) -> Object {
     let template = vec![
@@ -101,8 +108,9 @@ pub fn key(label: &str, private: bool) -> Object {
         (CKA_PRIVATE, Value::Bool(private)),
         (CKA_LABEL, Value::Bytes(label.as_bytes().to_vec())),
     ];
-    let asker = strongroom_model::object::template::Asker::User;
-    let draft = Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
+    let asker = strongroom_model::object::template::CallerRole::User;
+    let draft =
+        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
     draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap()
 }
 
@@ -115,47 +123,47 @@ pub fn wrapping_key(label: &str) -> Object {
     key
 }
 
-pub fn named(label: &str) -> strongroom_model::object::Template {
+pub fn label_template(label: &str) -> strongroom_model::object::Template {
     vec![(CKA_LABEL, Value::Bytes(label.as_bytes().to_vec()))]
 }
 
 #[test]
-fn users_see_their_own_and_officers_see_no_key() {
-    let house = House::new();
-    let token = house.process();
+fn private_keys_are_visible_only_to_their_owner() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
     let bob = token.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
-    let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
     let open = insert(&token, access(&alice), key("open", false)).unwrap();
-    assert_eq!(token.find(access(&alice), &named("hers")).unwrap(), [hers]);
+    assert_eq!(token.find(access(&alice), &label_template("hers")).unwrap(), [hers]);
     for other in [Some(&bob), Some(&officer), None] {
-        let asker = Access { login: other, ..NOBODY };
-        assert!(token.find(asker, &named("hers")).unwrap().is_empty());
+        let asker = Access { login: other, ..ANONYMOUS };
+        assert!(token.find(asker, &label_template("hers")).unwrap().is_empty());
         assert_eq!(token.object(asker, hers).err(), Some(Error::ObjectHandleInvalid));
         assert_eq!(token.key(asker, hers).err(), Some(Error::KeyHandleInvalid));
         assert!(token.destroy(asker, hers).is_err());
-        assert_eq!(token.find(asker, &named("open")).unwrap(), [open]);
+        assert_eq!(token.find(asker, &label_template("open")).unwrap(), [open]);
     }
     assert_eq!(token.key(access(&officer), open).err(), Some(Error::KeyFunctionNotPermitted));
-    assert_eq!(insert(&token, NOBODY, key("open", false)).err(), Some(Error::UserNotLoggedIn));
+    assert_eq!(insert(&token, ANONYMOUS, key("open", false)).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(insert(&token, access(&officer), key("x", true)).err(), Some(Error::UserNotLoggedIn));
     let reader = Access { write: false, ..access(&alice) };
     assert_eq!(insert(&token, reader, key("x", true)).err(), Some(Error::SessionReadOnly));
 }
 
 #[test]
-fn a_reset_keeps_the_objects_and_ends_the_old_password_everywhere() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
+fn password_reset_keeps_objects_and_invalidates_old_password() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
     let alice = here.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     insert(&here, access(&alice), key("kept", true)).unwrap();
     there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
-    let officer = there.log_in(Role::Officer, None, OFFICER).unwrap();
+    let officer = there.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     there.init_pin(access(&officer), b"alice:new-password").unwrap();
     assert_eq!(here.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     let alice = here.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert_eq!(here.find(access(&alice), &named("kept")).unwrap().len(), 1);
+    assert_eq!(here.find(access(&alice), &label_template("kept")).unwrap().len(), 1);
     assert_eq!(
         here.create_user(access(&alice), "eve", Role::User, b"password").err(),
         Some(Error::UserNotLoggedIn)
@@ -171,21 +179,21 @@ fn a_reset_keeps_the_objects_and_ends_the_old_password_everywhere() {
 }
 
 #[test]
-fn other_processes_changes_are_seen() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
+fn changes_by_other_processes_are_visible() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
     let mine = here.log_in(Role::User, None, b"pw-user").unwrap();
     let theirs = there.log_in(Role::User, None, b"pw-user").unwrap();
     let handle = insert(&here, access(&mine), key("shared", true)).unwrap();
-    let far = there.find(access(&theirs), &named("shared")).unwrap()[0];
-    there.modify(access(&theirs), far, named("renamed")).unwrap();
+    let other_handle = there.find(access(&theirs), &label_template("shared")).unwrap()[0];
+    there.modify(access(&theirs), other_handle, label_template("renamed")).unwrap();
     assert_eq!(here.object(access(&mine), handle).unwrap().object().bytes(CKA_LABEL), b"renamed");
-    assert_eq!(here.find(access(&mine), &named("renamed")).unwrap(), [handle], "the handle stays");
-    there.destroy(access(&theirs), far).unwrap();
+    assert_eq!(here.find(access(&mine), &label_template("renamed")).unwrap(), [handle], "the handle stays");
+    there.destroy(access(&theirs), other_handle).unwrap();
     assert_eq!(here.object(access(&mine), handle).err(), Some(Error::ObjectHandleInvalid));
-    assert!(here.find(access(&mine), &named("renamed")).unwrap().is_empty());
+    assert!(here.find(access(&mine), &label_template("renamed")).unwrap().is_empty());
     // Another process reinitialises the token, which invalidates the old login.
-    there.initialize(OFFICER, "anew").unwrap();
+    there.initialize(OFFICER_PIN, "anew").unwrap();
     assert!(insert(&here, access(&mine), key("late", true)).is_err());
     assert!(here.log_in(Role::User, None, b"pw-user").is_err());
     assert_eq!(here.info().unwrap().label, "anew");
@@ -193,25 +201,26 @@ fn other_processes_changes_are_seen() {
 
 /// Threat model, "The token's file": the file
 #[test]
-fn a_stolen_file_without_its_seal_key_says_nothing() {
-    let house = House::new();
-    let mut thief = house.config.clone();
-    thief.seal = SealConfig::KeyFile(house.config.path.with_extension("other"));
+fn token_file_is_unreadable_without_seal_key() {
+    let fixture = TokenFixture::new();
+    let mut thief = fixture.config.clone();
+    thief.seal = SealConfig::KeyFile(fixture.config.path.with_extension("other"));
     let token = Token::new(thief);
-    assert_eq!(token.ready().err(), Some(Error::TokenNotRecognized));
+    assert_eq!(token.check_ready().err(), Some(Error::TokenNotRecognized));
     assert!(token.users().is_err());
     assert!(token.log_in(Role::User, Some("alice"), b"pw-alice").is_err());
 }
 
 #[test]
-fn a_session_without_objects_ends_without_a_mark() {
-    let house = House::new();
-    let token = house.process();
+fn closing_an_empty_session_does_not_invalidate_cached_keys() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let user = token.log_in(Role::User, None, b"pw-user").unwrap();
     let mine = Access { session: 7, ..access(&user) };
     let template = vec![(CKA_TOKEN, Value::Bool(false))];
-    let asker = strongroom_model::object::template::Asker::User;
-    let draft = Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
+    let asker = strongroom_model::object::template::CallerRole::User;
+    let draft =
+        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
     let object = draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap();
     let handle = insert(&token, mine, object).unwrap();
     let before = token.generation();

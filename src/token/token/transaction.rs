@@ -1,15 +1,15 @@
 //! Write transactions on the token file: their audit entries, and the durability that they wait for.
 
 use crate::audit::syslog;
-use crate::store::{Change, Commit, Fate, Header, Store, sync_lock};
-use crate::token::{Token, marks};
+use crate::store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
+use crate::token::{Token, write_tokens};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{ClusterConfig, Durability};
 
 /// How durable a change must be before the call returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::token) enum Durable {
+pub(in crate::token) enum WriteDurability {
     /// As configured: on this host's disk, or replicated to a majority of the cluster.
     AsConfigured,
     /// As configured, unless this session opted for local durability ([`Token::use_local_durability`]).
@@ -32,53 +32,54 @@ impl Token {
     pub(in crate::token) fn write<T>(
         &self,
         store: &Store,
-        durable: Durable,
-        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+        durable: WriteDurability,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
-        let commit = if durable == Durable::InOrder { Commit::InOrder } else { Commit::Durable };
-        match self.majority_for(store, durable) {
-            Some(cluster) => self.write_to_majority(store, cluster, work),
-            None => self.commit(store, commit, work).map(|(result, _)| result),
+        let commit =
+            if durable == WriteDurability::InOrder { CommitMode::Ordered } else { CommitMode::Durable };
+        match self.quorum_cluster(store, durable) {
+            Some(cluster) => self.write_to_majority(store, cluster, f),
+            None => self.commit(store, commit, f).map(|(result, _)| result),
         }
     }
 
     /// Returns the cluster whose majority must confirm the change, or `None` if local durability is enough.
-    fn majority_for(&self, store: &Store, durable: Durable) -> Option<&ClusterConfig> {
+    fn quorum_cluster(&self, store: &Store, durable: WriteDurability) -> Option<&ClusterConfig> {
         let cluster = self.config.cluster.as_ref()?;
-        let waits = match durable {
-            Durable::AsConfigured => true,
-            Durable::ForSession(session) => !self.index.read().is_local(session),
-            Durable::OnDisk | Durable::InOrder => false,
+        let needs_quorum = match durable {
+            WriteDurability::AsConfigured => true,
+            WriteDurability::ForSession(session) => !self.index.read().is_local_commit(session),
+            WriteDurability::OnDisk | WriteDurability::InOrder => false,
         };
         let is_member = || store.member_id().is_ok_and(|member| member.is_some());
-        (waits && cluster.durability == Durability::Quorum && is_member()).then_some(cluster)
+        (needs_quorum && cluster.durability == Durability::Quorum && is_member()).then_some(cluster)
     }
 
     fn write_to_majority<T>(
         &self,
         store: &Store,
         cluster: &ClusterConfig,
-        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         let until = Instant::now() + Duration::from_millis(cluster.quorum_timeout_ms);
-        let mut pending_write = self.majority_writer.ready(self, cluster, until);
-        let (result, pending) = self.commit(store, Commit::Durable, |change| {
-            let result = work(change)?;
+        let mut pending_write = self.majority_writer.prepare_write(self, cluster, until);
+        let (result, pending) = self.commit(store, CommitMode::Durable, |change| {
+            let result = f(change)?;
             // A change that is not replicated needs no quorum.
-            if change.has_news() {
+            if change.has_outgoing_changes() {
                 pending_write.as_ref().map_err(|error| *error)?;
             }
             Ok(result)
         })?;
         if let (Ok(pending_write), false) = (&mut pending_write, pending.is_empty()) {
-            match pending_write.await_fate(store, &pending, until)? {
-                Fate::Sent => {}
-                Fate::Overruled => {
+            match pending_write.await_outcome(store, &pending, until)? {
+                ReplicationOutcome::Replicated => {}
+                ReplicationOutcome::Overruled => {
                     return Err(Error::FunctionFailed.because("another host made a conflicting change first"));
                 }
-                Fate::Pending => {
-                    let why = "stored on this host; the cluster's majority has not confirmed it";
-                    return Err(Error::Pending.because(why));
+                ReplicationOutcome::Pending => {
+                    let reason = "stored on this host; the cluster's majority has not confirmed it";
+                    return Err(Error::Pending.because(reason));
                 }
             }
         }
@@ -87,31 +88,31 @@ impl Token {
 
     /// Makes this session's later changes complete once this host has stored them, regardless of the configured
     /// durability.
-    pub fn change_locally(&self, session: u64) {
-        self.index.write().set_local(session);
+    pub fn use_local_durability(&self, session: u64) {
+        self.index.write().set_local_commit(session);
     }
 
     /// Commits locally. Returns the result of `f`, and the headers of the records to replicate.
     fn commit<T>(
         &self,
         store: &Store,
-        commit: Commit,
-        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
-    ) -> Result<(T, Vec<Header>)> {
+        commit: CommitMode,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
+    ) -> Result<(T, Vec<RecordHeader>)> {
         let repeats = std::mem::take(&mut *self.repeats.write());
         let mut lines = Vec::new();
-        let result = store.write_as(commit, |change| {
-            repeats.notes().into_iter().try_for_each(|note| change.enter(note))?;
-            let result = work(change)?;
+        let result = store.write_with_durability(commit, |change| {
+            repeats.audit_entries().into_iter().try_for_each(|note| change.append_audit_entry(note))?;
+            let result = f(change)?;
             if self.config.audit_syslog.is_some() {
                 lines = change.lines().to_vec();
             }
             Ok(result)
         });
         if let Ok((_, done)) = &result {
-            marks::note(done);
+            write_tokens::record_change(done);
             if !done.pending.is_empty() {
-                sync_lock::ring(&self.config.path);
+                sync_lock::notify_changes(&self.config.path);
             }
         }
         match (&result, &self.config.audit_syslog) {
@@ -124,7 +125,7 @@ impl Token {
 }
 
 /// Ignores a disk-full error, for work that the next login repeats: a full disk must not block logins.
-pub(in crate::token) fn unless_full(written: Result<()>) -> Result<()> {
+pub(in crate::token) fn ignore_disk_full(written: Result<()>) -> Result<()> {
     match written {
         Err(Error::DeviceMemory) => {
             log::warn!("the disk is full, so this is skipped for now");

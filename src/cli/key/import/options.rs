@@ -3,7 +3,7 @@
 use crate::identity;
 use std::path::PathBuf;
 use strongroom_crypto::Secret;
-use strongroom_keyfile::read::{self, Passwords};
+use strongroom_keyfile::read::{self, PasswordSource};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Encoding {
@@ -35,14 +35,14 @@ pub struct KeyPassword {
 
 impl KeyPassword {
     /// Reads a password from a file or a variable once. Without one, it prompts for each key file.
-    pub fn reader(&self) -> Passwords<'_> {
+    pub fn reader(&self) -> PasswordSource<'_> {
         let mut cached: Option<Secret> = None;
-        Passwords::new(move |path| {
+        PasswordSource::new(move |path| {
             if let Some(password) = &cached {
                 return Ok(password.clone());
             }
             let (file, descriptor) = (self.key_password_file.as_deref(), self.key_password_fd);
-            let (password, was_prompted) = identity::password_of_keys(file, descriptor, path)?;
+            let (password, was_prompted) = identity::key_file_password(file, descriptor, path)?;
             if !was_prompted {
                 cached = Some(password.clone());
             }

@@ -3,25 +3,25 @@
 
 mod module;
 
-use super::each;
-use super::place::{self, Placed, Placing, Refused};
+use super::import_each;
+use super::plan::{self, ImportError, ImportOptions, ImportResult};
 use crate::context::Context;
-use crate::identity::{ask, variable};
-use crate::key::describe::Seen;
-use crate::output::{Failure, Outcome, quoted};
+use crate::identity::{prompt_password, secret_from_env};
+use crate::key::describe::AttributeReader;
+use crate::output::{CommandResult, Failure, quoted};
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
-use module::{Module, Refusal, Session};
+use module::{Module, ModuleError, Session};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session as OwnSession;
 use strongroom_crypto::{Secret, aes, pkcs8};
 use strongroom_keyfile::diagnosis;
-use strongroom_keyfile::read::{Item, Kind};
+use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
 use strongroom_pkcs11::MANUFACTURER;
 
-const VARIABLE: &str = "STRONGROOM_FROM_PIN";
+const PIN_VARIABLE: &str = "STRONGROOM_FROM_PIN";
 
 const CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
     [(CKO_PRIVATE_KEY, "private key"), (CKO_SECRET_KEY, "secret key"), (CKO_CERTIFICATE, "certificate")];
@@ -37,20 +37,20 @@ pub struct Pkcs11 {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    placing: Placing,
+    placing: ImportOptions,
 }
 
 /// A key or certificate on the other token.
-struct Original {
+struct SourceObject {
     class: CK_OBJECT_CLASS,
     handle: CK_OBJECT_HANDLE,
     label: String,
     id: Vec<u8>,
 }
 
-impl From<Refusal> for Refused {
-    fn from(refusal: Refusal) -> Refused {
-        Refused::Source(refusal.into())
+impl From<ModuleError> for ImportError {
+    fn from(refusal: ModuleError) -> ImportError {
+        ImportError::Source(refusal.into())
     }
 }
 
@@ -63,22 +63,25 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
         (Some(token), true) => Ok(token),
         (Some(_), false) => Err(Failure::new(format!("There are several tokens: {labels}."))
             .next("select one with --from-token; if labels are identical, rename the source tokens first.")),
-        (None, _) if labels.is_empty() => {
-            Err(Failure::new("That library reports no initialised token.")
-                .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`)."))
+        (None, _) if labels.is_empty() => Err(Failure::new("That library reports no initialised token.")
+            .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`).")),
+        (None, _) => {
+            Err(Failure::new(format!("That library has no token with that label; it has: {labels}."))
+                .next("name it with --from-token."))
         }
-        (None, _) => Err(Failure::new(format!("That library has no token with that label; it has: {labels}."))
-            .next("name it with --from-token.")),
     }
 }
 
 fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Result<Session<'a>, Failure> {
-    let pin = variable(VARIABLE).map_or_else(|| ask(&format!("PIN of the token {label}"), VARIABLE), Ok)?;
+    let pin = secret_from_env(PIN_VARIABLE)
+        .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), PIN_VARIABLE), Ok)?;
     module.log_in(*slot, &pin).map_err(|refusal| match refusal.code {
         CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => Failure::new(format!(
             "The PIN of the token {label} is wrong; that token counts this as a failed login."
         ))
-        .next(format!("try again with that token's user PIN ({VARIABLE}): too many wrong ones may lock it.")),
+        .next(format!(
+            "try again with that token's user PIN ({PIN_VARIABLE}): too many wrong ones may lock it."
+        )),
         CKR_PIN_LOCKED => Failure::new(format!("The PIN of the token {label} is locked."))
             .next("ask its security officer to set a new PIN with that token's own tools."),
         _ => refusal.into(),
@@ -87,8 +90,8 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
 
 /// Lists all keys and certificates of the token, each with a display name. Keys come first, so that certificates can be
 /// matched to them.
-fn originals(session: &Session<'_>) -> Result<Vec<(String, Original)>, Failure> {
-    let mut originals = Vec::new();
+fn source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
+    let mut source_objects = Vec::new();
     for (class, _) in CLASSES {
         for handle in session.find(class)? {
             let bytes =
@@ -97,14 +100,14 @@ fn originals(session: &Session<'_>) -> Result<Vec<(String, Original)>, Failure> 
             if label.is_empty() {
                 label = hex(&id);
             }
-            let original = Original { class, handle, label, id };
-            originals.push((original.name(), original));
+            let original = SourceObject { class, handle, label, id };
+            source_objects.push((original.name(), original));
         }
     }
-    Ok(originals)
+    Ok(source_objects)
 }
 
-impl Original {
+impl SourceObject {
     fn name(&self) -> String {
         let word = CLASSES.iter().find(|(class, _)| *class == self.class).map_or("", |(_, word)| word);
         format!("{word} {}", self.label)
@@ -112,10 +115,12 @@ impl Original {
 
     /// Builds the error for a key that cannot be exported. If the key was not generated on that token, the advice is to
     /// import its original file.
-    fn stays(&self, session: &Session<'_>, why: &str) -> Refused {
+    fn not_extractable_error(&self, session: &Session<'_>, reason: &str) -> ImportError {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
-            return Refused::NotExtractable(Failure::new(why).next("generate a new key in Strongroom to replace it."));
+            return ImportError::NotExtractable(
+                Failure::new(reason).next("generate a new key in Strongroom to replace it."),
+            );
         }
         let source = match self.class {
             CKO_PRIVATE_KEY => "FILE",
@@ -126,7 +131,7 @@ impl Original {
         };
         let label = quoted(Path::new(&self.label));
         let id = if self.id.is_empty() { String::new() } else { format!(" --id {}", hex(&self.id)) };
-        Refused::NotExtractable(Failure::new(why).next(format!(
+        ImportError::NotExtractable(Failure::new(reason).next(format!(
             "it was imported into that token, so import its file: `strongroom key import {source} --label {label}{id}`."
         )))
     }
@@ -137,59 +142,63 @@ impl Original {
         if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
             return Some((CKA_MODULUS, Value::Bytes(modulus)));
         }
-        let mut halves = session.find(CKO_PUBLIC_KEY).ok()?;
-        halves.retain(|half| !self.id.is_empty() && value(*half, CKA_ID).as_ref() == Some(&self.id));
-        let [half] = halves[..] else { return None };
-        Some((CKA_EC_POINT, Value::Bytes(value(half, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
+        let mut public_keys = session.find(CKO_PUBLIC_KEY).ok()?;
+        public_keys.retain(|public_key| {
+            !self.id.is_empty() && value(*public_key, CKA_ID).as_ref() == Some(&self.id)
+        });
+        let [public_key] = public_keys[..] else { return None };
+        Some((CKA_EC_POINT, Value::Bytes(value(public_key, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
     }
 
     /// Returns the result for a non-extractable private key if it has already been imported from its original file.
-    fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<Placed> {
+    fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<ImportResult> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
         }
         let terms = [(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), self.public_part(session)?];
-        let key = Seen { session: own, key: own.find(terms).ok()?.pop()? };
+        let key = AttributeReader { session: own, key: own.find(terms).ok()?.pop()? };
         let label = String::from_utf8_lossy(&key.bytes(CKA_LABEL)).into_owned();
-        Some(Placed { label, id: key.bytes(CKA_ID), present: true, ..Placed::default() })
+        Some(ImportResult { label, id: key.bytes(CKA_ID), present: true, ..ImportResult::default() })
     }
 
     /// Exports a key whose value is unreadable: the source token wraps it, and it is unwrapped in this process.
-    fn unwrapped(&self, session: &Session<'_>) -> Result<Secret, Refused> {
+    fn export_by_wrapping(&self, session: &Session<'_>) -> Result<Secret, ImportError> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
-            return Err(self.stays(session, "It is not extractable: it never leaves that token."));
+            return Err(
+                self.not_extractable_error(session, "It is not extractable: it never leaves that token.")
+            );
         }
-        let under = Secret::random(32)?;
-        let wrapped = session.wrap(self.handle, &under).map_err(|refusal| match refusal.code {
+        let wrapping_key = Secret::random(32)?;
+        let wrapped = session.wrap(self.handle, &wrapping_key).map_err(|refusal| match refusal.code {
             CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
-                self.stays(session, "That token refuses to wrap it: it cannot wrap this key type, or requires a trusted wrapping key.")
+                self.not_extractable_error(session, "That token refuses to wrap it: it cannot wrap this key type, or requires a trusted wrapping key.")
             }
             _ => refusal.into(),
         })?;
-        let opened = aes::key_wrap::unwrap(&under, true, &wrapped);
+        let opened = aes::key_wrap::unwrap(&wrapping_key, true, &wrapped);
         Ok(opened.map_err(|_| {
             Failure::new("The wrapped key from that token is not in the format of AES key wrap with padding (RFC 5649).")
         })?)
     }
 
-    fn kind(&self, session: &Session<'_>) -> Result<Kind, Refused> {
+    fn kind(&self, session: &Session<'_>) -> Result<KeyFileContent, ImportError> {
         let value = |kind| session.attribute(self.handle, kind);
         Ok(match self.class {
-            CKO_CERTIFICATE => Kind::Certificate(value(CKA_VALUE)?.unwrap_or_default().to_vec()),
+            CKO_CERTIFICATE => KeyFileContent::Certificate(value(CKA_VALUE)?.unwrap_or_default().to_vec()),
             CKO_SECRET_KEY => {
                 let number = |kind| {
                     let bytes = value(kind)?.and_then(|value| value[..].try_into().ok());
-                    Ok::<_, Refused>(bytes.map(CK_ULONG::from_ne_bytes))
+                    Ok::<_, ImportError>(bytes.map(CK_ULONG::from_ne_bytes))
                 };
-                let mut key = value(CKA_VALUE)?.map_or_else(|| self.unwrapped(session), Ok)?;
+                let mut key = value(CKA_VALUE)?.map_or_else(|| self.export_by_wrapping(session), Ok)?;
                 // SoftHSM2 pads the key with zeros to a whole block before it wraps it.
                 key.truncate(number(CKA_VALUE_LEN)?.map_or(key.len(), |length| length as usize));
-                Kind::Secret(number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET), key)
+                KeyFileContent::Secret(number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET), key)
             }
             _ => {
-                let bytes = self.unwrapped(session)?;
-                Kind::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
+                let bytes = self.export_by_wrapping(session)?;
+                KeyFileContent::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
                     let unpadded =
                         strongroom_keyfile::ber::split(&bytes).map_or(&bytes[..], |(key, _)| key.whole);
                     Failure::from(diagnosis::explain(Path::new(&self.name()), unpadded, Some("key")))
@@ -200,7 +209,7 @@ impl Original {
 }
 
 impl Pkcs11 {
-    pub fn run(&self, context: &mut Context) -> Outcome {
+    pub fn run(&self, context: &mut Context) -> CommandResult {
         // Opens this token first: another copy of this library, such as one behind p11-kit's proxy, could take it
         // otherwise.
         context.session()?;
@@ -211,22 +220,25 @@ impl Pkcs11 {
         }
         let token = token(&module, self.from_token.as_deref())?;
         let session = log_in(&module, &token)?;
-        let originals = originals(&session)?;
-        if originals.is_empty() {
+        let source_objects = source_objects(&session)?;
+        if source_objects.is_empty() {
             return Err(Failure::new(format!("The token {} holds no key and no certificate.", token.1))
                 .next("name another with --from-token, if there is one."));
         }
         // A migration takes several runs, so objects that an earlier run imported are not an error.
-        let placing = Placing { skip_existing: true, ..self.placing.clone() };
-        let import = if self.dry_run { place::preview } else { place::place };
-        each(context, "object", &originals, &placing, self.dry_run, |original, own| {
+        let placing = ImportOptions { skip_existing: true, ..self.placing.clone() };
+        let import = if self.dry_run { plan::preview } else { plan::import_items };
+        import_each(context, "object", &source_objects, &placing, self.dry_run, |original, own| {
             let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
-            let placing = Placing { id: placing.id.clone().or(id), ..placing.clone() };
+            let placing = ImportOptions { id: placing.id.clone().or(id), ..placing.clone() };
             match original.kind(&session) {
-                Ok(kind) => {
-                    import(own, &placing, &[Item { kind, name: Some(original.label.clone()) }], &token.1)
-                }
-                Err(refused @ Refused::NotExtractable(_)) => {
+                Ok(kind) => import(
+                    own,
+                    &placing,
+                    &[KeyFileItem { kind, name: Some(original.label.clone()) }],
+                    &token.1,
+                ),
+                Err(refused @ ImportError::NotExtractable(_)) => {
                     original.imported_from_file(&session, own).ok_or(refused)
                 }
                 Err(refused) => Err(refused),

@@ -2,7 +2,7 @@
 
 use crate::key::attributes;
 use crate::key::find::find_one;
-use crate::key::state::day;
+use crate::key::state::date_in_days;
 use crate::output::Failure;
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
@@ -10,12 +10,12 @@ use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
 
 /// Finds the private transport key. Fails if it has expired.
-pub fn usable(session: &Session, name: &str) -> Result<Handle, Failure> {
+pub fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> {
     let key = find_one(session, name, &[CKO_PRIVATE_KEY])?;
     let values = session.attributes(key, [CKA_END_DATE])?;
     match values.first() {
-        Some(Ok(Value::Date(Some(last)))) if *last < day(0) => {
-            let last = attributes::shown(&Value::Date(Some(*last)));
+        Some(Ok(Value::Date(Some(last)))) if *last < date_in_days(0) => {
+            let last = attributes::format_value(&Value::Date(Some(*last)));
             Err(Failure::new(format!("{name} expired after {last}; nothing was imported.")).next(
                 "`strongroom key transport create` creates a new one; have the key wrapped again with it.",
             ))
@@ -26,7 +26,7 @@ pub fn usable(session: &Session, name: &str) -> Result<Handle, Failure> {
 
 /// Checks that --delete-transport would delete only a transport key. A key from `key transport create` can only unwrap,
 /// and has an end date.
-pub fn must_be_one(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
+pub fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
     let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
     let values = session.attributes(key, kinds)?;
     let has = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
@@ -43,9 +43,9 @@ pub fn must_be_one(session: &Session, key: Handle, name: &str) -> Result<(), Fai
 
 /// Deletes the transport key pair after use.
 pub fn delete(session: &Session, private: Handle) -> Result<(), Failure> {
-    let mut halves = session.public_halves(private)?;
-    halves.push(private);
-    session.destroy(halves).map_err(|error| {
+    let mut keys = session.public_keys_of(private)?;
+    keys.push(private);
+    session.destroy(keys).map_err(|error| {
         Failure::from(error).next(
             "the key is imported; delete its transport key yourself: `strongroom key delete NAME --with-public`.",
         )

@@ -1,10 +1,10 @@
 //! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
 
-use super::place::{Placing, final_place};
-use crate::key::find::tell_namesakes;
+use super::plan::{ImportOptions, plan_unwrap};
+use crate::key::find::warn_duplicate_label;
 use crate::key::generate::template;
-use crate::key::method::{Hashes, Method, not_allowed};
-use crate::output::{Answer, Failure, Outcome};
+use crate::key::method::{OaepHashes, WrapMethod, not_allowed};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -38,18 +38,18 @@ impl KeyTypeClass {
 }
 
 /// A wrapped key to import into the token.
-pub struct Wrapped<'a> {
-    pub method: Method,
+pub struct WrappedKeyImport<'a> {
+    pub method: WrapMethod,
     pub kind: KeyTypeClass,
-    pub hashes: &'a Hashes,
+    pub hashes: &'a OaepHashes,
     pub unwrapping: Handle,
     /// The name of the unwrapping key, as the user typed it.
     pub name: &'a str,
     pub blob: &'a [u8],
-    pub placing: &'a Placing,
+    pub placing: &'a ImportOptions,
 }
 
-fn refused(error: Error) -> Failure {
+fn unwrap_failure(error: Error) -> Failure {
     match error {
         Error::WrappedKeyInvalid | Error::WrappedKeyLenRange => {
             Failure::new("This key cannot unwrap it, or the result is not a key of that type; nothing was imported.")
@@ -61,7 +61,7 @@ fn refused(error: Error) -> Failure {
     }
 }
 
-impl Wrapped<'_> {
+impl WrappedKeyImport<'_> {
     /// Unwraps the key, unless one of `absent` is in the token.
     fn open(
         &self,
@@ -70,11 +70,17 @@ impl Wrapped<'_> {
         absent: &[Template],
     ) -> Result<Option<Handle>, Failure> {
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);
-        let key =
-            session.unwrap_key(self.method.row()?, params, self.unwrapping, self.blob, template, absent);
+        let key = session.unwrap_key(
+            self.method.mechanism()?,
+            params,
+            self.unwrapping,
+            self.blob,
+            template,
+            absent,
+        );
         key.map_err(|error| match error {
             Error::KeyFunctionNotPermitted => not_allowed(error, self.name, "", "unwrap"),
-            other => refused(other),
+            other => unwrap_failure(other),
         })
     }
 
@@ -86,10 +92,10 @@ impl Wrapped<'_> {
 
     /// Unwraps the key into a token object. It is first unwrapped as a session object and inspected, because its CKA_ID
     /// depends on the key.
-    pub fn import(&self, session: &Session, label: &str) -> Outcome {
-        let seen = self.open(session, self.kind.terms().to_vec(), &[])?.ok_or(Error::GeneralError)?;
-        let found = final_place(session, self.placing, seen, label);
-        session.destroy([seen])?;
+    pub fn import(&self, session: &Session, label: &str) -> CommandResult {
+        let session_key = self.open(session, self.kind.terms().to_vec(), &[])?.ok_or(Error::GeneralError)?;
+        let found = plan_unwrap(session, self.placing, session_key, label);
+        session.destroy([session_key])?;
         let found = found?;
         let mut base = vec![text(CKA_LABEL, &found.label)];
         base.extend(found.id.clone().map(|id| (CKA_ID, Value::Bytes(id))));
@@ -107,12 +113,12 @@ impl Wrapped<'_> {
             session.create([public], [])?;
         }
         if !found.present {
-            tell_namesakes(session, &found.label)?;
+            warn_duplicate_label(session, &found.label)?;
         }
         let id = hex(&found.id.unwrap_or_default());
-        Ok(Answer::done(
-            format!("{} {outcome} ({}).", found.label, found.said),
-            json!({ "label": found.label, "key_id": id, "imported": !found.present, "kind": found.said }),
+        Ok(Output::message(
+            format!("{} {outcome} ({}).", found.label, found.description),
+            json!({ "label": found.label, "key_id": id, "imported": !found.present, "kind": found.description }),
         ))
     }
 }

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Connects to a Unix socket. Connecting, reading and writing fail with `WouldBlock` after `timeout` without progress.
-pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
+pub fn open(path: &Path, timeout: Duration) -> Result<UnixStream> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    let (address, deadline) = (SocketAddrUnix::new(path)?, Instant::now() + patience);
+    let (address, deadline) = (SocketAddrUnix::new(path)?, Instant::now() + timeout);
     // `connect` blocks while the listener's backlog is full. A signal must not restart the timeout.
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -22,27 +22,27 @@ pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
         set_socket_timeout(&socket, Timeout::Send, Some(left))?;
         match connect(&socket, &address) {
             Err(Errno::INTR) => {}
-            done => break done?,
+            result => break result?,
         }
     }
-    set_socket_timeout(&socket, Timeout::Send, Some(patience))?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(patience))?;
+    set_socket_timeout(&socket, Timeout::Send, Some(timeout))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(timeout))?;
     Ok(socket.into())
 }
 
 /// Checks that the service runs as the expected account (`service_account`). Anyone who can write to the socket's
 /// directory could replace the socket, and would receive the PINs of programs that connect. The error kind is `Other`.
-pub(crate) fn is_of(stream: &UnixStream, wanted: &str) -> Result<()> {
-    let listens = socket_peercred(stream)?.uid.as_raw();
+pub(crate) fn check_peer_account(stream: &UnixStream, wanted: &str) -> Result<()> {
+    let peer_uid = socket_peercred(stream)?.uid.as_raw();
     // systemd opens the sockets of the services that it starts, as root.
-    if listens == 0 || number(wanted) == Some(listens) {
+    if peer_uid == 0 || resolve_uid(wanted) == Some(peer_uid) {
         return Ok(());
     }
-    Err(Error::other(format!("account {listens} listens there, and service_account is {wanted:?}")))
+    Err(Error::other(format!("account {peer_uid} listens there, and service_account is {wanted:?}")))
 }
 
 /// Resolves a local account's name or number to its UID.
-fn number(account: &str) -> Option<u32> {
+fn resolve_uid(account: &str) -> Option<u32> {
     let named = || Some(User::from_name(account).ok()??.uid.as_raw());
     account.parse().ok().or_else(named)
 }

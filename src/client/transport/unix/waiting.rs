@@ -10,51 +10,51 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 /// How long a thread spins: about the cost of sleeping and waking up.
-const MOMENT: Duration = Duration::from_micros(40);
+const SPIN_DURATION: Duration = Duration::from_micros(40);
 /// The cap on the backoff exponent. At the cap, a thread spins once in 2^10 reads.
-const MOST_FAILURES: u32 = 10;
+const MAX_FAILURES: u32 = 10;
 
 /// Tracks how often spinning has recently succeeded on one connection.
 #[derive(Default)]
-pub struct Patience {
+pub struct SpinReader {
     failures: u32,
     /// The number of reads that will block without spinning first.
-    pause: u32,
+    reads_to_skip: u32,
 }
 
-impl Patience {
+impl SpinReader {
     /// Reads from a socket.
     pub fn read(&mut self, socket: impl AsFd, to: &mut [u8]) -> Result<usize> {
-        if self.looks() {
-            let begun = Instant::now();
-            while begun.elapsed() < MOMENT {
+        if self.should_spin() {
+            let start = Instant::now();
+            while start.elapsed() < SPIN_DURATION {
                 match recv(&socket, &mut *to, RecvFlags::DONTWAIT) {
                     Ok((length, _)) => {
-                        self.learn(true);
+                        self.record_spin(true);
                         return Ok(length);
                     }
                     Err(Errno::AGAIN | Errno::INTR) => std::hint::spin_loop(),
                     Err(error) => return Err(error.into()),
                 }
             }
-            self.learn(false);
+            self.record_spin(false);
         }
         Ok(recv(&socket, to, RecvFlags::empty())?.0)
     }
 
-    fn looks(&mut self) -> bool {
-        let looks = self.pause == 0;
-        self.pause = self.pause.saturating_sub(1);
-        looks
+    fn should_spin(&mut self) -> bool {
+        let should_spin = self.reads_to_skip == 0;
+        self.reads_to_skip = self.reads_to_skip.saturating_sub(1);
+        should_spin
     }
 
     /// Records whether spinning succeeded. A failure weighs as much as two successes.
-    fn learn(&mut self, paid: bool) {
-        match paid {
+    fn record_spin(&mut self, succeeded: bool) {
+        match succeeded {
             true => self.failures = self.failures.saturating_sub(1),
-            false => self.failures = (self.failures + 2).min(MOST_FAILURES),
+            false => self.failures = (self.failures + 2).min(MAX_FAILURES),
         }
-        self.pause = if paid { 0 } else { (1 << self.failures) - 1 };
+        self.reads_to_skip = if succeeded { 0 } else { (1 << self.failures) - 1 };
     }
 }
 
@@ -65,35 +65,35 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     #[test]
-    fn a_thread_looks_less_often_when_it_does_not_pay() {
-        let mut patience = Patience::default();
-        let mut looks = |waits: u32, pays: bool| {
-            let mut looks = 0;
+    fn spinning_backs_off_after_failures() {
+        let mut reader = SpinReader::default();
+        let mut spins = |waits: u32, pays: bool| {
+            let mut spins = 0;
             for _ in 0..waits {
-                if patience.looks() {
-                    looks += 1;
-                    patience.learn(pays);
+                if reader.should_spin() {
+                    spins += 1;
+                    reader.record_spin(pays);
                 }
             }
-            looks
+            spins
         };
-        assert_eq!(looks(100, true), 100);
-        assert!(looks(10_000, false) < 20);
-        assert!(looks(10_000, true) > 8000, "it pays again");
+        assert_eq!(spins(100, true), 100);
+        assert!(spins(10_000, false) < 20);
+        assert!(spins(10_000, true) > 8000, "it pays again");
     }
 
     #[test]
-    fn what_comes_early_late_or_never_is_read() {
-        let (near, mut far) = UnixStream::pair().unwrap();
-        let (mut patience, mut read) = (Patience::default(), [0; 8]);
-        far.write_all(b"early").unwrap();
-        assert_eq!(patience.read(&near, &mut read).unwrap(), 5);
+    fn read_handles_early_data_late_data_and_eof() {
+        let (local, mut remote) = UnixStream::pair().unwrap();
+        let (mut reader, mut read) = (SpinReader::default(), [0; 8]);
+        remote.write_all(b"early").unwrap();
+        assert_eq!(reader.read(&local, &mut read).unwrap(), 5);
         let late = std::thread::spawn(move || {
-            std::thread::sleep(100 * MOMENT);
-            far.write_all(b"late").unwrap();
+            std::thread::sleep(100 * SPIN_DURATION);
+            remote.write_all(b"late").unwrap();
         });
-        assert_eq!(patience.read(&near, &mut read).unwrap(), 4);
+        assert_eq!(reader.read(&local, &mut read).unwrap(), 4);
         late.join().unwrap();
-        assert_eq!(patience.read(&near, &mut read).unwrap(), 0);
+        assert_eq!(reader.read(&local, &mut read).unwrap(), 0);
     }
 }

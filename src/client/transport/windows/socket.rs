@@ -9,6 +9,6 @@ pub fn open(_: &Path, _: Duration) -> Result<TcpStream> {
     Err(Error::new(ErrorKind::Unsupported, "Unix socket services are not supported on Windows"))
 }
 
-pub(crate) fn is_of(_: &TcpStream, _: &str) -> Result<()> {
+pub(crate) fn check_peer_account(_: &TcpStream, _: &str) -> Result<()> {
     Err(ErrorKind::Unsupported.into())
 }

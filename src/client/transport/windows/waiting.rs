@@ -5,9 +5,9 @@ use socket2::Socket;
 use std::io::{ErrorKind, Read, Result};
 
 #[derive(Default)]
-pub struct Patience {}
+pub struct SpinReader {}
 
-impl Patience {
+impl SpinReader {
     /// Reads from a socket, or returns `WouldBlock` when its timeout expires. It polls first, because on Windows a read
     /// that times out may lose data.
     pub fn read(&mut self, mut socket: &Socket, to: &mut [u8]) -> Result<usize> {

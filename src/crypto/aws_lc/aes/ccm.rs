@@ -1,8 +1,8 @@
 //! AES-CCM (SP 800-38C), one message at a time.
 
-use super::{CipherContext, by_length};
+use super::{CipherContext, select_by_key_length};
 use crate::aws_lc::check;
-use crate::parts::check_ccm;
+use crate::types::check_ccm;
 use crate::{Direction, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
@@ -26,7 +26,7 @@ fn start(
     unsafe {
         let raw = context.get();
         let ciphers = [aws::EVP_aes_128_ccm(), aws::EVP_aes_192_ccm(), aws::EVP_aes_256_ccm()];
-        let cipher = by_length(key, ciphers)?;
+        let cipher = select_by_key_length(key, ciphers)?;
         check(aws::EVP_CipherInit_ex(raw, cipher, null_mut(), null(), null(), encrypt), failed)?;
         let (nonce_length, tag_length) = (nonce.len() as i32, tag_length as i32);
         check(aws::EVP_CIPHER_CTX_ctrl(raw, aws::EVP_CTRL_AEAD_SET_IVLEN, nonce_length, null_mut()), failed)?;

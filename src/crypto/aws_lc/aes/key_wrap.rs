@@ -29,11 +29,11 @@ impl WrappingKey {
         let mut written = out.len();
         // SAFETY: the output has room for the padded plaintext and one block more.
         let code = unsafe {
-            let (key, room, data, length) = (&self.wraps.0, out.len(), plain.as_ptr(), plain.len());
+            let (key, capacity, data, length) = (&self.wraps.0, out.len(), plain.as_ptr(), plain.len());
             if padded {
-                aws::AES_wrap_key_padded(key, out.as_mut_ptr(), &mut written, room, data, length)
+                aws::AES_wrap_key_padded(key, out.as_mut_ptr(), &mut written, capacity, data, length)
             } else {
-                i32::from(aws::AES_wrap_key(key, null(), out.as_mut_ptr(), data, length) == room as i32)
+                i32::from(aws::AES_wrap_key(key, null(), out.as_mut_ptr(), data, length) == capacity as i32)
             }
         };
         check(code, Error::FunctionFailed)?;
@@ -51,9 +51,9 @@ impl WrappingKey {
         let mut written = wrapped.len() - 8;
         // SAFETY: the output is as long as the input.
         let code = unsafe {
-            let (key, room, data, length) = (&self.unwraps.0, out.len(), wrapped.as_ptr(), wrapped.len());
+            let (key, capacity, data, length) = (&self.unwraps.0, out.len(), wrapped.as_ptr(), wrapped.len());
             if padded {
-                aws::AES_unwrap_key_padded(key, out.as_mut_ptr(), &mut written, room, data, length)
+                aws::AES_unwrap_key_padded(key, out.as_mut_ptr(), &mut written, capacity, data, length)
             } else {
                 i32::from(aws::AES_unwrap_key(key, null(), out.as_mut_ptr(), data, length) == written as i32)
             }

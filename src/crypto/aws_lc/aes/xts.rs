@@ -3,7 +3,7 @@
 
 use super::CipherContext;
 use crate::aws_lc::check;
-use crate::parts::check_xts;
+use crate::types::check_xts;
 use crate::{Direction, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;

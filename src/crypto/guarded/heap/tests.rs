@@ -13,14 +13,15 @@ thread_local! {
     pub static NO_MAPPINGS: Cell<bool> = const { Cell::new(false) };
 }
 
-const SIZES: [usize; 8] = [1, 24, 200, 4096, LARGEST - 1, LARGEST, LARGEST + 1, 300_000];
+const SIZES: [usize; 8] =
+    [1, 24, 200, 4096, MAX_ARENA_BLOCK - 1, MAX_ARENA_BLOCK, MAX_ARENA_BLOCK + 1, 300_000];
 
 fn layout(size: usize) -> Layout {
     Layout::from_size_align(size, 16).unwrap()
 }
 
 /// Allocates a block and fills it with `byte`.
-fn filled(size: usize, byte: u8) -> *mut u8 {
+fn alloc_filled(size: usize, byte: u8) -> *mut u8 {
     // SAFETY: the layout is not empty.
     unsafe {
         let start = alloc(layout(size));
@@ -30,7 +31,7 @@ fn filled(size: usize, byte: u8) -> *mut u8 {
     }
 }
 
-fn holds(start: *mut u8, size: usize, byte: u8) -> bool {
+fn is_filled_with(start: *mut u8, size: usize, byte: u8) -> bool {
     // SAFETY: the tests only read memory that they own.
     unsafe { std::slice::from_raw_parts(start, size) }.iter().all(|has| *has == byte)
 }
@@ -41,7 +42,7 @@ fn free(start: *mut u8, size: usize) {
 }
 
 /// Runs `check` in a forked child, which has a single thread, and fails unless it returns true.
-fn in_a_child(look: impl FnOnce() -> bool) {
+fn run_in_child(check: impl FnOnce() -> bool) {
     let held = crate::guarded::fork_guard();
     // SAFETY: the child runs the check and exits without returning from this function.
     let child = unsafe { libc::fork() };
@@ -50,7 +51,7 @@ fn in_a_child(look: impl FnOnce() -> bool) {
         // SAFETY: a child that hangs is ended by a signal, one that panics by the process's end.
         unsafe {
             libc::alarm(60);
-            let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(look));
+            let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(check));
             libc::_exit(if matches!(found, Ok(true)) { 0 } else { 1 });
         }
     }
@@ -61,9 +62,9 @@ fn in_a_child(look: impl FnOnce() -> bool) {
 }
 
 #[test]
-fn blocks_are_in_no_dump() {
+fn blocks_are_excluded_from_core_dumps() {
     for size in SIZES {
-        let start = filled(size, 1);
+        let start = alloc_filled(size, 1);
         assert!(crate::guarded::tests::flags(start.addr()).contains(" dd"), "size {size}");
         free(start, size);
     }
@@ -71,7 +72,7 @@ fn blocks_are_in_no_dump() {
 
 #[cfg(feature = "aws-lc")]
 #[test]
-fn aws_lc_has_its_blocks_here() {
+fn aws_lc_allocates_from_this_heap() {
     for size in [0, 1, 500, 100_000] {
         // SAFETY: allocated, made longer and freed by AWS-LC.
         unsafe {
@@ -84,9 +85,9 @@ fn aws_lc_has_its_blocks_here() {
 
 /// Freed memory retains none of its previous contents.
 #[test]
-fn what_is_freed_is_wiped() {
-    for size in SIZES.into_iter().filter(|size| (16..=LARGEST).contains(size)) {
-        let start = filled(size, 0xe7);
+fn freed_memory_is_wiped() {
+    for size in SIZES.into_iter().filter(|size| (16..=MAX_ARENA_BLOCK).contains(size)) {
+        let start = alloc_filled(size, 0xe7);
         free(start, size);
         // SAFETY: the segment stays; in the worst case another test writes there.
         let left = (0..size).filter(|at| unsafe { start.add(*at).read_volatile() } == 0xe7).count();
@@ -95,12 +96,12 @@ fn what_is_freed_is_wiped() {
 }
 
 #[test]
-fn sizes_change_and_the_bytes_stay() {
-    let (mut size, mut start) = (1, filled(1, 7));
+fn realloc_preserves_contents() {
+    let (mut size, mut start) = (1, alloc_filled(1, 7));
     for next in [10, 100, 5000, 50_000, 200_000, 900_000, 70_000, 60_000, 300, 290, 32, 33, 100_000, 5] {
         // SAFETY: a block of this size.
         start = unsafe { realloc(start, layout(size), next) };
-        assert!(holds(start, size.min(next), 7), "{size} to {next}");
+        assert!(is_filled_with(start, size.min(next), 7), "{size} to {next}");
         // SAFETY: as long as asked for.
         unsafe { start.write_bytes(7, next) };
         size = next;
@@ -109,7 +110,7 @@ fn sizes_change_and_the_bytes_stay() {
 }
 
 #[test]
-fn alignments_are_kept_and_zeros_are_zero() {
+fn alignment_and_zeroing_are_honored() {
     for layout in (0..20).flat_map(|bits| SIZES.map(|size| Layout::from_size_align(size, 1 << bits).unwrap()))
     {
         // SAFETY: the layout is not empty; given back as it was made.
@@ -118,10 +119,10 @@ fn alignments_are_kept_and_zeros_are_zero() {
             assert!(start.addr().is_multiple_of(layout.align()), "{layout:?}");
             start.write_bytes(3, layout.size());
             let longer = realloc(start, layout, 2 * layout.size());
-            assert!(longer.addr().is_multiple_of(layout.align()) && holds(longer, layout.size(), 3));
+            assert!(longer.addr().is_multiple_of(layout.align()) && is_filled_with(longer, layout.size(), 3));
             dealloc(longer, Layout::from_size_align(2 * layout.size(), layout.align()).unwrap());
             let zero = std::alloc::alloc_zeroed(layout);
-            assert!(zero.addr().is_multiple_of(layout.align()) && holds(zero, layout.size(), 0));
+            assert!(zero.addr().is_multiple_of(layout.align()) && is_filled_with(zero, layout.size(), 0));
             dealloc(zero, layout);
         }
     }
@@ -134,9 +135,9 @@ fn threads_share_the_heap() {
     let freeing = std::thread::spawn(move || {
         let mut seen = HashSet::new();
         for (address, size, byte) in take {
-            assert!(holds(address as *mut u8, size, byte), "{size} bytes of {byte}");
+            assert!(is_filled_with(address as *mut u8, size, byte), "{size} bytes of {byte}");
             free(address as *mut u8, size);
-            seen.insert(address / SEGMENT);
+            seen.insert(address / SEGMENT_SIZE);
         }
         seen.len()
     });
@@ -146,7 +147,7 @@ fn threads_share_the_heap() {
             std::thread::spawn(move || {
                 for turn in 0..10_000usize {
                     let size = 16 + turn % 7 * 400;
-                    give.send((filled(size, byte).addr(), size, byte)).unwrap();
+                    give.send((alloc_filled(size, byte).addr(), size, byte)).unwrap();
                 }
             })
         })
@@ -159,7 +160,7 @@ fn threads_share_the_heap() {
 
 /// A child that is forked while other threads use the heap can use it too, and read their memory.
 #[test]
-fn a_fork_finds_the_heap_at_rest() {
+fn heap_is_usable_after_fork() {
     static STOP: AtomicBool = AtomicBool::new(false);
     let work =
         || black_box((1..200).map(|n| (vec![0u8; n * 50], Box::new(n))).collect::<Vec<_>>()).len() == 199;
@@ -171,22 +172,22 @@ fn a_fork_finds_the_heap_at_rest() {
                 }
             });
         }
-        let ran = std::panic::catch_unwind(|| (0..100).for_each(|_| in_a_child(work)));
+        let ran = std::panic::catch_unwind(|| (0..100).for_each(|_| run_in_child(work)));
         STOP.store(true, Ordering::Relaxed);
         assert!(ran.is_ok(), "a child hung or failed");
     });
 }
 
 #[test]
-fn without_mappings_memory_is_only_wiped() {
-    in_a_child(|| {
+fn falls_back_to_system_allocator_when_mmap_fails() {
+    run_in_child(|| {
         NO_MAPPINGS.set(true);
         let blocks: Vec<_> =
-            (0..400).map(|n| (SIZES[n % 8], n as u8, filled(SIZES[n % 8], n as u8))).collect();
+            (0..400).map(|n| (SIZES[n % 8], n as u8, alloc_filled(SIZES[n % 8], n as u8))).collect();
         let dumped = |start: *mut u8| !crate::guarded::tests::flags(start.addr()).contains(" dd");
-        let fell_back = blocks.iter().any(|block| block.0 <= LARGEST && dumped(block.2))
-            && blocks.iter().any(|block| block.0 > LARGEST && dumped(block.2));
-        let whole = blocks.iter().all(|(size, byte, start)| holds(*start, *size, *byte));
+        let fell_back = blocks.iter().any(|block| block.0 <= MAX_ARENA_BLOCK && dumped(block.2))
+            && blocks.iter().any(|block| block.0 > MAX_ARENA_BLOCK && dumped(block.2));
+        let whole = blocks.iter().all(|(size, byte, start)| is_filled_with(*start, *size, *byte));
         blocks.iter().for_each(|(size, _, start)| free(*start, *size));
         fell_back && whole
     });
@@ -194,14 +195,14 @@ fn without_mappings_memory_is_only_wiped() {
 
 /// Memory that nothing uses any more goes back to the system.
 #[test]
-fn unused_segments_are_given_back() {
+fn unused_segments_are_unmapped() {
     let resident = || {
         let text = std::fs::read_to_string("/proc/self/statm").unwrap();
         text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * PAGE
     };
-    in_a_child(|| {
+    run_in_child(|| {
         let before = resident();
-        let blocks: Vec<_> = (0..12_000).map(|_| filled(20_000, 1)).collect();
+        let blocks: Vec<_> = (0..12_000).map(|_| alloc_filled(20_000, 1)).collect();
         let full = resident() - before;
         blocks.into_iter().for_each(|start| free(start, 20_000));
         // The child may also free memory that other tests left to it.
@@ -213,22 +214,23 @@ fn unused_segments_are_given_back() {
 
 /// Memory is credited to the owner that allocated it, whichever thread frees it.
 #[test]
-fn no_owner_has_more_than_a_share() {
+fn per_owner_quota_is_enforced() {
     const MIB: usize = 1 << 20;
-    in_a_child(|| {
-        owners::count(10 * MIB, 15 * MIB);
+    run_in_child(|| {
+        quota::enable(10 * MIB, 15 * MIB);
         let has = |owner, more| {
-            owners::work_for(owner);
-            owners::may_have(more * MIB) && room_for(more * MIB).is_ok()
+            quota::set_thread_owner(owner);
+            quota::can_allocate(more * MIB) && check_allocation(more * MIB).is_ok()
         };
-        let refuses = |owner, more| !has(owner, more) && room_for(more * MIB).is_err();
-        let fresh = has(2, 9) && refuses(2, 11) && has(owners::NOBODY, 100);
+        let refuses = |owner, more| !has(owner, more) && check_allocation(more * MIB).is_err();
+        let fresh = has(2, 9) && refuses(2, 11) && has(quota::UNMETERED, 100);
         has(2, 0);
-        let small: Vec<_> = (0..4096).map(|_| filled(1000, 1)).collect();
-        let large = filled(3 * MIB, 1);
+        let small: Vec<_> = (0..4096).map(|_| alloc_filled(1000, 1)).collect();
+        let large = alloc_filled(3 * MIB, 1);
         // SAFETY: a block of this size.
         let longer = unsafe { realloc(large, layout(3 * MIB), 4 * MIB) };
-        let full = refuses(2, 3) && has(2, 1) && has(3, 6) && refuses(3, 8) && has(owners::HOUSE, 9);
+        let full =
+            refuses(2, 3) && has(2, 1) && has(3, 6) && refuses(3, 8) && has(quota::EXEMPT_FROM_TOTAL, 9);
         has(3, 0);
         small.into_iter().for_each(|start| free(start, 1000));
         free(longer, 4 * MIB);

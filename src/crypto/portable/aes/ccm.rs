@@ -3,7 +3,7 @@
 
 use super::{Block, CounterStream, Schedule, xor};
 use crate::Secret;
-use crate::parts::check_ccm;
+use crate::types::check_ccm;
 use aes::cipher::Array;
 use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;

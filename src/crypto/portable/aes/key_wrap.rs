@@ -42,7 +42,7 @@ impl WrappingKey {
             return Err(Error::DataLenRange);
         }
         let mut out = Secret::zeroed(plain.len().next_multiple_of(8) + 8);
-        let done = if padded {
+        let result = if padded {
             by_length!(&self.0, KwpAes128, KwpAes192, KwpAes256, |cipher| cipher
                 .wrap_key(plain, &mut out)
                 .map(<[u8]>::len))
@@ -51,7 +51,7 @@ impl WrappingKey {
                 .wrap_key(plain, &mut out)
                 .map(<[u8]>::len))
         };
-        let length = done.map_err(|e| Error::FunctionFailed.because(e))?;
+        let length = result.map_err(|e| Error::FunctionFailed.because(e))?;
         out.truncate(length);
         Ok(out)
     }
@@ -63,7 +63,7 @@ impl WrappingKey {
             return Err(Error::EncryptedDataLenRange);
         }
         let mut out = Secret::zeroed(wrapped.len() - 8);
-        let done = if padded {
+        let result = if padded {
             by_length!(&self.0, KwpAes128, KwpAes192, KwpAes256, |cipher| cipher
                 .unwrap_key(wrapped, &mut out)
                 .map(<[u8]>::len))
@@ -72,7 +72,7 @@ impl WrappingKey {
                 .unwrap_key(wrapped, &mut out)
                 .map(<[u8]>::len))
         };
-        let length = done.map_err(|_| Error::EncryptedDataInvalid)?;
+        let length = result.map_err(|_| Error::EncryptedDataInvalid)?;
         out.truncate(length);
         Ok(out)
     }

@@ -2,11 +2,11 @@
 
 use super::{Block, Schedule, xor};
 use crate::Direction;
-use crate::parts::check_xts;
+use crate::types::check_xts;
 use strongroom_base::error::{Error, Result};
 
 /// The tweak times α: a shift of a little-endian number, modulo x^128 + x^7 + x^2 + x + 1.
-fn next(tweak: &Block) -> Block {
+fn next_tweak(tweak: &Block) -> Block {
     let number = u128::from_le_bytes((*tweak).into());
     let carry = if number >> 127 == 1 { 0x87 } else { 0 };
     (number << 1 ^ carry).to_le_bytes().into()
@@ -46,24 +46,24 @@ pub fn run_unit(
     // An incomplete block at the end is processed together with the whole block before it.
     let plain = input.len() - if tail > 0 { 16 + tail } else { 0 };
     let (whole, rest) = out.split_at_mut(plain);
-    for blocks in Block::slice_as_chunks_mut(whole).0.chunks_mut(super::BATCH) {
-        let mut tweaks = [tweak; super::BATCH];
-        for place in 1..tweaks.len() {
-            tweaks[place] = next(&tweaks[place - 1]);
+    for blocks in Block::slice_as_chunks_mut(whole).0.chunks_mut(super::BATCH_BLOCKS) {
+        let mut tweaks = [tweak; super::BATCH_BLOCKS];
+        for index in 1..tweaks.len() {
+            tweaks[index] = next_tweak(&tweaks[index - 1]);
         }
         run(&data, direction, blocks, &tweaks);
-        tweak = next(&tweaks[blocks.len() - 1]);
+        tweak = next_tweak(&tweaks[blocks.len() - 1]);
     }
     if tail > 0 {
-        steal(&data, direction, rest, tweak);
+        steal_ciphertext(&data, direction, rest, tweak);
     }
     Ok(())
 }
 
 /// Ciphertext stealing over the last whole block and a partial one (IEEE 1619 §5.3.2, §5.4.2). The end of the first
 /// block's output pads the second.
-fn steal(schedule: &Schedule, direction: Direction, rest: &mut [u8], tweak: Block) {
-    let after = next(&tweak);
+fn steal_ciphertext(schedule: &Schedule, direction: Direction, rest: &mut [u8], tweak: Block) {
+    let after = next_tweak(&tweak);
     // Decryption uses the two tweaks in the opposite order.
     let (early, late) = if direction == Direction::Encrypt { (tweak, after) } else { (after, tweak) };
     let (whole, piece) = rest.split_at_mut(16);

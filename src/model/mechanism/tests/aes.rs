@@ -44,23 +44,23 @@ fn gcm_test_case_4() {
         assert_eq!(encrypt(CKM_AES_GCM, &key, params(bits), &plain).unwrap(), expected);
         let started =
             find(CKM_AES_GCM).unwrap().cipher.unwrap()(Arc::clone(&key), params(bits), Direction::Encrypt);
-        assert_eq!(in_parts(started, &plain, 4).unwrap(), expected);
+        assert_eq!(run_multi_part(started, &plain, 4).unwrap(), expected);
         assert_eq!(decrypt(CKM_AES_GCM, &key, params(bits), expected).unwrap(), plain);
     }
 }
 
 #[test]
-fn gcm_refuses_strange_parameters_and_takes_long_ivs() {
+fn gcm_rejects_invalid_parameters_and_accepts_long_ivs() {
     let key = aes_key(&[1; 32]);
     for bad in [gcm(&[], b"", 128), gcm(&[1; 12], b"", 0), gcm(&[1; 12], b"", 100)] {
         assert_eq!(encrypt(CKM_AES_GCM, &key, bad, b"").err(), Some(Error::MechanismParamInvalid));
     }
     let start = find(CKM_AES_GCM).unwrap().cipher.unwrap();
     for length in [1, 8, 16, 60, 128, 129, 256, 1000] {
-        let params = || gcm(&noise(length, 2), b"aad", 128);
+        let params = || gcm(&seeded_bytes(length, 2), b"aad", 128);
         let sealed = encrypt(CKM_AES_GCM, &key, params(), b"data").unwrap();
         assert_eq!(
-            in_parts(start(Arc::clone(&key), params(), Direction::Encrypt), b"data", 1).unwrap(),
+            run_multi_part(start(Arc::clone(&key), params(), Direction::Encrypt), b"data", 1).unwrap(),
             sealed
         );
         assert_eq!(decrypt(CKM_AES_GCM, &key, params(), &sealed).unwrap(), b"data", "IV of {length}");
@@ -68,7 +68,7 @@ fn gcm_refuses_strange_parameters_and_takes_long_ivs() {
 }
 
 #[test]
-fn a_changed_gcm_ciphertext_gives_nothing() {
+fn tampered_gcm_ciphertext_releases_no_plaintext() {
     let key = aes_key(&[1; 16]);
     let start =
         |params| find(CKM_AES_GCM).unwrap().cipher.unwrap()(Arc::clone(&key), params, Direction::Decrypt);
@@ -95,17 +95,17 @@ fn a_changed_gcm_ciphertext_gives_nothing() {
 }
 
 #[test]
-fn blocks_must_be_whole() {
+fn partial_blocks_are_rejected() {
     let key = aes_key(&[1; 16]);
     for (id, params) in [(CKM_AES_ECB, Params::None), (CKM_AES_CBC, iv())] {
         for length in [1, 15, 17, 40] {
-            let data = noise(length, 1);
+            let data = seeded_bytes(length, 1);
             assert_eq!(encrypt(id, &key, params.clone(), &data).err(), Some(Error::DataLenRange));
             assert_eq!(decrypt(id, &key, params.clone(), &data).err(), Some(Error::EncryptedDataLenRange));
         }
     }
     for length in [0, 1, 15, 17, 40] {
-        let opened = decrypt(CKM_AES_CBC_PAD, &key, iv(), &noise(length, 1));
+        let opened = decrypt(CKM_AES_CBC_PAD, &key, iv(), &seeded_bytes(length, 1));
         assert_eq!(opened.err(), Some(Error::EncryptedDataLenRange));
     }
 }
@@ -164,7 +164,7 @@ fn rfc3394_and_rfc5649_examples() {
 }
 
 #[test]
-fn wrapped_keys_that_are_wrong() {
+fn invalid_wrapped_keys_are_rejected() {
     let kek = aes_key(&[1; 32]);
     let row = find(CKM_AES_KEY_WRAP).unwrap();
     let mut wrapped = row.wrap.unwrap()(&kek, Params::None, &[5; 24]).unwrap();
@@ -172,13 +172,13 @@ fn wrapped_keys_that_are_wrong() {
     assert_eq!(row.unwrap.unwrap()(&kek, Params::None, &wrapped).err(), Some(Error::EncryptedDataInvalid));
     for length in [0, 8, 16, 23, 25] {
         assert_eq!(
-            row.unwrap.unwrap()(&kek, Params::None, &noise(length, 1)).err(),
+            row.unwrap.unwrap()(&kek, Params::None, &seeded_bytes(length, 1)).err(),
             Some(Error::EncryptedDataLenRange),
         );
     }
     // Plaintext that is too short, or no multiple of 8 bytes, is filled up with zeros.
     for (length, filled) in [(8, 16), (17, 24)] {
-        let plain = noise(length, 1);
+        let plain = seeded_bytes(length, 1);
         let wrapped = row.wrap.unwrap()(&kek, Params::None, &plain).unwrap();
         let opened = row.unwrap.unwrap()(&kek, Params::None, &wrapped).unwrap();
         assert_eq!(opened[..], [plain, vec![0; filled - length]].concat());
@@ -194,7 +194,7 @@ fn aes_keys_are_16_24_or_32_bytes() {
         template.set(CKA_VALUE_LEN, Value::Ulong(wrong));
         let made = find(CKM_AES_KEY_GEN).unwrap().generate.unwrap()(Params::None, &template);
         assert_eq!(made.err(), Some(Error::KeySizeRange));
-        let value = noise(wrong as usize, 1);
+        let value = seeded_bytes(wrong as usize, 1);
         let imported = import_key(CKO_SECRET_KEY, CKK_AES, &[(CKA_VALUE, &value)]);
         assert_eq!(imported.err(), Some(Error::AttributeValueInvalid));
     }
@@ -224,7 +224,7 @@ fn ciphertext_stealing_of_rfc3962() {
     assert_eq!(whole(CKM_AES_CTS), whole(CKM_AES_CBC));
     type Run = fn(u64, &Arc<Key>, Params, &[u8]) -> Result<Vec<u8>>;
     let short = |run: Run, id, key| run(id, key, Params::Iv(vec![0; 16]), &plain[..15]).err();
-    let units = secret_key(CKK_AES_XTS, &noise(64, 1));
+    let units = secret_key(CKK_AES_XTS, &seeded_bytes(64, 1));
     for (id, key) in [(CKM_AES_CTS, &key), (CKM_AES_XTS, &units)] {
         assert_eq!(short(encrypt, id, key), Some(Error::DataLenRange));
         assert_eq!(short(decrypt, id, key), Some(Error::EncryptedDataLenRange));
@@ -232,20 +232,20 @@ fn ciphertext_stealing_of_rfc3962() {
 }
 
 #[test]
-fn keys_of_xts_are_two_that_differ() {
+fn xts_key_halves_must_differ() {
     let import = |value: &[u8]| import_key(CKO_SECRET_KEY, CKK_AES_XTS, &[(CKA_VALUE, value)]).err();
-    assert_eq!(import(&noise(32, 1)), None);
-    for wrong in [&noise(48, 1)[..], &[1; 32], &[1; 64], &noise(16, 1)] {
+    assert_eq!(import(&seeded_bytes(32, 1)), None);
+    for wrong in [&seeded_bytes(48, 1)[..], &[1; 32], &[1; 64], &seeded_bytes(16, 1)] {
         assert_eq!(import(wrong), Some(Error::AttributeValueInvalid));
     }
 }
 
 /// The derived key is the beginning of the ciphertext, as long as the key needs.
 #[test]
-fn encrypted_data_is_a_key() {
+fn encrypt_data_derives_key_from_ciphertext() {
     let (key, data) = (aes_key(&hex(KEY)), hex(PLAIN));
     let derive = |id: u64, params, length| find(id).unwrap().derive.unwrap()(&key, params, length);
-    let ecb = |data: &[u8]| Params::Other(super::params::Input::Bytes(data.to_vec()));
+    let ecb = |data: &[u8]| Params::Other(super::params::BytesOrKey::Bytes(data.to_vec()));
     let cbc = |data: &[u8]| Params::CbcData { iv: std::array::from_fn(|n| n as u8), data: data.to_vec() };
     for length in [None, Some(24), Some(32)] {
         let sealed = encrypt(CKM_AES_ECB, &key, Params::None, &data).unwrap();
@@ -265,10 +265,10 @@ fn encrypted_data_is_a_key() {
 
 /// PKCS#7 padding adds 1 to 8 bytes before the plain key wrap.
 #[test]
-fn a_filled_key_wrap_is_one_of_the_filled_key() {
-    let key = aes_key(&noise(32, 1));
+fn pkcs7_key_wrap_equals_plain_wrap_of_padded_key() {
+    let key = aes_key(&seeded_bytes(32, 1));
     for length in [8, 9, 15, 16, 23, 32] {
-        let (plain, fill) = (noise(length, 2), 8 - length % 8);
+        let (plain, fill) = (seeded_bytes(length, 2), 8 - length % 8);
         let filled = [&plain[..], &vec![fill as u8; fill]].concat();
         let sealed = encrypt(CKM_AES_KEY_WRAP, &key, Params::None, &filled).unwrap();
         assert_eq!(encrypt(CKM_AES_KEY_WRAP_PKCS7, &key, Params::None, &plain).unwrap(), sealed);

@@ -1,6 +1,6 @@
 //! Tests of Diffie-Hellman: key agreement, published vectors, and invalid input.
 
-use super::params::Input;
+use super::params::BytesOrKey;
 use super::*;
 use strongroom_crypto::dh::{Group, groups};
 use strongroom_crypto::pkcs8::{self, PublicKey};
@@ -15,11 +15,11 @@ pub fn pair() -> (Arc<Key>, Arc<Key>) {
 }
 
 fn agree(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> Result<Secret> {
-    find(CKM_DH_PKCS_DERIVE)?.derive.unwrap()(key, Params::Other(Input::Bytes(peer.to_vec())), length)
+    find(CKM_DH_PKCS_DERIVE)?.derive.unwrap()(key, Params::Other(BytesOrKey::Bytes(peer.to_vec())), length)
 }
 
 #[test]
-fn both_sides_agree() {
+fn both_parties_derive_the_same_secret() {
     // The larger groups are slow without optimisation; `crypto/dh/tests.rs` has them all.
     for prime in &groups::all()[..3] {
         let make = || generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, &[0, 2])).unwrap();
@@ -41,7 +41,7 @@ fn both_sides_agree() {
 }
 
 #[test]
-fn published_agreements() {
+fn shared_secrets_match_published_vectors() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/dh.json");
     let file: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     let tests = file["tests"].as_array().unwrap();
@@ -50,14 +50,16 @@ fn published_agreements() {
         let parts = [(CKA_PRIME, &groups::all()[0][..]), (CKA_BASE, &[2]), (CKA_VALUE, &bytes("private"))];
         let key = import_key(CKO_PRIVATE_KEY, CKK_DH, &parts).unwrap();
         let info = pkcs8::decode_public(key.object().bytes(CKA_PUBLIC_KEY_INFO)).unwrap();
-        assert!(matches!(info, PublicKey::Dh(_, own) if own == super::super::key::digits(&bytes("public"))));
+        assert!(
+            matches!(info, PublicKey::Dh(_, own) if own == super::super::key::strip_leading_zeros(&bytes("public")))
+        );
         assert_eq!(agree(&key, &bytes("peer"), None).unwrap()[..], bytes("secret"));
     }
     assert!(!tests.is_empty());
 }
 
 #[test]
-fn strange_groups_and_values_are_refused() {
+fn unknown_groups_and_invalid_values_are_rejected() {
     let prime = &groups::all()[0];
     let generate =
         |prime: &[u8], base: &[u8]| generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, base)).map(drop);
@@ -89,17 +91,17 @@ fn strange_groups_and_values_are_refused() {
 }
 
 #[test]
-fn private_values_are_as_long_as_asked() {
+fn private_value_has_the_requested_length() {
     let (row, public) = (find(CKM_DH_PKCS_KEY_PAIR_GEN).unwrap(), template(&groups::all()[0], &[2]));
     let generate = |bits| {
         let mut private = object(CKO_PRIVATE_KEY, CKK_DH, &[]);
         private.set(CKA_VALUE_BITS, Value::Ulong(bits));
         let (_, material) = row.generate_pair.unwrap()(Params::None, &public, &private)?;
-        Ok(with(private, material))
+        Ok(key_with_material(private, material))
     };
     for bits in [224, 225, 256, 2046] {
         let key = generate(bits).unwrap();
-        assert_eq!(super::super::key::bits(key.value()), bits);
+        assert_eq!(super::super::key::bit_length(key.value()), bits);
     }
     for bits in [0, 1, 223, 2047, u64::MAX] {
         assert_eq!(generate(bits).err(), Some(Error::KeySizeRange), "{bits}");

@@ -3,11 +3,11 @@
 
 use super::*;
 use strongroom_crypto::der::{self, OCTET_STRING};
-use strongroom_crypto::derive::{self, Agreement};
+use strongroom_crypto::derive::{self, AgreementKdf};
 use strongroom_crypto::{Curve, Hash};
 
 fn ecdh(kdf: Option<Hash>, shared: &[u8], public: &[u8]) -> Params {
-    Params::Ecdh { kdf: kdf.map(Agreement::X963), shared: shared.to_vec(), public: public.to_vec() }
+    Params::Ecdh { kdf: kdf.map(AgreementKdf::X963), shared: shared.to_vec(), public: public.to_vec() }
 }
 
 /// The octets inside a public key's CKA_EC_POINT.
@@ -20,7 +20,7 @@ fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret
 }
 
 #[test]
-fn both_sides_agree() {
+fn both_parties_derive_the_same_secret() {
     for curve in Curve::ALL {
         let ((our_public, ours), (their_public, theirs)) = (ec_pair(curve), ec_pair(curve));
         let secret = agree(&ours, ecdh(None, b"", &octets(&their_public)), None).unwrap();
@@ -44,7 +44,7 @@ fn both_sides_agree() {
 }
 
 #[test]
-fn strange_peers_are_refused() {
+fn invalid_peer_points_are_rejected() {
     let (public, private) = ec_pair(Curve::P256);
     let point = octets(&public);
     let mut off_curve = point.clone();
@@ -68,7 +68,7 @@ fn strange_peers_are_refused() {
 }
 
 #[test]
-fn a_hashed_signature_is_a_plain_one_of_the_digest() {
+fn hashed_ecdsa_equals_raw_ecdsa_over_the_digest() {
     for curve in Curve::ALL {
         let (public, private) = ec_pair(curve);
         let signature = sign(CKM_ECDSA_SHA512, &private, Params::None, b"data").unwrap();
@@ -84,7 +84,7 @@ fn a_hashed_signature_is_a_plain_one_of_the_digest() {
 }
 
 #[test]
-fn curves_go_by_number_or_name() {
+fn curves_are_selected_by_oid_or_name() {
     let generate = |params: &[u8]| {
         generate_pair(CKM_EC_KEY_PAIR_GEN, object(CKO_PUBLIC_KEY, CKK_EC, &[(CKA_EC_PARAMS, params)]))
     };
@@ -136,7 +136,7 @@ fn ed25519_is_rfc8032_test_2() {
 
 /// RFC 8032 §7.2 (`foo`) and §7.3. No signature is valid in another form, or in another context.
 #[test]
-fn ed25519_with_context_and_with_a_hash() {
+fn ed25519ctx_and_ed25519ph_match_rfc8032() {
     let with_context = Params::Eddsa { prehash: false, context: b"foo".to_vec() };
     let cases = [
         (
@@ -182,7 +182,7 @@ fn ed25519_with_context_and_with_a_hash() {
 }
 
 #[test]
-fn edwards_curves_go_by_number_or_name() {
+fn edwards_curves_are_selected_by_oid_or_name() {
     let generate = |params: &[u8]| {
         let template = object(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &[(CKA_EC_PARAMS, params)]);
         generate_pair(CKM_EC_EDWARDS_KEY_PAIR_GEN, template)
@@ -208,7 +208,7 @@ fn edwards_curves_go_by_number_or_name() {
 
 /// RFC 8032 §7.4 (`foo`) and §7.5.
 #[test]
-fn ed448_with_context_and_with_a_hash() {
+fn ed448_context_and_ed448ph_match_rfc8032() {
     let prehash = |context: &[u8]| Params::Eddsa { prehash: true, context: context.to_vec() };
     let with_hash =
         "833fe62409237b9d62ec77587520911e9a759cec1d19755b7da901b96dca3d42ef7822e0d5104127dc05d6dbefde69e3

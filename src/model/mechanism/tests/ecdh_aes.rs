@@ -2,19 +2,19 @@
 
 use super::*;
 use strongroom_crypto::der::{self, OCTET_STRING};
-use strongroom_crypto::derive::{self, Agreement};
+use strongroom_crypto::derive::{self, AgreementKdf};
 use strongroom_crypto::{Curve, Hash, Montgomery};
 
 fn params(key_bits: usize, kdf: Option<Hash>) -> Params {
     Params::EcdhAes {
         key_bits,
-        kdf: kdf.map(Agreement::X963),
+        kdf: kdf.map(AgreementKdf::X963),
         shared: if kdf.is_some() { b"info".to_vec() } else { vec![] },
     }
 }
 
 /// Unwraps step by step: agrees with the point at the beginning, derives, unwraps.
-fn by_hand(private: &Arc<Key>, point: &[u8], wrapped: &[u8]) -> Secret {
+fn unwrap_manually(private: &Arc<Key>, point: &[u8], wrapped: &[u8]) -> Secret {
     let ecdh = Params::Ecdh { kdf: None, shared: vec![], public: point.to_vec() };
     let secret = find(CKM_ECDH1_DERIVE).unwrap().derive.unwrap()(private, ecdh, None).unwrap();
     strongroom_crypto::aes::key_wrap::unwrap(&derive::x963(Hash::Sha256, &secret, b"info", 16), true, wrapped)
@@ -22,25 +22,25 @@ fn by_hand(private: &Arc<Key>, point: &[u8], wrapped: &[u8]) -> Secret {
 }
 
 #[test]
-fn the_point_stands_first() {
+fn ephemeral_point_precedes_the_wrapped_key() {
     let wrap = |id, key: &Arc<Key>| {
         find(id).unwrap().wrap.unwrap()(key, params(128, Some(Hash::Sha256)), b"a key").unwrap()
     };
     let (public, private) = ec_pair(Curve::P384);
     let wrapped = wrap(CKM_ECDH_AES_KEY_WRAP, &public);
-    assert_eq!(by_hand(&private, &wrapped[..97], &wrapped[97..])[..], *b"a key");
+    assert_eq!(unwrap_manually(&private, &wrapped[..97], &wrapped[97..])[..], *b"a key");
     let wrapped = wrap(CKM_ECDH_COF_AES_KEY_WRAP, &public);
     assert_eq!(wrapped[..2], [OCTET_STRING, 97]);
-    assert_eq!(by_hand(&private, &wrapped[2..99], &wrapped[99..])[..], *b"a key");
+    assert_eq!(unwrap_manually(&private, &wrapped[2..99], &wrapped[99..])[..], *b"a key");
     let (public, private) = montgomery_pair(Montgomery::X448);
     for id in [CKM_ECDH_AES_KEY_WRAP, CKM_ECDH_X_AES_KEY_WRAP] {
         let wrapped = wrap(id, &public);
-        assert_eq!(by_hand(&private, &wrapped[..56], &wrapped[56..])[..], *b"a key");
+        assert_eq!(unwrap_manually(&private, &wrapped[..56], &wrapped[56..])[..], *b"a key");
     }
 }
 
 #[test]
-fn without_a_kdf_the_secret_is_the_key() {
+fn null_kdf_uses_the_shared_secret_as_aes_key() {
     let row = find(CKM_ECDH_AES_KEY_WRAP).unwrap();
     let (wrap, unwrap) = (row.wrap.unwrap(), row.unwrap.unwrap());
     let (public, private) = ec_pair(Curve::P256);
@@ -55,7 +55,7 @@ fn without_a_kdf_the_secret_is_the_key() {
 }
 
 #[test]
-fn what_is_wrong_inside_has_one_answer() {
+fn all_decryption_failures_return_the_same_error() {
     let row = find(CKM_ECDH_COF_AES_KEY_WRAP).unwrap();
     let (public, private) = ec_pair(Curve::P256);
     let with = || params(256, Some(Hash::Sha256));
@@ -68,10 +68,10 @@ fn what_is_wrong_inside_has_one_answer() {
         der::element(OCTET_STRING, &[&ec_pair(Curve::P256).0.object().bytes(CKA_EC_POINT)[2..]]),
     );
     assert_eq!(unwrap(&other), Some(Error::EncryptedDataInvalid));
-    for place in [0, 2, 40, 66, 67, wrapped.len() - 1] {
+    for position in [0, 2, 40, 66, 67, wrapped.len() - 1] {
         let mut changed = wrapped.to_vec();
-        changed[place] ^= 1;
-        assert_eq!(unwrap(&changed), Some(Error::EncryptedDataInvalid), "{place}");
+        changed[position] ^= 1;
+        assert_eq!(unwrap(&changed), Some(Error::EncryptedDataInvalid), "{position}");
     }
     assert_eq!(unwrap(&wrapped[..wrapped.len() - 1]), Some(Error::EncryptedDataLenRange));
     assert_eq!(unwrap(&wrapped[..67]), Some(Error::EncryptedDataLenRange));

@@ -3,7 +3,7 @@
 use super::*;
 
 /// RFC 8554, appendix F: public key, message, signature.
-fn published() -> Vec<[Vec<u8>; 3]> {
+fn published_vectors() -> Vec<[Vec<u8>; 3]> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/hss.json");
     let file: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     let of = |test: &serde_json::Value| {
@@ -17,8 +17,8 @@ fn import(public: &[u8]) -> Result<Arc<Key>> {
 }
 
 #[test]
-fn rfc_8554() {
-    let tests = published();
+fn verifies_rfc_8554_signatures() {
+    let tests = published_vectors();
     assert_eq!(tests.len(), 2);
     for [public, message, signature] in &tests {
         let key = import(public).unwrap();
@@ -27,10 +27,10 @@ fn rfc_8554() {
         assert_eq!(check(message, signature), Ok(()));
         assert_eq!(check(&message[1..], signature), Err(Error::SignatureInvalid));
         // Levels, leaf, type, randomness, chains, path of the upper tree; the lower tree's key; its signature.
-        for place in [3, 7, 11, 12, 500, 1300, 1400, 1500, signature.len() - 1] {
+        for position in [3, 7, 11, 12, 500, 1300, 1400, 1500, signature.len() - 1] {
             let mut changed = signature.clone();
-            changed[place] ^= 1;
-            assert!(check(message, &changed).is_err(), "{place}");
+            changed[position] ^= 1;
+            assert!(check(message, &changed).is_err(), "{position}");
         }
         for end in [0, 3, 4, 100, 1400, signature.len() - 1] {
             assert_eq!(check(message, &signature[..end]), Err(Error::SignatureLenRange), "{end}");
@@ -45,8 +45,8 @@ fn rfc_8554() {
 
 /// A single tree is an HSS key of one level (§6).
 #[test]
-fn one_level() {
-    let [[public, _, signature], _] = &published()[..] else { panic!() };
+fn verifies_single_level_signature() {
+    let [[public, _, signature], _] = &published_vectors()[..] else { panic!() };
     // The upper tree signed the lower one's public key.
     let (upper, lower) = (12 + 32 * (1 + 34 + 5), 56);
     let public = [&[0, 0, 0, 1], &public[4..]].concat();
@@ -56,12 +56,12 @@ fn one_level() {
 }
 
 #[test]
-fn strange_keys_are_refused() {
-    let [public, ..] = &published()[0];
-    for (place, value) in [(3, 0), (3, 9), (0, 1), (7, 4), (7, 10), (11, 0), (11, 5)] {
+fn malformed_keys_are_rejected() {
+    let [public, ..] = &published_vectors()[0];
+    for (position, value) in [(3, 0), (3, 9), (0, 1), (7, 4), (7, 10), (11, 0), (11, 5)] {
         let mut changed = public.clone();
-        changed[place] = value;
-        assert_eq!(import(&changed).err(), Some(Error::AttributeValueInvalid), "{place} {value}");
+        changed[position] = value;
+        assert_eq!(import(&changed).err(), Some(Error::AttributeValueInvalid), "{position} {value}");
     }
     for bad in [&public[..59], &[&public[..], &[0]].concat(), &[]] {
         assert_eq!(import(bad).err(), Some(Error::AttributeValueInvalid));

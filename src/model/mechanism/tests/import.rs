@@ -1,7 +1,7 @@
 //! Tests of key import: completing, normalising and rejecting key material.
 
 use super::super::import::from_bytes;
-use super::super::key::to_wrap;
+use super::super::key::encode_for_wrapping;
 use super::*;
 use crate::object::rules;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
@@ -28,7 +28,7 @@ fn import_rsa(changes: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     import_key(CKO_PRIVATE_KEY, CKK_RSA, &parts)
 }
 
-fn works(private: &Arc<Key>) {
+fn assert_signs(private: &Arc<Key>) {
     let signature = sign(CKM_SHA256_RSA_PKCS, private, Params::None, b"data").unwrap();
     assert_eq!(verify(CKM_SHA256_RSA_PKCS, &RSA.0, Params::None, b"data", &signature), Ok(()));
 }
@@ -38,7 +38,7 @@ fn rsa_keys_are_completed() {
     let own = RSA.1.object();
     for absent in [&RSA_PARTS[3..], &RSA_PARTS[5..], &RSA_PARTS[7..], &RSA_PARTS[4..6]] {
         let key = import_rsa(&absent.iter().map(|kind| (*kind, &[][..])).collect::<Vec<_>>()).unwrap();
-        works(&key);
+        assert_signs(&key);
         let primes = [key.object().bytes(CKA_PRIME_1), key.object().bytes(CKA_PRIME_2)];
         assert!(primes.contains(&own.bytes(CKA_PRIME_1)) && primes.contains(&own.bytes(CKA_PRIME_2)));
         for kind in RSA_PARTS {
@@ -48,7 +48,7 @@ fn rsa_keys_are_completed() {
     let padded = [&[0, 0], own.bytes(CKA_PRIME_2)].concat();
     let key = import_rsa(&[(CKA_PRIME_2, &padded)]).unwrap();
     assert_eq!(key.object().bytes(CKA_PRIME_2), own.bytes(CKA_PRIME_2));
-    works(&key);
+    assert_signs(&key);
     assert_eq!(key.object().bytes(CKA_PUBLIC_KEY_INFO), RSA.0.object().bytes(CKA_PUBLIC_KEY_INFO));
 }
 
@@ -62,13 +62,13 @@ fn rsa_primes_may_come_in_either_order() {
         (CKA_EXPONENT_2, own.bytes(CKA_EXPONENT_1)),
         (CKA_COEFFICIENT, &[]),
     ];
-    works(&import_rsa(&swapped).unwrap());
+    assert_signs(&import_rsa(&swapped).unwrap());
     // The coefficient belongs to the other order of the primes.
     assert_eq!(import_rsa(&swapped[..4]).err(), Some(Error::AttributeValueInvalid));
 }
 
 #[test]
-fn rsa_parts_must_belong_together() {
+fn inconsistent_rsa_components_are_rejected() {
     let own = RSA.1.object();
     for kind in RSA_PARTS {
         let mut changed = own.bytes(kind).to_vec();
@@ -142,7 +142,7 @@ fn ec_scalars_are_kept_in_full_length() {
 }
 
 #[test]
-fn ec_points_come_in_three_forms() {
+fn ec_points_import_as_der_raw_or_compressed() {
     for curve in Curve::ALL {
         let (made, private) = ec_pair(curve);
         let params = (CKA_EC_PARAMS, curve.oid_der());
@@ -202,7 +202,7 @@ fn edwards_points_may_look_like_der() {
 }
 
 #[test]
-fn check_values_are_the_standards() {
+fn check_values_match_the_standard() {
     let check = |key: Arc<Key>| rules::read(key.object(), CKA_CHECK_VALUE).unwrap().to_c().to_vec();
     // FIPS 197: AES-128 of a zero block under a zero key begins 66e94bd4.
     assert_eq!(check(aes_key(&[0; 16])), hex("66e94b"));
@@ -217,7 +217,7 @@ fn check_values_are_the_standards() {
 }
 
 #[test]
-fn what_is_wrapped_comes_back() {
+fn wrapped_key_encoding_round_trips() {
     let mut keys =
         vec![aes_key(&[7; 24]), secret_key(CKK_SHA3_256_HMAC, b"a key"), RSA.1.clone(), super::dh::pair().1];
     keys.extend(Edwards::ALL.map(|curve| edwards_pair(curve).1));
@@ -225,8 +225,9 @@ fn what_is_wrapped_comes_back() {
     keys.extend(Curve::ALL.into_iter().map(|curve| ec_pair(curve).1));
     for key in keys {
         let (class, key_type) = (key.object().class(), key.object().key_type().unwrap());
-        let bytes = to_wrap(&key).unwrap();
-        let back = with(object(class, key_type, &[]), from_bytes(class, key_type, &bytes).unwrap());
+        let bytes = encode_for_wrapping(&key).unwrap();
+        let back =
+            key_with_material(object(class, key_type, &[]), from_bytes(class, key_type, &bytes).unwrap());
         for (kind, value) in key.object().attributes() {
             // An unwrapped EC key names its curve by OID.
             if kind != CKA_EC_PARAMS {
@@ -245,13 +246,13 @@ fn what_is_wrapped_comes_back() {
             assert_eq!([followed(&[0; 8]), followed(&[1])].map(Result::err), [refused, refused]);
         }
     }
-    assert_eq!(to_wrap(&RSA.0).err(), Some(Error::KeyNotWrappable));
+    assert_eq!(encode_for_wrapping(&RSA.0).err(), Some(Error::KeyNotWrappable));
     let public = from_bytes(CKO_PUBLIC_KEY, CKK_RSA, &Secret::from(&[1][..]));
     assert_eq!(public.err(), Some(Error::TemplateInconsistent));
 }
 
 #[test]
-fn what_is_no_key_is_left_alone() {
+fn non_key_objects_get_no_material() {
     let data = Object::new(vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_VALUE, Value::Bytes(vec![1]))]);
-    assert_eq!(examine(&data), Ok(vec![]));
+    assert_eq!(validate_import(&data), Ok(vec![]));
 }

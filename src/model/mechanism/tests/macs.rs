@@ -4,7 +4,7 @@ use super::*;
 
 /// Digest and HMAC numbers of one hash; the digest of "abc" (FIPS 180-4, FIPS 202 examples) and the
 /// HMAC of RFC 4231's second test case, whose key is "Jefe".
-const KNOWN: &[(u64, u64, u64, &str, &str)] = &[
+const KNOWN_ANSWERS: &[(u64, u64, u64, &str, &str)] = &[
     (
         CKM_SHA_1,
         CKM_SHA_1_HMAC,
@@ -126,17 +126,20 @@ const KNOWN: &[(u64, u64, u64, &str, &str)] = &[
 ];
 
 #[test]
-fn digests_of_abc() {
-    for (id, _, _, expected, _) in KNOWN {
+fn digests_match_known_answers() {
+    for (id, _, _, expected, _) in KNOWN_ANSWERS {
         assert_eq!(digest(*id, b"abc"), hex(expected), "{}", find(*id).unwrap().name);
     }
-    assert_eq!(KNOWN.len(), all().filter(|row| row.digest.is_some() && row.params == Shape::None).count());
+    assert_eq!(
+        KNOWN_ANSWERS.len(),
+        all().filter(|row| row.digest.is_some() && row.params == ParamShape::None).count()
+    );
 }
 
 #[test]
 fn hmacs_of_rfc4231_case_2() {
     let data = b"what do ya want for nothing?";
-    for (_, whole, cut, _, expected) in KNOWN {
+    for (_, whole, cut, _, expected) in KNOWN_ANSWERS {
         let name = find(*whole).unwrap().name;
         for key_type in find(*whole).unwrap().keys {
             let (key, expected) = (secret_key(*key_type, b"Jefe"), hex(expected));
@@ -155,9 +158,9 @@ fn hmacs_of_rfc4231_case_2() {
 }
 
 #[test]
-fn one_key_serves_many_hashes() {
+fn cached_hmac_key_works_with_every_hash() {
     let key = secret_key(CKK_GENERIC_SECRET, b"Jefe");
-    for round in [KNOWN.iter().collect::<Vec<_>>(), KNOWN.iter().rev().collect()] {
+    for round in [KNOWN_ANSWERS.iter().collect::<Vec<_>>(), KNOWN_ANSWERS.iter().rev().collect()] {
         for (_, id, _, _, expected) in round {
             let mac = sign(*id, &key, Params::None, b"what do ya want for nothing?").unwrap();
             assert_eq!(mac, hex(expected));
@@ -202,11 +205,11 @@ fn xcbc_macs_of_rfc3566() {
 
 /// SHA-512/t with t = 224 and t = 256 equals SHA-512/224 and SHA-512/256.
 #[test]
-fn sha512_t_by_its_names() {
+fn sha512_t_matches_sha512_224_and_256() {
     let key = secret_key(CKK_GENERIC_SECRET, b"Jefe");
-    for (bits, (named, mac, _, expected, of_jefe)) in [224, 256].into_iter().zip(&KNOWN[5..]) {
+    for (bits, (named, mac, _, expected, of_jefe)) in [224, 256].into_iter().zip(&KNOWN_ANSWERS[5..]) {
         let params = || Params::MacLength(bits);
-        let made = at_once(find(CKM_SHA512_T).unwrap().digest.unwrap()(params()), b"abc").unwrap();
+        let made = run_single_part(find(CKM_SHA512_T).unwrap().digest.unwrap()(params()), b"abc").unwrap();
         assert_eq!(made, hex(expected), "{}", find(*named).unwrap().name);
         let made = sign(CKM_SHA512_T_HMAC, &key, params(), b"what do ya want for nothing?").unwrap();
         assert_eq!(made, hex(of_jefe), "{}", find(*mac).unwrap().name);

@@ -21,7 +21,9 @@ fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
         CKK_ML_DSA => [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87].map(super::ml_dsa::pair).into(),
         // One set is enough for the matrix; `slh_dsa.rs` in pkcs11-tests has all of them.
         CKK_SLH_DSA => vec![super::slh_dsa::pair(CKP_SLH_DSA_SHA2_128F)],
-        CKK_AES => [16, 24, 32].map(|length| aes_key(&noise(length, 5))).map(|k| (k.clone(), k)).into(),
+        CKK_AES => {
+            [16, 24, 32].map(|length| aes_key(&seeded_bytes(length, 5))).map(|k| (k.clone(), k)).into()
+        }
         _ => {
             let length = |kind| match kind {
                 CKK_AES | CKK_CHACHA20 => 32,
@@ -29,7 +31,7 @@ fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
                 CKK_AES_XTS => 64,
                 _ => 40,
             };
-            let both = |kind: &u64| secret_key(*kind, &noise(length(*kind), *kind));
+            let both = |kind: &u64| secret_key(*kind, &seeded_bytes(length(*kind), *kind));
             row.keys.iter().map(both).map(|key| (key.clone(), key)).collect()
         }
     }
@@ -63,16 +65,16 @@ fn lengths(row: &Mechanism) -> &'static [usize] {
 }
 
 /// Whether the same input gives the same output.
-fn repeats(row: &Mechanism, direction: Direction) -> bool {
+fn is_deterministic(row: &Mechanism, direction: Direction) -> bool {
     let random_cipher = matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP) && row.cipher.is_some();
-    let random_signature = row.keys == [CKK_EC] || row.params == Shape::Pss;
+    let random_signature = row.keys == [CKK_EC] || row.params == ParamShape::Pss;
     // The token makes the IV.
     let random_cipher = random_cipher || row.name == "CKM_CLOUDHSM_AES_GCM";
     !(random_signature || random_cipher && direction == Direction::Encrypt)
 }
 
 #[test]
-fn ciphers_come_back_whole_and_in_parts() {
+fn ciphers_round_trip_single_and_multi_part() {
     for row in all() {
         let Some(cipher) = row.cipher else { continue };
         for (public, private) in keys(row) {
@@ -80,15 +82,15 @@ fn ciphers_come_back_whole_and_in_parts() {
                 let with = || params_for(row, *length);
                 let encryption = || cipher(Arc::clone(&public), with(), Direction::Encrypt);
                 let decryption = || cipher(Arc::clone(&private), with(), Direction::Decrypt);
-                let data = noise(*length, seed);
-                let sealed = at_once(encryption(), &data).unwrap();
-                let parts = in_parts(encryption(), &data, seed).unwrap();
-                if repeats(row, Direction::Encrypt) {
+                let data = seeded_bytes(*length, seed);
+                let sealed = run_single_part(encryption(), &data).unwrap();
+                let parts = run_multi_part(encryption(), &data, seed).unwrap();
+                if is_deterministic(row, Direction::Encrypt) {
                     assert_eq!(sealed, parts, "{} of {length} bytes", row.name);
                 }
                 for sealed in [sealed, parts] {
-                    let opened = at_once(decryption(), &sealed).unwrap();
-                    assert_eq!(opened, in_parts(decryption(), &sealed, seed).unwrap(), "{}", row.name);
+                    let opened = run_single_part(decryption(), &sealed).unwrap();
+                    assert_eq!(opened, run_multi_part(decryption(), &sealed, seed).unwrap(), "{}", row.name);
                     // A raw RSA block comes back with its leading zeros.
                     let zeros = if row.id == CKM_RSA_X_509 { opened.len() - length } else { 0 };
                     assert_eq!(opened[zeros..], data, "{} of {length} bytes", row.name);
@@ -100,7 +102,7 @@ fn ciphers_come_back_whole_and_in_parts() {
 }
 
 #[test]
-fn wrapping_comes_back() {
+fn wrap_and_unwrap_round_trip() {
     for row in all() {
         let Some(wrap) = row.wrap else { continue };
         let unwrap = |key: &Arc<Key>, params, wrapped: &[u8]| match row.unwrap_silently {
@@ -109,7 +111,7 @@ fn wrapping_comes_back() {
         };
         for (public, private) in keys(row) {
             for length in lengths(row) {
-                let plain = noise(*length, 3);
+                let plain = seeded_bytes(*length, 3);
                 let wrapped = wrap(&public, params(row), &plain).unwrap();
                 assert_eq!(unwrap(&private, params(row), &wrapped).unwrap()[..], plain, "{}", row.name);
             }
@@ -118,15 +120,15 @@ fn wrapping_comes_back() {
 }
 
 #[test]
-fn signatures_verify_whole_and_in_parts() {
+fn signatures_verify_single_and_multi_part() {
     for row in all() {
         let (Some(sign), Some(verify)) = (row.sign, row.verify) else { continue };
         for (public, private) in keys(row) {
             for (seed, length) in (1..).zip(lengths(row)) {
-                let data = noise(*length, seed);
-                let signature = at_once(sign(Arc::clone(&private), params(row)), &data).unwrap();
-                let parts = in_parts(sign(Arc::clone(&private), params(row)), &data, seed).unwrap();
-                if repeats(row, Direction::Decrypt) {
+                let data = seeded_bytes(*length, seed);
+                let signature = run_single_part(sign(Arc::clone(&private), params(row)), &data).unwrap();
+                let parts = run_multi_part(sign(Arc::clone(&private), params(row)), &data, seed).unwrap();
+                if is_deterministic(row, Direction::Decrypt) {
                     assert_eq!(signature, parts, "{} of {length} bytes", row.name);
                 }
                 for signature in [signature, parts] {
@@ -172,16 +174,17 @@ fn check_verification(
 }
 
 #[test]
-fn signatures_give_their_data_back() {
-    let mut walked = 0;
+fn verify_recover_returns_the_signed_data() {
+    let mut count = 0;
     for row in all() {
         let Some(recover) = row.recover else { continue };
         let sign = row.sign.expect("what is recovered was signed");
         for (public, private) in keys(row) {
-            let recovered = |signature: &[u8]| at_once(recover(Arc::clone(&public), params(row)), signature);
+            let recovered =
+                |signature: &[u8]| run_single_part(recover(Arc::clone(&public), params(row)), signature);
             for (seed, length) in (1..).zip(lengths(row)) {
-                let data = noise(*length, seed);
-                let signature = at_once(sign(Arc::clone(&private), params(row)), &data).unwrap();
+                let data = seeded_bytes(*length, seed);
+                let signature = run_single_part(sign(Arc::clone(&private), params(row)), &data).unwrap();
                 let opened = recovered(&signature).unwrap();
                 // A raw RSA block comes back with its leading zeros.
                 let zeros = if row.id == CKM_RSA_X_509 { opened.len() - length } else { 0 };
@@ -195,19 +198,19 @@ fn signatures_give_their_data_back() {
             let wrong = recover(Arc::clone(&private), params(row));
             assert_eq!(wrong.err(), Some(Error::KeyTypeInconsistent), "{}", row.name);
         }
-        walked += 1;
+        count += 1;
     }
-    assert!(walked >= 2, "only {walked} mechanisms");
+    assert!(count >= 2, "only {count} mechanisms");
 }
 
 #[test]
-fn digests_are_the_same_whole_and_in_parts() {
+fn single_and_multi_part_digests_agree() {
     for row in all() {
         let Some(start) = row.digest else { continue };
         for (seed, length) in (1..).zip(lengths(row)) {
-            let data = noise(*length, seed);
-            let whole = at_once(start(params(row)), &data).unwrap();
-            assert_eq!(whole, in_parts(start(params(row)), &data, seed).unwrap(), "{}", row.name);
+            let data = seeded_bytes(*length, seed);
+            let whole = run_single_part(start(params(row)), &data).unwrap();
+            assert_eq!(whole, run_multi_part(start(params(row)), &data, seed).unwrap(), "{}", row.name);
         }
     }
 }
@@ -215,8 +218,10 @@ fn digests_are_the_same_whole_and_in_parts() {
 #[test]
 fn a_missing_parameter_is_refused() {
     for row in all() {
-        let optional =
-            matches!(row.params, Shape::None | Shape::OptionalIv(_) | Shape::Eddsa | Shape::SignContext);
+        let optional = matches!(
+            row.params,
+            ParamShape::None | ParamShape::OptionalIv(_) | ParamShape::Eddsa | ParamShape::SignContext
+        );
         if optional || row.digest.is_some() {
             continue;
         }
@@ -247,7 +252,7 @@ fn a_missing_parameter_is_refused() {
 }
 
 #[test]
-fn a_key_of_the_wrong_half_is_refused() {
+fn swapped_public_and_private_keys_are_rejected() {
     for row in all() {
         let (Some(sign), Some(verify)) = (row.sign, row.verify) else { continue };
         let (public, private) = keys(row).remove(0);
@@ -260,7 +265,7 @@ fn a_key_of_the_wrong_half_is_refused() {
 }
 
 #[test]
-fn every_generated_secret_is_new_and_as_long_as_asked() {
+fn generated_secrets_are_random_and_have_the_requested_length() {
     for row in all() {
         let Some(generate) = row.generate else { continue };
         // Its keys have one length, and the template gives none.
@@ -277,7 +282,7 @@ fn every_generated_secret_is_new_and_as_long_as_asked() {
         }
         template.set(CKA_VALUE_LEN, Value::Ulong(32));
         let value = || Value::Secret(generate(params(row), &template).unwrap());
-        let made = || with(template.clone(), vec![(CKA_VALUE, value())]);
+        let made = || key_with_material(template.clone(), vec![(CKA_VALUE, value())]);
         assert_eq!((made().value().len(), made().size()), (32, 32), "{}", row.name);
         // The same password gives the same key.
         assert_eq!(made().value() == made().value(), row.id == CKM_PKCS5_PBKD2, "{}", row.name);

@@ -13,8 +13,8 @@ const SETS: [u64; 3] = [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87];
 fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let mut object = object(class, CKK_ML_DSA, parts);
     object.set(CKA_PARAMETER_SET, Value::Ulong(set));
-    let material = examine(&object)?;
-    Ok(with(object, material))
+    let material = validate_import(&object)?;
+    Ok(key_with_material(object, material))
 }
 
 /// A new pair with this parameter set.
@@ -95,7 +95,7 @@ fn wycheproof_signs() {
 }
 
 #[test]
-fn a_representative_made_before_is_the_same_signature() {
+fn external_mu_gives_the_same_signature() {
     let (public, private) = pair(CKP_ML_DSA_65);
     let mut message = private.ml_dsa_private().unwrap().message(b"context").unwrap();
     message.update(b"message");
@@ -114,7 +114,7 @@ fn a_representative_made_before_is_the_same_signature() {
 }
 
 #[test]
-fn contexts_bind_and_hedging_is_chosen() {
+fn context_is_bound_and_hedging_is_selectable() {
     for set in SETS {
         let (public, private) = pair(set);
         let hedged = || sign(CKM_ML_DSA, &private, context(b"a", false), b"message").unwrap();
@@ -139,7 +139,7 @@ fn contexts_bind_and_hedging_is_chosen() {
 }
 
 #[test]
-fn a_digest_made_before_is_the_same_signature() {
+fn prehashed_input_gives_the_same_signature() {
     let (public, private) = pair(CKP_ML_DSA_65);
     let given = |hash| Params::SignContext { deterministic: true, context: b"c".to_vec(), hash };
     for (id, hash) in [(CKM_HASH_ML_DSA_SHA256, Hash::Sha256), (CKM_HASH_ML_DSA_SHA3_512, Hash::Sha3_512)] {
@@ -215,7 +215,7 @@ fn imports_are_checked() {
 }
 
 #[test]
-fn wrapped_keys_come_back_with_their_seeds() {
+fn wrapping_preserves_the_seed() {
     use strongroom_crypto::pkcs8::{self, PrivateKey, SeedAndValue};
     for set in SETS {
         let private = pair(set).1;
@@ -223,10 +223,10 @@ fn wrapped_keys_come_back_with_their_seeds() {
         let material = crate::mechanism::import::from_bytes(
             CKO_PRIVATE_KEY,
             CKK_ML_DSA,
-            &key::to_wrap(&private).unwrap(),
+            &key::encode_for_wrapping(&private).unwrap(),
         )
         .unwrap();
-        let back = with(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
+        let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
         assert_eq!((back.object().bytes(CKA_SEED), back.value()), (seed, value));
         // The seed alone or the expanded key alone is enough.
         let set = private.ml_dsa_private().unwrap().set();
@@ -234,7 +234,7 @@ fn wrapped_keys_come_back_with_their_seeds() {
         {
             let bytes = pkcs8::encode(&PrivateKey::MlDsa(set, parts)).unwrap();
             let material = crate::mechanism::import::from_bytes(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes).unwrap();
-            let back = with(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
+            let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
             assert_eq!((back.value(), !back.object().bytes(CKA_SEED).is_empty()), (value, with_seed));
         }
         let wrong = SeedAndValue::of(&[3; 32], value);

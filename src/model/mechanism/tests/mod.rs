@@ -16,10 +16,10 @@ mod slh_dsa;
 mod tls12;
 mod wycheproof;
 
-use super::import::examine;
+use super::import::validate_import;
 use super::sample_params::gcm;
 use super::*;
-use crate::object::{Shape as AttributeShape, attribute};
+use crate::object::{AttributeShape, attribute};
 use std::sync::LazyLock;
 
 /// Bytes from hexadecimal digits; white space is skipped.
@@ -29,7 +29,7 @@ fn hex(text: &str) -> Vec<u8> {
 }
 
 /// Returns deterministic pseudorandom bytes.
-fn noise(length: usize, seed: u64) -> Vec<u8> {
+fn seeded_bytes(length: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
         state ^= state << 13;
@@ -44,7 +44,7 @@ fn noise(length: usize, seed: u64) -> Vec<u8> {
 fn pieces(data: &[u8], seed: u64) -> Vec<&[u8]> {
     let mut rest = data;
     let mut out = vec![];
-    for length in noise(64, seed).into_iter().map(|byte| usize::from(byte % 37)) {
+    for length in seeded_bytes(64, seed).into_iter().map(|byte| usize::from(byte % 37)) {
         let (piece, after) = rest.split_at(length.min(rest.len()));
         out.push(piece);
         rest = after;
@@ -67,7 +67,7 @@ fn object(class: u64, key_type: u64, parts: &[(u64, &[u8])]) -> Object {
     object
 }
 
-fn with(mut object: Object, material: Material) -> Arc<Key> {
+fn key_with_material(mut object: Object, material: KeyMaterial) -> Arc<Key> {
     material.into_iter().for_each(|(kind, value)| object.set(kind, value));
     Arc::new(Key::new(object))
 }
@@ -75,8 +75,8 @@ fn with(mut object: Object, material: Material) -> Arc<Key> {
 /// A key as C_CreateObject makes it.
 fn import_key(class: u64, key_type: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let object = object(class, key_type, parts);
-    let material = examine(&object)?;
-    Ok(with(object, material))
+    let material = validate_import(&object)?;
+    Ok(key_with_material(object, material))
 }
 
 fn secret_key(key_type: u64, value: &[u8]) -> Arc<Key> {
@@ -92,7 +92,7 @@ fn generate_pair(id: u64, template: Object) -> Result<(Arc<Key>, Arc<Key>)> {
     let row = find(id)?;
     let nothing = object(CKO_PRIVATE_KEY, row.keys[0], &[]);
     let (public, private) = row.generate_pair.unwrap()(Params::None, &template, &nothing)?;
-    Ok((with(template, public), with(nothing, private)))
+    Ok((key_with_material(template, public), key_with_material(nothing, private)))
 }
 
 fn ec_pair(curve: strongroom_crypto::Curve) -> (Arc<Key>, Arc<Key>) {
@@ -121,7 +121,7 @@ static RSA: LazyLock<(Arc<Key>, Arc<Key>)> =
     LazyLock::new(|| generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(2048, &[])).unwrap());
 
 /// Runs a transform in one call, with an output buffer of exactly the requested size.
-fn at_once(started: Result<Box<dyn Transform>>, input: &[u8]) -> Result<Vec<u8>> {
+fn run_single_part(started: Result<Box<dyn Transform>>, input: &[u8]) -> Result<Vec<u8>> {
     let mut transform = started?;
     let mut out = vec![0; transform.one_shot_length(input.len())];
     let written = transform.one_shot(input, &mut out)?;
@@ -130,7 +130,7 @@ fn at_once(started: Result<Box<dyn Transform>>, input: &[u8]) -> Result<Vec<u8>>
 }
 
 /// Runs a transform in parts, each with an output buffer of exactly the requested size.
-fn in_parts(started: Result<Box<dyn Transform>>, input: &[u8], seed: u64) -> Result<Vec<u8>> {
+fn run_multi_part(started: Result<Box<dyn Transform>>, input: &[u8], seed: u64) -> Result<Vec<u8>> {
     let mut transform = started?;
     let mut whole = vec![];
     for piece in pieces(input, seed) {
@@ -145,15 +145,15 @@ fn in_parts(started: Result<Box<dyn Transform>>, input: &[u8], seed: u64) -> Res
 }
 
 fn encrypt(id: u64, key: &Arc<Key>, params: Params, data: &[u8]) -> Result<Vec<u8>> {
-    at_once(find(id)?.cipher.unwrap()(Arc::clone(key), params, Direction::Encrypt), data)
+    run_single_part(find(id)?.cipher.unwrap()(Arc::clone(key), params, Direction::Encrypt), data)
 }
 
 fn decrypt(id: u64, key: &Arc<Key>, params: Params, data: &[u8]) -> Result<Vec<u8>> {
-    at_once(find(id)?.cipher.unwrap()(Arc::clone(key), params, Direction::Decrypt), data)
+    run_single_part(find(id)?.cipher.unwrap()(Arc::clone(key), params, Direction::Decrypt), data)
 }
 
 fn sign(id: u64, key: &Arc<Key>, params: Params, data: &[u8]) -> Result<Vec<u8>> {
-    at_once(find(id)?.sign.unwrap()(Arc::clone(key), params), data)
+    run_single_part(find(id)?.sign.unwrap()(Arc::clone(key), params), data)
 }
 
 fn verify(id: u64, key: &Arc<Key>, params: Params, data: &[u8], signature: &[u8]) -> Result<()> {
@@ -161,7 +161,7 @@ fn verify(id: u64, key: &Arc<Key>, params: Params, data: &[u8], signature: &[u8]
 }
 
 fn digest(id: u64, data: &[u8]) -> Vec<u8> {
-    at_once(find(id).unwrap().digest.unwrap()(Params::None), data).unwrap()
+    run_single_part(find(id).unwrap().digest.unwrap()(Params::None), data).unwrap()
 }
 
 #[test]

@@ -8,7 +8,7 @@ fn oaep(hash: Hash, label: &[u8]) -> Params {
 }
 
 #[test]
-fn a_hashed_signature_is_a_plain_one_of_the_digest_info_and_a_raw_one_of_the_block() {
+fn hashed_pkcs1_and_raw_signatures_agree() {
     let (public, private) = &*RSA;
     let data = b"to be signed";
     let info = [Hash::Sha384.digest_info_prefix(), &digest(CKM_SHA384, data)].concat();
@@ -28,7 +28,7 @@ fn a_hashed_signature_is_a_plain_one_of_the_digest_info_and_a_raw_one_of_the_blo
 }
 
 #[test]
-fn a_hashed_pss_is_a_plain_one_of_the_digest() {
+fn hashed_pss_equals_pss_over_the_digest() {
     let (public, private) = &*RSA;
     let params = |salt_length| Params::Pss { hash: Hash::Sha256, mgf: Hash::Sha256, salt_length };
     for salt in [0, 20, 32, 256 - 34] {
@@ -50,7 +50,7 @@ fn a_hashed_pss_is_a_plain_one_of_the_digest() {
 }
 
 #[test]
-fn lengths_are_held() {
+fn length_limits_are_enforced() {
     let (public, private) = &*RSA;
     for (id, longest) in [(CKM_RSA_PKCS, 245), (CKM_RSA_X_509, 256)] {
         let long = vec![0; longest + 1];
@@ -87,12 +87,12 @@ fn numbers_above_the_modulus_are_refused() {
 }
 
 #[test]
-fn a_wrong_pkcs1_padding_does_not_show() {
+fn bad_pkcs1_padding_is_implicitly_rejected() {
     let (public, private) = &*RSA;
     let good = encrypt(CKM_RSA_PKCS, public, Params::None, b"message").unwrap();
     assert_eq!(decrypt(CKM_RSA_PKCS, private, Params::None, &good).unwrap(), b"message");
     for seed in 0..8 {
-        let mut block = noise(256, seed);
+        let mut block = seeded_bytes(256, seed);
         block[0] = 0;
         block[1] = 3;
         let bad = encrypt(CKM_RSA_X_509, public, Params::None, &block).unwrap();
@@ -103,14 +103,14 @@ fn a_wrong_pkcs1_padding_does_not_show() {
 }
 
 #[test]
-fn a_recovered_padding_is_taken_to_the_letter() {
+fn verify_recover_parses_padding_strictly() {
     let (public, private) = &*RSA;
     let recover = find(CKM_RSA_PKCS).unwrap().recover.unwrap();
     let recovered = |start: &[u8], padding: usize, rest: &[u8]| {
         let block = [start, &vec![0xff; padding], rest].concat();
         let filled = [&block[..], &vec![7; 256 - block.len()]].concat();
         let signature = sign(CKM_RSA_X_509, private, Params::None, &filled).unwrap();
-        at_once(recover(Arc::clone(public), Params::None), &signature)
+        run_single_part(recover(Arc::clone(public), Params::None), &signature)
     };
     assert_eq!(recovered(&[0, 1], 8, &[0]).unwrap(), [7; 245]);
     assert_eq!(recovered(&[0, 1], 253, &[0]).unwrap(), b"");
@@ -125,8 +125,8 @@ fn a_recovered_padding_is_taken_to_the_letter() {
         (&[1], 20, &[0]),
         (&[], 0, &[]),
     ] {
-        let answer = recovered(start, padding, rest);
-        assert_eq!(answer.err(), Some(Error::SignatureInvalid), "{start:?} {padding} {rest:?}");
+        let result = recovered(start, padding, rest);
+        assert_eq!(result.err(), Some(Error::SignatureInvalid), "{start:?} {padding} {rest:?}");
     }
 }
 
@@ -143,7 +143,7 @@ fn oaep_binds_its_label_and_hash() {
 }
 
 #[test]
-fn a_key_under_rsa_and_aes_is_oaep_and_a_padded_key_wrap() {
+fn rsa_aes_key_wrap_is_oaep_plus_kwp() {
     let (public, private) = &*RSA;
     let row = find(CKM_RSA_AES_KEY_WRAP).unwrap();
     let (wrap, unwrap) = (row.wrap.unwrap(), row.unwrap.unwrap());
@@ -157,10 +157,10 @@ fn a_key_under_rsa_and_aes_is_oaep_and_a_padded_key_wrap() {
         assert_eq!(inner.unwrap(), b"a key of 1 to many bytes");
         assert_eq!(open(&wrapped, Hash::Sha256).unwrap()[..], *b"a key of 1 to many bytes");
         // Every decryption failure returns the same error.
-        for place in [0, 255, 256, wrapped.len() - 1] {
+        for position in [0, 255, 256, wrapped.len() - 1] {
             let mut changed = wrapped.to_vec();
-            changed[place] ^= 1;
-            assert_eq!(open(&changed, Hash::Sha256).err(), Some(Error::EncryptedDataInvalid), "{place}");
+            changed[position] ^= 1;
+            assert_eq!(open(&changed, Hash::Sha256).err(), Some(Error::EncryptedDataInvalid), "{position}");
         }
         assert_eq!(open(&wrapped, Hash::Sha1).err(), Some(Error::EncryptedDataInvalid));
         for length in [0, 255, 256, 264, wrapped.len() - 1] {
@@ -176,7 +176,7 @@ fn a_key_under_rsa_and_aes_is_oaep_and_a_padded_key_wrap() {
 }
 
 #[test]
-fn generation_holds_its_template() {
+fn key_generation_follows_the_template() {
     for bits in [0, 1024, 2040, 2049, 8200, 1 << 40] {
         let refused = generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(bits, &[]));
         assert_eq!(refused.err(), Some(Error::KeySizeRange), "{bits} bits");
@@ -192,7 +192,7 @@ fn generation_holds_its_template() {
     for exponent in [&[3][..], &[0, 1, 0, 1]] {
         let (public, private) =
             generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(2048, exponent)).unwrap();
-        assert_eq!(public.object().bytes(CKA_PUBLIC_EXPONENT), key::digits(exponent));
+        assert_eq!(public.object().bytes(CKA_PUBLIC_EXPONENT), key::strip_leading_zeros(exponent));
         assert_eq!((public.size(), private.size()), (2048, 2048));
         let signature = sign(CKM_SHA256_RSA_PKCS, &private, Params::None, b"data").unwrap();
         assert_eq!(verify(CKM_SHA256_RSA_PKCS, &public, Params::None, b"data", &signature), Ok(()));

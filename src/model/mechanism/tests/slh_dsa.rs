@@ -8,8 +8,8 @@ use strongroom_crypto::Hash;
 fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let mut object = object(class, CKK_SLH_DSA, parts);
     object.set(CKA_PARAMETER_SET, Value::Ulong(set));
-    let material = examine(&object)?;
-    Ok(with(object, material))
+    let material = validate_import(&object)?;
+    Ok(key_with_material(object, material))
 }
 
 /// A new pair with this parameter set.
@@ -24,7 +24,7 @@ fn context(context: &[u8], deterministic: bool, hash: Option<Hash>) -> Params {
 }
 
 #[test]
-fn contexts_bind_and_hedging_is_chosen() {
+fn context_is_bound_and_hedging_is_selectable() {
     let (public, private) = pair(CKP_SLH_DSA_SHA2_128F);
     let signed =
         |deterministic| sign(CKM_SLH_DSA, &private, context(b"a", deterministic, None), b"message").unwrap();
@@ -44,7 +44,7 @@ fn contexts_bind_and_hedging_is_chosen() {
 }
 
 #[test]
-fn a_digest_made_before_is_the_same_signature() {
+fn prehashed_input_gives_the_same_signature() {
     let (public, private) = pair(CKP_SLH_DSA_SHA2_128F);
     for (id, hash) in [(CKM_HASH_SLH_DSA_SHA256, Hash::Sha256), (CKM_HASH_SLH_DSA_SHA3_512, Hash::Sha3_512)] {
         let whole = sign(id, &private, context(b"c", true, None), b"message").unwrap();

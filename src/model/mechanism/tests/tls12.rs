@@ -1,6 +1,6 @@
 //! Tests of TLS 1.2 key derivation: NIST's vector, and that no key material leaks.
 
-use super::params::{TlsKeys, TlsSecret};
+use super::params::{TlsKeys, TlsSecretParams};
 use super::*;
 use strongroom_crypto::Hash;
 
@@ -14,12 +14,12 @@ fn derive(id: u64, key: &Arc<Key>, params: Params) -> Vec<u8> {
 }
 
 fn secret(seed: &[&[u8]]) -> Params {
-    Params::TlsSecret(TlsSecret { hash: Hash::Sha256, seed: seed.concat(), master: true })
+    Params::TlsSecret(TlsSecretParams { hash: Hash::Sha256, seed: seed.concat(), master: true })
 }
 
 /// NIST's first vector for TLS 1.2 with SHA-256 (CAVP, SP 800-135).
 #[test]
-fn the_vector_of_sp800_135() {
+fn matches_sp800_135_vector() {
     let [client, server, later_client, later_server] = [
         "36c129d01a3200894b9179faac589d9835d58775f9b5ea3587cb8fd0364cae8c",
         "f6c9575ed7ddd73e1f7d16eca115415812a43c2b747daaaae043abfb50053fce",
@@ -31,33 +31,33 @@ fn the_vector_of_sp800_135() {
     let seed = secret(&[b"master secret", &client, &server]);
     assert_eq!(derive(CKM_TLS12_MASTER_KEY_DERIVE_DH, &pre_master, seed.clone()), hex(MASTER));
     // The leading random bytes are not a protocol version, so none is returned.
-    let told = derive(CKM_TLS12_MASTER_KEY_DERIVE, &pre_master, seed);
-    assert_eq!(told, [&hex(MASTER)[..], &[0, 0]].concat());
+    let returned = derive(CKM_TLS12_MASTER_KEY_DERIVE, &pre_master, seed);
+    assert_eq!(returned, [&hex(MASTER)[..], &[0, 0]].concat());
     let master = secret_key(CKK_GENERIC_SECRET, &hex(MASTER));
     let seed = [b"key expansion", &later_server[..], &later_client].concat();
     let block = hex("d06139889fffac1e3a71865f504aa5d0d2a2e89506c6f2279b670c3e1b74f531016a2530c51a3a0f7e1d6590d0f0566b
                      2f387f8d11fd4f731cdd572d2eae927f6f2f81410b25e6960be68985add6c38445ad9f8c64bf8068bf9a6679485d966f
                      1ad6f68b43495b10a683755ea2b858d70ccac7ec8b053c6bd41ca299d4e51928");
-    let keys = TlsKeys { hash: Hash::Sha256, seed: seed.clone(), mac: 20, key: 32, vector: 12 };
+    let keys = TlsKeys { hash: Hash::Sha256, seed: seed.clone(), mac: 20, key: 32, iv: 12 };
     assert_eq!(derive(CKM_TLS12_KEY_AND_MAC_DERIVE, &master, Params::TlsKeys(keys)), block);
     assert_eq!(derive(CKM_TLS_KDF, &master, secret(&[&seed])), block);
 }
 
 #[test]
-fn a_version_is_told_and_other_bytes_are_not() {
-    for (begin, told) in [([3, 3], [3, 3]), ([3, 0], [3, 0]), ([3, 5], [0, 0]), ([2, 3], [0, 0])] {
+fn only_a_valid_protocol_version_is_returned() {
+    for (begin, returned) in [([3, 3], [3, 3]), ([3, 0], [3, 0]), ([3, 5], [0, 0]), ([2, 3], [0, 0])] {
         let value = [begin.to_vec(), vec![7; 46]].concat();
         let made = |key: &Arc<Key>| derive(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, key, secret(&[b"seed"]));
-        assert_eq!(made(&secret_key(CKK_GENERIC_SECRET, &value))[48..], told, "{begin:?}");
+        assert_eq!(made(&secret_key(CKK_GENERIC_SECRET, &value))[48..], returned, "{begin:?}");
         let mut object = object(CKO_SECRET_KEY, CKK_GENERIC_SECRET, &[(CKA_VALUE, &value)]);
         object.set(CKA_TOKEN, Value::Bool(true));
-        assert_eq!(made(&with(object, vec![]))[48..], [0, 0], "of a key that stays");
+        assert_eq!(made(&key_with_material(object, vec![]))[48..], [0, 0], "of a key that stays");
     }
 }
 
 /// A `finished` MAC is public, so its label must not be usable to derive a key.
 #[test]
-fn a_label_that_is_shown_derives_nothing() {
+fn finished_labels_cannot_derive_keys() {
     let (key, row) = (secret_key(CKK_GENERIC_SECRET, &hex(MASTER)), find(CKM_TLS_KDF).unwrap());
     let derive = |seed: &[&[u8]]| row.derive.unwrap()(&key, secret(seed), Some(32));
     for server in [true, false] {

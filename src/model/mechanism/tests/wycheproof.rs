@@ -14,13 +14,13 @@ fn curve(curve: EllipticCurve) -> Option<Curve> {
 }
 
 /// The row whose name is this pattern with the hash for `#`: `CKM_ECDSA_#`.
-fn named(pattern: &str, hash: Hash) -> Option<&'static Mechanism> {
+fn find_by_pattern(pattern: &str, hash: Hash) -> Option<&'static Mechanism> {
     let hash = format!("{hash:?}").to_uppercase();
     all().find(|row| row.name == pattern.replace('#', &hash))
 }
 
 /// Compares a test's outcome with the published one; returns 1, to count.
-fn judge<T: std::fmt::Debug>(result: TestResult, outcome: &Result<T>, context: &str) -> usize {
+fn assert_expected<T: std::fmt::Debug>(result: TestResult, outcome: &Result<T>, context: &str) -> usize {
     match result {
         TestResult::Valid => assert!(outcome.is_ok(), "{context}: {outcome:?}"),
         TestResult::Invalid => assert!(outcome.is_err(), "{context} was taken"),
@@ -35,7 +35,7 @@ fn ecdsa_signatures() {
     for name in ecdsa::TestName::all() {
         for group in ecdsa::TestSet::load(name).unwrap().test_groups {
             let (Some(curve), Some(hash)) = (curve(group.key.curve), hash(group.hash)) else { continue };
-            let Some(row) = named("CKM_ECDSA_#", hash) else { continue };
+            let Some(row) = find_by_pattern("CKM_ECDSA_#", hash) else { continue };
             if group.test_type != ecdsa::TestGroupTypeId::EcdsaP1363 {
                 continue;
             }
@@ -53,7 +53,7 @@ fn ecdsa_signatures() {
                     assert_eq!(outcome, verify(row.id, &key, Params::None, &test.msg, &whole), "{context}");
                     short += 1;
                 } else {
-                    seen += judge(test.result, &outcome, &context);
+                    seen += assert_expected(test.result, &outcome, &context);
                 }
             }
         }
@@ -82,7 +82,7 @@ fn ecdh_agreements() {
                 let key = import_key(CKO_PRIVATE_KEY, CKK_EC, &parts).unwrap();
                 let params = Params::Ecdh { kdf: None, shared: vec![], public: point.to_vec() };
                 let outcome = row.derive.unwrap()(&key, params, None);
-                seen += judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+                seen += assert_expected(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
                 if let Ok(secret) = outcome {
                     assert_eq!(secret[..], test.shared_secret[..], "{name:?} {}", test.tc_id);
                 }
@@ -101,7 +101,7 @@ fn montgomery_agreements(name: xdh::TestName, curve: Montgomery) {
         let key = import_key(CKO_PRIVATE_KEY, CKK_EC_MONTGOMERY, &parts).unwrap();
         let params = Params::Ecdh { kdf: None, shared: vec![], public: test.public_key.to_vec() };
         let outcome = find(CKM_ECDH1_DERIVE).unwrap().derive.unwrap()(&key, params, None);
-        seen += judge(test.result, &outcome, &format!("{curve:?} {}", test.tc_id));
+        seen += assert_expected(test.result, &outcome, &format!("{curve:?} {}", test.tc_id));
         let zero = test.shared_secret.iter().all(|byte| *byte == 0);
         zeros += usize::from(zero);
         match outcome {
@@ -139,13 +139,13 @@ fn hkdf_derivations() {
             let context = format!("{name:?} {}", test.tc_id);
             let params = |extract, expand| {
                 let (salt, info) = (test.salt.to_vec(), test.info.to_vec());
-                let salt = if salt.is_empty() { None } else { Some(params::Input::Bytes(salt)) };
+                let salt = if salt.is_empty() { None } else { Some(params::BytesOrKey::Bytes(salt)) };
                 Params::Hkdf { extract, expand, hash, salt, info }
             };
             let derive = row.derive.unwrap();
             let key = secret_key(CKK_HKDF, &test.ikm);
             let whole = derive(&key, params(true, true), Some(test.size));
-            seen += judge(test.result, &whole, &context);
+            seen += assert_expected(test.result, &whole, &context);
             let Ok(whole) = whole else { continue };
             assert_eq!(whole[..], test.okm[..], "{context}");
             // Extract and expand in two calls give the same.
@@ -182,7 +182,7 @@ fn pbkdf2_derivations() {
                 iterations: test.iteration_count as u32,
             };
             let made = row.generate.unwrap()(params, &template);
-            seen += judge(test.result, &made, &format!("{name:?} {}", test.tc_id));
+            seen += assert_expected(test.result, &made, &format!("{name:?} {}", test.tc_id));
             if let Ok(value) = made {
                 assert_eq!(value[..], test.dk[..], "{name:?} {}", test.tc_id);
             }
@@ -202,7 +202,7 @@ fn eddsa_signatures() {
             let key = import_key(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &parts).unwrap();
             for test in group.tests {
                 let outcome = verify(CKM_EDDSA, &key, Params::None, &test.msg, &test.sig);
-                seen += judge(test.result, &outcome, &format!("{curve:?} {}", test.tc_id));
+                seen += assert_expected(test.result, &outcome, &format!("{curve:?} {}", test.tc_id));
             }
         }
         assert!(seen > 80, "{curve:?} {seen}");
@@ -218,7 +218,7 @@ fn aes_gcm() {
             let params = || gcm(&test.nonce, &test.aad, group.tag_size);
             let whole = [&test.ct[..], &test.tag].concat();
             let outcome = decrypt(CKM_AES_GCM, &key, params(), &whole);
-            judge(test.result, &outcome, &context);
+            assert_expected(test.result, &outcome, &context);
             if test.result == TestResult::Valid {
                 assert_eq!(outcome.unwrap(), *test.pt, "{context}");
                 assert_eq!(encrypt(CKM_AES_GCM, &key, params(), &test.pt).unwrap(), whole, "{context}");
@@ -252,7 +252,7 @@ fn aes_cbc_padding() {
             let context = format!("AES-CBC {}", test.tc_id);
             let (key, params) = (aes_key(&test.key), || Params::Iv(test.nonce.to_vec()));
             let outcome = decrypt(CKM_AES_CBC_PAD, &key, params(), &test.ct);
-            judge(test.result, &outcome, &context);
+            assert_expected(test.result, &outcome, &context);
             if test.result == TestResult::Valid {
                 assert_eq!(outcome.unwrap(), *test.pt, "{context}");
                 assert_eq!(
@@ -277,7 +277,7 @@ fn aes_key_wrap() {
                 let context = format!("{name:?} {}", test.tc_id);
                 let key = aes_key(&test.key);
                 let outcome = row.unwrap.unwrap()(&key, Params::None, &test.ct);
-                judge(test.result, &outcome, &context);
+                assert_expected(test.result, &outcome, &context);
                 if let Ok(plain) = outcome {
                     assert_eq!(plain[..], test.pt[..], "{context}");
                     let wrapped = row.wrap.unwrap()(&key, Params::None, &test.pt).unwrap();
@@ -312,7 +312,7 @@ fn macs() {
                     import_key(CKO_SECRET_KEY, key_type, &[(CKA_VALUE, &test.key)]).and_then(|key| {
                         verify(row.id, &key, Params::MacLength(group.tag_size / 8), &test.msg, &test.tag)
                     });
-                seen += judge(test.result, &outcome, &context);
+                seen += assert_expected(test.result, &outcome, &context);
             }
         }
     }
@@ -321,7 +321,7 @@ fn macs() {
 
 /// CCM and ChaCha20-Poly1305: what the vectors call the tag follows the ciphertext.
 #[test]
-fn further_aeads() {
+fn ccm_and_chacha20_poly1305() {
     let (mut seen, mut refused) = (0, 0);
     for (name, id, key_type) in [
         (aead::TestName::AesCcm, CKM_AES_CCM, CKK_AES),
@@ -342,7 +342,7 @@ fn further_aeads() {
                 };
                 let sealed = [&test.ct[..], &test.tag].concat();
                 let opened = decrypt(id, &key, params.clone(), &sealed);
-                seen += judge(test.result, &opened, &context);
+                seen += assert_expected(test.result, &opened, &context);
                 refused += usize::from(opened.is_err());
                 if let Ok(opened) = opened {
                     assert_eq!(opened, test.pt[..], "{context}");
@@ -361,7 +361,7 @@ fn gmacs() {
         for test in group.tests {
             let (key, params) = (aes_key(&test.key), gcm(&test.nonce, b"", group.tag_size));
             let outcome = verify(CKM_AES_GMAC, &key, params, &test.msg, &test.tag);
-            seen += judge(test.result, &outcome, &format!("GMAC {}", test.tc_id));
+            seen += assert_expected(test.result, &outcome, &format!("GMAC {}", test.tc_id));
         }
     }
     assert!(seen > 150, "{seen}");
@@ -379,11 +379,13 @@ fn rsa_signatures() {
     let mut seen = 0;
     for name in rsa_pkcs1_verify::TestName::all() {
         for group in rsa_pkcs1_verify::TestSet::load(name).unwrap().test_groups {
-            let Some(row) = hash(group.hash).and_then(|hash| named("CKM_#_RSA_PKCS", hash)) else { continue };
+            let Some(row) = hash(group.hash).and_then(|hash| find_by_pattern("CKM_#_RSA_PKCS", hash)) else {
+                continue;
+            };
             let key = rsa_public(&group.key.n, &group.key.e).unwrap();
             for test in group.tests {
                 let outcome = verify(row.id, &key, Params::None, &test.msg, &test.sig);
-                seen += judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+                seen += assert_expected(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
             }
         }
     }
@@ -402,7 +404,7 @@ fn rsa_pss_signatures() {
             for test in group.tests {
                 let digest = message_hash.digest(&test.msg);
                 let outcome = verify(CKM_RSA_PKCS_PSS, &key, params.clone(), &digest, &test.sig);
-                seen += judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+                seen += assert_expected(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
             }
         }
     }
@@ -434,7 +436,7 @@ fn rsa_oaep_ciphertexts() {
             for test in group.tests {
                 let params = Params::Oaep { hash, mgf, label: test.label.to_vec() };
                 let outcome = decrypt(CKM_RSA_PKCS_OAEP, &key, params, &test.ct);
-                seen += judge(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
+                seen += assert_expected(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
                 assert!(outcome.is_err() || outcome.as_ref() == Ok(&*test.pt), "{name:?} {}", test.tc_id);
             }
         }

@@ -9,7 +9,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use super::attribute::{self, Shape};
+use super::attribute::{self, AttributeShape};
 use super::{AttributeType, Object, Value, check_value};
 use cryptoki_sys::*;
 use std::borrow::Cow;
@@ -32,7 +32,7 @@ pub enum Default {
 
 /// One attribute of a class or key type.
 #[derive(Clone, Copy, Debug)]
-pub struct Rule {
+pub struct AttributeRule {
     pub kind: AttributeType,
     pub default: Default,
     flags: u32,
@@ -41,17 +41,17 @@ pub struct Rule {
 }
 
 /// C_CreateObject needs it in the template (footnote 1).
-pub const CREATE: u32 = 1;
+pub const REQUIRED_ON_CREATE: u32 = 1;
 /// C_GenerateKey or C_GenerateKeyPair needs it in the template (footnote 3).
-pub const GENERATE: u32 = 2;
+pub const REQUIRED_ON_GENERATE: u32 = 2;
 /// Not allowed in a template for generate, unwrap or derive, because the mechanism produces it (footnotes 4 and 6).
-pub const MADE: u32 = 4;
+pub const SET_BY_MECHANISM: u32 = 4;
 /// Never in a template: the token computes it (footnotes 2, 4 and 6 together).
 pub const COMPUTED: u32 = 8;
 /// C_SetAttributeValue may change it (footnote 8).
-pub const CHANGE: u32 = 16;
+pub const MODIFIABLE: u32 = 16;
 /// C_CopyObject may change it.
-pub const COPY: u32 = 32;
+pub const MODIFIABLE_ON_COPY: u32 = 32;
 /// Hidden when the key is sensitive or not extractable (footnote 7).
 pub const HIDDEN: u32 = 64;
 /// Once true, always true (footnote 11).
@@ -60,82 +60,82 @@ pub const STAYS_TRUE: u32 = 128;
 pub const STAYS_FALSE: u32 = 256;
 /// Only an officer may make it true, or false again (footnote 10). The standard lets anyone take trust away. Here,
 /// a user who did that could then decrypt what the trusted key wrapped.
-pub const OFFICER: u32 = 512;
+pub const OFFICER_ONLY: u32 = 512;
 /// C_SetAttributeValue and C_CopyObject may make it empty, nothing else (CKA_CHECK_VALUE, §4.10.2).
-pub const ERASE: u32 = 1024;
+pub const ERASABLE: u32 = 1024;
 /// A permission to use the key. While the key is trusted, only an officer may add one.
-pub const USE: u32 = 2048;
+pub const USAGE: u32 = 2048;
 
-impl Rule {
+impl AttributeRule {
     pub const fn has(&self, flag: u32) -> bool {
         self.flags & flag != 0
     }
 
     /// The value that an object without this attribute returns.
-    fn unset(&self) -> Value {
+    fn default_value(&self) -> Value {
         match (self.default, attribute::shape(self.kind)) {
             (Default::Flag(flag), _) => Value::Bool(flag),
             (Default::Number(number), _) => Value::Ulong(number),
-            (_, Some(Shape::Bool)) => Value::Bool(false),
-            (_, Some(Shape::Ulong)) => Value::Ulong(CK_UNAVAILABLE_INFORMATION),
-            (_, Some(Shape::Date)) => Value::Date(None),
-            (_, Some(Shape::Mechanisms)) => Value::Mechanisms(Vec::new()),
-            (_, Some(Shape::Template)) => Value::Template(Vec::new()),
+            (_, Some(AttributeShape::Bool)) => Value::Bool(false),
+            (_, Some(AttributeShape::Ulong)) => Value::Ulong(CK_UNAVAILABLE_INFORMATION),
+            (_, Some(AttributeShape::Date)) => Value::Date(None),
+            (_, Some(AttributeShape::Mechanisms)) => Value::Mechanisms(Vec::new()),
+            (_, Some(AttributeShape::Template)) => Value::Template(Vec::new()),
             _ => Value::Bytes(Vec::new()),
         }
     }
 }
 
-const fn rule(kind: AttributeType, default: Default, flags: u32) -> Rule {
-    Rule { kind, default, flags, bit: attribute::bit(kind) }
+const fn rule(kind: AttributeType, default: Default, flags: u32) -> AttributeRule {
+    AttributeRule { kind, default, flags, bit: attribute::bit(kind) }
 }
 
-const fn bytes(kind: AttributeType, flags: u32) -> Rule {
+const fn bytes(kind: AttributeType, flags: u32) -> AttributeRule {
     rule(kind, Default::Absent, flags)
 }
 
-const fn flag(kind: AttributeType, default: bool, flags: u32) -> Rule {
+const fn flag(kind: AttributeType, default: bool, flags: u32) -> AttributeRule {
     rule(kind, Default::Flag(default), flags)
 }
 
-const fn follows(kind: AttributeType, other: AttributeType, flags: u32) -> Rule {
+const fn follows(kind: AttributeType, other: AttributeType, flags: u32) -> AttributeRule {
     rule(kind, Default::Follows(other), flags)
 }
 
-const fn unless(kind: AttributeType, others: &'static [AttributeType], flags: u32) -> Rule {
+const fn unless(kind: AttributeType, others: &'static [AttributeType], flags: u32) -> AttributeRule {
     rule(kind, Default::Unless(others), flags)
 }
 
-const fn number(kind: AttributeType, default: u64, flags: u32) -> Rule {
+const fn number(kind: AttributeType, default: u64, flags: u32) -> AttributeRule {
     rule(kind, Default::Number(default), flags)
 }
 
 /// The rules for the objects of a class and key type.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules(&'static table::Table);
+pub struct AttributeRules(&'static table::Table);
 
-impl Rules {
+impl AttributeRules {
     /// `AttributeValueInvalid` for an unknown class or key type, `TemplateIncomplete` for a key without a type.
-    pub fn new(class: u64, key_type: Option<u64>) -> Result<Rules> {
+    pub fn new(class: u64, key_type: Option<u64>) -> Result<AttributeRules> {
         if let Some(table) = rows::of_class(class) {
-            return Ok(Rules(table));
+            return Ok(AttributeRules(table));
         }
         if !matches!(class, CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
             return Err(Error::AttributeValueInvalid);
         }
         let key_type = key_type.ok_or(Error::TemplateIncomplete)?;
-        rows::of_key(class, key_type).map(Rules).ok_or(Error::AttributeValueInvalid)
+        rows::of_key(class, key_type).map(AttributeRules).ok_or(Error::AttributeValueInvalid)
     }
 
-    pub fn of(object: &Object) -> Result<Rules> {
-        Rules::new(object.class(), object.key_type())
+    pub fn of(object: &Object) -> Result<AttributeRules> {
+        AttributeRules::new(object.class(), object.key_type())
     }
 
-    pub fn find(&self, kind: AttributeType) -> Option<&'static Rule> {
-        self.0.rows.binary_search_by_key(&kind, |rule| rule.kind).ok().map(|place| &self.0.rows[place])
+    pub fn find(&self, kind: AttributeType) -> Option<&'static AttributeRule> {
+        self.0.rows.binary_search_by_key(&kind, |rule| rule.kind).ok().map(|index| &self.0.rows[index])
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &'static Rule> + use<> {
+    pub fn iter(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
         self.0.rows.iter()
     }
 
@@ -145,39 +145,39 @@ impl Rules {
     }
 
     /// The rows whose default depends on other attributes, or is a number, or that a template may have to name.
-    pub fn other_defaults(&self) -> impl Iterator<Item = &'static Rule> + use<> {
-        self.0.more.iter()
+    pub fn other_defaults(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
+        self.0.evaluated_rows.iter()
     }
 
     /// Like [`read`], for an object that these rules apply to, and without copying the value.
-    pub fn look<'a>(&self, object: &'a Object, kind: AttributeType) -> Result<Cow<'a, Value>> {
+    pub fn read_borrowed<'a>(&self, object: &'a Object, kind: AttributeType) -> Result<Cow<'a, Value>> {
         let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
         if rule.has(HIDDEN) && object.is_hidden() {
             return Err(Error::AttributeSensitive);
         }
-        let unset = || match kind {
-            CKA_CHECK_VALUE => check_value::of(object),
+        let default_value = || match kind {
+            CKA_CHECK_VALUE => check_value::default_for(object),
             CKA_UNIQUE_ID => Value::Bytes(object.unique_id().into_owned()),
-            _ => rule.unset(),
+            _ => rule.default_value(),
         };
-        Ok(object.get(kind).map_or_else(|| Cow::Owned(unset()), Cow::Borrowed))
+        Ok(object.get(kind).map_or_else(|| Cow::Owned(default_value()), Cow::Borrowed))
     }
 }
 
 /// The attributes that objects of a class and key type have; none if there are no such objects.
-pub fn legal(class: u64, key_type: Option<u64>) -> impl Iterator<Item = AttributeType> {
-    Rules::new(class, key_type).into_iter().flat_map(|rules| rules.iter()).map(|rule| rule.kind)
+pub fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterator<Item = AttributeType> {
+    AttributeRules::new(class, key_type).into_iter().flat_map(|rules| rules.iter()).map(|rule| rule.kind)
 }
 
 /// Reads one attribute as C_GetAttributeValue must. `AttributeSensitive` for key material that may not be revealed,
 /// `AttributeTypeInvalid` for an attribute that the object's class does not have. An attribute that the class has
 /// but nobody set reads as its default, or as empty.
 pub fn read(object: &Object, kind: AttributeType) -> Result<Value> {
-    Rules::of(object)?.look(object, kind).map(Cow::into_owned)
+    AttributeRules::of(object)?.read_borrowed(object, kind).map(Cow::into_owned)
 }
 
 /// Whether an attribute of this object is key material (footnote 7), even if the object is neither sensitive nor
 /// unextractable.
-pub fn is_hidden(object: &Object, kind: AttributeType) -> bool {
-    Rules::of(object).is_ok_and(|rules| rules.find(kind).is_some_and(|rule| rule.has(HIDDEN)))
+pub fn is_key_material(object: &Object, kind: AttributeType) -> bool {
+    AttributeRules::of(object).is_ok_and(|rules| rules.find(kind).is_some_and(|rule| rule.has(HIDDEN)))
 }

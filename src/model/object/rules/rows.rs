@@ -5,8 +5,9 @@
 
 use super::table::{Table, tables};
 use super::{
-    CHANGE, COMPUTED, COPY, CREATE, ERASE, GENERATE, HIDDEN, MADE, OFFICER, Rule, STAYS_FALSE, STAYS_TRUE,
-    bytes, flag, follows, number, unless,
+    AttributeRule, COMPUTED, ERASABLE, HIDDEN, MODIFIABLE, MODIFIABLE_ON_COPY, OFFICER_ONLY,
+    REQUIRED_ON_CREATE, REQUIRED_ON_GENERATE, SET_BY_MECHANISM, STAYS_FALSE, STAYS_TRUE, bytes, flag,
+    follows, number, unless,
 };
 use crate::object::AttributeType;
 use crate::object::attribute::{
@@ -17,24 +18,24 @@ use crate::object::attribute::{
 use cryptoki_sys::*;
 
 /// The rule flags of a usage attribute such as CKA_SIGN.
-const USAGE: u32 = CHANGE | COPY | super::USE;
+const USAGE_FLAGS: u32 = MODIFIABLE | MODIFIABLE_ON_COPY | super::USAGE;
 
 /// Usages that turn off the default data usages. A key created to wrap or unwrap keys can process data only if its
 /// template also asks for that.
-const KEYS: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
+const WRAP_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 
 /// Like [`WRAP_USAGES`], for secret keys, where CKA_DERIVE has the same effect.
-const ROOTS: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
+const KEY_MANAGEMENT_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
 
 /// All objects (§4.3, §4.4).
-const STORAGE: &[Rule] = &[
-    bytes(CKA_CLASS, CREATE),
-    flag(CKA_TOKEN, false, COPY),
-    flag(CKA_PRIVATE, false, COPY | STAYS_TRUE),
-    flag(CKA_MODIFIABLE, true, COPY | STAYS_FALSE),
-    bytes(CKA_LABEL, CHANGE | COPY),
-    flag(CKA_COPYABLE, true, CHANGE | COPY | STAYS_FALSE),
-    flag(CKA_DESTROYABLE, true, CHANGE | COPY | STAYS_FALSE),
+const STORAGE: &[AttributeRule] = &[
+    bytes(CKA_CLASS, REQUIRED_ON_CREATE),
+    flag(CKA_TOKEN, false, MODIFIABLE_ON_COPY),
+    flag(CKA_PRIVATE, false, MODIFIABLE_ON_COPY | STAYS_TRUE),
+    flag(CKA_MODIFIABLE, true, MODIFIABLE_ON_COPY | STAYS_FALSE),
+    bytes(CKA_LABEL, MODIFIABLE | MODIFIABLE_ON_COPY),
+    flag(CKA_COPYABLE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_FALSE),
+    flag(CKA_DESTROYABLE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_FALSE),
     bytes(CKA_UNIQUE_ID, COMPUTED),
     // Ownership is managed by `token`, which removes this attribute and CKA_STRONGROOM_SHARED_WITH from templates and
     // supplies their values.
@@ -43,25 +44,25 @@ const STORAGE: &[Rule] = &[
 ];
 
 /// Data objects (§4.5).
-const DATA: &[Rule] = &[
-    bytes(CKA_APPLICATION, CHANGE | COPY),
-    bytes(CKA_OBJECT_ID, CHANGE | COPY),
-    bytes(CKA_VALUE, CHANGE | COPY),
+const DATA: &[AttributeRule] = &[
+    bytes(CKA_APPLICATION, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_OBJECT_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_VALUE, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
 /// Certificates (§4.6). Subject, issuer and serial number are read from the certificate if they are not given.
-const CERTIFICATE: &[Rule] = &[
-    bytes(CKA_CERTIFICATE_TYPE, CREATE),
-    flag(CKA_TRUSTED, false, CHANGE | COPY | OFFICER),
+const CERTIFICATE: &[AttributeRule] = &[
+    bytes(CKA_CERTIFICATE_TYPE, REQUIRED_ON_CREATE),
+    flag(CKA_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | OFFICER_ONLY),
     number(CKA_CERTIFICATE_CATEGORY, CK_CERTIFICATE_CATEGORY_UNSPECIFIED, 0),
     bytes(CKA_CHECK_VALUE, 0),
-    bytes(CKA_START_DATE, CHANGE | COPY),
-    bytes(CKA_END_DATE, CHANGE | COPY),
+    bytes(CKA_START_DATE, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_END_DATE, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_PUBLIC_KEY_INFO, 0),
     bytes(CKA_SUBJECT, 0),
-    bytes(CKA_ID, CHANGE | COPY),
-    bytes(CKA_ISSUER, CHANGE | COPY),
-    bytes(CKA_SERIAL_NUMBER, CHANGE | COPY),
+    bytes(CKA_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_ISSUER, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_SERIAL_NUMBER, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_VALUE, 0),
     bytes(CKA_URL, 0),
     bytes(CKA_HASH_OF_SUBJECT_PUBLIC_KEY, 0),
@@ -69,32 +70,32 @@ const CERTIFICATE: &[Rule] = &[
     number(CKA_JAVA_MIDP_SECURITY_DOMAIN, CK_SECURITY_DOMAIN_UNSPECIFIED, 0),
     number(CKA_NAME_HASH_ALGORITHM, CKM_SHA_1, 0),
     // NSS stores the address of a mail certificate in it.
-    bytes(CKA_NSS_EMAIL, CHANGE | COPY),
+    bytes(CKA_NSS_EMAIL, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
 /// The default trust level of a certificate.
-const UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
+const TRUST_UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
 
 /// Trust objects (§4.7). `object/trust.rs` has their other rules.
-const TRUST: &[Rule] = &[
-    bytes(CKA_ISSUER, CREATE),
-    bytes(CKA_SERIAL_NUMBER, CREATE),
+const TRUST: &[AttributeRule] = &[
+    bytes(CKA_ISSUER, REQUIRED_ON_CREATE),
+    bytes(CKA_SERIAL_NUMBER, REQUIRED_ON_CREATE),
     bytes(CKA_HASH_OF_CERTIFICATE, 0),
     number(CKA_NAME_HASH_ALGORITHM, CKM_SHA_1, 0),
-    number(CKA_TRUST_SERVER_AUTH, UNKNOWN, CHANGE | COPY),
-    number(CKA_TRUST_CLIENT_AUTH, UNKNOWN, CHANGE | COPY),
-    number(CKA_TRUST_CODE_SIGNING, UNKNOWN, CHANGE | COPY),
-    number(CKA_TRUST_EMAIL_PROTECTION, UNKNOWN, CHANGE | COPY),
-    number(CKA_TRUST_IPSEC_IKE, UNKNOWN, CHANGE | COPY),
-    number(CKA_TRUST_TIME_STAMPING, UNKNOWN, CHANGE | COPY),
-    number(CKA_TRUST_OCSP_SIGNING, UNKNOWN, CHANGE | COPY),
+    number(CKA_TRUST_SERVER_AUTH, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
+    number(CKA_TRUST_CLIENT_AUTH, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
+    number(CKA_TRUST_CODE_SIGNING, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
+    number(CKA_TRUST_EMAIL_PROTECTION, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
+    number(CKA_TRUST_IPSEC_IKE, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
+    number(CKA_TRUST_TIME_STAMPING, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
+    number(CKA_TRUST_OCSP_SIGNING, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
 /// Profiles (§4.14).
-const PROFILE: &[Rule] = &[bytes(CKA_PROFILE_ID, 0)];
+const PROFILE: &[AttributeRule] = &[bytes(CKA_PROFILE_ID, 0)];
 
 /// Validations. Only the `fips` build has such an object, and only one (`token/profile.rs`).
-const VALIDATION: &[Rule] = &[
+const VALIDATION: &[AttributeRule] = &[
     bytes(CKA_VALIDATION_TYPE, 0),
     bytes(CKA_VALIDATION_VERSION, 0),
     bytes(CKA_VALIDATION_LEVEL, 0),
@@ -109,19 +110,19 @@ const VALIDATION: &[Rule] = &[
 ];
 
 /// All keys (§4.7).
-const KEY: &[Rule] = &[
-    bytes(CKA_KEY_TYPE, CREATE),
-    bytes(CKA_ID, CHANGE | COPY),
-    bytes(CKA_START_DATE, CHANGE | COPY),
-    bytes(CKA_END_DATE, CHANGE | COPY),
+const KEY: &[AttributeRule] = &[
+    bytes(CKA_KEY_TYPE, REQUIRED_ON_CREATE),
+    bytes(CKA_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_START_DATE, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_END_DATE, MODIFIABLE | MODIFIABLE_ON_COPY),
     flag(CKA_LOCAL, false, COMPUTED),
     bytes(CKA_KEY_GEN_MECHANISM, COMPUTED),
     bytes(CKA_ALLOWED_MECHANISMS, 0),
     // Stored only when it is given: a key without it is not audited.
-    bytes(CKA_STRONGROOM_AUDIT_USE, CHANGE | COPY),
+    bytes(CKA_STRONGROOM_AUDIT_USE, MODIFIABLE | MODIFIABLE_ON_COPY),
     number(CKA_OBJECT_VALIDATION_FLAGS, 0, COMPUTED),
     // Can be changed even if the key is not CKA_MODIFIABLE, so `token` handles it separately from other changes.
-    bytes(CKA_STRONGROOM_SUSPENDED, CHANGE),
+    bytes(CKA_STRONGROOM_SUSPENDED, MODIFIABLE),
     number(CKA_STRONGROOM_VERSION, 1, COMPUTED),
     bytes(CKA_STRONGROOM_SERIES, COMPUTED),
     bytes(CKA_STRONGROOM_RETIRED, COMPUTED),
@@ -129,182 +130,185 @@ const KEY: &[Rule] = &[
 ];
 
 /// Public keys (§4.8). They verify and encrypt by default. Wrapping must be asked for.
-const PUBLIC_KEY: &[Rule] = &[
-    bytes(CKA_SUBJECT, CHANGE | COPY),
-    flag(CKA_ENCRYPT, true, USAGE),
-    flag(CKA_VERIFY, true, USAGE),
-    flag(CKA_VERIFY_RECOVER, false, USAGE),
-    flag(CKA_WRAP, false, USAGE),
-    flag(CKA_DERIVE, false, USAGE),
-    flag(CKA_ENCAPSULATE, false, USAGE),
-    flag(CKA_TRUSTED, false, CHANGE | COPY | OFFICER),
+const PUBLIC_KEY: &[AttributeRule] = &[
+    bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
+    flag(CKA_ENCRYPT, true, USAGE_FLAGS),
+    flag(CKA_VERIFY, true, USAGE_FLAGS),
+    flag(CKA_VERIFY_RECOVER, false, USAGE_FLAGS),
+    flag(CKA_WRAP, false, USAGE_FLAGS),
+    flag(CKA_DERIVE, false, USAGE_FLAGS),
+    flag(CKA_ENCAPSULATE, false, USAGE_FLAGS),
+    flag(CKA_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | OFFICER_ONLY),
     bytes(CKA_WRAP_TEMPLATE, 0),
     bytes(CKA_ENCAPSULATE_TEMPLATE, 0),
     bytes(CKA_PUBLIC_KEY_INFO, 0),
-    bytes(CKA_CHECK_VALUE, ERASE),
-    bytes(CKA_NSS_DB, CHANGE | COPY),
+    bytes(CKA_CHECK_VALUE, ERASABLE),
+    bytes(CKA_NSS_DB, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
 /// Private keys (§4.9). Private and sensitive by default, extractable only if asked for. Signing with recovery must
 /// be asked for: otherwise a key could still sign after CKA_SIGN was taken from it.
-const PRIVATE_KEY: &[Rule] = &[
-    flag(CKA_PRIVATE, true, COPY | STAYS_TRUE),
-    bytes(CKA_SUBJECT, CHANGE | COPY),
-    flag(CKA_SENSITIVE, true, CHANGE | COPY | STAYS_TRUE),
-    unless(CKA_DECRYPT, KEYS, USAGE),
-    unless(CKA_SIGN, KEYS, USAGE),
-    flag(CKA_SIGN_RECOVER, false, USAGE),
-    flag(CKA_UNWRAP, false, USAGE),
-    flag(CKA_DERIVE, false, USAGE),
-    flag(CKA_DECAPSULATE, false, USAGE),
-    flag(CKA_EXTRACTABLE, false, CHANGE | COPY | STAYS_FALSE),
+const PRIVATE_KEY: &[AttributeRule] = &[
+    flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | STAYS_TRUE),
+    bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
+    flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
+    unless(CKA_DECRYPT, WRAP_USAGES, USAGE_FLAGS),
+    unless(CKA_SIGN, WRAP_USAGES, USAGE_FLAGS),
+    flag(CKA_SIGN_RECOVER, false, USAGE_FLAGS),
+    flag(CKA_UNWRAP, false, USAGE_FLAGS),
+    flag(CKA_DERIVE, false, USAGE_FLAGS),
+    flag(CKA_DECAPSULATE, false, USAGE_FLAGS),
+    flag(CKA_EXTRACTABLE, false, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_FALSE),
     flag(CKA_ALWAYS_SENSITIVE, false, COMPUTED),
     flag(CKA_NEVER_EXTRACTABLE, false, COMPUTED),
-    flag(CKA_WRAP_WITH_TRUSTED, false, CHANGE | COPY | STAYS_TRUE),
+    flag(CKA_WRAP_WITH_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
     bytes(CKA_UNWRAP_TEMPLATE, 0),
     bytes(CKA_DERIVE_TEMPLATE, 0),
     bytes(CKA_DECAPSULATE_TEMPLATE, 0),
     flag(CKA_ALWAYS_AUTHENTICATE, false, 0),
     bytes(CKA_PUBLIC_KEY_INFO, 0),
-    bytes(CKA_CHECK_VALUE, ERASE),
-    bytes(CKA_NSS_DB, CHANGE | COPY),
-    bytes(CKA_STRONGROOM_SHARED_WITH, COPY),
+    bytes(CKA_CHECK_VALUE, ERASABLE),
+    bytes(CKA_NSS_DB, MODIFIABLE | MODIFIABLE_ON_COPY),
+    bytes(CKA_STRONGROOM_SHARED_WITH, MODIFIABLE_ON_COPY),
 ];
 
 /// Secret keys (§4.10). Like private keys, but encrypt, decrypt, sign and verify are all on by default; wrapping must
 /// be requested. A session key imported for derivation is readable by default (`template.rs`).
-const SECRET_KEY: &[Rule] = &[
-    flag(CKA_PRIVATE, true, COPY | STAYS_TRUE),
-    flag(CKA_SENSITIVE, true, CHANGE | COPY | STAYS_TRUE),
-    unless(CKA_ENCRYPT, ROOTS, USAGE),
-    unless(CKA_DECRYPT, ROOTS, USAGE),
-    unless(CKA_SIGN, ROOTS, USAGE),
-    unless(CKA_VERIFY, ROOTS, USAGE),
-    flag(CKA_WRAP, false, USAGE),
-    flag(CKA_UNWRAP, false, USAGE),
-    flag(CKA_DERIVE, false, USAGE),
-    flag(CKA_EXTRACTABLE, false, CHANGE | COPY | STAYS_FALSE),
+const SECRET_KEY: &[AttributeRule] = &[
+    flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | STAYS_TRUE),
+    flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
+    unless(CKA_ENCRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    unless(CKA_DECRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    unless(CKA_SIGN, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    unless(CKA_VERIFY, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    flag(CKA_WRAP, false, USAGE_FLAGS),
+    flag(CKA_UNWRAP, false, USAGE_FLAGS),
+    flag(CKA_DERIVE, false, USAGE_FLAGS),
+    flag(CKA_EXTRACTABLE, false, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_FALSE),
     flag(CKA_ALWAYS_SENSITIVE, false, COMPUTED),
     flag(CKA_NEVER_EXTRACTABLE, false, COMPUTED),
-    bytes(CKA_CHECK_VALUE, ERASE),
-    flag(CKA_WRAP_WITH_TRUSTED, false, CHANGE | COPY | STAYS_TRUE),
-    flag(CKA_TRUSTED, false, CHANGE | COPY | OFFICER),
+    bytes(CKA_CHECK_VALUE, ERASABLE),
+    flag(CKA_WRAP_WITH_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
+    flag(CKA_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | OFFICER_ONLY),
     bytes(CKA_WRAP_TEMPLATE, 0),
     bytes(CKA_UNWRAP_TEMPLATE, 0),
     bytes(CKA_DERIVE_TEMPLATE, 0),
-    bytes(CKA_VALUE, CREATE | MADE | HIDDEN),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
     // The length of an imported key follows from its value. If it is given, it must agree.
     bytes(CKA_VALUE_LEN, 0),
-    bytes(CKA_STRONGROOM_SHARED_WITH, COPY),
+    bytes(CKA_STRONGROOM_SHARED_WITH, MODIFIABLE_ON_COPY),
 ];
 
 /// RSA public keys (§6.1.2). SunPKCS11 makes them without naming any use, and then recovers data from signatures
 /// with them (Cipher with a public key, NONEwithRSA). So a key that verifies also recovers.
-const RSA_PUBLIC: &[Rule] = &[
-    bytes(CKA_MODULUS, CREATE | MADE),
-    bytes(CKA_MODULUS_BITS, GENERATE),
-    bytes(CKA_PUBLIC_EXPONENT, CREATE),
-    follows(CKA_VERIFY_RECOVER, CKA_VERIFY, USAGE),
+const RSA_PUBLIC: &[AttributeRule] = &[
+    bytes(CKA_MODULUS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_MODULUS_BITS, REQUIRED_ON_GENERATE),
+    bytes(CKA_PUBLIC_EXPONENT, REQUIRED_ON_CREATE),
+    follows(CKA_VERIFY_RECOVER, CKA_VERIFY, USAGE_FLAGS),
 ];
 
 /// RSA private keys (§6.1.3). An import may leave out the primes if it has n, e and d.
-const RSA_PRIVATE: &[Rule] = &[
-    bytes(CKA_MODULUS, CREATE | MADE),
-    bytes(CKA_PUBLIC_EXPONENT, MADE),
-    bytes(CKA_PRIVATE_EXPONENT, CREATE | MADE | HIDDEN),
-    bytes(CKA_PRIME_1, MADE | HIDDEN),
-    bytes(CKA_PRIME_2, MADE | HIDDEN),
-    bytes(CKA_EXPONENT_1, MADE | HIDDEN),
-    bytes(CKA_EXPONENT_2, MADE | HIDDEN),
-    bytes(CKA_COEFFICIENT, MADE | HIDDEN),
+const RSA_PRIVATE: &[AttributeRule] = &[
+    bytes(CKA_MODULUS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_PUBLIC_EXPONENT, SET_BY_MECHANISM),
+    bytes(CKA_PRIVATE_EXPONENT, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_PRIME_1, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_PRIME_2, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_EXPONENT_1, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_EXPONENT_2, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_COEFFICIENT, SET_BY_MECHANISM | HIDDEN),
 ];
 
 /// Public keys of elliptic curves (§6.3.3). Such key pairs are for signatures and key agreement, not for
 /// encryption.
-const EC_PUBLIC: &[Rule] = &[
-    bytes(CKA_EC_PARAMS, CREATE | GENERATE),
-    bytes(CKA_EC_POINT, CREATE | MADE),
-    flag(CKA_ENCRYPT, false, USAGE),
+const EC_PUBLIC: &[AttributeRule] = &[
+    bytes(CKA_EC_PARAMS, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
+    bytes(CKA_EC_POINT, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    flag(CKA_ENCRYPT, false, USAGE_FLAGS),
 ];
 
 /// Edwards curves (§6.3.5), in addition to what all curves have: they are for signatures only.
-const EDWARDS_PRIVATE: &[Rule] = &[flag(CKA_DERIVE, false, USAGE)];
+const EDWARDS_PRIVATE: &[AttributeRule] = &[flag(CKA_DERIVE, false, USAGE_FLAGS)];
 
 /// Montgomery curves (§6.3.7), in addition to what all curves have: they are for key agreement only.
-const MONTGOMERY_PUBLIC: &[Rule] = &[flag(CKA_VERIFY, false, USAGE)];
+const MONTGOMERY_PUBLIC: &[AttributeRule] = &[flag(CKA_VERIFY, false, USAGE_FLAGS)];
 
-const MONTGOMERY_PRIVATE: &[Rule] = &[flag(CKA_SIGN, false, USAGE)];
+const MONTGOMERY_PRIVATE: &[AttributeRule] = &[flag(CKA_SIGN, false, USAGE_FLAGS)];
 
 /// Private keys of elliptic curves (§6.3.4). SunPKCS11 and NSS generate ECDH keys without CKA_DERIVE, so it is true
 /// by default, unless the key unwraps others.
-const EC_PRIVATE: &[Rule] = &[
-    bytes(CKA_EC_PARAMS, CREATE | MADE),
-    bytes(CKA_VALUE, CREATE | MADE | HIDDEN),
+const EC_PRIVATE: &[AttributeRule] = &[
+    bytes(CKA_EC_PARAMS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
     // Not in the standard, but some clients send and read it on private keys, too.
-    bytes(CKA_EC_POINT, MADE),
-    flag(CKA_DECRYPT, false, USAGE),
-    unless(CKA_DERIVE, KEYS, USAGE),
+    bytes(CKA_EC_POINT, SET_BY_MECHANISM),
+    flag(CKA_DECRYPT, false, USAGE_FLAGS),
+    unless(CKA_DERIVE, WRAP_USAGES, USAGE_FLAGS),
 ];
 
 /// Public keys of Diffie-Hellman (§6.4.2), for key agreement only.
-const DH_PUBLIC: &[Rule] = &[
-    bytes(CKA_PRIME, CREATE | GENERATE),
-    bytes(CKA_BASE, CREATE | GENERATE),
-    bytes(CKA_VALUE, CREATE | MADE),
-    flag(CKA_ENCRYPT, false, USAGE),
-    flag(CKA_VERIFY, false, USAGE),
+const DH_PUBLIC: &[AttributeRule] = &[
+    bytes(CKA_PRIME, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
+    bytes(CKA_BASE, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    flag(CKA_ENCRYPT, false, USAGE_FLAGS),
+    flag(CKA_VERIFY, false, USAGE_FLAGS),
 ];
 
 /// Private keys of Diffie-Hellman (§6.4.4). CKA_DERIVE is true by default, as for elliptic curves.
-const DH_PRIVATE: &[Rule] = &[
-    bytes(CKA_PRIME, CREATE | MADE),
-    bytes(CKA_BASE, CREATE | MADE),
-    bytes(CKA_VALUE, CREATE | MADE | HIDDEN),
+const DH_PRIVATE: &[AttributeRule] = &[
+    bytes(CKA_PRIME, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_BASE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
     bytes(CKA_VALUE_BITS, 0),
-    flag(CKA_DECRYPT, false, USAGE),
-    flag(CKA_SIGN, false, USAGE),
-    flag(CKA_DERIVE, true, USAGE),
+    flag(CKA_DECRYPT, false, USAGE_FLAGS),
+    flag(CKA_SIGN, false, USAGE_FLAGS),
+    flag(CKA_DERIVE, true, USAGE_FLAGS),
 ];
 
 /// Public keys of a parameter set: ML-DSA (§6.67.3), ML-KEM (§6.68.3), SLH-DSA (§6.69.3).
-const PARAMETER_SET_PUBLIC: &[Rule] = &[
-    bytes(CKA_PARAMETER_SET, CREATE | GENERATE),
-    bytes(CKA_VALUE, CREATE | MADE),
-    flag(CKA_ENCRYPT, false, USAGE),
+const PARAMETER_SET_PUBLIC: &[AttributeRule] = &[
+    bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    flag(CKA_ENCRYPT, false, USAGE_FLAGS),
 ];
 
 /// Private keys of ML-DSA and ML-KEM (§6.67.4, §6.68.4). An import needs the value, or the seed that it is computed
 /// from.
-const PARAMETER_SET_PRIVATE: &[Rule] = &[
-    bytes(CKA_PARAMETER_SET, CREATE | MADE),
-    bytes(CKA_SEED, MADE | HIDDEN),
-    bytes(CKA_VALUE, MADE | HIDDEN),
-    flag(CKA_DECRYPT, false, USAGE),
+const PARAMETER_SET_PRIVATE: &[AttributeRule] = &[
+    bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_SEED, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_VALUE, SET_BY_MECHANISM | HIDDEN),
+    flag(CKA_DECRYPT, false, USAGE_FLAGS),
 ];
 
 /// Private keys of SLH-DSA (§6.69.4). They have a value and no seed.
-const WHOLE_PRIVATE: &[Rule] = &[
-    bytes(CKA_PARAMETER_SET, CREATE | MADE),
-    bytes(CKA_VALUE, CREATE | MADE | HIDDEN),
-    flag(CKA_DECRYPT, false, USAGE),
+const SLH_DSA_PRIVATE: &[AttributeRule] = &[
+    bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
+    flag(CKA_DECRYPT, false, USAGE_FLAGS),
 ];
 
 /// Public keys of HSS (§6.65.2), which only verify. The other attributes are read from the value.
-const HSS_PUBLIC: &[Rule] = &[
-    bytes(CKA_VALUE, CREATE | MADE),
+const HSS_PUBLIC: &[AttributeRule] = &[
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_HSS_LEVELS, COMPUTED),
     bytes(CKA_HSS_LMS_TYPE, COMPUTED),
     bytes(CKA_HSS_LMOTS_TYPE, COMPUTED),
-    flag(CKA_ENCRYPT, false, USAGE),
+    flag(CKA_ENCRYPT, false, USAGE_FLAGS),
 ];
 
 /// ML-KEM keys are for encapsulation only, so that is their default.
-const ENCAPSULATING: &[Rule] = &[flag(CKA_ENCAPSULATE, true, USAGE), flag(CKA_VERIFY, false, USAGE)];
+const ENCAPSULATING: &[AttributeRule] =
+    &[flag(CKA_ENCAPSULATE, true, USAGE_FLAGS), flag(CKA_VERIFY, false, USAGE_FLAGS)];
 
-const DECAPSULATING: &[Rule] = &[flag(CKA_DECAPSULATE, true, USAGE), flag(CKA_SIGN, false, USAGE)];
+const DECAPSULATING: &[AttributeRule] =
+    &[flag(CKA_DECAPSULATE, true, USAGE_FLAGS), flag(CKA_SIGN, false, USAGE_FLAGS)];
 
 /// Generic secrets are for MACs and derivation.
-const GENERIC_SECRET: &[Rule] = &[flag(CKA_ENCRYPT, false, USAGE), flag(CKA_DECRYPT, false, USAGE)];
+const GENERIC_SECRET: &[AttributeRule] =
+    &[flag(CKA_ENCRYPT, false, USAGE_FLAGS), flag(CKA_DECRYPT, false, USAGE_FLAGS)];
 
 /// The key types for HMAC with one hash. They have the same rules as a generic secret.
 pub const HMAC_KEY_TYPES: &[u64] = &[
@@ -344,7 +348,7 @@ tables! {
     PARAMETER_SET_PUBLIC_KEY: PARAMETER_SET_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
     HSS_PUBLIC_KEY: HSS_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
     ML_DSA_PRIVATE_KEY: PARAMETER_SET_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    SLH_DSA_PRIVATE_KEY: WHOLE_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
+    SLH_DSA_PRIVATE_KEY: SLH_DSA_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
     ML_KEM_PUBLIC_KEY: ENCAPSULATING, PARAMETER_SET_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
     ML_KEM_PRIVATE_KEY: DECAPSULATING, PARAMETER_SET_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
     AES_KEY: SECRET_KEY, KEY, STORAGE;

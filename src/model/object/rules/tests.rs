@@ -15,39 +15,46 @@ fn kinds() -> Vec<(u64, Option<u64>)> {
 }
 
 #[test]
-fn every_row_names_a_known_attribute_in_its_place() {
+fn rules_are_sorted_and_name_known_attributes() {
     for (class, key_type) in kinds() {
-        let rules = Rules::new(class, key_type).unwrap();
+        let rules = AttributeRules::new(class, key_type).unwrap();
         let mut last = None;
         for rule in rules.iter() {
-            let place = format!("{class} {key_type:?} {:#x}", rule.kind);
-            let shape = attribute::shape(rule.kind).unwrap_or_else(|| panic!("{place} is unknown"));
+            let context = format!("{class} {key_type:?} {:#x}", rule.kind);
+            let shape = attribute::shape(rule.kind).unwrap_or_else(|| panic!("{context} is unknown"));
             let boolean = matches!(rule.default, Default::Flag(_) | Default::Follows(_) | Default::Unless(_));
             // Strongroom's own flags are not stored by default, and still read as false.
-            let flag = shape == Shape::Bool && rule.kind < CKA_VENDOR_DEFINED as AttributeType;
-            assert_eq!(boolean, flag, "{place}");
+            let flag = shape == AttributeShape::Bool && rule.kind < CKA_VENDOR_DEFINED as AttributeType;
+            assert_eq!(boolean, flag, "{context}");
             // Rows are sorted, so the flag that is followed already has its default.
             if let Default::Follows(other) = rule.default {
-                assert!(other < rule.kind, "{place}");
+                assert!(other < rule.kind, "{context}");
                 assert!(
                     matches!(rules.find(other).unwrap().default, Default::Flag(_) | Default::Unless(_)),
-                    "{place}"
+                    "{context}"
                 );
             }
             // An `Unless` default reacts to what the caller requests, so the flags that it names must default to false.
             if let Default::Unless(others) = rule.default {
                 let is_false =
                     |other: &_| rules.find(*other).is_none_or(|rule| rule.default == Default::Flag(false));
-                assert!(others.iter().all(is_false), "{place}");
+                assert!(others.iter().all(is_false), "{context}");
             }
-            assert!(!matches!(rule.default, Default::Number(_)) || shape == Shape::Ulong, "{place}");
+            assert!(
+                !matches!(rule.default, Default::Number(_)) || shape == AttributeShape::Ulong,
+                "{context}"
+            );
             // Key material must be held as a secret, and can never be changed.
-            assert!(!rule.has(HIDDEN) || shape == Shape::Secret && !rule.has(CHANGE | COPY), "{place}");
-            assert!(last < Some(rule.kind), "{place} is out of order");
-            assert!(std::ptr::eq(rules.find(rule.kind).unwrap(), rule), "{place}");
+            assert!(
+                !rule.has(HIDDEN)
+                    || shape == AttributeShape::Secret && !rule.has(MODIFIABLE | MODIFIABLE_ON_COPY),
+                "{context}"
+            );
+            assert!(last < Some(rule.kind), "{context} is out of order");
+            assert!(std::ptr::eq(rules.find(rule.kind).unwrap(), rule), "{context}");
             last = Some(rule.kind);
         }
-        let count = legal(class, key_type).count();
+        let count = valid_attributes(class, key_type).count();
         assert_eq!(count, rules.iter().count());
         for common in [CKA_CLASS, CKA_TOKEN, CKA_PRIVATE, CKA_LABEL, CKA_UNIQUE_ID] {
             assert!(rules.find(common).is_some());
@@ -56,7 +63,7 @@ fn every_row_names_a_known_attribute_in_its_place() {
 }
 
 #[test]
-fn there_are_no_other_kinds() {
+fn unknown_classes_and_key_types_are_rejected() {
     for (class, key_type, error) in [
         (CKO_SECRET_KEY, Some(CKK_RSA), Error::AttributeValueInvalid),
         (CKO_PUBLIC_KEY, Some(CKK_AES), Error::AttributeValueInvalid),
@@ -64,13 +71,13 @@ fn there_are_no_other_kinds() {
         (CKO_HW_FEATURE, None, Error::AttributeValueInvalid),
         (u64::MAX, Some(u64::MAX), Error::AttributeValueInvalid),
     ] {
-        assert_eq!(Rules::new(class, key_type).err(), Some(error));
-        assert_eq!(legal(class, key_type).count(), 0);
+        assert_eq!(AttributeRules::new(class, key_type).err(), Some(error));
+        assert_eq!(valid_attributes(class, key_type).count(), 0);
     }
 }
 
 #[test]
-fn defaults_are_what_clients_count_on() {
+fn defaults_match_client_expectations() {
     use CKA_DECRYPT as DECRYPT;
     let public = CKO_PUBLIC_KEY;
     let private = CKO_PRIVATE_KEY;
@@ -89,7 +96,7 @@ fn defaults_are_what_clients_count_on() {
         (secret, CKK_SHA256_HMAC, &[CKA_PRIVATE, CKA_SENSITIVE, CKA_SIGN, CKA_VERIFY]),
     ] {
         let always = [CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE];
-        let rules = Rules::new(class, Some(key_type)).unwrap();
+        let rules = AttributeRules::new(class, Some(key_type)).unwrap();
         for rule in rules.iter() {
             let expected = on.contains(&rule.kind) || always.contains(&rule.kind);
             let default = match rule.default {
@@ -104,9 +111,9 @@ fn defaults_are_what_clients_count_on() {
 }
 
 #[test]
-fn hidden_are_the_secret_parts_and_no_others() {
+fn exactly_the_secret_components_are_hidden() {
     let hidden = |class, key_type| {
-        let rules = Rules::new(class, key_type).unwrap();
+        let rules = AttributeRules::new(class, key_type).unwrap();
         rules.iter().filter(|rule| rule.has(HIDDEN)).map(|rule| rule.kind).collect::<Vec<_>>()
     };
     let rsa =
@@ -122,7 +129,7 @@ fn hidden_are_the_secret_parts_and_no_others() {
 }
 
 #[test]
-fn hidden_values_stay_hidden() {
+fn sensitive_values_cannot_be_read() {
     let key = |sensitive, extractable| {
         Object::new(vec![
             (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),

@@ -1,6 +1,6 @@
 //! Tests that templates follow the attribute rules, and that no change weakens an object's protection.
 
-use super::super::rules::legal;
+use super::super::rules::valid_attributes;
 use super::super::search;
 use super::*;
 
@@ -15,11 +15,11 @@ fn secret(extra: Template) -> Template {
 }
 
 fn created(extra: Template) -> Result<Object> {
-    Draft::new(Origin::Created, None, None, secret(extra), Asker::User)?.complete(vec![])
+    ObjectBuilder::new(Origin::Created, None, None, secret(extra), CallerRole::User)?.complete(vec![])
 }
 
 #[test]
-fn an_imported_key_was_never_safe() {
+fn imported_key_is_not_local_or_always_sensitive() {
     let key = created(vec![]).unwrap();
     for (kind, expected) in [
         (CKA_PRIVATE, true),
@@ -30,12 +30,12 @@ fn an_imported_key_was_never_safe() {
         (CKA_NEVER_EXTRACTABLE, false),
         (CKA_WRAP, false),
     ] {
-        assert_eq!(key.flag(kind), expected, "{}", named(kind));
+        assert_eq!(key.flag(kind), expected, "{}", attribute_label(kind));
     }
 }
 
 #[test]
-fn templates_are_held_to_the_rows() {
+fn templates_are_validated_against_the_rules() {
     for (extra, error) in [
         ((CKA_LOCAL, Value::Bool(true)), Error::AttributeReadOnly),
         ((CKA_UNIQUE_ID, Value::Bytes(vec![1])), Error::AttributeReadOnly),
@@ -47,60 +47,75 @@ fn templates_are_held_to_the_rows() {
     }
     let without = secret(vec![])[..2].to_vec();
     assert_eq!(
-        Draft::new(Origin::Created, None, None, without.clone(), Asker::User).err(),
+        ObjectBuilder::new(Origin::Created, None, None, without.clone(), CallerRole::User).err(),
         Some(Error::TemplateIncomplete)
     );
-    assert!(Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), without, Asker::User).is_ok());
+    assert!(
+        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), without, CallerRole::User)
+            .is_ok()
+    );
     assert_eq!(
-        Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), secret(vec![]), Asker::User).err(),
+        ObjectBuilder::new(
+            Origin::Generated,
+            Some(CKO_SECRET_KEY),
+            Some(CKK_AES),
+            secret(vec![]),
+            CallerRole::User
+        )
+        .err(),
         Some(Error::TemplateInconsistent)
     );
     assert_eq!(
-        Draft::new(Origin::Generated, Some(CKO_PUBLIC_KEY), Some(CKK_AES), vec![], Asker::User).err(),
+        ObjectBuilder::new(Origin::Generated, Some(CKO_PUBLIC_KEY), Some(CKK_AES), vec![], CallerRole::User)
+            .err(),
         Some(Error::AttributeValueInvalid)
     );
 }
 
 #[test]
-fn one_way_attributes_go_one_way() {
+fn one_way_attributes_cannot_be_reverted() {
     let key =
         created(vec![(CKA_EXTRACTABLE, Value::Bool(true)), (CKA_SENSITIVE, Value::Bool(false))]).unwrap();
     let safer = modify(
         &key,
         vec![(CKA_SENSITIVE, Value::Bool(true)), (CKA_EXTRACTABLE, Value::Bool(false))],
-        Asker::User,
+        CallerRole::User,
     )
     .unwrap();
     for back in [(CKA_SENSITIVE, Value::Bool(false)), (CKA_EXTRACTABLE, Value::Bool(true))] {
-        assert_eq!(modify(&safer, vec![back.clone()], Asker::User).err(), Some(Error::AttributeReadOnly));
-        assert_eq!(copy(&safer, vec![back], Asker::User).err(), Some(Error::AttributeReadOnly));
+        assert_eq!(
+            modify(&safer, vec![back.clone()], CallerRole::User).err(),
+            Some(Error::AttributeReadOnly)
+        );
+        assert_eq!(copy(&safer, vec![back], CallerRole::User).err(), Some(Error::AttributeReadOnly));
     }
     assert_eq!(
-        modify(&key, vec![(CKA_TOKEN, Value::Bool(true))], Asker::User).err(),
+        modify(&key, vec![(CKA_TOKEN, Value::Bool(true))], CallerRole::User).err(),
         Some(Error::AttributeReadOnly)
     );
-    assert!(copy(&key, vec![(CKA_TOKEN, Value::Bool(true))], Asker::User).unwrap().is_token());
+    assert!(copy(&key, vec![(CKA_TOKEN, Value::Bool(true))], CallerRole::User).unwrap().is_token());
     assert_eq!(
-        modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], Asker::User).err(),
+        modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], CallerRole::User).err(),
         Some(Error::AttributeReadOnly)
     );
-    assert!(modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], Asker::Officer).is_ok());
+    assert!(modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], CallerRole::Officer).is_ok());
     let fixed =
         created(vec![(CKA_MODIFIABLE, Value::Bool(false)), (CKA_COPYABLE, Value::Bool(false))]).unwrap();
-    assert_eq!(modify(&fixed, vec![], Asker::User).err(), Some(Error::ActionProhibited));
-    assert_eq!(copy(&fixed, vec![], Asker::User).err(), Some(Error::ActionProhibited));
+    assert_eq!(modify(&fixed, vec![], CallerRole::User).err(), Some(Error::ActionProhibited));
+    assert_eq!(copy(&fixed, vec![], CallerRole::User).err(), Some(Error::ActionProhibited));
 }
 
 #[test]
-fn a_generated_key_is_local_and_safe() {
+fn generated_key_is_local_and_always_sensitive() {
     let draft =
-        Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), vec![], Asker::User).unwrap();
+        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), vec![], CallerRole::User)
+            .unwrap();
     let key = draft.complete(vec![(CKA_VALUE, Value::Secret([1; 16][..].into()))]).unwrap();
     assert!(key.flag(CKA_LOCAL) && key.flag(CKA_ALWAYS_SENSITIVE) && key.flag(CKA_NEVER_EXTRACTABLE));
 }
 
 /// Every class and key type that callers can create, with the minimal template for C_CreateObject.
-fn makings() -> Vec<(u64, Option<u64>, Template)> {
+fn minimal_templates() -> Vec<(u64, Option<u64>, Template)> {
     let bytes = |kind| (kind, Value::Bytes(vec![1, 2, 3]));
     let secret = |kind| (kind, Value::Secret([1; 16][..].into()));
     let mut all = vec![
@@ -124,18 +139,18 @@ fn makings() -> Vec<(u64, Option<u64>, Template)> {
 }
 
 fn create(template: Template) -> Result<Object> {
-    Draft::new(Origin::Created, None, None, template, Asker::User)?.complete(vec![])
+    ObjectBuilder::new(Origin::Created, None, None, template, CallerRole::User)?.complete(vec![])
 }
 
 #[test]
-fn what_a_class_needs_is_needed_and_suffices() {
-    for (class, key_type, template) in makings() {
+fn required_attributes_are_necessary_and_sufficient() {
+    for (class, key_type, template) in minimal_templates() {
         let object = create(template.clone()).unwrap_or_else(|e| panic!("{class} {key_type:?}: {e}"));
-        for kind in legal(class, key_type) {
-            let answer = rules::read(&object, kind);
-            let hidden = Rules::of(&object).unwrap().find(kind).unwrap().has(rules::HIDDEN);
+        for kind in valid_attributes(class, key_type) {
+            let result = rules::read(&object, kind);
+            let hidden = AttributeRules::of(&object).unwrap().find(kind).unwrap().has(rules::HIDDEN);
             let expected = if hidden { Some(Error::AttributeSensitive) } else { None };
-            assert_eq!(answer.err(), expected, "{class} {key_type:?} {}", named(kind));
+            assert_eq!(result.err(), expected, "{class} {key_type:?} {}", attribute_label(kind));
         }
         for left_out in 0..template.len() {
             let mut without = template.clone();
@@ -144,7 +159,7 @@ fn what_a_class_needs_is_needed_and_suffices() {
                 create(without).err(),
                 Some(Error::TemplateIncomplete),
                 "{class} {key_type:?} {}",
-                named(kind)
+                attribute_label(kind)
             );
         }
     }
@@ -152,29 +167,29 @@ fn what_a_class_needs_is_needed_and_suffices() {
 
 /// Some value of an attribute's shape.
 fn some_value(kind: AttributeType) -> Value {
-    use super::super::Shape;
+    use super::super::AttributeShape;
     match attribute::shape(kind).unwrap() {
-        Shape::Bool => Value::Bool(true),
+        AttributeShape::Bool => Value::Bool(true),
         // Every key is version 1.
-        Shape::Ulong if kind == attribute::CKA_STRONGROOM_VERSION => Value::Ulong(9),
-        Shape::Ulong => Value::Ulong(1),
-        Shape::Bytes => Value::Bytes(vec![9]),
-        Shape::Secret => Value::Secret([9][..].into()),
-        Shape::Date => Value::Date(Some(*b"20300101")),
-        Shape::Mechanisms => Value::Mechanisms(vec![1]),
-        Shape::Template => Value::Template(vec![]),
+        AttributeShape::Ulong if kind == attribute::CKA_STRONGROOM_VERSION => Value::Ulong(9),
+        AttributeShape::Ulong => Value::Ulong(1),
+        AttributeShape::Bytes => Value::Bytes(vec![9]),
+        AttributeShape::Secret => Value::Secret([9][..].into()),
+        AttributeShape::Date => Value::Date(Some(*b"20300101")),
+        AttributeShape::Mechanisms => Value::Mechanisms(vec![1]),
+        AttributeShape::Template => Value::Template(vec![]),
     }
 }
 
 #[test]
-fn what_the_token_computes_or_makes_is_not_the_callers_to_give() {
+fn caller_cannot_set_computed_attributes() {
     let derived = Origin::Derived { always_sensitive: true, never_extractable: true };
     let (mut computed, mut made) = (0, 0);
-    for (class, key_type, template) in makings() {
+    for (class, key_type, template) in minimal_templates() {
         let identity: Template =
             template.iter().filter(|(kind, _)| matches!(*kind, CKA_CLASS | CKA_KEY_TYPE)).cloned().collect();
-        for rule in Rules::new(class, key_type).unwrap().iter() {
-            let place = format!("{class} {key_type:?} {}", named(rule.kind));
+        for rule in AttributeRules::new(class, key_type).unwrap().iter() {
+            let place = format!("{class} {key_type:?} {}", attribute_label(rule.kind));
             let extra = (rule.kind, some_value(rule.kind));
             if rule.has(rules::COMPUTED) {
                 computed += 1;
@@ -183,17 +198,17 @@ fn what_the_token_computes_or_makes_is_not_the_callers_to_give() {
                 assert_eq!(create(more).err(), Some(Error::AttributeReadOnly), "{place}");
                 let object = create(template.clone()).unwrap();
                 for change in [modify, copy] {
-                    let answer = change(&object, vec![extra.clone()], Asker::Officer);
-                    assert_eq!(answer.err(), Some(Error::AttributeReadOnly), "{place}");
+                    let result = change(&object, vec![extra.clone()], CallerRole::Officer);
+                    assert_eq!(result.err(), Some(Error::AttributeReadOnly), "{place}");
                 }
             }
-            if rule.has(rules::MADE) {
+            if rule.has(rules::SET_BY_MECHANISM) {
                 made += 1;
                 for origin in [Origin::Generated, Origin::Unwrapped, derived] {
                     let mut more = identity.clone();
                     more.push(extra.clone());
-                    let answer = Draft::new(origin, None, None, more, Asker::User);
-                    assert_eq!(answer.err(), Some(Error::TemplateInconsistent), "{place} {origin:?}");
+                    let result = ObjectBuilder::new(origin, None, None, more, CallerRole::User);
+                    assert_eq!(result.err(), Some(Error::TemplateInconsistent), "{place} {origin:?}");
                 }
             }
         }
@@ -202,19 +217,27 @@ fn what_the_token_computes_or_makes_is_not_the_callers_to_give() {
 }
 
 #[test]
-fn what_key_material_is_never_changes() {
-    for (class, key_type, template) in makings().into_iter().filter(|(_, key_type, _)| key_type.is_some()) {
+fn key_material_is_immutable() {
+    for (class, key_type, template) in
+        minimal_templates().into_iter().filter(|(_, key_type, _)| key_type.is_some())
+    {
         let mut template = template;
         if class != CKO_PUBLIC_KEY {
             template.push((CKA_SENSITIVE, Value::Bool(false)));
             template.push((CKA_EXTRACTABLE, Value::Bool(true)));
         }
         let object = create(template.clone()).unwrap();
-        for rule in Rules::new(class, key_type).unwrap().iter() {
-            if rule.has(rules::CREATE | rules::MADE | rules::HIDDEN) {
+        for rule in AttributeRules::new(class, key_type).unwrap().iter() {
+            if rule.has(rules::REQUIRED_ON_CREATE | rules::SET_BY_MECHANISM | rules::HIDDEN) {
                 for change in [modify, copy] {
-                    let answer = change(&object, vec![(rule.kind, some_value(rule.kind))], Asker::Officer);
-                    assert_eq!(answer.err(), Some(Error::AttributeReadOnly), "{class} {}", named(rule.kind));
+                    let result =
+                        change(&object, vec![(rule.kind, some_value(rule.kind))], CallerRole::Officer);
+                    assert_eq!(
+                        result.err(),
+                        Some(Error::AttributeReadOnly),
+                        "{class} {}",
+                        attribute_label(rule.kind)
+                    );
                 }
             }
         }
@@ -222,18 +245,18 @@ fn what_key_material_is_never_changes() {
 }
 
 #[test]
-fn guessing_at_a_hidden_value_tells_nothing() {
+fn guessing_a_sensitive_value_leaks_nothing() {
     let key = created(vec![]).unwrap();
     for guess in [[1; 16], [2; 16]] {
         let guess = vec![(CKA_VALUE, Value::Secret(guess[..].into()))];
-        assert_eq!(modify(&key, guess.clone(), Asker::User).err(), Some(Error::AttributeReadOnly));
-        assert_eq!(copy(&key, guess.clone(), Asker::User).err(), Some(Error::AttributeReadOnly));
+        assert_eq!(modify(&key, guess.clone(), CallerRole::User).err(), Some(Error::AttributeReadOnly));
+        assert_eq!(copy(&key, guess.clone(), CallerRole::User).err(), Some(Error::AttributeReadOnly));
         assert!(!search::matches(&key, &guess));
     }
 }
 
 #[test]
-fn a_copy_is_no_way_around_modifiable() {
+fn copying_does_not_bypass_cka_modifiable() {
     let key = created(vec![
         (CKA_MODIFIABLE, Value::Bool(false)),
         (CKA_DECRYPT, Value::Bool(false)),
@@ -249,15 +272,15 @@ fn a_copy_is_no_way_around_modifiable() {
     ] {
         let mut key = key.clone();
         key.set(CKA_CHECK_VALUE, Value::Bytes(vec![1, 2, 3]));
-        let answer = copy(&key, vec![refused.clone()], Asker::User);
-        assert_eq!(answer.err(), Some(Error::AttributeReadOnly), "{refused:?}");
+        let result = copy(&key, vec![refused.clone()], CallerRole::User);
+        assert_eq!(result.err(), Some(Error::AttributeReadOnly), "{refused:?}");
     }
     let safer = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_SENSITIVE, Value::Bool(true)),
         (CKA_EXTRACTABLE, Value::Bool(false)),
     ];
-    let safer = copy(&key, safer, Asker::User).unwrap();
+    let safer = copy(&key, safer, CallerRole::User).unwrap();
     assert!(safer.is_token() && safer.flag(CKA_SENSITIVE) && !safer.flag(CKA_EXTRACTABLE));
     assert!(
         !safer.flag(CKA_MODIFIABLE)
@@ -267,9 +290,9 @@ fn a_copy_is_no_way_around_modifiable() {
 }
 
 #[test]
-fn a_trusted_key_keeps_its_uses() {
+fn user_cannot_add_usages_to_a_trusted_key() {
     let key = created(vec![(CKA_WRAP, Value::Bool(true)), (CKA_DECRYPT, Value::Bool(false))]).unwrap();
-    let trusted = modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], Asker::Officer).unwrap();
+    let trusted = modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], CallerRole::Officer).unwrap();
     let (on, off) = (Value::Bool(true), Value::Bool(false));
     for changes in [
         vec![(CKA_DECRYPT, on.clone())],
@@ -277,20 +300,20 @@ fn a_trusted_key_keeps_its_uses() {
         vec![(CKA_TRUSTED, off.clone()), (CKA_DECRYPT, on.clone())],
     ] {
         for change in [modify, copy] {
-            let answer = change(&trusted, changes.clone(), Asker::User);
-            assert_eq!(answer.err(), Some(Error::AttributeReadOnly), "{changes:?}");
+            let result = change(&trusted, changes.clone(), CallerRole::User);
+            assert_eq!(result.err(), Some(Error::AttributeReadOnly), "{changes:?}");
         }
     }
-    assert!(modify(&key, vec![(CKA_DECRYPT, on)], Asker::User).is_ok(), "an untrusted one may");
-    let narrower = modify(&trusted, vec![(CKA_WRAP, off.clone())], Asker::User).unwrap();
+    assert!(modify(&key, vec![(CKA_DECRYPT, on)], CallerRole::User).is_ok(), "an untrusted one may");
+    let narrower = modify(&trusted, vec![(CKA_WRAP, off.clone())], CallerRole::User).unwrap();
     assert!(narrower.flag(CKA_TRUSTED) && !narrower.flag(CKA_WRAP));
-    assert!(modify(&trusted, vec![(CKA_TRUSTED, off)], Asker::Officer).is_ok());
+    assert!(modify(&trusted, vec![(CKA_TRUSTED, off)], CallerRole::Officer).is_ok());
 }
 
 #[test]
-fn certificates_are_taken_as_they_come_and_fixed_when_trusted() {
+fn certificates_need_not_parse_and_are_read_only_when_trusted() {
     let certificate = |extra: Template| {
-        let mut template = makings()[1].2.clone();
+        let mut template = minimal_templates()[1].2.clone();
         template.extend(extra);
         create(template)
     };
@@ -301,17 +324,17 @@ fn certificates_are_taken_as_they_come_and_fixed_when_trusted() {
     );
     for wrong in [CKA_CERTIFICATE_CATEGORY, CKA_JAVA_MIDP_SECURITY_DOMAIN] {
         assert!(certificate(vec![(wrong, Value::Ulong(3))]).is_ok());
-        let answer = certificate(vec![(wrong, Value::Ulong(4))]);
-        assert_eq!(answer.err(), Some(Error::AttributeValueInvalid));
+        let result = certificate(vec![(wrong, Value::Ulong(4))]);
+        assert_eq!(result.err(), Some(Error::AttributeValueInvalid));
     }
     let rename: Template = vec![(CKA_LABEL, Value::Bytes(b"new".to_vec()))];
-    assert!(modify(&plain, rename.clone(), Asker::User).is_ok());
-    let trusted = modify(&plain, vec![(CKA_TRUSTED, Value::Bool(true))], Asker::Officer).unwrap();
-    assert_eq!(modify(&trusted, rename.clone(), Asker::User).err(), Some(Error::ActionProhibited));
-    assert_eq!(copy(&trusted, rename.clone(), Asker::User).err(), Some(Error::AttributeReadOnly));
-    assert!(modify(&trusted, rename, Asker::Officer).is_ok());
+    assert!(modify(&plain, rename.clone(), CallerRole::User).is_ok());
+    let trusted = modify(&plain, vec![(CKA_TRUSTED, Value::Bool(true))], CallerRole::Officer).unwrap();
+    assert_eq!(modify(&trusted, rename.clone(), CallerRole::User).err(), Some(Error::ActionProhibited));
+    assert_eq!(copy(&trusted, rename.clone(), CallerRole::User).err(), Some(Error::AttributeReadOnly));
+    assert!(modify(&trusted, rename, CallerRole::Officer).is_ok());
 
-    let mut by_url = makings()[1].2.clone();
+    let mut by_url = minimal_templates()[1].2.clone();
     by_url.retain(|(kind, _)| *kind != CKA_VALUE);
     for (kind, text) in [
         (CKA_URL, "https://ca.example/1"),
@@ -328,7 +351,7 @@ fn certificates_are_taken_as_they_come_and_fixed_when_trusted() {
 fn a_check_value_can_be_declined_and_erased_but_not_invented() {
     let with = |given: Option<Vec<u8>>| {
         let extra = given.into_iter().map(|bytes| (CKA_CHECK_VALUE, Value::Bytes(bytes))).collect();
-        Draft::new(Origin::Created, None, None, secret(extra), Asker::User)?.complete(Vec::new())
+        ObjectBuilder::new(Origin::Created, None, None, secret(extra), CallerRole::User)?.complete(Vec::new())
     };
     let check = |key: &Object| rules::read(key, CKA_CHECK_VALUE).unwrap().bytes().unwrap().to_vec();
     let key = with(None).unwrap();
@@ -337,14 +360,15 @@ fn a_check_value_can_be_declined_and_erased_but_not_invented() {
     assert_eq!(check(&with(Some(own.clone())).unwrap()), own);
     assert_eq!(with(Some(vec![3, 2, 1])).err(), Some(Error::AttributeValueInvalid));
     assert!(check(&with(Some(vec![])).unwrap()).is_empty());
-    let set = |bytes: &[u8]| modify(&key, vec![(CKA_CHECK_VALUE, Value::Bytes(bytes.to_vec()))], Asker::User);
+    let set =
+        |bytes: &[u8]| modify(&key, vec![(CKA_CHECK_VALUE, Value::Bytes(bytes.to_vec()))], CallerRole::User);
     assert!(check(&set(&[]).unwrap()).is_empty());
     assert_eq!(set(&[3, 2, 1]).err(), Some(Error::AttributeReadOnly));
 }
 
 #[test]
-fn what_contradicts_itself_is_refused() {
-    let private = makings().into_iter().find(|(class, _, _)| *class == CKO_PRIVATE_KEY).unwrap().2;
+fn inconsistent_templates_are_rejected() {
+    let private = minimal_templates().into_iter().find(|(class, _, _)| *class == CKO_PRIVATE_KEY).unwrap().2;
     let with = |extra: Template| {
         let mut template = private.clone();
         template.extend(extra);
@@ -358,10 +382,10 @@ fn what_contradicts_itself_is_refused() {
     );
     let key = with(vec![]).unwrap();
     let twice = vec![(CKA_ID, Value::Bytes(vec![1])), (CKA_ID, Value::Bytes(vec![2]))];
-    assert_eq!(modify(&key, twice.clone(), Asker::User).err(), Some(Error::TemplateInconsistent));
-    assert_eq!(copy(&key, twice, Asker::User).err(), Some(Error::TemplateInconsistent));
+    assert_eq!(modify(&key, twice.clone(), CallerRole::User).err(), Some(Error::TemplateInconsistent));
+    assert_eq!(copy(&key, twice, CallerRole::User).err(), Some(Error::TemplateInconsistent));
     let nobody = (0x8123_4567, Value::Bytes(vec![]));
-    assert_eq!(modify(&key, vec![nobody], Asker::User).err(), Some(Error::AttributeTypeInvalid));
+    assert_eq!(modify(&key, vec![nobody], CallerRole::User).err(), Some(Error::AttributeTypeInvalid));
     let profile = vec![(CKA_CLASS, Value::Ulong(CKO_PROFILE)), (CKA_PROFILE_ID, Value::Ulong(1))];
     assert_eq!(create(profile).err(), Some(Error::AttributeValueInvalid), "profiles are built in");
 }
@@ -396,7 +420,7 @@ mod never_weaker {
     /// What must hold between an object and whatever a user made of it.
     fn check(before: &Object, after: &Object) -> std::result::Result<(), TestCaseError> {
         for kind in [CKA_PRIVATE, CKA_SENSITIVE, CKA_WRAP_WITH_TRUSTED, CKA_TRUSTED] {
-            prop_assert!(!before.flag(kind) || after.flag(kind), "{}", named(kind));
+            prop_assert!(!before.flag(kind) || after.flag(kind), "{}", attribute_label(kind));
         }
         for kind in [
             CKA_MODIFIABLE,
@@ -408,11 +432,11 @@ mod never_weaker {
             CKA_LOCAL,
             CKA_TRUSTED,
         ] {
-            prop_assert!(before.flag(kind) || !after.flag(kind), "{}", named(kind));
+            prop_assert!(before.flag(kind) || !after.flag(kind), "{}", attribute_label(kind));
         }
         if before.flag(CKA_TRUSTED) || !before.flag(CKA_MODIFIABLE) {
             for kind in [CKA_WRAP, CKA_DECRYPT, CKA_DERIVE] {
-                prop_assert!(before.flag(kind) || !after.flag(kind), "{}", named(kind));
+                prop_assert!(before.flag(kind) || !after.flag(kind), "{}", attribute_label(kind));
             }
         }
         if rules::read(before, CKA_VALUE).is_err() {
@@ -424,7 +448,7 @@ mod never_weaker {
 
     proptest! {
         #[test]
-        fn whatever_a_user_does(
+        fn user_changes_never_weaken_protection(
             first in flags(),
             trusted in any::<bool>(),
             steps in prop::collection::vec((any::<bool>(), flags()), 1..12),
@@ -432,11 +456,11 @@ mod never_weaker {
             let mut template = secret(first);
             template.retain(|(kind, _)| *kind != CKA_TRUSTED);
             template.push((CKA_TRUSTED, Value::Bool(trusted)));
-            let start = Draft::new(Origin::Created, None, None, template, Asker::Officer).unwrap();
+            let start = ObjectBuilder::new(Origin::Created, None, None, template, CallerRole::Officer).unwrap();
             let mut object = start.complete(vec![]).unwrap();
             for (by_copy, changes) in steps {
                 let change = if by_copy { copy } else { modify };
-                if let Ok(next) = change(&object, changes, Asker::User) {
+                if let Ok(next) = change(&object, changes, CallerRole::User) {
                     check(&object, &next)?;
                     object = next;
                 }

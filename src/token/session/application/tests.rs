@@ -2,7 +2,7 @@
 //! token file.
 
 use super::*;
-use crate::session::Output;
+use crate::session::OperationOutput;
 use crate::token::Access;
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -15,13 +15,13 @@ const OFFICER: &[u8] = b"officer-1";
 const PIN: &[u8] = b"pw-user";
 
 /// Creates a host in a temporary directory, with an initialised token and one user.
-fn host() -> (tempfile::TempDir, Host) {
-    let folder = tempfile::tempdir().unwrap();
-    let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
-    let maker = opened(&host);
+fn host() -> (tempfile::TempDir, ApplicationHost) {
+    let directory = tempfile::tempdir().unwrap();
+    let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
+    let maker = initialized_application(&host);
     let refused = maker.run(|| Library::current().unwrap().init_token(0, OFFICER, "a client's"));
     assert_eq!(refused, Err(Error::ActionProhibited));
-    maker.is_of_the_house();
+    maker.mark_privileged();
     maker.run(|| {
         let library = Library::current().unwrap();
         library.init_token(0, OFFICER, "shared").unwrap();
@@ -30,18 +30,18 @@ fn host() -> (tempfile::TempDir, Host) {
         library.init_pin(session, PIN).unwrap();
     });
     drop(maker);
-    (folder, host)
+    (directory, host)
 }
 
-fn opened(host: &Host) -> Application<'_> {
+fn initialized_application(host: &ApplicationHost) -> Application<'_> {
     let application = host.application().unwrap();
     application.initialize().unwrap();
     application
 }
 
 /// Runs `f` in the context of an application.
-fn call<T>(application: &Application<'_>, work: impl FnOnce(&'static Library) -> T) -> T {
-    application.run(|| work(Library::current().unwrap()))
+fn call<T>(application: &Application<'_>, f: impl FnOnce(&'static Library) -> T) -> T {
+    application.run(|| f(Library::current().unwrap()))
 }
 
 fn session(application: &Application<'_>) -> u64 {
@@ -58,13 +58,13 @@ fn new_key(application: &Application<'_>, session: u64, more: Template) -> Resul
     call(application, |library| library.generate_key(session, row, Params::None, template))
 }
 
-fn found(application: &Application<'_>, session: u64) -> Vec<u64> {
+fn find_secret_keys(application: &Application<'_>, session: u64) -> Vec<u64> {
     let secret = vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
     call(application, |library| {
         library.find_init(session, secret).unwrap();
-        let found = library.find(session, 100).unwrap();
+        let find_secret_keys = library.find(session, 100).unwrap();
         library.find_final(session).unwrap();
-        found
+        find_secret_keys
     })
 }
 
@@ -77,19 +77,19 @@ fn can_encrypt(application: &Application<'_>, session: u64, key: u64) -> Result<
 }
 
 #[test]
-fn logins_sessions_and_their_objects_are_one_applications() {
-    let (_folder, host) = host();
-    let (first, second) = (opened(&host), opened(&host));
+fn logins_sessions_and_session_objects_are_isolated() {
+    let (_directory, host) = host();
+    let (first, second) = (initialized_application(&host), initialized_application(&host));
     let (one, other) = (session(&first), session(&second));
     log_in(&first, one);
-    let logged_in = |application| call(application, |library| library.logged_in(0).unwrap().is_some());
+    let logged_in = |application| call(application, |library| library.current_login(0).unwrap().is_some());
     assert!(logged_in(&first) && !logged_in(&second));
 
     let key = new_key(&first, one, vec![]).unwrap();
-    assert_eq!(found(&first, one), [key]);
+    assert_eq!(find_secret_keys(&first, one), [key]);
     assert_eq!(new_key(&second, other, vec![]).err(), Some(Error::UserNotLoggedIn));
     log_in(&second, other);
-    assert!(found(&second, other).is_empty(), "the same user, and still another's session object");
+    assert!(find_secret_keys(&second, other).is_empty(), "the same user, and still another's session object");
     assert_eq!(can_encrypt(&second, other, key).err(), Some(Error::KeyHandleInvalid));
     // A session handle that only the first application has.
     let more = session(&first);
@@ -109,56 +109,56 @@ fn logins_sessions_and_their_objects_are_one_applications() {
 }
 
 #[test]
-fn what_is_on_the_token_is_everybodys() {
-    let (_folder, host) = host();
-    let (first, second) = (opened(&host), opened(&host));
+fn token_objects_are_shared_between_applications() {
+    let (_directory, host) = host();
+    let (first, second) = (initialized_application(&host), initialized_application(&host));
     let (one, other) = (session(&first), session(&second));
     log_in(&first, one);
     log_in(&second, other);
     let key = new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
-    let seen = found(&second, other);
+    let seen = find_secret_keys(&second, other);
     assert_eq!((seen.len(), can_encrypt(&second, other, seen[0])), (1, Ok(())));
     call(&first, |library| library.destroy_object(one, key).unwrap());
-    assert!(found(&second, other).is_empty());
+    assert!(find_secret_keys(&second, other).is_empty());
     assert_eq!(can_encrypt(&second, other, seen[0]).err(), Some(Error::KeyHandleInvalid));
 
     // The token is reinitialised while the second application is using it.
-    first.is_of_the_house();
+    first.mark_privileged();
     new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
-    let old = found(&second, other)[0];
+    let old = find_secret_keys(&second, other)[0];
     call(&first, |library| {
         library.close_all_sessions(0).unwrap();
         library.init_token(0, OFFICER, "new").unwrap();
     });
-    assert!(found(&second, other).is_empty());
+    assert!(find_secret_keys(&second, other).is_empty());
     assert!(can_encrypt(&second, other, old).is_err());
-    assert!(call(&second, |library| library.logged_in(0).unwrap()).is_none(), "the user is gone");
+    assert!(call(&second, |library| library.current_login(0).unwrap()).is_none(), "the user is gone");
 }
 
 #[test]
-fn a_saved_operation_continues_only_where_it_was_saved() {
-    let (_folder, host) = host();
-    let (first, second) = (opened(&host), opened(&host));
+fn saved_state_is_bound_to_its_application() {
+    let (_directory, host) = host();
+    let (first, second) = (initialized_application(&host), initialized_application(&host));
     let (one, other) = (session(&first), session(&second));
-    let mut room = [0; 1024];
+    let mut state_bytes = [0; 1024];
     let saved = call(&first, |library| {
         let digest = find(CKM_SHA256).unwrap();
         library.start(one, Purpose::Digest, digest, &mut Params::None, None).unwrap();
-        let mut output = Output { buffer: Some(&mut room), length: 0 };
+        let mut output = OperationOutput { buffer: Some(&mut state_bytes), length: 0 };
         library.save_state(one, &mut output).unwrap();
         output.length
     });
     let restore = |application, session| {
-        call(application, |library: &Library| library.restore_state(session, &room[..saved], 0, 0))
+        call(application, |library: &Library| library.restore_state(session, &state_bytes[..saved], 0, 0))
     };
     assert_eq!(restore(&second, other).err(), Some(Error::SavedStateInvalid));
     assert_eq!(restore(&first, one), Ok(()));
 }
 
 #[test]
-fn an_application_that_ended_leaves_room_for_the_next() {
-    let (_folder, host) = host();
-    let first = opened(&host);
+fn library_is_reset_and_reused_after_application_ends() {
+    let (_directory, host) = host();
+    let first = initialized_application(&host);
     let one = session(&first);
     log_in(&first, one);
     let key = new_key(&first, one, vec![]).unwrap();
@@ -171,8 +171,8 @@ fn an_application_that_ended_leaves_room_for_the_next() {
     assert_eq!(second.initialize().err(), Some(Error::CryptokiAlreadyInitialized));
     assert_eq!(can_encrypt(&second, one, key).err(), Some(Error::SessionHandleInvalid));
     let other = session(&second);
-    assert!(found(&second, other).is_empty());
-    assert!(call(&second, |library| library.logged_in(0).unwrap()).is_none());
+    assert!(find_secret_keys(&second, other).is_empty());
+    assert!(call(&second, |library| library.current_login(0).unwrap()).is_none());
     log_in(&second, other);
     assert_ne!(new_key(&second, other, vec![]), Ok(key), "an old handle never becomes another key");
     assert!(size_of::<Library>() < 1024, "a thousand clients have one each");
@@ -180,19 +180,19 @@ fn an_application_that_ended_leaves_room_for_the_next() {
 
 /// Threat model, "A service": the program's account, without a PIN
 #[test]
-fn an_application_is_only_whom_it_may_be() {
-    let (_folder, host) = host();
-    let officer = opened(&host);
+fn application_can_log_in_only_as_permitted_users() {
+    let (_directory, host) = host();
+    let officer = initialized_application(&host);
     let here = session(&officer);
     call(&officer, |library| library.login(here, CKU_SO, None, OFFICER).unwrap());
     officer.run(|| {
         let library = Library::current().unwrap();
-        let (token, login) = (library.token(0).unwrap(), library.logged_in(0).unwrap());
+        let (token, login) = (library.token(0).unwrap(), library.current_login(0).unwrap());
         let access = Access { login: login.as_ref(), write: true, session: here };
         token.create_user(access, "web", Role::User, b"pw-web").unwrap();
     });
-    let client = opened(&host);
-    client.admit_only(&["web".into()]);
+    let client = initialized_application(&host);
+    client.restrict_to_users(&["web".into()]);
     let there = session(&client);
     let log_in = |name, pin: &[u8]| call(&client, |library| library.login(there, CKU_USER, name, pin));
     for _ in 0..6 {
@@ -208,19 +208,19 @@ fn an_application_is_only_whom_it_may_be() {
     assert_eq!(log_in(None, b"pw-web"), Ok(()));
     // No user was locked out, and the next application is unrestricted again.
     drop(client);
-    let next = opened(&host);
+    let next = initialized_application(&host);
     let session = session(&next);
     call(&next, |library| library.login(session, CKU_USER, None, PIN).unwrap());
 }
 
 /// A privileged client that connects and never initialises must not pass its privileges to the next application.
 #[test]
-fn the_next_application_has_no_rights_of_the_last() {
-    let (_folder, host) = host();
-    let of_the_house = host.application().unwrap();
-    of_the_house.is_of_the_house();
-    drop(of_the_house);
-    let next = opened(&host);
+fn reused_library_does_not_inherit_privileges() {
+    let (_directory, host) = host();
+    let privileged = host.application().unwrap();
+    privileged.mark_privileged();
+    drop(privileged);
+    let next = initialized_application(&host);
     let made = call(&next, |library| library.init_token(0, OFFICER, "mine"));
     assert_eq!(made, Err(Error::ActionProhibited));
 }

@@ -1,39 +1,39 @@
 //! Deterministic tests of races with the password check during a login.
 
 use super::*;
-use crate::session::application::Host;
-use crate::token::{Access, Filter, Token};
+use crate::session::application::ApplicationHost;
+use crate::token::{Access, AuditFilter, Token};
 use strongroom_model::config::SlotConfig;
 
 const OFFICER: &[u8] = b"officer-1";
 const PIN: &[u8] = b"pw-user";
 
 /// Counts the user's logins and logouts in the audit log, including aggregated ones.
-fn told(token: &Token) -> (u64, u64) {
+fn audited_logins_and_logouts(token: &Token) -> (u64, u64) {
     // Repeated logins are counted in memory, and written together with the next entry.
     let officer = token.log_in(Role::Officer, None, OFFICER).expect("officer");
     let access = Access { login: Some(&officer), write: true, session: 0 };
     token.audit_checkpoint(access).expect("checkpoint");
-    let user = token.audit_people(access, "user").expect("the user");
-    let wanted = Filter { user: Some(user), ..Filter::default() };
+    let user = token.resolve_audit_user(access, "user").expect("the user");
+    let wanted = AuditFilter { user: Some(user), ..AuditFilter::default() };
     let (mut logins, mut logouts) = (0, 0);
-    let take = |entry: crate::audit::Entry, _: &[u8]| {
+    let visit = |entry: crate::audit::AuditEntry, _: &[u8]| {
         let counted = |name: &str| entry.details.get(name).map_or(0, |count| count.parse().expect("count"));
-        if wanted.wants(&entry) {
+        if wanted.matches(&entry) {
             logins += u64::from(entry.event == "login") + counted("logins");
             logouts += u64::from(entry.event == "logout") + counted("logouts");
         }
         true
     };
-    token.audit_lines(access, 1, take).expect("log");
+    token.audit_lines(access, 1, visit).expect("log");
     (logins, logouts)
 }
 
 #[test]
-fn a_login_that_comes_too_late_is_none() {
-    let folder = tempfile::tempdir().unwrap();
+fn login_fails_if_state_changes_during_password_check() {
+    let directory = tempfile::tempdir().unwrap();
     // Avoid the global library: application tests run in parallel, and their calls would go to it.
-    let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
+    let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
     let application = host.application().unwrap();
     application.initialize().unwrap();
     let library = application.library();
@@ -44,19 +44,19 @@ fn a_login_that_comes_too_late_is_none() {
     library.init_pin(session, PIN).unwrap();
     library.logout(session).unwrap();
     let now = |handle| library.session(handle).unwrap();
-    let logged_in = || library.logged_in(0).unwrap();
+    let logged_in = || library.current_login(0).unwrap();
 
     // Another login completes first: once with the same role, once with the other.
-    let prove = || token.log_in(Role::User, None, PIN);
+    let authenticate = || token.log_in(Role::User, None, PIN);
     let late = library.log_in(now(session), Role::User, || {
         library.login(session, CKU_USER, None, PIN).unwrap();
-        prove()
+        authenticate()
     });
     assert_eq!(late.err(), Some(Error::UserAlreadyLoggedIn));
     assert!(logged_in().is_some());
     library.logout(session).unwrap();
     let late = library.log_in(now(session), Role::User, || {
-        let login = prove();
+        let login = authenticate();
         library.login(session, CKU_SO, None, OFFICER).unwrap();
         login
     });
@@ -69,7 +69,7 @@ fn a_login_that_comes_too_late_is_none() {
         let closing = library.open_session(0, true).unwrap();
         (0..others).for_each(|_| assert!(library.open_session(0, true).is_ok()));
         let late = library.log_in(now(closing), Role::User, || {
-            let login = prove();
+            let login = authenticate();
             library.close_session(closing).unwrap();
             login
         });
@@ -91,7 +91,7 @@ fn a_login_that_comes_too_late_is_none() {
 
     // The login of a deleted user does not block the next one. Ending it leaves other logins alone.
     library.login(session, CKU_USER, None, PIN).unwrap();
-    assert!(!library.log_out_where(now(session), Login::ended), "the user still exists");
+    assert!(!library.log_out_where(now(session), Login::has_ended), "the user still exists");
     assert!(logged_in().is_some());
     let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
     let access = Access { login: Some(&officer), write: true, session: 0 };
@@ -102,6 +102,6 @@ fn a_login_that_comes_too_late_is_none() {
     library.logout(session).unwrap();
     assert_eq!(library.logout(session).err(), Some(Error::UserNotLoggedIn));
 
-    let (logins, logouts) = told(token);
+    let (logins, logouts) = audited_logins_and_logouts(token);
     assert_eq!((logins, logouts), (6, 6), "each one that the log tells of ends in it");
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 
-const PAGE: usize = 4096;
+const PAGE_SIZE: usize = 4096;
 
 fn long(text: &str) -> String {
     text.repeat(60)
@@ -11,18 +11,18 @@ fn long(text: &str) -> String {
 
 /// Returns the file's bytes after a full checkpoint.
 fn bytes_of(config: &SlotConfig, store: &Store) -> Vec<u8> {
-    store.suspend();
-    raw(config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+    store.close_for_fork();
+    raw_connection(config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     std::fs::read(&config.path).unwrap()
 }
 
 /// Writes `bytes` as a token file in a new directory, with the seal key of `config`.
 fn copy_of(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig) {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut copy = config.clone();
-    copy.path = folder.path().join("token.db");
+    copy.path = directory.path().join("token.db");
     std::fs::write(&copy.path, bytes).unwrap();
-    (folder, copy)
+    (directory, copy)
 }
 
 /// The expected content of each record; `None` if it was deleted.
@@ -34,15 +34,19 @@ fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) ->
     let Ok(store) = Store::open(config) else { return true };
     let mut refused = false;
     for (id, wanted) in expected {
-        match text(&store, *id) {
+        match read_text(&store, *id) {
             Ok(read) => assert_eq!(&read, wanted, "record {id} after {what}"),
             Err(_) => refused = true,
         }
     }
     let ids = expected.iter().map(|(id, _)| Id([*id; 16])).collect();
-    let _ = store.load_many(Kind::Object, ids, &mut |id, row| {
+    let _ = store.load_many(RecordKind::Object, ids, &mut |id, row| {
         if let Ok(Some((row, _))) = row {
-            assert_eq!(store.load(Kind::Object, id), Ok(Some(row.record)), "{id} in a list after {what}");
+            assert_eq!(
+                store.load(RecordKind::Object, id),
+                Ok(Some(row.record)),
+                "{id} in a list after {what}"
+            );
         }
         Ok(())
     });
@@ -54,8 +58,8 @@ fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) ->
 }
 
 #[test]
-fn no_page_of_an_older_copy_is_believed() {
-    let (_folder, config, store) = fresh();
+fn rolled_back_pages_never_yield_stale_records() {
+    let (_directory, config, store) = new_store();
     for id in 1..=24 {
         put(&store, id, 1, &long(&format!("old text {id} "))).unwrap();
     }
@@ -66,23 +70,25 @@ fn no_page_of_an_older_copy_is_believed() {
         put(&store, id, 2, &changed).unwrap();
         expected[usize::from(id) - 1].1 = Some(changed);
     }
-    store.write(|change| change.remove(Kind::Object, Id([5; 16]))).unwrap();
+    store.write(|change| change.remove(RecordKind::Object, Id([5; 16]))).unwrap();
     expected[4].1 = None;
     put(&store, 25, 1, &long("old text 25 ")).unwrap();
     let newer = bytes_of(&config, &store);
 
-    let common = older.len().min(newer.len()) / PAGE;
-    let differ: Vec<usize> =
-        (0..common).filter(|page| older[page * PAGE..][..PAGE] != newer[page * PAGE..][..PAGE]).collect();
+    let common = older.len().min(newer.len()) / PAGE_SIZE;
+    let differ: Vec<usize> = (0..common)
+        .filter(|page| older[page * PAGE_SIZE..][..PAGE_SIZE] != newer[page * PAGE_SIZE..][..PAGE_SIZE])
+        .collect();
     assert!(differ.len() > 5, "{differ:?}");
     let mut refused = 0;
     for (position, first) in differ.iter().enumerate() {
         for second in &differ[position..] {
             let mut mixed = newer.clone();
             for page in [first, second] {
-                mixed[page * PAGE..][..PAGE].copy_from_slice(&older[page * PAGE..][..PAGE]);
+                mixed[page * PAGE_SIZE..][..PAGE_SIZE]
+                    .copy_from_slice(&older[page * PAGE_SIZE..][..PAGE_SIZE]);
             }
-            let (_place, copy) = copy_of(&config, &mixed);
+            let (_copy_directory, copy) = copy_of(&config, &mixed);
             let what = format!("pages {first} and {second}");
             refused += usize::from(assert_never_altered(&copy, &expected, &what));
         }

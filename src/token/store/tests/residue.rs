@@ -1,9 +1,9 @@
 //! Tests that deleted bodies, data keys and index terms leave no residue in any of the token's files, however their
 //! pages were moved, and that all unused space is zeroed.
 
-use super::unused::unused;
+use super::unused::find_nonzero_unused_bytes;
 use super::*;
-use strongroom_base::dice::Dice;
+use strongroom_base::seeded_rng::SeededRng;
 use strongroom_crypto::random;
 
 /// Returns the concatenated bytes of the database, the WAL and the WAL index.
@@ -22,11 +22,11 @@ fn files_of(config: &SlotConfig, suffixes: &[&str]) -> Vec<u8> {
 }
 
 /// Returns the names of the fragments that occur in these bytes.
-fn present<'a>(heap: &[u8], pieces: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
+fn fragments_found_in<'a>(heap: &[u8], fragments: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
     use std::collections::HashMap;
     const SIZE: usize = 16;
     let mut wanted = HashMap::new();
-    for (name, piece) in pieces {
+    for (name, piece) in fragments {
         wanted.extend(piece.windows(SIZE).map(|window| (window, &**name)));
     }
     let mut found: Vec<_> = heap.windows(SIZE).filter_map(|window| wanted.get(window).copied()).collect();
@@ -35,9 +35,9 @@ fn present<'a>(heap: &[u8], pieces: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
 }
 
 /// Returns the stored bytes of these records, as named fragments.
-fn pieces(config: &SlotConfig, ids: &[u8]) -> Vec<(String, Vec<u8>)> {
-    let connection = raw(config);
-    let mut pieces = Vec::new();
+fn fragments(config: &SlotConfig, ids: &[u8]) -> Vec<(String, Vec<u8>)> {
+    let connection = raw_connection(config);
+    let mut fragments = Vec::new();
     for id in ids {
         for (name, query) in [
             ("body", "SELECT body FROM records WHERE id = ?"),
@@ -47,10 +47,10 @@ fn pieces(config: &SlotConfig, ids: &[u8]) -> Vec<(String, Vec<u8>)> {
         ] {
             let mut statement = connection.prepare(query).unwrap();
             let rows = statement.query_map([[*id; 16]], |row| row.get(0)).unwrap();
-            pieces.extend(rows.map(|row| (format!("{name} of {id}"), row.unwrap())));
+            fragments.extend(rows.map(|row| (format!("{name} of {id}"), row.unwrap())));
         }
     }
-    pieces
+    fragments
 }
 
 fn random_bytes(length: usize) -> Vec<u8> {
@@ -62,7 +62,7 @@ fn random_bytes(length: usize) -> Vec<u8> {
 fn put_random(store: &Store, id: u8, version: u64, length: usize) {
     store
         .write(|change| {
-            let terms: Vec<Term> = (0..6).map(|kind| (kind, random_bytes(20))).collect();
+            let terms: Vec<IndexTerm> = (0..6).map(|kind| (kind, random_bytes(20))).collect();
             change.put(record(id, version, Id::NONE), BodyKey::Seal, &random_bytes(length), &terms)?;
             change.put_key(Id([id; 16]), Id([9; 16]), &random_bytes(60))
         })
@@ -70,12 +70,12 @@ fn put_random(store: &Store, id: u8, version: u64, length: usize) {
 }
 
 fn remove(store: &Store, id: u8) {
-    store.write(|change| change.remove(Kind::Object, Id([id; 16]))).unwrap();
+    store.write(|change| change.remove(RecordKind::Object, Id([id; 16]))).unwrap();
 }
 
 #[test]
-fn nothing_stays_of_many_records_of_all_sizes() {
-    let (_folder, config, store) = fresh();
+fn deleted_records_of_all_sizes_leave_no_residue() {
+    let (_directory, config, store) = new_store();
     let other = Store::open(&config).unwrap();
     // Small records that share pages, and large ones with overflow pages.
     let ids: Vec<u8> = (1..=120).collect();
@@ -85,62 +85,62 @@ fn nothing_stays_of_many_records_of_all_sizes() {
     }
     // Update some records in between, so that pages are split and merged.
     let (stay, go): (Vec<u8>, Vec<u8>) = ids.iter().partition(|id| **id % 5 == 0);
-    let mut gone = pieces(&config, &go);
+    let mut gone = fragments(&config, &go);
     for id in go.iter().filter(|id| **id % 3 == 0) {
         put_random(&store, *id, 2, 1_000);
     }
-    gone.extend(pieces(&config, &go));
-    let kept = pieces(&config, &stay);
+    gone.extend(fragments(&config, &go));
+    let kept = fragments(&config, &stay);
     assert!(gone.len() > 9 * go.len() - 1, "{}", gone.len());
-    assert!(!present(&files(&config), &gone).is_empty(), "the search finds what is there");
+    assert!(!fragments_found_in(&files(&config), &gone).is_empty(), "the search finds what is there");
     let mut order = go.clone();
     order.sort_by_key(|id| id.wrapping_mul(97));
-    let connection = raw(&config);
+    let connection = raw_connection(&config);
     for id in &order {
-        let _ = other.load(Kind::Object, Id([*id; 16])).unwrap();
-        let going = samples(&connection, Kind::Object, Id([*id; 16]));
+        let _ = other.load(RecordKind::Object, Id([*id; 16])).unwrap();
+        let going = samples(&connection, RecordKind::Object, Id([*id; 16]));
         remove(&store, *id);
-        assert_eq!(left(&config, &going), vec![]);
+        assert_eq!(residue(&config, &going), vec![]);
     }
-    assert_eq!(present(&files(&config), &gone), [""; 0]);
-    assert!(!present(&files(&config), &kept).is_empty());
+    assert_eq!(fragments_found_in(&files(&config), &gone), [""; 0]);
+    assert!(!fragments_found_in(&files(&config), &kept).is_empty());
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
 #[test]
-fn a_reader_keeps_the_traces_no_longer_than_it_reads() {
-    let (_folder, config, store) = fresh();
+fn wal_residue_is_purged_once_readers_finish() {
+    let (_directory, config, store) = new_store();
     put_random(&store, 1, 1, 300);
     put_random(&store, 2, 1, 300);
-    let gone = pieces(&config, &[1]);
-    let reader = raw(&config);
+    let gone = fragments(&config, &[1]);
+    let reader = raw_connection(&config);
     let reading = reader.unchecked_transaction().unwrap();
     let count: i64 = reading.query_row("SELECT count(*) FROM records", [], |row| row.get(0)).unwrap();
     assert_eq!(count, 2);
     remove(&store, 1);
-    assert!(!present(&files(&config), &gone).is_empty(), "the reader still needs it");
-    store.tidy(Duration::ZERO);
-    assert!(!present(&files(&config), &gone).is_empty());
+    assert!(!fragments_found_in(&files(&config), &gone).is_empty(), "the reader still needs it");
+    store.purge_deleted_data(Duration::ZERO);
+    assert!(!fragments_found_in(&files(&config), &gone).is_empty());
     drop(reading);
-    store.tidy(Duration::ZERO);
-    assert_eq!(present(&files(&config), &gone), [""; 0]);
+    store.purge_deleted_data(Duration::ZERO);
+    assert_eq!(fragments_found_in(&files(&config), &gone), [""; 0]);
     // Simulate a process killed before it could purge the WAL: the next writer does it.
-    let gone = pieces(&config, &[2]);
+    let gone = fragments(&config, &[2]);
     let reading = reader.unchecked_transaction().unwrap();
     let _: i64 = reading.query_row("SELECT count(*) FROM records", [], |row| row.get(0)).unwrap();
     remove(&store, 2);
     drop(reading);
-    assert!(!present(&files(&config), &gone).is_empty());
+    assert!(!fragments_found_in(&files(&config), &gone).is_empty());
     put_random(&Store::open(&config).unwrap(), 3, 1, 10);
-    assert_eq!(present(&files(&config), &gone), [""; 0]);
+    assert_eq!(fragments_found_in(&files(&config), &gone), [""; 0]);
 }
 
-fn random_id(dice: &mut Dice) -> Id {
-    Id(std::array::from_fn(|_| dice.below(256) as u8))
+fn random_id(rng: &mut SeededRng) -> Id {
+    Id(std::array::from_fn(|_| rng.below(256) as u8))
 }
 
 /// Returns a sample of 16-byte fragments that are unique to this record.
-fn samples(connection: &rusqlite::Connection, kind: Kind, id: Id) -> Vec<(&'static str, Vec<u8>)> {
+fn samples(connection: &rusqlite::Connection, kind: RecordKind, id: Id) -> Vec<(&'static str, Vec<u8>)> {
     let mut samples = Vec::new();
     for (name, query) in [
         ("body", "SELECT body FROM records WHERE kind = ?2 AND id = ?1"),
@@ -159,11 +159,11 @@ fn samples(connection: &rusqlite::Connection, kind: Kind, id: Id) -> Vec<(&'stat
 }
 
 /// Returns the samples still found in the files, with their page numbers.
-fn left(config: &SlotConfig, samples: &[(&'static str, Vec<u8>)]) -> Vec<(&'static str, usize)> {
-    left_in(config, &["", "-wal", "-shm"], samples)
+fn residue(config: &SlotConfig, samples: &[(&'static str, Vec<u8>)]) -> Vec<(&'static str, usize)> {
+    residue_in(config, &["", "-wal", "-shm"], samples)
 }
 
-fn left_in(
+fn residue_in(
     config: &SlotConfig,
     suffixes: &[&str],
     samples: &[(&'static str, Vec<u8>)],
@@ -176,21 +176,21 @@ fn left_in(
 }
 
 /// Writes a record, or its next version, with random size and content.
-fn put_any(store: &Store, dice: &mut Dice, (kind, id, version): (Kind, Id, u64)) {
-    let length = match dice.below(120) {
-        0 => 70_000 + dice.below(30_000),
-        1..=4 => 4_000 + dice.below(9_000),
-        5..=19 => 1_000 + dice.below(2_000),
-        _ => 60 + dice.below(500),
+fn put_any(store: &Store, rng: &mut SeededRng, (kind, id, version): (RecordKind, Id, u64)) {
+    let length = match rng.below(120) {
+        0 => 70_000 + rng.below(30_000),
+        1..=4 => 4_000 + rng.below(9_000),
+        5..=19 => 1_000 + rng.below(2_000),
+        _ => 60 + rng.below(500),
     };
     store
         .write(|change| {
-            let header = Header { kind, id, version, ..record(0, 0, Id::NONE) };
-            let terms: Vec<Term> =
-                (0..1 + dice.below(7) as u64).map(|kind| (kind, random_bytes(20))).collect();
+            let header = RecordHeader { kind, id, version, ..record(0, 0, Id::NONE) };
+            let terms: Vec<IndexTerm> =
+                (0..1 + rng.below(7) as u64).map(|kind| (kind, random_bytes(20))).collect();
             change.put(header, BodyKey::Seal, &random_bytes(length), &terms)?;
-            for _ in 0..if kind == Kind::Object { 1 + dice.below(3) } else { 0 } {
-                change.put_key(id, random_id(dice), &random_bytes(60))?;
+            for _ in 0..if kind == RecordKind::Object { 1 + rng.below(3) } else { 0 } {
+                change.put_key(id, random_id(rng), &random_bytes(60))?;
             }
             Ok(())
         })
@@ -199,46 +199,50 @@ fn put_any(store: &Store, dice: &mut Dice, (kind, id, version): (Kind, Id, u64))
 
 #[test]
 #[ignore = "18 s without optimisation: ci/test"]
-fn nothing_stays_right_after_any_of_many_removals() {
+fn no_residue_after_each_of_many_deletions() {
     // Use tmpfs, because thousands of syncs are slow on a disk and are not what this test checks.
-    let folder = tempfile::tempdir_in("/dev/shm").unwrap();
-    let config = SlotConfig::for_test(folder.path());
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let config = SlotConfig::for_test(directory.path());
     let store = Store::create(&config, |_| Ok(())).unwrap();
     let stores = [store, Store::open(&config).unwrap()];
-    let connection = raw(&config);
-    let (mut dice, mut live, mut gone, mut removals) = (Dice(4), Vec::new(), Vec::new(), 0);
+    let connection = raw_connection(&config);
+    let (mut rng, mut live, mut gone, mut removals) = (SeededRng(4), Vec::new(), Vec::new(), 0);
     while removals < 2_000 {
         // Alternate between phases with two stores, where each write invalidates the other's cache, and phases with
         // one.
-        let store = &stores[if removals % 400 < 100 { dice.below(2) } else { 0 }];
+        let store = &stores[if removals % 400 < 100 { rng.below(2) } else { 0 }];
         // The file grows and shrinks, so that pages are split and joined.
         let grows = live.len() < 20 || (live.len() < 100 && (removals / 100) % 2 == 0);
-        match dice.below(10) {
+        match rng.below(10) {
             0 if !live.is_empty() => {
-                let at = dice.below(live.len());
-                let (kind, id, version): (Kind, Id, u64) = live[at];
+                let at = rng.below(live.len());
+                let (kind, id, version): (RecordKind, Id, u64) = live[at];
                 live[at].2 = version + 1;
-                put_any(store, &mut dice, (kind, id, version + 1));
+                put_any(store, &mut rng, (kind, id, version + 1));
             }
             step if step < if grows { 7 } else { 3 } => {
-                let kind = if dice.below(4) == 0 { Kind::User } else { Kind::Object };
-                live.push((kind, random_id(&mut dice), 1));
-                put_any(store, &mut dice, live[live.len() - 1]);
+                let kind = if rng.below(4) == 0 { RecordKind::User } else { RecordKind::Object };
+                live.push((kind, random_id(&mut rng), 1));
+                put_any(store, &mut rng, live[live.len() - 1]);
             }
             _ if live.is_empty() => {}
             _ => {
-                let (kind, id, _) = live.swap_remove(dice.below(live.len()));
+                let (kind, id, _) = live.swap_remove(rng.below(live.len()));
                 let going = samples(&connection, kind, id);
                 assert!(going.len() >= 3);
                 // No deleted data was rewritten from a connection's page cache.
-                assert_eq!(left_in(&config, &["-wal"], &gone), vec![], "removal {removals}");
+                assert_eq!(residue_in(&config, &["-wal"], &gone), vec![], "removal {removals}");
                 store.write(|change| change.remove(kind, id)).unwrap();
                 removals += 1;
-                assert_eq!(left(&config, &going), vec![], "removal {removals}");
+                assert_eq!(residue(&config, &going), vec![], "removal {removals}");
                 gone.extend(going);
                 gone.drain(..gone.len().saturating_sub(200));
                 if removals % 4 == 0 {
-                    assert_eq!(unused(&config, &connection), [""; 0], "removal {removals}");
+                    assert_eq!(
+                        find_nonzero_unused_bytes(&config, &connection),
+                        [""; 0],
+                        "removal {removals}"
+                    );
                 }
             }
         }
@@ -247,19 +251,20 @@ fn nothing_stays_right_after_any_of_many_removals() {
 }
 
 #[test]
-fn nothing_stays_of_an_exchanged_data_key() {
-    let (_folder, config, store) = fresh();
-    let connection = raw(&config);
-    let (mut dice, object) = (Dice(5), Id([200; 16]));
-    let (owner, sharer) = (Id([1; 16]), Id([2; 16]));
-    let write = |version: u64, change: &mut Change<'_>| {
-        let (header, terms) = (Header { id: object, ..record(0, version, owner) }, [(1, random_bytes(20))]);
+fn replaced_data_key_leaves_no_residue() {
+    let (_directory, config, store) = new_store();
+    let connection = raw_connection(&config);
+    let (mut rng, object) = (SeededRng(5), Id([200; 16]));
+    let (owner, grantee) = (Id([1; 16]), Id([2; 16]));
+    let write = |version: u64, change: &mut WriteTransaction<'_>| {
+        let (header, terms) =
+            (RecordHeader { id: object, ..record(0, version, owner) }, [(1, random_bytes(20))]);
         change.put(header, BodyKey::Seal, &random_bytes(600), &terms)?;
         change.put_key(object, owner, &random_bytes(60))
     };
     for _ in 0..60 {
-        let other = random_id(&mut dice);
-        put_any(&store, &mut dice, (Kind::Object, other, 1));
+        let other = random_id(&mut rng);
+        put_any(&store, &mut rng, (RecordKind::Object, other, 1));
     }
     for round in 0..40 {
         let version = 2 * round + 1;
@@ -267,25 +272,25 @@ fn nothing_stays_of_an_exchanged_data_key() {
         let shared = round % 2 == 0;
         let first = store.write(|change| {
             write(version, change)?;
-            if shared { change.put_key(object, sharer, &random_bytes(80)) } else { Ok(()) }
+            if shared { change.put_key(object, grantee, &random_bytes(80)) } else { Ok(()) }
         });
-        let old = samples(&connection, Kind::Object, object);
+        let old = samples(&connection, RecordKind::Object, object);
         let second = store.write(|change| {
             write(version + 1, change)?;
-            if shared { change.remove_key(object, sharer) } else { Ok(()) }
+            if shared { change.remove_key(object, grantee) } else { Ok(()) }
         });
         assert_eq!((first, second), (Ok(()), Ok(())));
-        assert_eq!(left(&config, &old), vec![], "round {round}");
-        let other = random_id(&mut dice);
-        put_any(&store, &mut dice, (Kind::Object, other, 1));
+        assert_eq!(residue(&config, &old), vec![], "round {round}");
+        let other = random_id(&mut rng);
+        put_any(&store, &mut rng, (RecordKind::Object, other, 1));
     }
-    assert_eq!(unused(&config, &connection), [""; 0]);
+    assert_eq!(find_nonzero_unused_bytes(&config, &connection), [""; 0]);
 }
 
 #[test]
-fn nothing_is_put_into_files_elsewhere() {
-    let (_folder, config, _store) = fresh();
-    let connection = Link::open(&config).unwrap().0.writer().unwrap();
+fn sqlite_temp_files_are_never_created() {
+    let (_directory, config, _store) = new_store();
+    let connection = Connector::open(&config).unwrap().0.writer().unwrap();
     let much = "CREATE TEMP TABLE much (bytes BLOB); INSERT INTO much VALUES (randomblob(20000000)); DROP TABLE much;";
     connection.execute_batch(much).unwrap();
     connection.execute_batch("PRAGMA temp_store = FILE").unwrap();

@@ -3,9 +3,9 @@
 use super::*;
 
 /// Returns the token's files that contain these bytes.
-fn anywhere(config: &SlotConfig, bytes: &[u8]) -> Vec<String> {
-    let folder = std::fs::read_dir(config.path.parent().unwrap()).unwrap();
-    let files = folder.map(|entry| entry.unwrap().path());
+fn files_containing(config: &SlotConfig, bytes: &[u8]) -> Vec<String> {
+    let directory = std::fs::read_dir(config.path.parent().unwrap()).unwrap();
+    let files = directory.map(|entry| entry.unwrap().path());
     let holds = |path: &std::path::PathBuf| {
         std::fs::read(path).unwrap().windows(bytes.len()).any(|window| window == bytes)
     };
@@ -13,26 +13,26 @@ fn anywhere(config: &SlotConfig, bytes: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn an_export_is_of_one_moment_and_what_is_deleted_meanwhile_is_gone_after_it() {
-    let (_folder, config, store) = fresh();
+fn export_is_a_snapshot_and_concurrent_deletions_are_purged_afterwards() {
+    let (_directory, config, store) = new_store();
     let other = Store::open(&config).unwrap();
     for id in 1..=40 {
         put(&store, id, 1, &format!("text of {id} ").repeat(100)).unwrap();
     }
-    let record = store.load(Kind::Object, Id([7; 16])).unwrap().unwrap();
+    let record = store.load(RecordKind::Object, Id([7; 16])).unwrap().unwrap();
     let deleted = record.body[16..48].to_vec();
-    assert!(!anywhere(&config, &deleted).is_empty());
+    assert!(!files_containing(&config, &deleted).is_empty());
     let mut seen = Vec::new();
     other
         .export(&mut |row| {
-            let Row::Record(row) = row else { return Ok(()) };
+            let ExportedRow::Record(row) = row else { return Ok(()) };
             seen.push(row.record.header.id.0[0]);
             // Other writers are not blocked, and their deletions succeed immediately.
             if seen.len() == 2 {
                 let config = config.clone();
                 let work = move || {
                     let store = Store::open(&config).unwrap();
-                    store.write(|change| change.remove(Kind::Object, Id([7; 16]))).unwrap();
+                    store.write(|change| change.remove(RecordKind::Object, Id([7; 16]))).unwrap();
                     put(&store, 50, 1, "made meanwhile").unwrap();
                 };
                 // Use another thread, because this one holds the export's locks.
@@ -42,9 +42,9 @@ fn an_export_is_of_one_moment_and_what_is_deleted_meanwhile_is_gone_after_it() {
         })
         .unwrap();
     assert_eq!(seen, (1..=40).collect::<Vec<_>>());
-    assert!(!anywhere(&config, &deleted).is_empty(), "the reader kept it in SQLite's log");
-    other.empty_log();
-    assert_eq!(anywhere(&config, &deleted), Vec::<String>::new());
-    assert_eq!(store.load(Kind::Object, Id([7; 16])).unwrap().map(|record| record.header), None);
+    assert!(!files_containing(&config, &deleted).is_empty(), "the reader kept it in SQLite's log");
+    other.purge_wal();
+    assert_eq!(files_containing(&config, &deleted), Vec::<String>::new());
+    assert_eq!(store.load(RecordKind::Object, Id([7; 16])).unwrap().map(|record| record.header), None);
     assert!(store.verify().unwrap().faults.is_empty());
 }

@@ -10,13 +10,13 @@ fn opens(config: &SlotConfig, seal: &SealConfig) -> Result<()> {
 }
 
 fn add(store: &Store, seal: &SealConfig) -> Result<u32> {
-    let wrapping = Wrapping::fresh(seal)?;
+    let wrapping = KeySlotKey::from_config(seal)?;
     store.write(|change| change.add_seal(&wrapping))
 }
 
-fn begin(store: &Store, seal: &SealConfig) -> Result<Rotation> {
+fn begin(store: &Store, seal: &SealConfig) -> Result<SealRotation> {
     let opened = store.opened_by(seal)?.ok_or(Error::TokenNotRecognized)?;
-    Rotation::begin(opened, seal, None)
+    SealRotation::begin(opened, seal, None)
 }
 
 fn rotate(store: &Store, seal: &SealConfig) -> Result<(u32, Vec<u32>)> {
@@ -35,20 +35,20 @@ fn states(store: &Store, seal: &SealConfig) -> Vec<(u32, SealState)> {
     store.seals(opened.as_ref()).unwrap().iter().map(|seal| (seal.number, seal.state)).collect()
 }
 
-fn other_key(folder: &tempfile::TempDir, name: &str) -> SealConfig {
-    SealConfig::KeyFile(folder.path().join(name))
+fn other_key(directory: &tempfile::TempDir, name: &str) -> SealConfig {
+    SealConfig::KeyFile(directory.path().join(name))
 }
 
-fn passphrase_of(folder: &tempfile::TempDir, words: &str) -> SealConfig {
-    let file = folder.path().join("words");
+fn passphrase_of(directory: &tempfile::TempDir, words: &str) -> SealConfig {
+    let file = directory.path().join("words");
     std::fs::write(&file, words).unwrap();
     SealConfig::Passphrase(PassphraseSource::File(file))
 }
 
 #[test]
 fn each_seal_opens_and_a_removed_one_does_not() {
-    let (folder, config, store) = fresh();
-    let (second, words) = (other_key(&folder, "second"), passphrase_of(&folder, "correct horse\n"));
+    let (directory, config, store) = new_store();
+    let (second, words) = (other_key(&directory, "second"), passphrase_of(&directory, "correct horse\n"));
     assert_eq!(opens(&config, &second), Err(Error::TokenNotRecognized), "no key file is made to open");
     assert_eq!((add(&store, &second), add(&store, &words)), (Ok(2), Ok(3)));
     for seal in [&config.seal, &second, &words] {
@@ -69,12 +69,12 @@ fn each_seal_opens_and_a_removed_one_does_not() {
 
 /// A credential has the same content as a key file, so switching between them needs no new seal.
 #[test]
-fn a_credential_is_a_key_file_in_another_place() {
-    let (folder, config, _store) = fresh();
-    let held = folder.path().join("credentials");
+fn credential_opens_a_key_file_seal() {
+    let (directory, config, _store) = new_store();
+    let held = directory.path().join("credentials");
     std::fs::create_dir(&held).unwrap();
-    let credential = |folder| SealConfig::Credential { name: "token".into(), folder: Some(folder) };
-    std::fs::copy(folder.path().join("token.seal"), held.join("token")).unwrap();
+    let credential = |directory| SealConfig::Credential { name: "token".into(), directory: Some(directory) };
+    std::fs::copy(directory.path().join("token.seal"), held.join("token")).unwrap();
     let mode = |mode| {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
         std::fs::set_permissions(held.join("token"), mode).unwrap();
@@ -83,22 +83,23 @@ fn a_credential_is_a_key_file_in_another_place() {
     assert_eq!(opens(&config, &credential(held.clone())), Ok(()), "as systemd makes it for a service's user");
     mode(0o444);
     assert_eq!(opens(&config, &credential(held.clone())), Err(Error::TokenNotRecognized));
-    let unset = SealConfig::Credential { name: "token".into(), folder: None };
+    let unset = SealConfig::Credential { name: "token".into(), directory: None };
     assert_eq!(opens(&config, &unset), Err(Error::TokenNotRecognized));
-    assert_eq!(opens(&config, &credential(folder.path().to_owned())), Err(Error::TokenNotRecognized));
+    assert_eq!(opens(&config, &credential(directory.path().to_owned())), Err(Error::TokenNotRecognized));
 }
 
 /// Corrupts each byte of a key slot in turn. The slot is reported as altered, and either fails to open or opens the
 /// same token. The other seal keeps working.
 #[test]
-fn an_altered_seal_is_named_and_the_others_open() {
-    let (folder, config, store) = fresh();
-    let second = other_key(&folder, "second");
+fn tampered_seal_is_reported_and_others_still_open() {
+    let (directory, config, store) = new_store();
+    let second = other_key(&directory, "second");
     add(&store, &second).unwrap();
-    let read = |name: &str| super::super::connection::meta(&raw(&config), name).unwrap().unwrap();
+    let read =
+        |name: &str| super::super::connection::read_meta(&raw_connection(&config), name).unwrap().unwrap();
     let write = |name: &str, row: &[u8]| {
         let query = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
-        raw(&config).execute(query, rusqlite::params![name, row]).unwrap();
+        raw_connection(&config).execute(query, rusqlite::params![name, row]).unwrap();
     };
     let good = read("seal-1");
     for position in 0..good.len() {
@@ -126,8 +127,11 @@ fn an_altered_seal_is_named_and_the_others_open() {
     write("seal-1", &good);
     write("seal-7", &good);
     write("seal-x", &good);
-    let (_elsewhere, foreign, _) = fresh();
-    write("seal-8", &super::super::connection::meta(&raw(&foreign), "seal-1").unwrap().unwrap());
+    let (_elsewhere, foreign, _) = new_store();
+    write(
+        "seal-8",
+        &super::super::connection::read_meta(&raw_connection(&foreign), "seal-1").unwrap().unwrap(),
+    );
     let altered = |(number, state)| (state == SealState::Altered).then_some(number);
     let named: Vec<u32> = states(&store, &second).into_iter().filter_map(altered).collect();
     assert_eq!(named, [0, 7, 8]);
@@ -137,9 +141,9 @@ fn an_altered_seal_is_named_and_the_others_open() {
 }
 
 #[test]
-fn a_token_made_anew_has_one_seal() {
-    let (folder, config, store) = fresh();
-    let second = other_key(&folder, "second");
+fn reinitialised_token_has_one_seal() {
+    let (directory, config, store) = new_store();
+    let second = other_key(&directory, "second");
     add(&store, &second).unwrap();
     let again = Store::create(&config, |_| Ok(())).unwrap();
     assert_eq!(states(&again, &config.seal), [(1, SealState::InUse)]);
@@ -148,11 +152,11 @@ fn a_token_made_anew_has_one_seal() {
 
 #[test]
 fn a_removed_seal_leaves_no_bytes() {
-    let (folder, config, store) = fresh();
-    add(&store, &other_key(&folder, "second")).unwrap();
-    let row = super::super::connection::meta(&raw(&config), "seal-2").unwrap().unwrap();
+    let (directory, config, store) = new_store();
+    add(&store, &other_key(&directory, "second")).unwrap();
+    let row = super::super::connection::read_meta(&raw_connection(&config), "seal-2").unwrap().unwrap();
     let traces = || {
-        let files = std::fs::read_dir(folder.path()).unwrap();
+        let files = std::fs::read_dir(directory.path()).unwrap();
         let bytes = files.map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
         bytes
             .filter(|bytes| bytes.windows(16).any(|part| part == &row[18..34] || part == &row[60..76]))
@@ -164,49 +168,50 @@ fn a_removed_seal_leaves_no_bytes() {
 }
 
 #[test]
-fn there_are_not_too_many() {
-    let (folder, config, store) = fresh();
+fn seal_count_is_limited() {
+    let (directory, config, store) = new_store();
     for number in 2..=8 {
-        assert_eq!(add(&store, &other_key(&folder, &format!("key{number}"))), Ok(number));
+        assert_eq!(add(&store, &other_key(&directory, &format!("key{number}"))), Ok(number));
     }
-    assert_eq!(add(&store, &other_key(&folder, "one more")), Err(Error::ActionProhibited));
+    assert_eq!(add(&store, &other_key(&directory, "one more")), Err(Error::ActionProhibited));
     assert_eq!(rotate(&store, &config.seal), Ok((9, vec![1])), "an exchange adds none");
     remove(&store, &config.seal, 8, false).unwrap();
-    assert_eq!(add(&store, &other_key(&folder, "one more")), Ok(10));
+    assert_eq!(add(&store, &other_key(&directory, "one more")), Ok(10));
 }
 
 /// The old key opens a copy of the file from before the rotation, but not a later one.
 /// Threat model, "A rotated seal": a copy of the file from after the rotation
 /// Threat model, "A rotated seal": a copy of the file from before
 #[test]
-fn an_exchanged_key_opens_the_past_only() {
-    let (folder, config, store) = fresh();
+fn rotated_key_opens_only_older_copies() {
+    let (directory, config, store) = new_store();
     put(&store, 1, 1, "kept").unwrap();
-    let old = other_key(&folder, "old");
-    std::fs::copy(folder.path().join("token.seal"), folder.path().join("old")).unwrap();
-    store.suspend();
-    let past = SlotConfig { path: folder.path().join("past.db"), ..config.clone() };
+    let old = other_key(&directory, "old");
+    std::fs::copy(directory.path().join("token.seal"), directory.path().join("old")).unwrap();
+    store.close_for_fork();
+    let past = SlotConfig { path: directory.path().join("past.db"), ..config.clone() };
     std::fs::copy(&config.path, &past.path).unwrap();
     assert_eq!(rotate(&store, &config.seal), Ok((2, vec![1])));
     assert_eq!(opens(&config, &config.seal), Ok(()));
     assert_eq!(opens(&config, &old), Err(Error::TokenNotRecognized));
     assert_eq!(opens(&past, &old), Ok(()));
     assert_eq!(opens(&past, &config.seal), Err(Error::TokenNotRecognized));
-    assert_eq!(text(&store, 1).unwrap().as_deref(), Some("kept"), "who had it open goes on");
-    let mode =
-        std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(folder.path().join("token.seal")).unwrap());
+    assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("kept"), "who had it open goes on");
+    let mode = std::os::unix::fs::MetadataExt::mode(
+        &std::fs::metadata(directory.path().join("token.seal")).unwrap(),
+    );
     assert_eq!(mode & 0o777, 0o600);
 }
 
 #[test]
-fn a_passphrase_is_exchanged_too() {
-    let (folder, mut config, _) = fresh();
-    config.path = folder.path().join("other.db");
-    config.seal = passphrase_of(&folder, "correct horse\n");
+fn passphrase_can_be_rotated() {
+    let (directory, mut config, _) = new_store();
+    config.path = directory.path().join("other.db");
+    config.seal = passphrase_of(&directory, "correct horse\n");
     let store = Store::create(&config, |_| Ok(())).unwrap();
     let begin = |words: Option<&[u8]>| {
         let opened = store.opened_by(&config.seal).unwrap().unwrap();
-        Rotation::begin(opened, &config.seal, words.map(Secret::from))
+        SealRotation::begin(opened, &config.seal, words.map(Secret::from))
     };
     assert_eq!(begin(Some(b"correct horse")).err(), Some(Error::ActionProhibited), "the same");
     let salt = begin(None).unwrap();
@@ -214,17 +219,17 @@ fn a_passphrase_is_exchanged_too() {
     let words = begin(Some(b"battery staple")).unwrap();
     let number = store.write(|change| words.add(change)).unwrap();
     assert_eq!(store.write(|change| words.finish(change, &config.seal, Some(number))), Ok((3, vec![2])));
-    assert_eq!(std::fs::read(folder.path().join("words")).unwrap(), b"battery staple\n");
+    assert_eq!(std::fs::read(directory.path().join("words")).unwrap(), b"battery staple\n");
     assert_eq!(opens(&config, &config.seal), Ok(()));
-    passphrase_of(&folder, "correct horse");
+    passphrase_of(&directory, "correct horse");
     assert_eq!(opens(&config, &config.seal), Err(Error::TokenNotRecognized));
 }
 
 /// Covers rotations interrupted before and after the new key file was installed.
 #[test]
-fn what_was_broken_off_is_swept_by_the_next_exchange() {
+fn next_rotation_cleans_up_interrupted_one() {
     use SealState::*;
-    let (folder, config, store) = fresh();
+    let (directory, config, store) = new_store();
     let rotation = begin(&store, &config.seal).unwrap();
     assert_eq!(store.write(|change| rotation.add(change)), Ok(2));
     assert_eq!(states(&store, &config.seal), [(1, InUse), (2, LeftOver)]);
@@ -241,32 +246,32 @@ fn what_was_broken_off_is_swept_by_the_next_exchange() {
         Err(Error::FunctionCanceled)
     });
     assert_eq!(broken, Err(Error::FunctionCanceled));
-    assert!(rotation.may_be_in_place(&config.seal));
+    assert!(rotation.may_be_installed(&config.seal));
     assert_eq!(states(&store, &config.seal), [(3, LeftOver), (4, InUse)]);
     assert_eq!(opens(&config, &config.seal), Ok(()));
     assert_eq!(rotate(&store, &config.seal), Ok((5, vec![3, 4])));
-    let drafts = std::fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    let drafts = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(drafts.filter(|name| name.to_string_lossy().contains("draft")).count(), 0);
 }
 
 /// A rotation or removal aborts safely if the seals were changed concurrently.
 #[test]
-fn two_officers_at_once_lose_nothing() {
-    let (folder, config, store) = fresh();
+fn concurrent_seal_changes_are_safe() {
+    let (directory, config, store) = new_store();
     let late = begin(&store, &config.seal).unwrap();
     let number = store.write(|change| late.add(change)).unwrap();
     let seen = store.opened_by(&config.seal).unwrap();
     rotate(&store, &config.seal).unwrap();
     let finished = store.write(|change| late.finish(change, &config.seal, Some(number)));
     assert_eq!(finished, Err(Error::FunctionFailed));
-    assert!(!late.may_be_in_place(&config.seal));
+    assert!(!late.may_be_installed(&config.seal));
     let later = store.write(|change| late.add(change));
     assert_eq!(
         later,
         Err(Error::FunctionFailed),
         "the wrapping under a key that never comes would look good"
     );
-    add(&store, &other_key(&folder, "second")).unwrap();
+    add(&store, &other_key(&directory, "second")).unwrap();
     let removed = store.write(|change| change.remove_seal(3, seen.as_ref(), &config.seal, false));
     assert_eq!(removed, Err(Error::FunctionFailed));
     assert_eq!(opens(&config, &config.seal), Ok(()));
@@ -290,8 +295,8 @@ fn two_officers_at_once_lose_nothing() {
 }
 
 #[test]
-fn others_open_it_at_every_moment_of_many_exchanges() {
-    let (_folder, config, store) = fresh();
+fn token_opens_throughout_repeated_rotations() {
+    let (_directory, config, store) = new_store();
     let (done, openings) = (AtomicBool::new(false), AtomicU32::new(0));
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -313,9 +318,9 @@ fn others_open_it_at_every_moment_of_many_exchanges() {
 
 /// The new key file is installed, and the old key slot still exists but can no longer be opened.
 #[test]
-fn what_an_exchange_left_is_no_reason_to_remove_the_last_good_seal() {
+fn leftover_seal_does_not_allow_removing_last_valid_seal() {
     use SealState::*;
-    let (folder, config, store) = fresh();
+    let (directory, config, store) = new_store();
     let rotation = begin(&store, &config.seal).unwrap();
     let number = store.write(|change| rotation.add(change)).unwrap();
     let broken: Result<()> = store.write(|change| {
@@ -325,7 +330,7 @@ fn what_an_exchange_left_is_no_reason_to_remove_the_last_good_seal() {
     assert_eq!(broken, Err(Error::FunctionCanceled));
     assert_eq!(states(&store, &config.seal), [(1, LeftOver), (2, InUse)]);
     assert_eq!(remove(&store, &config.seal, 2, true), Err(Error::ActionProhibited), "the last good one");
-    let second = other_key(&folder, "second");
+    let second = other_key(&directory, "second");
     assert_eq!(add(&store, &second), Ok(3));
     assert_eq!(remove(&store, &config.seal, 2, true), Ok(()), "seal 3 is good");
     assert_eq!((opens(&config, &second), remove(&store, &second, 1, false)), (Ok(()), Ok(())));
@@ -334,18 +339,18 @@ fn what_an_exchange_left_is_no_reason_to_remove_the_last_good_seal() {
 
 /// Another process rotates the key after this one has read it, while it waits for the write lock.
 #[test]
-fn a_token_is_not_made_anew_under_a_key_that_was_exchanged() {
-    let (_folder, config, store) = fresh();
+fn reinitialisation_fails_if_seal_key_was_rotated() {
+    let (_directory, config, store) = new_store();
     put(&store, 1, 1, "kept").unwrap();
     let read = super::super::provider::material(&config.seal).unwrap();
     rotate(&store, &config.seal).unwrap();
     let again = |material: &Secret| {
-        Store::create_under(&config, Keys::random().unwrap(), material, |_| Ok(())).map(drop)
+        Store::create_sealed_with(&config, StoreKeys::random().unwrap(), material, |_| Ok(())).map(drop)
     };
     assert_eq!(again(&read), Err(Error::FunctionFailed));
     let present = Store::open(&config).unwrap();
     assert_eq!(present.token_id(), store.token_id());
-    assert_eq!(text(&present, 1).unwrap().as_deref(), Some("kept"));
+    assert_eq!(read_text(&present, 1).unwrap().as_deref(), Some("kept"));
     assert_eq!(again(&super::super::provider::material(&config.seal).unwrap()), Ok(()));
     assert_ne!(Store::open(&config).unwrap().token_id(), store.token_id());
 }

@@ -3,21 +3,21 @@
 
 use super::*;
 
-const PAGE: usize = 4096;
-const ZERO: [u8; PAGE] = [0; PAGE];
+const PAGE_SIZE: usize = 4096;
+const ZERO_PAGE: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
 #[test]
-fn a_file_with_pages_of_another_kind_is_refused() {
-    let (_folder, config, store) = fresh();
+fn auto_vacuum_file_is_rejected() {
+    let (_directory, config, store) = new_store();
     put(&store, 1, 1, "text").unwrap();
     drop(store);
     for (setting, opens) in [("1", Err(Error::TokenNotRecognized)), ("0", Ok(()))] {
-        raw(&config).execute_batch(&format!("PRAGMA auto_vacuum = {setting}; VACUUM;")).unwrap();
+        raw_connection(&config).execute_batch(&format!("PRAGMA auto_vacuum = {setting}; VACUUM;")).unwrap();
         assert_eq!(Store::open(&config).map(|_| ()), opens);
     }
 }
 
-struct Walk {
+struct PageWalker {
     file: Vec<u8>,
     /// The pages visited so far.
     pages: Vec<usize>,
@@ -27,22 +27,22 @@ struct Walk {
 
 /// Returns the locations of nonzero unused bytes in a checkpointed file. Panics unless every page occurs exactly once
 /// in the B-trees, overflow chains and free list.
-pub fn unused(config: &SlotConfig, connection: &rusqlite::Connection) -> Vec<String> {
+pub fn find_nonzero_unused_bytes(config: &SlotConfig, connection: &rusqlite::Connection) -> Vec<String> {
     let mut statement =
         connection.prepare_cached("SELECT rootpage FROM sqlite_schema WHERE rootpage > 0").unwrap();
     let roots =
         statement.query_map([], |row| row.get::<_, u32>(0)).unwrap().map(|root| root.unwrap() as usize);
     let file = std::fs::read(&config.path).unwrap();
-    let mut walk = Walk { file, pages: Vec::new(), found: Vec::new() };
+    let mut walk = PageWalker { file, pages: Vec::new(), found: Vec::new() };
     walk.tree(1);
     roots.for_each(|root| walk.tree(root));
     walk.free_list();
     walk.pages.sort_unstable();
-    assert_eq!(walk.pages, (1..=walk.file.len() / PAGE).collect::<Vec<_>>(), "each page once");
+    assert_eq!(walk.pages, (1..=walk.file.len() / PAGE_SIZE).collect::<Vec<_>>(), "each page once");
     walk.found
 }
 
-impl Walk {
+impl PageWalker {
     fn number(&self, at: usize, length: usize) -> usize {
         self.file[at..at + length].iter().fold(0, |number, byte| number << 8 | usize::from(*byte))
     }
@@ -63,15 +63,15 @@ impl Walk {
     }
 
     fn check(&mut self, what: &str, from: usize, to: usize) {
-        if self.file[from..to] != ZERO[..to - from] {
-            let (page, at) = (from / PAGE + 1, from % PAGE);
+        if self.file[from..to] != ZERO_PAGE[..to - from] {
+            let (page, at) = (from / PAGE_SIZE + 1, from % PAGE_SIZE);
             self.found.push(format!("{what} of page {page}, {} bytes from {at}", to - from));
         }
     }
 
     fn tree(&mut self, page: usize) {
         self.pages.push(page);
-        let start = (page - 1) * PAGE;
+        let start = (page - 1) * PAGE_SIZE;
         let head = if page == 1 { start + 100 } else { start };
         let (kind, cells, content) = (self.file[head], self.number(head + 3, 2), self.number(head + 5, 2));
         assert!(matches!(kind, 2 | 5 | 10 | 13), "page {page} of kind {kind}");
@@ -96,7 +96,7 @@ impl Walk {
             self.check("a free block", end, from);
             end = to;
         }
-        self.check("the end", end, start + PAGE);
+        self.check("the end", end, start + PAGE_SIZE);
         if !leaf {
             self.tree(self.number(head + 8, 4));
         }
@@ -114,42 +114,42 @@ impl Walk {
         }
         let (length, after) = self.varint(at);
         at = if kind == 13 { self.varint(after).1 } else { after };
-        let (least, most) = ((PAGE - 12) * 32 / 255 - 23, (PAGE - 12) * 64 / 255 - 23);
-        let most = if kind == 13 { PAGE - 35 } else { most };
-        if length <= most {
+        let (min_local, max_local) = ((PAGE_SIZE - 12) * 32 / 255 - 23, (PAGE_SIZE - 12) * 64 / 255 - 23);
+        let max_local = if kind == 13 { PAGE_SIZE - 35 } else { max_local };
+        if length <= max_local {
             return (at + length).max(start + 4);
         }
-        let here = least + (length - least) % (PAGE - 4);
-        let here = if here <= most { here } else { least };
-        let (mut next, mut rest) = (self.number(at + here, 4), length - here);
+        let local_length = min_local + (length - min_local) % (PAGE_SIZE - 4);
+        let local_length = if local_length <= max_local { local_length } else { min_local };
+        let (mut next, mut rest) = (self.number(at + local_length, 4), length - local_length);
         while rest > 0 {
             self.pages.push(next);
-            let page = (next - 1) * PAGE;
-            let part = rest.min(PAGE - 4);
-            self.check("the end of a chain", page + 4 + part, page + PAGE);
+            let page = (next - 1) * PAGE_SIZE;
+            let part = rest.min(PAGE_SIZE - 4);
+            self.check("the end of a chain", page + 4 + part, page + PAGE_SIZE);
             (next, rest) = (self.number(page, 4), rest - part);
         }
         assert_eq!(next, 0);
-        at + here + 4
+        at + local_length + 4
     }
 
     fn free_list(&mut self) {
         let mut trunk = self.number(32, 4);
         while trunk != 0 {
             self.pages.push(trunk);
-            let start = (trunk - 1) * PAGE;
+            let start = (trunk - 1) * PAGE_SIZE;
             let leaves = self.number(start + 4, 4);
             for leaf in 0..leaves {
                 let leaf = self.number(start + 8 + 4 * leaf, 4);
                 self.pages.push(leaf);
-                self.check("a free page", (leaf - 1) * PAGE, leaf * PAGE);
+                self.check("a free page", (leaf - 1) * PAGE_SIZE, leaf * PAGE_SIZE);
             }
             // Stale entries may follow the end of the list, but they are only page numbers.
-            let numbers = self.file[start + 8 + 4 * leaves..start + PAGE].chunks(4);
+            let numbers = self.file[start + 8 + 4 * leaves..start + PAGE_SIZE].chunks(4);
             assert!(
                 numbers
                     .map(|number| u32::from_be_bytes(number.try_into().unwrap()))
-                    .all(|page| page as usize <= self.file.len() / PAGE)
+                    .all(|page| page as usize <= self.file.len() / PAGE_SIZE)
             );
             trunk = self.number(start, 4);
         }

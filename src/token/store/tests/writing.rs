@@ -5,11 +5,11 @@ use super::*;
 /// The first writer holds the lock until four others are queued. Two of those succeed, one fails and one panics. All
 /// successful writes share one commit.
 #[test]
-fn writers_who_wait_are_committed_together() {
-    let (_folder, config, store) = fresh();
+fn queued_writers_share_one_commit() {
+    let (_directory, config, store) = new_store();
     let other = Store::open(&config).unwrap();
     let all_wait = || {
-        while store.coming.load(Ordering::SeqCst) < 4 {
+        while store.waiting_writers.load(Ordering::SeqCst) < 4 {
             std::thread::yield_now();
         }
     };
@@ -28,7 +28,8 @@ fn writers_who_wait_are_committed_together() {
             let other = &other;
             scope.spawn(move || {
                 store.write(|change| {
-                    let seen = std::thread::scope(|scope| scope.spawn(|| text(other, 1)).join().unwrap());
+                    let seen =
+                        std::thread::scope(|scope| scope.spawn(|| read_text(other, 1)).join().unwrap());
                     assert_eq!(seen, Ok(None), "nobody has seen the first one's yet");
                     put_in(change, id, 1, "text")
                 })
@@ -48,7 +49,7 @@ fn writers_who_wait_are_committed_together() {
         assert_eq!(first.join().unwrap(), Ok(()));
         good.into_iter().for_each(|one| assert_eq!(one.join().unwrap(), Ok(())));
     });
-    let there = [1, 2, 3, 4, 5].map(|id| text(&other, id).unwrap().is_some());
+    let there = [1, 2, 3, 4, 5].map(|id| read_text(&other, id).unwrap().is_some());
     assert_eq!(there, [true, true, true, false, false]);
     assert!(other.verify().unwrap().faults.is_empty());
     put(&store, 6, 1, "and one goes on").unwrap();
@@ -58,7 +59,7 @@ fn writers_who_wait_are_committed_together() {
 /// of times before the other got the lock.
 #[test]
 fn a_busy_writer_starves_nobody() {
-    let (_folder, config, store) = fresh();
+    let (_directory, config, store) = new_store();
     let (other, stop, commits) = (Store::open(&config).unwrap(), AtomicBool::new(false), AtomicU32::new(0));
     let mut meanwhile: Vec<u32> = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -81,7 +82,7 @@ fn a_busy_writer_starves_nobody() {
     });
     meanwhile.sort_unstable();
     // Use the median, because the scheduler occasionally delays a thread.
-    let middle = meanwhile[meanwhile.len() / 2];
+    let median = meanwhile[meanwhile.len() / 2];
     println!("commits of the busy one during a turn: {meanwhile:?}");
-    assert!(middle < 100, "{meanwhile:?}");
+    assert!(median < 100, "{meanwhile:?}");
 }

@@ -12,7 +12,7 @@
 //! and any later call on a revoked number fails without reaching the kernel. The store then reopens its connections
 //! ([`is_revoked`]).
 
-use super::index;
+use super::wal_hooks;
 use rusqlite::{Connection, ffi};
 use rustix::fs::{Mode, OFlags};
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -22,19 +22,19 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use strongroom_crypto::random;
 
 /// The lowest offset used to tag a descriptor. All tags are below 2 GiB, which every file system supports.
-const FIRST_OFFSET: i64 = 1 << 30;
+const MIN_TAG_OFFSET: i64 = 1 << 30;
 
 /// A regular file that SQLite has open.
-struct Tracked {
-    number: RawFd,
+struct TrackedDescriptor {
+    fd: RawFd,
     /// The offset that identifies the open file; `None` once it is revoked.
     offset: Option<i64>,
     /// A hash of the token file's path, shared by the database, its WAL and its WAL index.
     token: u64,
 }
 
-struct Table {
-    open: Vec<Tracked>,
+struct DescriptorTable {
+    open: Vec<TrackedDescriptor>,
     /// How many descriptors were opened so far.
     opened: u32,
     /// How often the descriptors were revoked.
@@ -42,36 +42,37 @@ struct Table {
 }
 
 /// Read-locked during each system call, so that [`DescriptorTable::revoke`] cannot close a descriptor in use.
-static TABLE: RwLock<Table> = RwLock::new(Table { open: Vec::new(), opened: 0, generation: 0 });
+static DESCRIPTORS: RwLock<DescriptorTable> =
+    RwLock::new(DescriptorTable { open: Vec::new(), opened: 0, generation: 0 });
 
-fn table() -> RwLockReadGuard<'static, Table> {
-    TABLE.read().unwrap_or_else(PoisonError::into_inner)
+fn table() -> RwLockReadGuard<'static, DescriptorTable> {
+    DESCRIPTORS.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn table_mut() -> RwLockWriteGuard<'static, Table> {
-    TABLE.write().unwrap_or_else(PoisonError::into_inner)
+fn table_mut() -> RwLockWriteGuard<'static, DescriptorTable> {
+    DESCRIPTORS.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Tracked {
+impl TrackedDescriptor {
     fn is_ours(&self) -> bool {
         // SAFETY: the call takes no pointers. It only reads the offset, so it is harmless even on an application's
         // descriptor.
-        self.offset == Some(unsafe { libc::lseek(self.number, 0, libc::SEEK_CUR) })
+        self.offset == Some(unsafe { libc::lseek(self.fd, 0, libc::SEEK_CUR) })
     }
 
     /// Closes the descriptor if it is still ours.
     fn close(&mut self) {
         if self.is_ours() {
             // SAFETY: SQLite opened this descriptor, and can no longer use it.
-            unsafe { libc::close(self.number) };
+            unsafe { libc::close(self.fd) };
         }
         self.offset = None;
     }
 }
 
-impl Table {
-    fn find(&self, number: RawFd) -> Option<&Tracked> {
-        self.open.iter().find(|tracked| tracked.number == number)
+impl DescriptorTable {
+    fn find(&self, fd: RawFd) -> Option<&TrackedDescriptor> {
+        self.open.iter().find(|tracked| tracked.fd == fd)
     }
 
     /// Revokes all descriptors if one was lost.
@@ -82,7 +83,7 @@ impl Table {
     }
 
     fn revoke(&mut self) {
-        self.open.iter_mut().for_each(Tracked::close);
+        self.open.iter_mut().for_each(TrackedDescriptor::close);
         self.generation = self.generation.wrapping_add(1);
     }
 
@@ -91,8 +92,8 @@ impl Table {
     /// which releases its locks.
     fn reserve_numbers(&self) -> Vec<OwnedFd> {
         let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
-        let is_unfit = |number| number <= libc::STDERR_FILENO || self.find(number).is_some();
-        std::iter::from_fn(open).take_while(|free| is_unfit(free.as_raw_fd())).collect()
+        let must_avoid = |fd| fd <= libc::STDERR_FILENO || self.find(fd).is_some();
+        std::iter::from_fn(open).take_while(|free| must_avoid(free.as_raw_fd())).collect()
     }
 
     /// Returns a new tag offset. The sequence starts at random, to differ from that of another copy of this library.
@@ -103,7 +104,7 @@ impl Table {
             self.opened = u32::from_le_bytes(start);
         }
         self.opened = self.opened.wrapping_add(1);
-        FIRST_OFFSET + i64::from(self.opened) % FIRST_OFFSET
+        MIN_TAG_OFFSET + i64::from(self.opened) % MIN_TAG_OFFSET
     }
 }
 
@@ -117,25 +118,26 @@ pub fn check_all() {
     table_mut().revoke_if_lost();
 }
 
-/// Closes all descriptors, so that every store opens its files again. The caller holds `GATE` for writing.
+/// Closes all descriptors, so that every store opens its files again. The caller holds `FORK_GATE` for writing.
 pub fn revoke_all() {
     table_mut().revoke();
 }
 
 /// Returns whether this descriptor is not known to be revoked. Makes no system call.
-pub fn is_live(number: RawFd) -> bool {
-    table().find(number).is_none_or(|tracked| tracked.offset.is_some())
+pub fn is_live(fd: RawFd) -> bool {
+    table().find(fd).is_none_or(|tracked| tracked.offset.is_some())
 }
 
 /// Returns whether all descriptors of this descriptor's token, and hence their locks, are still valid. Revokes them
 /// otherwise.
-pub fn is_intact(number: RawFd) -> bool {
+pub fn is_intact(fd: RawFd) -> bool {
     let table = table();
-    let Some(this) = table.find(number) else { return true };
+    let Some(this) = table.find(fd) else { return true };
     if this.offset.is_none() {
         return false;
     }
-    let is_lost = |other: &Tracked| other.token == this.token && other.offset.is_some() && !other.is_ours();
+    let is_lost =
+        |other: &TrackedDescriptor| other.token == this.token && other.offset.is_some() && !other.is_ours();
     let lost = table.open.iter().any(is_lost);
     drop(table);
     if lost {
@@ -152,7 +154,7 @@ pub fn is_revoked(connection: &Connection) -> bool {
     unsafe {
         let to = (&raw mut file).cast();
         ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
-        !file.is_null() && !(*file).pMethods.is_null() && !is_intact(index::descriptor(file))
+        !file.is_null() && !(*file).pMethods.is_null() && !is_intact(wal_hooks::descriptor(file))
     }
 }
 
@@ -161,35 +163,35 @@ pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
     let mut table = table_mut();
     table.revoke_if_lost();
     let reserved = table.reserve_numbers();
-    let number = open();
+    let fd = open();
     let error = errno();
     drop(reserved);
-    if number < 0 {
+    if fd < 0 {
         return fail(error);
     }
-    if table.find(number).is_some() {
+    if table.find(fd).is_some() {
         // Another application thread has just closed this descriptor number.
         table.revoke();
         // SAFETY: the descriptor was opened above and has not been shared.
-        unsafe { libc::close(number) };
+        unsafe { libc::close(fd) };
         return fail(libc::EBADF);
     }
     let offset = table.next_offset();
     // SQLite also briefly opens directories and /dev/urandom, which are not tracked.
     // SAFETY: the call takes no pointers, and the descriptor was opened above.
-    if is_regular(number) && unsafe { libc::lseek(number, offset, libc::SEEK_SET) } == offset {
-        table.open.push(Tracked { number, offset: Some(offset), token: token_of(name) });
+    if is_regular(fd) && unsafe { libc::lseek(fd, offset, libc::SEEK_SET) } == offset {
+        table.open.push(TrackedDescriptor { fd, offset: Some(offset), token: token_path_hash(name) });
     }
-    number
+    fd
 }
 
-fn is_regular(number: RawFd) -> bool {
+fn is_regular(fd: RawFd) -> bool {
     // SAFETY: the caller has just opened it.
-    let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
+    let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
     rustix::fs::fstat(file).is_ok_and(|file| file.st_mode & libc::S_IFMT == libc::S_IFREG)
 }
 
-fn token_of(name: &Path) -> u64 {
+fn token_path_hash(name: &Path) -> u64 {
     use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
     let name = name.as_os_str().as_encoded_bytes();
     let token = name.strip_suffix(b"-wal").or_else(|| name.strip_suffix(b"-shm")).unwrap_or(name);
@@ -208,13 +210,13 @@ fn fail<T: From<i8>>(error: c_int) -> T {
 }
 
 /// Runs a system call on one of SQLite's descriptors, or fails with `EBADF` if the descriptor is no longer valid.
-pub fn guarded<T: From<i8>>(number: RawFd, call: impl FnOnce() -> T) -> T {
-    guarded_in_generation(number, |_| call())
+pub fn guarded<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
+    guarded_in_generation(fd, |_| call())
 }
 
-fn guarded_in_generation<T: From<i8>>(number: RawFd, call: impl FnOnce(u32) -> T) -> T {
+fn guarded_in_generation<T: From<i8>>(fd: RawFd, call: impl FnOnce(u32) -> T) -> T {
     let table = table();
-    if table.find(number).is_none_or(Tracked::is_ours) {
+    if table.find(fd).is_none_or(TrackedDescriptor::is_ours) {
         let (result, error) = (call(table.generation), errno());
         drop(table);
         fail::<c_int>(error);
@@ -225,11 +227,11 @@ fn guarded_in_generation<T: From<i8>>(number: RawFd, call: impl FnOnce(u32) -> T
     fail(libc::EBADF)
 }
 
-unsafe extern "C" fn close(number: c_int) -> c_int {
+unsafe extern "C" fn close(fd: c_int) -> c_int {
     let mut table = table_mut();
-    let Some(at) = table.open.iter().position(|tracked| tracked.number == number) else {
+    let Some(at) = table.open.iter().position(|tracked| tracked.fd == fd) else {
         // SAFETY: an untracked descriptor that SQLite opened briefly.
-        return unsafe { libc::close(number) };
+        return unsafe { libc::close(fd) };
     };
     if table.open[at].offset.is_some() && !table.open[at].is_ours() {
         table.revoke();
@@ -240,16 +242,16 @@ unsafe extern "C" fn close(number: c_int) -> c_int {
 
 /// Mixes the generation into the device number. SQLite shares locks, the WAL index and cached descriptors among all
 /// connections to one device and inode, and a new connection must not share them with a revoked one that is still open.
-fn separate(file: &mut libc::stat, generation: u32) {
+fn tag_device_with_generation(file: &mut libc::stat, generation: u32) {
     file.st_dev ^= u64::from(generation).rotate_right(16);
 }
 
-unsafe extern "C" fn fstat(number: c_int, file: *mut libc::stat) -> c_int {
+unsafe extern "C" fn fstat(fd: c_int, file: *mut libc::stat) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged. The structure is read only after a successful call.
-    guarded_in_generation(number, |generation| unsafe {
-        let result = libc::fstat(number, file);
+    guarded_in_generation(fd, |generation| unsafe {
+        let result = libc::fstat(fd, file);
         if result == 0 {
-            separate(&mut *file, generation);
+            tag_device_with_generation(&mut *file, generation);
         }
         result
     })
@@ -260,16 +262,16 @@ unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
     unsafe {
         let result = libc::stat(path, file);
         if result == 0 {
-            separate(&mut *file, generation());
+            tag_device_with_generation(&mut *file, generation());
         }
         result
     }
 }
 
 /// `fcntl` is variadic, but SQLite passes at most one extra argument, which Linux ABIs pass like a fixed one.
-unsafe extern "C" fn fcntl(number: c_int, command: c_int, argument: *mut c_void) -> c_int {
+unsafe extern "C" fn fcntl(fd: c_int, command: c_int, argument: *mut c_void) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged.
-    guarded(number, || unsafe { libc::fcntl(number, command, argument) })
+    guarded(fd, || unsafe { libc::fcntl(fd, command, argument) })
 }
 
 unsafe extern "C" fn mmap(
@@ -277,13 +279,13 @@ unsafe extern "C" fn mmap(
     length: usize,
     protection: c_int,
     flags: c_int,
-    number: c_int,
+    fd: c_int,
     offset: i64,
 ) -> *mut c_void {
     let mut mapped = libc::MAP_FAILED;
-    guarded(number, || {
+    guarded(fd, || {
         // SAFETY: SQLite's arguments are forwarded unchanged.
-        mapped = unsafe { libc::mmap(at, length, protection, flags, number, offset) };
+        mapped = unsafe { libc::mmap(at, length, protection, flags, fd, offset) };
         0
     });
     mapped
@@ -292,9 +294,9 @@ unsafe extern "C" fn mmap(
 /// Defines wrappers for system calls that take a descriptor first and need only the validity check.
 macro_rules! guarded_calls {
     ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
-        unsafe extern "C" fn $name(number: c_int, $($argument: $type),*) -> $result {
+        unsafe extern "C" fn $name(fd: c_int, $($argument: $type),*) -> $result {
             // SAFETY: SQLite's arguments are forwarded unchanged.
-            guarded(number, || unsafe { libc::$name(number, $($argument),*) })
+            guarded(fd, || unsafe { libc::$name(fd, $($argument),*) })
         }
     )*};
 }

@@ -13,74 +13,74 @@ use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 
 /// Length of a frame header (SQLite file format, 4.1). The WAL's file header is longer.
-const HEADER: usize = 24;
+const FRAME_HEADER_LENGTH: usize = 24;
 /// Flush threshold in bytes. The "unix" VFS accepts less than 128 KiB per write.
-const MOST: usize = 100 << 10;
+const FLUSH_THRESHOLD: usize = 100 << 10;
 
 /// Buffered frames that are contiguous in the WAL.
 #[derive(Default)]
-struct Frames {
+struct FrameBuffer {
     start: i64,
     bytes: Vec<u8>,
     /// Whether the frame that is being written ends a commit.
-    last: bool,
+    is_commit_frame: bool,
     /// Whether the original `xSync` has run once. It also syncs the directory entry of a new WAL.
     synced: bool,
 }
 
 /// SQLite's original I/O methods for a WAL.
-static THEIRS: OnceLock<&'static ffi::sqlite3_io_methods> = OnceLock::new();
+static ORIGINAL_METHODS: OnceLock<&'static ffi::sqlite3_io_methods> = OnceLock::new();
 /// The WAL I/O methods with our buffering overrides.
-static OURS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
+static BUFFERED_METHODS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
 /// Offset of the buffer pointer in a file structure, directly after SQLite's part.
-static BEHIND: OnceLock<usize> = OnceLock::new();
+static BUFFER_POINTER_OFFSET: OnceLock<usize> = OnceLock::new();
 
 /// Records the size of SQLite's file structure, and returns the number of extra bytes needed after it.
-pub fn room(theirs: c_int) -> c_int {
-    BEHIND.get_or_init(|| usize::try_from(theirs).unwrap_or_default());
-    size_of::<*mut Frames>() as c_int
+pub fn extra_file_size(base_size: c_int) -> c_int {
+    BUFFER_POINTER_OFFSET.get_or_init(|| usize::try_from(base_size).unwrap_or_default());
+    size_of::<*mut FrameBuffer>() as c_int
 }
 
 /// Enables write buffering for a WAL file.
 ///
 /// # Safety
 /// `file` must be a WAL opened by SQLite's "unix" VFS, followed by [`extra_file_size`] spare bytes.
-pub unsafe fn watch(file: *mut ffi::sqlite3_file) {
+pub unsafe fn enable_buffering(file: *mut ffi::sqlite3_file) {
     // SAFETY: the method table of an open file is a SQLite constant.
     unsafe {
-        let theirs = THEIRS.get_or_init(|| &*(*file).pMethods);
-        let ours = OURS.get_or_init(|| ffi::sqlite3_io_methods {
+        let original = ORIGINAL_METHODS.get_or_init(|| &*(*file).pMethods);
+        let buffered = BUFFERED_METHODS.get_or_init(|| ffi::sqlite3_io_methods {
             xClose: Some(close),
             xRead: Some(read),
             xWrite: Some(write),
             xTruncate: Some(truncate),
             xSync: Some(sync),
             xFileSize: Some(size),
-            ..**theirs
+            ..**original
         });
-        place(file).write_unaligned(Box::into_raw(Box::default()));
-        (*file).pMethods = ours;
+        buffer_pointer(file).write_unaligned(Box::into_raw(Box::default()));
+        (*file).pMethods = buffered;
     }
 }
 
-fn place(file: *mut ffi::sqlite3_file) -> *mut *mut Frames {
-    file.cast::<u8>().wrapping_add(BEHIND.get().copied().unwrap_or_default()).cast()
+fn buffer_pointer(file: *mut ffi::sqlite3_file) -> *mut *mut FrameBuffer {
+    file.cast::<u8>().wrapping_add(BUFFER_POINTER_OFFSET.get().copied().unwrap_or_default()).cast()
 }
 
 /// Writes the buffered frames to the file.
-unsafe fn flush(file: *mut ffi::sqlite3_file, frames: &mut Frames) -> c_int {
+unsafe fn flush(file: *mut ffi::sqlite3_file, frames: &mut FrameBuffer) -> c_int {
     if frames.bytes.is_empty() {
         return ffi::SQLITE_OK;
     }
     let (start, length) = (frames.bytes.as_ptr().cast(), frames.bytes.len() as c_int);
     // SAFETY: `start` points to `length` readable bytes.
-    let code = unsafe { pass(file, start, length, frames.start) };
+    let code = unsafe { write_through(file, start, length, frames.start) };
     frames.bytes.clear();
     code
 }
 
-unsafe fn pass(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, at: i64) -> c_int {
-    match THEIRS.get().and_then(|theirs| theirs.xWrite) {
+unsafe fn write_through(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, at: i64) -> c_int {
+    match ORIGINAL_METHODS.get().and_then(|original| original.xWrite) {
         // SAFETY: the caller guarantees arguments that are valid for `xWrite`.
         Some(write) => unsafe { write(file, from, length, at) },
         None => ffi::SQLITE_IOERR_WRITE,
@@ -97,30 +97,30 @@ unsafe extern "C" fn write(
     // `length` bytes.
     let (frames, bytes) = unsafe {
         let count = usize::try_from(length).unwrap_or_default();
-        (&mut **place(file), std::slice::from_raw_parts(from.cast::<u8>(), count))
+        (&mut **buffer_pointer(file), std::slice::from_raw_parts(from.cast::<u8>(), count))
     };
-    let follows = !frames.bytes.is_empty() && frames.start + frames.bytes.len() as i64 == at;
-    if !follows {
+    let is_contiguous = !frames.bytes.is_empty() && frames.start + frames.bytes.len() as i64 == at;
+    if !is_contiguous {
         // SAFETY: as above.
         let code = unsafe { flush(file, frames) };
         if code != ffi::SQLITE_OK {
             return code;
         }
-        if bytes.len() != HEADER {
+        if bytes.len() != FRAME_HEADER_LENGTH {
             // SAFETY: as above.
-            return unsafe { pass(file, from, length, at) };
+            return unsafe { write_through(file, from, length, at) };
         }
         frames.start = at;
     }
     frames.bytes.extend_from_slice(bytes);
-    if let (HEADER, Some(size)) = (bytes.len(), bytes.get(4..8)) {
+    if let (FRAME_HEADER_LENGTH, Some(size)) = (bytes.len(), bytes.get(4..8)) {
         // This field is the database size after the commit. It is nonzero only in a commit's last frame.
-        frames.last = size != [0; 4];
+        frames.is_commit_frame = size != [0; 4];
         return ffi::SQLITE_OK;
     }
-    let enough = frames.last || frames.bytes.len() >= MOST;
+    let should_flush = frames.is_commit_frame || frames.bytes.len() >= FLUSH_THRESHOLD;
     // SAFETY: as above.
-    if enough { unsafe { flush(file, frames) } } else { ffi::SQLITE_OK }
+    if should_flush { unsafe { flush(file, frames) } } else { ffi::SQLITE_OK }
 }
 
 /// Defines methods that flush the buffer and then call SQLite's original method.
@@ -129,7 +129,7 @@ macro_rules! after_flush {
         unsafe extern "C" fn $name(file: *mut ffi::sqlite3_file, $($argument: $type),*) -> c_int {
             // SAFETY: as for `write`; the arguments are SQLite's.
             unsafe {
-                match (flush(file, &mut **place(file)), THEIRS.get().and_then(|theirs| theirs.$theirs)) {
+                match (flush(file, &mut **buffer_pointer(file)), ORIGINAL_METHODS.get().and_then(|theirs| theirs.$theirs)) {
                     (ffi::SQLITE_OK, Some(method)) => method(file, $($argument),*),
                     (ffi::SQLITE_OK, None) => ffi::$broken,
                     (code, _) => code,
@@ -150,7 +150,7 @@ after_flush! {
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: as for `write`.
     unsafe {
-        let frames = &mut **place(file);
+        let frames = &mut **buffer_pointer(file);
         if !std::mem::replace(&mut frames.synced, true) {
             return sync_all(file, flags);
         }
@@ -165,7 +165,10 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the box was allocated by `enable_buffering`, and SQLite closes a file only once.
     unsafe {
-        drop(Box::from_raw(place(file).read_unaligned()));
-        THEIRS.get().and_then(|theirs| theirs.xClose).map_or(ffi::SQLITE_IOERR_CLOSE, |close| close(file))
+        drop(Box::from_raw(buffer_pointer(file).read_unaligned()));
+        ORIGINAL_METHODS
+            .get()
+            .and_then(|original| original.xClose)
+            .map_or(ffi::SQLITE_IOERR_CLOSE, |close| close(file))
     }
 }

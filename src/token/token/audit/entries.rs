@@ -1,27 +1,27 @@
 //! Reads the audit log for the token's internal use, without an access check.
 
-use crate::audit::Entry;
+use crate::audit::AuditEntry;
 use crate::store::Store;
 use strongroom_base::error::Result;
 
 /// How many entries are read at once.
-const BATCH: usize = 1000;
+const BATCH_SIZE: usize = 1000;
 
 /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Skips entries
 /// that cannot be decrypted or parsed.
-pub(in crate::token) fn entries(
+pub(in crate::token) fn for_each_entry(
     store: &Store,
     from: u64,
-    take: &mut dyn FnMut(u64, &Entry) -> bool,
+    visit: &mut dyn FnMut(u64, &AuditEntry) -> bool,
 ) -> Result<()> {
     let mut next = from;
     loop {
-        let lines = store.lines(next, BATCH)?;
+        let lines = store.lines(next, BATCH_SIZE)?;
         let Some((last, _)) = lines.last() else { return Ok(()) };
         next = last + 1;
         for (sequence, line) in &lines {
-            let entry = line.as_deref().and_then(Entry::parse);
-            if entry.is_some_and(|entry| !take(*sequence, &entry)) {
+            let entry = line.as_deref().and_then(AuditEntry::parse);
+            if entry.is_some_and(|entry| !visit(*sequence, &entry)) {
                 return Ok(());
             }
         }

@@ -4,11 +4,11 @@
 //! it. Always write through [`Token::write`], never directly to the store: it adds this process's aggregated login
 //! events, and forwards the entries to syslog after the commit.
 
-use crate::audit::{self, Entry, Event, Note, chain};
-use crate::store::{Change, ReadRecords};
-use crate::token::records::token::ReadOwnRecord;
+use crate::audit::{self, AuditEntry, Event, PendingAuditEntry, chain};
+use crate::store::{ReadRecords, WriteTransaction};
+use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::AUDIT_KEY;
-use crate::token::transaction::Durable;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use cryptoki_sys::{CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use std::sync::Arc;
@@ -19,51 +19,62 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 
 mod entries;
+mod login_counts;
 mod prune;
 mod read;
-mod repeats;
-mod switches;
+mod rule_changes;
 
-pub(in crate::token) use entries::entries;
-pub use prune::Pruned;
-pub use read::{Filter, Named, Verification};
-pub(in crate::token) use repeats::Repeats;
+pub(in crate::token) use entries::for_each_entry;
+pub(in crate::token) use login_counts::PendingLoginCounts;
+pub use prune::AuditPruneResult;
+pub use read::{AuditFilter, AuditUserFilter, AuditVerification};
 
 /// Each entry whose number is a multiple of this is a checkpoint.
-const EVERY: u64 = 256;
+const CHECKPOINT_INTERVAL: u64 = 256;
 
-impl Change<'_> {
+impl WriteTransaction<'_> {
     /// Appends an audit entry to this transaction, with `actor` as its actor.
-    pub(in crate::token) fn audit(&mut self, who: Option<&Arc<Login>>, note: Note) -> Result<()> {
-        self.enter(note.by(who.map(|login| login.person())))
+    pub(in crate::token) fn audit(
+        &mut self,
+        actor: Option<&Arc<Login>>,
+        note: PendingAuditEntry,
+    ) -> Result<()> {
+        self.append_audit_entry(note.by(actor.map(|login| login.person())))
     }
 
     /// Appends an audit entry whose actor is already set.
-    pub fn enter(&mut self, note: Note) -> Result<()> {
-        if self.is_room_scarce() {
+    pub fn append_audit_entry(&mut self, note: PendingAuditEntry) -> Result<()> {
+        if self.is_using_reserve() {
             return Ok(());
         }
         self.append_note(note)?;
-        if (self.tip().sequence + 1).is_multiple_of(EVERY) { self.checkpoint(None) } else { Ok(()) }
+        if (self.tip().sequence + 1).is_multiple_of(CHECKPOINT_INTERVAL) {
+            self.checkpoint(None)
+        } else {
+            Ok(())
+        }
     }
 
-    fn append_note(&mut self, note: Note) -> Result<()> {
-        let line = Entry::new(note, self.tip(), SystemTime::now()).line()?;
+    fn append_note(&mut self, note: PendingAuditEntry) -> Result<()> {
+        let line = AuditEntry::new(note, self.tip(), SystemTime::now()).line()?;
         self.append(line)
     }
 
     /// Appends a checkpoint, which signs all entries so far.
-    pub(in crate::token) fn checkpoint(&mut self, who: Option<&Arc<Login>>) -> Result<()> {
-        let seed = seed_in(&self.own_record()?.1)?;
+    pub(in crate::token) fn checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
+        let seed = audit_key_seed(&self.token_record()?.1)?;
         let note = chain::checkpoint(&seed, &self.token_id().to_string(), &self.tip())?;
-        self.append_note(note.by(who.map(|login| login.person())))
+        self.append_note(note.by(actor.map(|login| login.person())))
     }
 }
 
-impl Note {
+impl PendingAuditEntry {
     /// Adds the SHA-256 of the SubjectPublicKeyInfo of each public or private key among these objects. A key pair
     /// yields one hash; several hashes are separated by spaces.
-    pub(in crate::token) fn public_keys<'a>(self, objects: impl IntoIterator<Item = &'a Object>) -> Note {
+    pub(in crate::token) fn with_public_key_hashes<'a>(
+        self,
+        objects: impl IntoIterator<Item = &'a Object>,
+    ) -> PendingAuditEntry {
         let keys =
             objects.into_iter().filter(|object| matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY));
         let mut hashes = Vec::new();
@@ -84,7 +95,7 @@ fn limit_subject(event: Event, key: &Key) -> String {
 }
 
 /// Returns the seed of the audit signing key from the token's metadata record.
-pub(in crate::token) fn seed_in(fields: &Object) -> Result<Secret> {
+pub(in crate::token) fn audit_key_seed(fields: &Object) -> Result<Secret> {
     let seed = Some(fields.bytes(AUDIT_KEY)).filter(|seed| !seed.is_empty()).map(Secret::from);
     seed.ok_or_else(|| Error::DeviceError.because("the token's own record has no audit key"))
 }
@@ -92,28 +103,31 @@ pub(in crate::token) fn seed_in(fields: &Object) -> Result<Secret> {
 impl Token {
     /// Writes an audit entry for an action that changes nothing else. Does nothing if the file is read-only: anyone who
     /// can write-protect it can also copy it.
-    pub fn record(&self, access: Access<'_>, note: Note) -> Result<()> {
-        self.record_note(note.by(access.login.map(|login| login.person())))
+    pub fn record(&self, access: Access<'_>, note: PendingAuditEntry) -> Result<()> {
+        self.record_entry(note.by(access.login.map(|login| login.person())))
     }
 
     /// Like [`Token::record`], for an entry whose actor is already set. A rate-limited entry may be only counted.
-    pub fn record_note(&self, mut note: Note) -> Result<()> {
+    pub fn record_entry(&self, mut note: PendingAuditEntry) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
         }
         let admitted = match note.limit_subject.take() {
-            Some(subject) => self.throttled(subject, note)?,
+            Some(subject) => self.throttle_audit_entry(subject, note)?,
             None => Some(note),
         };
-        admitted.map_or(Ok(()), |note| self.write(&store, Durable::OnDisk, |change| change.enter(note)))
+        admitted.map_or(Ok(()), |note| {
+            self.write(&store, WriteDurability::OnDisk, |change| change.append_audit_entry(note))
+        })
     }
 
     /// Builds the audit entry for a use of a key. Without a login it is rate-limited, because anyone can use public
     /// keys and create session keys. Secret and private token keys are exempt: their owner asked to audit every use,
     /// and chose not to require a login.
-    pub(in crate::token) fn use_note(&self, access: Access<'_>, key: &Key) -> Note {
-        let mut note = Note::of(Event::Use).by(access.login.map(|login| login.person())).object(key.id());
+    pub(in crate::token) fn key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
+        let mut note =
+            PendingAuditEntry::of(Event::Use).by(access.login.map(|login| login.person())).object(key.id());
         if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_stored_or_copy(key)) {
             note.limit_subject = Some(limit_subject(Event::Use, key));
         }
@@ -125,7 +139,7 @@ impl Token {
         if !key.is_token() && !key.audits_use() {
             return Ok(());
         }
-        let mut note = Note::of(Event::Wrap).object(key.id());
+        let mut note = PendingAuditEntry::of(Event::Wrap).object(key.id());
         note.limit_subject = access.login.is_none().then(|| limit_subject(Event::Wrap, key));
         self.record(access, note.detail("under", wrapping.id()).detail("mechanism", mechanism))
     }
@@ -144,11 +158,11 @@ impl Token {
     }
 
     /// Writes the aggregated logins and logouts when the library is finalised. Errors are ignored.
-    pub(in crate::token) fn write_repeats(&self) {
+    pub(in crate::token) fn flush_login_counts(&self) {
         let store = self.store.read().clone();
-        let anything = !self.repeats.read().notes().is_empty();
-        if let Some(store) = store.filter(|store| anything && !store.read_only()) {
-            let _ = self.write(&store, Durable::OnDisk, |_| Ok(()));
+        let has_counts = !self.repeats.read().audit_entries().is_empty();
+        if let Some(store) = store.filter(|store| has_counts && !store.read_only()) {
+            let _ = self.write(&store, WriteDurability::OnDisk, |_| Ok(()));
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Reading and verifying the audit log. Only officers may read entries, but anyone who can open the token file may
 //! verify it.
 
-use crate::audit::chain::{Chain, Findings};
-use crate::audit::{Entry, Event, Person, Tip};
-use crate::store::{BodyKey, Kind, ReadRecords, Store};
-use crate::token::audit::prune::follows;
-use crate::token::audit::seed_in;
-use crate::token::transaction::Durable;
+use crate::audit::chain::{AuditChainReport, ChainVerifier};
+use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event};
+use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
+use crate::token::audit::audit_key_seed;
+use crate::token::audit::prune::matches_remembered_tip;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, policy};
 use std::collections::BTreeSet;
 use strongroom_base::error::{Error, Result};
@@ -14,41 +14,41 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::object::Object;
 
 /// Number of entries read at once, to bound memory use and avoid blocking other readers.
-pub(in crate::token) const BATCH: usize = 1000;
+pub(in crate::token) const BATCH_SIZE: usize = 1000;
 
 /// Criteria for selecting audit entries. A field that is `None` matches everything.
 #[derive(Clone, Debug, Default)]
-pub struct Filter {
+pub struct AuditFilter {
     /// The earliest time to include, in the entries' format (RFC 3339, UTC).
     pub since: Option<String>,
     /// An event's name.
     pub event: Option<String>,
     /// The actor or the affected user.
-    pub user: Option<Named>,
+    pub user: Option<AuditUserFilter>,
     /// An object's id.
     pub object: Option<String>,
 }
 
 /// The users that a name or id refers to. Users can be renamed, so entries are matched by id.
 #[derive(Clone, Debug, Default)]
-pub struct Named {
+pub struct AuditUserFilter {
     pub name: String,
     pub ids: BTreeSet<String>,
 }
 
-impl Named {
+impl AuditUserFilter {
     /// Returns whether an entry's principal matches. A principal without an id is an unknown user name, and is matched
     /// by name.
-    pub fn means(&self, person: &Person) -> bool {
+    pub fn matches(&self, person: &AuditPrincipal) -> bool {
         self.ids.contains(&person.id) || person.id.is_empty() && person.name == self.name
     }
 }
 
-impl Filter {
-    pub fn wants(&self, entry: &Entry) -> bool {
+impl AuditFilter {
+    pub fn matches(&self, entry: &AuditEntry) -> bool {
         self.since.as_ref().is_none_or(|since| entry.time >= *since)
             && self.event.as_ref().is_none_or(|event| entry.event == *event)
-            && self.user.as_ref().is_none_or(|user| entry.people().any(|person| user.means(person)))
+            && self.user.as_ref().is_none_or(|user| entry.principals().any(|person| user.matches(person)))
             && self.object.as_ref().is_none_or(|id| {
                 entry.objects.contains(id) || entry.details.values().any(|detail| detail == id)
             })
@@ -57,10 +57,10 @@ impl Filter {
 
 /// The result of checking the whole log.
 #[derive(Clone, Debug, Default)]
-pub struct Verification {
-    pub found: Findings,
+pub struct AuditVerification {
+    pub chain_report: AuditChainReport,
     /// Whether the log contains the remembered entry; `None` if none was given.
-    pub holds: Option<bool>,
+    pub contains_remembered: Option<bool>,
 }
 
 impl Token {
@@ -71,20 +71,20 @@ impl Token {
         &self,
         access: Access<'_>,
         from: u64,
-        mut take: impl FnMut(Entry, &[u8]) -> bool,
+        mut visit: impl FnMut(AuditEntry, &[u8]) -> bool,
     ) -> Result<u64> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         let (store, mut next) = (self.store()?, from.max(1));
         loop {
-            let lines = store.lines(next, BATCH)?;
-            let full = lines.len() == BATCH;
+            let lines = store.lines(next, BATCH_SIZE)?;
+            let full = lines.len() == BATCH_SIZE;
             for (sequence, line) in lines {
-                let entry = line.as_deref().and_then(|line| Some((Entry::parse(line)?, line)));
+                let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
                 let (entry, line) = entry.ok_or_else(|| {
                     Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
                 })?;
                 next = sequence + 1;
-                if !take(entry, line) {
+                if !visit(entry, line) {
                     return Ok(next);
                 }
             }
@@ -96,9 +96,9 @@ impl Token {
 
     /// Resolves a name or id for filtering the log: to the user who has it now, including under their earlier names, or
     /// else to everyone who once had it. Errors are as for [`Token::audit_lines`].
-    pub fn audit_people(&self, access: Access<'_>, name: &str) -> Result<Named> {
+    pub fn resolve_audit_user(&self, access: Access<'_>, name: &str) -> Result<AuditUserFilter> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
-        let mut named = Named { name: name.to_owned(), ids: BTreeSet::new() };
+        let mut named = AuditUserFilter { name: name.to_owned(), ids: BTreeSet::new() };
         if let Some(user) = self.user(name)? {
             named.ids.insert(user.id.to_string());
             return Ok(named);
@@ -106,8 +106,8 @@ impl Token {
         self.audit_lines(access, 1, |entry, _| {
             let had = entry.details.get("former").is_some_and(|former| former == name);
             let renamed = entry.user.iter().filter(|_| had && entry.event == Event::UserRenamed.name());
-            let people = entry.people().filter(|person| person.name == name || person.id == name);
-            named.ids.extend(people.chain(renamed).map(|person| person.id.clone()));
+            let principals = entry.principals().filter(|person| person.name == name || person.id == name);
+            named.ids.extend(principals.chain(renamed).map(|person| person.id.clone()));
             true
         })?;
         named.ids.remove("");
@@ -117,7 +117,7 @@ impl Token {
     /// Signs the log as it is now. Only officers may do so.
     pub fn audit_checkpoint(&self, access: Access<'_>) -> Result<()> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
-        self.write(&*self.store()?, Durable::AsConfigured, |change| change.checkpoint(access.login))
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| change.checkpoint(access.login))
     }
 
     /// Returns the Ed25519 public key (32 bytes) for verifying checkpoints, or `None` if this host has joined a cluster
@@ -128,36 +128,39 @@ impl Token {
 
     /// Verifies the whole hash chain, and checks its end against the token's state row. `remembered` is an earlier end
     /// of the log, stored elsewhere, that this log must contain.
-    pub fn audit_verify(&self, remembered: Option<Tip>) -> Result<Verification> {
+    pub fn audit_verify(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
         let store = self.store()?;
-        let log = store.log()?;
-        let mut chain = Chain::whole(store.token_id().to_string(), public_key(&store)?);
-        let (mut next, mut holds) = (1, remembered.map(|tip| tip == Tip::default()));
+        let log = store.audit_log_end()?;
+        let mut chain = ChainVerifier::for_complete_log(store.token_id().to_string(), public_key(&store)?);
+        let (mut next, mut contains_remembered) = (1, remembered.map(|tip| tip == AuditTip::default()));
         // Entries appended during the check are left for the next one.
         let end = log.tip.sequence.max(log.last);
         loop {
-            let lines = store.lines(next, BATCH)?.into_iter().take_while(|(sequence, _)| *sequence <= end);
+            let lines =
+                store.lines(next, BATCH_SIZE)?.into_iter().take_while(|(sequence, _)| *sequence <= end);
             let before = next;
             for (sequence, line) in lines {
                 next = sequence + 1;
                 match line {
                     Some(line) => {
-                        chain.take(&line);
-                        holds = holds.map(|holds| holds || follows(sequence, &line, remembered));
+                        chain.verify_line(&line);
+                        contains_remembered = contains_remembered.map(|contains_remembered| {
+                            contains_remembered || matches_remembered_tip(sequence, &line, remembered)
+                        });
                     }
-                    None => chain.unreadable(sequence),
+                    None => chain.record_unreadable(sequence),
                 }
             }
             if next == before {
                 break;
             }
         }
-        Ok(Verification { found: chain.finish(Some(log.tip)), holds })
+        Ok(AuditVerification { chain_report: chain.finish(Some(log.tip)), contains_remembered })
     }
 }
 
 pub(in crate::token) fn public_key(store: &Store) -> Result<Option<[u8; 32]>> {
-    let Some(record) = store.load(Kind::Token, store.token_id())? else { return Ok(None) };
-    let seed = seed_in(&Object::decode(&store.open_body(&record, BodyKey::Seal)?)?)?;
+    let Some(record) = store.load(RecordKind::Token, store.token_id())? else { return Ok(None) };
+    let seed = audit_key_seed(&Object::decode(&store.decrypt_body(&record, BodyKey::Seal)?)?)?;
     Ok(Some(PrivateKey::new(&seed)?.public()))
 }

@@ -8,10 +8,10 @@
 //! and its number if the restrictions or the audit log have it.
 
 use super::notices::RestoredKey;
-use super::restore::Restored;
+use super::restore::RestoreOutcome;
 use crate::audit::Event;
-use crate::store::{Change, Header, Kind, ReadRecords, RecordRow, Store};
-use crate::token::audit::entries;
+use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
+use crate::token::audit::for_each_entry;
 use crate::token::objects::{restrictions, sharing};
 use crate::token::records::object::series_term;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
 /// keys.
 #[derive(Default)]
 pub(super) struct RotationLog {
-    numbers: BTreeMap<Id, u64>,
+    version_numbers: BTreeMap<Id, u64>,
     /// Versions that became active.
     activated: BTreeSet<Id>,
     /// Versions that got a successor.
@@ -33,14 +33,14 @@ pub(super) struct RotationLog {
 impl RotationLog {
     pub fn read(store: &Store) -> Result<RotationLog> {
         let mut log = RotationLog::default();
-        entries(store, 1, &mut |_, entry| {
+        for_each_entry(store, 1, &mut |_, entry| {
             let detail = |name: &str| entry.details.get(name).filter(|_| entry.event == Event::Rotate.name());
             let number = detail("version").and_then(|number| number.parse().ok());
-            let new = entry.objects.first().and_then(|id| Id::named(id.as_bytes()));
+            let new = entry.objects.first().and_then(|id| Id::parse(id.as_bytes()));
             if let (Some(number), Some(new)) = (number, new) {
-                log.numbers.insert(new, number);
+                log.version_numbers.insert(new, number);
                 log.activated.extend(detail("begins").is_none().then_some(new));
-                log.rotated.extend(detail("from").and_then(|from| Id::named(from.as_bytes())));
+                log.rotated.extend(detail("from").and_then(|from| Id::parse(from.as_bytes())));
             }
             true
         })?;
@@ -49,7 +49,7 @@ impl RotationLog {
 
     /// The first versions of the keys that were rotated.
     fn first_versions(&self) -> impl Iterator<Item = Id> {
-        self.rotated.iter().copied().filter(|id| !self.numbers.contains_key(id))
+        self.rotated.iter().copied().filter(|id| !self.version_numbers.contains_key(id))
     }
 }
 
@@ -74,16 +74,16 @@ impl KeyState {
 }
 
 /// One key's state before a restore, next to its state in the backup.
-struct Comparison<'a> {
+struct KeyComparison<'a> {
     series: Id,
     log: &'a RotationLog,
     before: &'a KeyState,
     backup: KeyState,
 }
 
-impl<'a> Comparison<'a> {
-    fn new(series: Id, log: &'a RotationLog, before: &'a KeyState, backup: KeyState) -> Comparison<'a> {
-        let mut key = Comparison { series, log, before, backup };
+impl<'a> KeyComparison<'a> {
+    fn new(series: Id, log: &'a RotationLog, before: &'a KeyState, backup: KeyState) -> KeyComparison<'a> {
+        let mut key = KeyComparison { series, log, before, backup };
         key.backup.active = key.backup.restrictions.active().or_else(|| key.oldest_unretired());
         key
     }
@@ -91,7 +91,7 @@ impl<'a> Comparison<'a> {
     fn number(&self, id: Id) -> Option<u64> {
         let active =
             [self.before.active, self.backup.active].into_iter().flatten().find(|one| one.id == id.0);
-        let logged = || self.log.numbers.get(&id).copied();
+        let logged = || self.log.version_numbers.get(&id).copied();
         (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
     }
 
@@ -121,7 +121,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether the key returns to its state in the backup. `exists`: whether a version exists after the restore.
-    fn reverts(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
+    fn should_revert(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
         match self.before.active {
             Some(now) if restored.contains(&Id(now.id)) => true,
             Some(now) if exists(Id(now.id)) => self
@@ -136,7 +136,7 @@ impl<'a> Comparison<'a> {
 /// A key whose active version was changed by the restore.
 pub(super) struct ChangedKey {
     /// The key's index in the `keys` of the restore's notices.
-    pub notice: usize,
+    pub notice_index: usize,
     /// The active version and then the pending ones, with their numbers if known.
     pub current: Vec<(Id, Option<u64>)>,
     /// The number of the version that was active before.
@@ -154,9 +154,16 @@ pub(super) struct ActiveVersions<'a> {
 
 impl<'a> ActiveVersions<'a> {
     /// Reads the current state. Call this before anything is restored. `only` limits it to one key.
-    pub fn read(change: &Change<'_>, log: &'a RotationLog, only: Option<Id>) -> Result<ActiveVersions<'a>> {
+    pub fn read(
+        change: &WriteTransaction<'_>,
+        log: &'a RotationLog,
+        only: Option<Id>,
+    ) -> Result<ActiveVersions<'a>> {
         let mut recorded = restrictions::by_series(change, &restrictions::rows(change)?)?;
-        let rotated = recorded.iter().filter(|(_, said)| said.active().is_some()).map(|(series, _)| *series);
+        let rotated = recorded
+            .iter()
+            .filter(|(_, key_restrictions)| key_restrictions.active().is_some())
+            .map(|(series, _)| *series);
         let all: BTreeSet<Id> = match only {
             Some(series) => [series].into(),
             None => rotated.chain(log.first_versions()).collect(),
@@ -168,8 +175,10 @@ impl<'a> ActiveVersions<'a> {
                 KeyState { restrictions, versions: versions(change, &scopes, series)?, active: None };
             // Builds without restrictions records leave only the log to tell an active version from a pending one.
             let activated = key.unretired().filter(|id| log.activated.contains(id));
-            let (number, id) =
-                activated.filter_map(|id| Some((*log.numbers.get(&id)?, id))).max().unwrap_or((1, series));
+            let (number, id) = activated
+                .filter_map(|id| Some((*log.version_numbers.get(&id)?, id)))
+                .max()
+                .unwrap_or((1, series));
             key.active = key.restrictions.active().or(Some(ActiveVersion { number, id: id.0 }));
             before.insert(series, key);
         }
@@ -177,7 +186,7 @@ impl<'a> ActiveVersions<'a> {
     }
 
     /// Loads the backup's restrictions records for comparison.
-    pub fn compare_with(&mut self, change: &Change<'_>, records: &[RecordRow]) -> Result<()> {
+    pub fn compare_with(&mut self, change: &WriteTransaction<'_>, records: &[RecordRow]) -> Result<()> {
         self.in_backup = restrictions::by_series(change, records)?;
         Ok(())
     }
@@ -190,12 +199,12 @@ impl<'a> ActiveVersions<'a> {
 
     /// Returns the other versions that must be restored along with `restored`, because they become active or pending
     /// again. Call [`Self::set_backup_versions`] first.
-    pub fn also_needed(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
+    pub fn dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
         let Some(before) = self.before.get(&series) else { return Vec::new() };
         let key =
             self.compare(series, before, self.backup_versions.get(&series).cloned().unwrap_or_default());
         let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
-        if is_same || !key.reverts(restored, |id| before.versions.contains_key(&id)) {
+        if is_same || !key.should_revert(restored, |id| before.versions.contains_key(&id)) {
             return Vec::new();
         }
         let is_needed = |id: &Id| before.versions.contains_key(id) && !restored.contains(id);
@@ -207,20 +216,21 @@ impl<'a> ActiveVersions<'a> {
         series: Id,
         before: &'s KeyState,
         versions: BTreeMap<Id, bool>,
-    ) -> Comparison<'s> {
+    ) -> KeyComparison<'s> {
         let restrictions = self.in_backup.get(&series).cloned().unwrap_or_default();
-        Comparison::new(series, self.log, before, KeyState { restrictions, versions, active: None })
+        KeyComparison::new(series, self.log, before, KeyState { restrictions, versions, active: None })
     }
 
     /// Records the active version of each restored key, after its records are stored and the restrictions are merged.
     /// `is_restored`: whether an object is now as in the backup.
     pub fn record(
         &self,
-        change: &mut Change<'_>,
+        change: &mut WriteTransaction<'_>,
         is_restored: impl Fn(Id) -> bool,
-        result: &mut Restored,
+        result: &mut RestoreOutcome,
     ) -> Result<Vec<ChangedKey>> {
-        let rotated = self.in_backup.iter().filter(|(_, said)| said.active().is_some());
+        let rotated =
+            self.in_backup.iter().filter(|(_, key_restrictions)| key_restrictions.active().is_some());
         let all: BTreeSet<Id> =
             rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
         let (scopes, mut changed) = (scopes(change)?, Vec::new());
@@ -250,13 +260,13 @@ impl<'a> ActiveVersions<'a> {
     /// the restrictions record, whichever build wrote them.
     fn mark_outdated_attributes(
         &self,
-        change: &mut Change<'_>,
+        change: &mut WriteTransaction<'_>,
         scopes: &[Id],
         is_restored: impl Fn(Id) -> bool,
     ) -> Result<()> {
         let none = Restrictions::default();
-        for (series, said) in restrictions::by_series(change, &restrictions::rows(change)?)? {
-            if !said.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
+        for (series, key_restrictions) in restrictions::by_series(change, &restrictions::rows(change)?)? {
+            if !key_restrictions.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
                 continue;
             }
             for header in headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id)) {
@@ -267,18 +277,18 @@ impl<'a> ActiveVersions<'a> {
     }
 }
 
-impl Comparison<'_> {
+impl KeyComparison<'_> {
     /// Records this key's active, pending and retired versions. `after` holds its versions after the restore.
     fn record(
         &self,
-        change: &mut Change<'_>,
+        change: &mut WriteTransaction<'_>,
         restored: &BTreeSet<Id>,
         after: &BTreeMap<Id, bool>,
-        result: &mut Restored,
+        result: &mut RestoreOutcome,
     ) -> Result<Option<ChangedKey>> {
         let (before, backup) = (self.before, &self.backup);
-        let reverts = self.reverts(restored, |id| after.contains_key(&id));
-        let active = if reverts { backup.active } else { before.active };
+        let should_revert = self.should_revert(restored, |id| after.contains_key(&id));
+        let active = if should_revert { backup.active } else { before.active };
         let unretired: Vec<Id> = after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
         let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);
         let is_pending = |id: Id| {
@@ -299,26 +309,35 @@ impl Comparison<'_> {
         };
         let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
         let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
-        restrictions::update(change, self.series, |said, speaker| {
+        restrictions::update(change, self.series, |key_restrictions, author| {
             // A key that was never rotated needs no record.
-            let is_implied =
-                !is_changed && said.active().is_none() && active.is_some_and(|one| one.number == 1);
+            let is_implied = !is_changed
+                && key_restrictions.active().is_none()
+                && active.is_some_and(|one| one.number == 1);
             match active {
-                Some(active) if !is_implied && said.active() != Some(active) => {
-                    said.restore_active(speaker, active, [&before.restrictions, &backup.restrictions]);
+                Some(active) if !is_implied && key_restrictions.active() != Some(active) => {
+                    key_restrictions.restore_active(
+                        author,
+                        active,
+                        [&before.restrictions, &backup.restrictions],
+                    );
                 }
-                None if !current.is_empty() => said.lose_place(),
+                None if !current.is_empty() => key_restrictions.clear_active_version(),
                 _ => {}
             }
             for id in &unretired {
-                said.mark_retired(speaker, id.0, !current.contains(id) && self.is_newer(*id, active));
+                key_restrictions.mark_retired(
+                    author,
+                    id.0,
+                    !current.contains(id) && self.is_newer(*id, active),
+                );
             }
-            suspended.iter().for_each(|id| said.suspend(speaker, id.0));
+            suspended.iter().for_each(|id| key_restrictions.suspend(author, id.0));
         })?;
 
         let first = current.first().map(Id::to_string);
-        let (versions, suspended) = (names(after.keys()), names(&suspended));
-        for object in result.returned.objects.iter_mut().filter(|object| versions.contains(&object.id)) {
+        let (versions, suspended) = (id_strings(after.keys()), id_strings(&suspended));
+        for object in result.details.objects.iter_mut().filter(|object| versions.contains(&object.id)) {
             object.in_place = first.clone().filter(|first| *first != object.id);
             object.suspended |= suspended.contains(&object.id);
         }
@@ -339,22 +358,22 @@ impl Comparison<'_> {
         });
         let current: Vec<_> = current.into_iter().map(|id| (id, self.number(id))).collect();
         let previous_number = before.active.map_or(1, |one| one.number);
-        let changed = ChangedKey { notice: notices.len() - 1, current, previous_number };
+        let changed = ChangedKey { notice_index: notices.len() - 1, current, previous_number };
         Ok(Some(changed).filter(|key| is_changed && !key.current.is_empty()))
     }
 }
 
-fn names<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
+fn id_strings<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
     ids.into_iter().map(Id::to_string).collect()
 }
 
 /// The scopes of the blind index in which keys are found: each user's, and that of public objects.
 pub(super) fn scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
-    Ok(records.list(Kind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
+    Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
 }
 
 /// The stored versions of a key, and whether each one's own record is retired.
-fn versions(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<Id, bool>> {
+fn versions(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<Id, bool>> {
     Ok(headers(change, scopes, series)?
         .iter()
         .map(|header| (header.id, sharing::is_retired(header)))
@@ -362,9 +381,9 @@ fn versions(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<I
 }
 
 /// Returns the headers of a key's versions, possibly with duplicates.
-fn headers(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<Vec<Header>> {
-    let mut headers = change.find(Kind::Object, scopes, &[series_term(series)])?;
+fn headers(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<Vec<RecordHeader>> {
+    let mut headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
     // A damaged record must not prevent its own restore.
-    headers.extend(change.load(Kind::Object, series).ok().flatten().map(|first| first.header));
+    headers.extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
     Ok(headers)
 }

@@ -1,18 +1,18 @@
 //! Detects whether restoring a backup would lose changes, by comparing its audit log with the current token's. Every
 //! change to a token is in the audit log.
 
-use super::contents::Reading;
-use crate::audit::{Entry, Event, Tip, hash};
-use crate::store::{Change, Line, Row, Store};
+use super::contents::ReadState;
+use crate::audit::{AuditEntry, AuditTip, Event, hash};
+use crate::store::{AuditLine, ExportedRow, Store, WriteTransaction};
 use std::collections::VecDeque;
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 
 /// Number of entries of the current log to read at a time.
-const BATCH: usize = 1000;
+const LOG_BATCH_SIZE: usize = 1000;
 
 /// Events that change nothing that a restore would overwrite.
-const HARMLESS: &[Event] = &[
+const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::Login,
     Event::LoginFailed,
     Event::Logout,
@@ -38,7 +38,7 @@ const HARMLESS: &[Event] = &[
 
 /// Events that may be lost when the backup's log replaces the current one. None of them records a key use, a failed
 /// attempt or an export.
-const FORGETTABLE: &[Event] = &[
+const DISCARDABLE_EVENTS: &[Event] = &[
     Event::Login,
     Event::Logout,
     Event::LoginsRepeated,
@@ -50,89 +50,94 @@ const FORGETTABLE: &[Event] = &[
 ];
 
 /// Compares a backup's audit log with the current one, row by row.
-pub struct Comparing<'a> {
+pub struct LogComparator<'a> {
     store: &'a Store,
     /// The tip of the current log when the comparison began.
-    present: Tip,
-    ahead: VecDeque<Line>,
+    current_tip: AuditTip,
+    read_ahead: VecDeque<AuditLine>,
     /// Sequence number of the last entry common to both logs.
-    common: u64,
+    last_common_sequence: u64,
 }
 
 /// How the current token differs from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Comparison {
+pub struct LogComparison {
     /// The tip of the current log.
-    pub present: Tip,
+    pub current_tip: AuditTip,
     /// Whether the current log contains the backup's entire log.
-    follows: bool,
+    contains_backup_log: bool,
     /// Number of changes to the token since the backup. `first_change` has the sequence number and event of the
     /// earliest.
     changes: u64,
-    first: Option<(u64, String)>,
+    first_change: Option<(u64, String)>,
     /// Whether all entries that are only in the current log may be discarded.
-    forgettable: bool,
+    is_discardable: bool,
 }
 
-impl<'a> Comparing<'a> {
-    pub fn new(store: &'a Store) -> Result<Comparing<'a>> {
-        Ok(Comparing { store, present: store.log()?.tip, ahead: VecDeque::new(), common: 0 })
+impl<'a> LogComparator<'a> {
+    pub fn new(store: &'a Store) -> Result<LogComparator<'a>> {
+        Ok(LogComparator {
+            store,
+            current_tip: store.audit_log_end()?.tip,
+            read_ahead: VecDeque::new(),
+            last_common_sequence: 0,
+        })
     }
 
     /// Processes the backup's next row.
-    pub fn take(&mut self, reading: &Reading, row: &Row) -> Result<()> {
-        let Row::Line(sequence, _) = row else { return Ok(()) };
+    pub fn process_row(&mut self, reading: &ReadState, row: &ExportedRow) -> Result<()> {
+        let ExportedRow::Line(sequence, _) = row else { return Ok(()) };
         // Either log may have been pruned. Entries are hash-chained, so if one entry matches, all earlier ones did too.
-        if *sequence <= self.present.sequence {
-            if self.ahead.is_empty() {
-                self.ahead = self.store.lines(*sequence, BATCH)?.into();
+        if *sequence <= self.current_tip.sequence {
+            if self.read_ahead.is_empty() {
+                self.read_ahead = self.store.lines(*sequence, LOG_BATCH_SIZE)?.into();
             }
-            if self.ahead.front().is_some_and(|(there, _)| there == sequence)
-                && let Some((_, Some(line))) = self.ahead.pop_front()
-                && hash(&line) == reading.check.so_far().hash
+            if self.read_ahead.front().is_some_and(|(there, _)| there == sequence)
+                && let Some((_, Some(line))) = self.read_ahead.pop_front()
+                && hash(&line) == reading.check.verified_tip().hash
             {
-                self.common = *sequence;
+                self.last_common_sequence = *sequence;
             }
         }
         Ok(())
     }
 
     /// Finishes the comparison. `backup` is the tip of the backup's log.
-    pub fn finish(self, backup: Tip) -> Result<Comparison> {
-        let mut comparison = Comparison {
-            present: self.present,
-            follows: self.common == backup.sequence,
+    pub fn finish(self, backup: AuditTip) -> Result<LogComparison> {
+        let mut comparison = LogComparison {
+            current_tip: self.current_tip,
+            contains_backup_log: self.last_common_sequence == backup.sequence,
             changes: 0,
-            first: None,
-            forgettable: true,
+            first_change: None,
+            is_discardable: true,
         };
-        if self.common == 0 && self.present.sequence > 0 && backup.sequence > 0 {
+        if self.last_common_sequence == 0 && self.current_tip.sequence > 0 && backup.sequence > 0 {
             // Either one of the logs was pruned, or they are unrelated.
             comparison.changes += 1;
-            comparison.forgettable = false;
-            comparison.first = Some((0, "no entry in common".into()));
+            comparison.is_discardable = false;
+            comparison.first_change = Some((0, "no entry in common".into()));
         }
-        let mut next = self.common + 1;
-        while next <= self.present.sequence {
-            let lines = self.store.lines(next, BATCH)?;
+        let mut next = self.last_common_sequence + 1;
+        while next <= self.current_tip.sequence {
+            let lines = self.store.lines(next, LOG_BATCH_SIZE)?;
             if lines.is_empty() {
                 break;
             }
             for (sequence, line) in lines {
                 next = sequence + 1;
-                let entry = line.and_then(|line| Entry::parse(&line));
-                if entry.as_ref().is_some_and(|entry| restores(entry, &backup)) {
+                let entry = line.and_then(|line| AuditEntry::parse(&line));
+                if entry.as_ref().is_some_and(|entry| is_full_restore_of(entry, &backup)) {
                     // This entry reset the token to this same backup, so earlier changes are already lost.
-                    (comparison.changes, comparison.first) = (0, None);
+                    (comparison.changes, comparison.first_change) = (0, None);
                     continue;
                 }
                 // An unreadable entry could be any event, so it counts as a change.
                 let event = entry.map_or("altered".into(), |entry| entry.event);
                 let is_of = |events: &[Event]| events.iter().any(|known| known.name() == event);
-                comparison.forgettable &= is_of(FORGETTABLE);
-                if !is_of(HARMLESS) {
+                comparison.is_discardable &= is_of(DISCARDABLE_EVENTS);
+                if !is_of(NON_MODIFYING_EVENTS) {
                     comparison.changes += 1;
-                    comparison.first.get_or_insert((sequence, event));
+                    comparison.first_change.get_or_insert((sequence, event));
                 }
             }
         }
@@ -141,31 +146,34 @@ impl<'a> Comparing<'a> {
 }
 
 /// Returns whether `entry` records a full restore of the backup whose log tip is `backup`.
-fn restores(entry: &Entry, backup: &Tip) -> bool {
-    let says = |detail: &str, value: &str| entry.details.get(detail).is_some_and(|said| said == value);
+fn is_full_restore_of(entry: &AuditEntry, backup: &AuditTip) -> bool {
+    let has_detail =
+        |detail: &str, value: &str| entry.details.get(detail).is_some_and(|actual| actual == value);
     entry.event == Event::Restore.name()
-        && says("what", "whole")
-        && says("backup_sequence", &backup.sequence.to_string())
-        && says("backup_hash", &hex(&backup.hash))
+        && has_detail("what", "whole")
+        && has_detail("backup_sequence", &backup.sequence.to_string())
+        && has_detail("backup_hash", &hex(&backup.hash))
 }
 
-impl Comparison {
+impl LogComparison {
     /// Returns whether the backup's log should replace the current one: it has entries that the current log lacks, and
     /// only discardable entries would be lost.
-    pub fn takes_backups_log(&self) -> bool {
-        !self.follows && self.forgettable
+    pub fn should_use_backup_log(&self) -> bool {
+        !self.contains_backup_log && self.is_discardable
     }
 
     /// Returns whether the comparison is still valid in this transaction. Logins and key uses in the meantime do not
     /// invalidate it.
-    pub fn holds_in(&self, change: &Change<'_>) -> Result<bool> {
+    pub fn is_valid_in(&self, change: &WriteTransaction<'_>) -> Result<bool> {
         let tip = change.tip();
-        if self.takes_backups_log() || tip.sequence <= self.present.sequence {
-            return Ok(tip == self.present);
+        if self.should_use_backup_log() || tip.sequence <= self.current_tip.sequence {
+            return Ok(tip == self.current_tip);
         }
-        for sequence in self.present.sequence + 1..=tip.sequence {
-            let entry = change.line(sequence)?.and_then(|line| Entry::parse(&line));
-            if !entry.is_some_and(|entry| HARMLESS.iter().any(|event| event.name() == entry.event)) {
+        for sequence in self.current_tip.sequence + 1..=tip.sequence {
+            let entry = change.line(sequence)?.and_then(|line| AuditEntry::parse(&line));
+            if !entry
+                .is_some_and(|entry| NON_MODIFYING_EVENTS.iter().any(|event| event.name() == entry.event))
+            {
                 return Ok(false);
             }
         }
@@ -173,9 +181,9 @@ impl Comparison {
     }
 
     /// Returns the reason why the restore needs `force`, if it does.
-    pub fn objection(&self) -> Option<String> {
-        let (sequence, event) = self.first.as_ref()?;
-        let what = match self.follows {
+    pub fn force_reason(&self) -> Option<String> {
+        let (sequence, event) = self.first_change.as_ref()?;
+        let what = match self.contains_backup_log {
             true => "the token is newer than this backup",
             false => "the token and this backup have diverged",
         };

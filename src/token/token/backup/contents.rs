@@ -1,15 +1,15 @@
 //! Reads and verifies an entire backup: the encrypted stream, the records against the state digest, and the audit log's
 //! hash chain and signatures.
 
-use super::compare::Comparing;
-use super::header::{BackupFile, Header};
-use super::recipients::Secrets;
+use super::compare::LogComparator;
+use super::header::{BackupFile, BackupHeader};
+use super::recipients::BackupSecret;
 use super::rows;
-use crate::audit::Tip;
-use crate::audit::chain::{Chain, Findings};
-use crate::store::{Check, Identity, Kind, RecordRow, Row};
+use crate::audit::AuditTip;
+use crate::audit::chain::{AuditChainReport, ChainVerifier};
+use crate::store::{ExportVerifier, ExportedRow, RecordKind, RecordRow, TokenIdentity};
 use crate::token::Token;
-use crate::token::audit::seed_in;
+use crate::token::audit::audit_key_seed;
 use crate::token::objects::restrictions;
 use crate::token::records::client;
 use crate::token::records::user::User;
@@ -27,7 +27,7 @@ use strongroom_model::token::Role;
 
 /// Counts of the users, objects and audit entries in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Counts {
+pub struct BackupCounts {
     pub officers: u64,
     pub users: u64,
     pub private_keys: u64,
@@ -43,13 +43,13 @@ pub struct Counts {
     pub members: u64,
 }
 
-impl Counts {
+impl BackupCounts {
     pub fn objects(&self) -> u64 {
         let keys = self.private_keys + self.public_keys + self.secret_keys;
         keys + self.certificates + self.other_objects
     }
 
-    fn object(&mut self, check: &Check, row: &RecordRow) {
+    fn count_object(&mut self, check: &ExportVerifier, row: &RecordRow) {
         let is = |class: CK_OBJECT_CLASS| check.has_term(row, &(CKA_CLASS, class.to_le_bytes().to_vec()));
         // Private objects stay encrypted, but the seal key is enough to test for their class in the blind index.
         let count = match () {
@@ -66,23 +66,27 @@ impl Counts {
 }
 
 /// A summary of a backup that has been read completely and verified.
-pub struct Contents {
-    pub header: Header,
-    pub identity: Identity,
-    pub tip: Tip,
-    pub counts: Counts,
+pub struct BackupContents {
+    pub header: BackupHeader,
+    pub identity: TokenIdentity,
+    pub tip: AuditTip,
+    pub counts: BackupCounts,
     /// The Ed25519 key that verifies the backup's audit log. `None` if the token record is not in the backup.
     pub audit_key: Option<[u8; 32]>,
-    pub(super) people: BTreeMap<Id, User>,
+    pub(super) accounts: BTreeMap<Id, User>,
     /// Users' logout counters, also those of deleted users.
-    pub(super) logouts: Vec<(Id, u64)>,
+    pub(super) logout_counters: Vec<(Id, u64)>,
 }
 
-impl Contents {
+impl BackupContents {
     /// Checks that this pass read the same backup as the earlier pass, `before`.
-    pub(super) fn is_still(&self, before: &Contents) -> Result<()> {
+    pub(super) fn check_unchanged(&self, before: &BackupContents) -> Result<()> {
         let same = self.header == before.header && self.identity.state == before.identity.state;
-        if same { Ok(()) } else { Err(Error::FunctionFailed.because("the backup was replaced in the meantime")) }
+        if same {
+            Ok(())
+        } else {
+            Err(Error::FunctionFailed.because("the backup was replaced in the meantime"))
+        }
     }
 
     /// Returns the SHA-256 fingerprint of the audit key. Operators compare it with a recorded value, because anyone
@@ -91,8 +95,8 @@ impl Contents {
         self.audit_key.map(|key| format!("SHA256:{}", hex(&Hash::Sha256.digest(&key))))
     }
 
-    pub(super) fn named(&self, name: &str) -> Option<&User> {
-        self.people.values().find(|user| user.name == name)
+    pub(super) fn user_by_name(&self, name: &str) -> Option<&User> {
+        self.accounts.values().find(|user| user.name == name)
     }
 }
 
@@ -105,101 +109,104 @@ impl Contents {
 /// `PinIncorrect` if `secrets` does not decrypt it.
 pub(super) fn read(
     path: &Path,
-    secrets: &Secrets,
-    watch: &mut dyn FnMut(u64, u64),
-    take: &mut dyn FnMut(&Reading, &Row) -> Result<()>,
-) -> Result<Contents> {
+    secrets: &BackupSecret,
+    progress: &mut dyn FnMut(u64, u64),
+    on_row: &mut dyn FnMut(&ReadState, &ExportedRow) -> Result<()>,
+) -> Result<BackupContents> {
     let (header, mut stream) = BackupFile::open(path)?.unlock(secrets)?;
-    let invalid = |why: &str| Error::EncryptedDataInvalid.because(format_args!("{}: {why}", path.display()));
-    let Some(Row::Identity(identity)) = rows::read(&mut stream)? else {
+    let invalid =
+        |reason: &str| Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()));
+    let Some(ExportedRow::TokenIdentity(identity)) = rows::read(&mut stream)? else {
         return Err(invalid("the backup does not begin with a token"));
     };
-    let check = Check::new(&identity)?;
+    let check = ExportVerifier::new(&identity)?;
     let tip = check.tip();
-    if !header.is_of(identity.token) || !header.tip_is(tip) {
+    if !header.is_for_token(identity.token) || !header.matches_tip(tip) {
         return Err(invalid("the header does not match the token in the backup"));
     }
-    let chain = Chain::whole(identity.token.to_string(), None);
-    let mut reading = Reading {
+    let chain = ChainVerifier::for_complete_log(identity.token.to_string(), None);
+    let mut read_state = ReadState {
         check,
         chain,
-        counts: Counts::default(),
+        counts: BackupCounts::default(),
         audit_key: None,
-        people: BTreeMap::new(),
-        logouts: Vec::new(),
+        accounts: BTreeMap::new(),
+        logout_counters: Vec::new(),
     };
-    take(&reading, &Row::Identity(identity.clone()))?;
+    on_row(&read_state, &ExportedRow::TokenIdentity(identity.clone()))?;
     while let Some(row) = rows::read(&mut stream)? {
-        reading.row(&identity, &row)?;
-        take(&reading, &row)?;
-        watch(stream.done(), stream.all);
+        read_state.row(&identity, &row)?;
+        on_row(&read_state, &row)?;
+        progress(stream.bytes_read(), stream.total);
     }
-    let Reading { check, chain, counts, audit_key, people, logouts } = reading;
+    let ReadState { check, chain, counts, audit_key, accounts, logout_counters } = read_state;
     check.finish()?;
-    let Findings { faults, .. } = chain.finish(Some(tip));
+    let AuditChainReport { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
         Some(fault) => Err(Error::DeviceError.because(format_args!("the audit log inside: {fault}"))),
-        None => Ok(Contents { header, identity, tip, counts, audit_key, people, logouts }),
+        None => Ok(BackupContents { header, identity, tip, counts, audit_key, accounts, logout_counters }),
     }
 }
 
 /// The state accumulated while a backup is being read.
-pub(super) struct Reading {
-    pub check: Check,
-    chain: Chain,
-    counts: Counts,
+pub(super) struct ReadState {
+    pub check: ExportVerifier,
+    chain: ChainVerifier,
+    counts: BackupCounts,
     audit_key: Option<[u8; 32]>,
-    pub people: BTreeMap<Id, User>,
-    logouts: Vec<(Id, u64)>,
+    pub accounts: BTreeMap<Id, User>,
+    logout_counters: Vec<(Id, u64)>,
 }
 
-impl Reading {
-    fn row(&mut self, identity: &Identity, row: &Row) -> Result<()> {
+impl ReadState {
+    fn row(&mut self, identity: &TokenIdentity, row: &ExportedRow) -> Result<()> {
         match row {
-            Row::Identity(_) => Err(Error::EncryptedDataInvalid.because("the backup contains two tokens")),
-            Row::Record(row) => {
+            ExportedRow::TokenIdentity(_) => {
+                Err(Error::EncryptedDataInvalid.because("the backup contains two tokens"))
+            }
+            ExportedRow::Record(row) => {
                 self.check.record(row)?;
                 self.record(identity, row)
             }
-            Row::Line(sequence, body) => {
+            ExportedRow::Line(sequence, body) => {
                 let line = self.check.line(*sequence, body)?;
                 self.counts.entries += 1;
-                self.chain.take(&line);
+                self.chain.verify_line(&line);
                 Ok(())
             }
         }
     }
 
-    fn record(&mut self, identity: &Identity, row: &RecordRow) -> Result<()> {
+    fn record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
         match row.record.header.kind {
-            Kind::Object if restrictions::is_record(row.record.header.id) => {}
-            Kind::Object if client::is_record(&row.record.header) => {
-                self.logouts.extend(client::logout_counter(&row.record.header));
+            RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {}
+            RecordKind::Object if client::is_record(&row.record.header) => {
+                self.logout_counters.extend(client::logout_counter(&row.record.header));
             }
-            Kind::Object => self.counts.object(&self.check, row),
-            Kind::User => {
+            RecordKind::Object => self.counts.count_object(&self.check, row),
+            RecordKind::User => {
                 let user = User::decode(row.record.header, &self.check.open(&row.record)?)?;
                 let officer = user.role == Role::Officer;
                 *if officer { &mut self.counts.officers } else { &mut self.counts.users } += 1;
-                self.people.insert(user.header.id, user);
+                self.accounts.insert(user.header.id, user);
             }
-            Kind::Token => {
-                let seed = seed_in(&Object::decode(&self.check.open(&row.record)?)?)?;
+            RecordKind::Token => {
+                let seed = audit_key_seed(&Object::decode(&self.check.open(&row.record)?)?)?;
                 self.audit_key = Some(PrivateKey::new(&seed)?.public());
-                self.chain = Chain::whole(identity.token.to_string(), self.audit_key);
+                self.chain = ChainVerifier::for_complete_log(identity.token.to_string(), self.audit_key);
             }
-            Kind::Member => self.counts.members += 1,
-            Kind::Gone | Kind::Epoch => {}
+            RecordKind::Member => self.counts.members += 1,
+            RecordKind::Gone | RecordKind::Epoch => {}
         }
         Ok(())
     }
 }
 
 /// A verified backup, and whether it can be restored over the current token without `force`.
-pub struct Verified {
-    pub contents: Contents,
+pub struct VerifiedBackup {
+    pub contents: BackupContents,
     /// `Err` has a user-facing reason why it cannot. `None` if this host has no token.
-    pub over_present: Option<std::result::Result<(), String>>,
+    pub restorable_over_current: Option<std::result::Result<(), String>>,
 }
 
 impl Token {
@@ -208,35 +215,34 @@ impl Token {
     pub fn verify_backup(
         &self,
         path: &Path,
-        secrets: &Secrets,
-        watch: &mut dyn FnMut(u64, u64),
-    ) -> Result<Verified> {
-        let store = if self.is_made() { Some(self.store()) } else { None };
-        let mut comparing = match &store {
-            Some(Ok(store)) => Comparing::new(store).ok(),
+        secrets: &BackupSecret,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<VerifiedBackup> {
+        let store = if self.file_exists() { Some(self.store()) } else { None };
+        let mut comparator = match &store {
+            Some(Ok(store)) => LogComparator::new(store).ok(),
             _ => None,
         };
-        let contents = read(path, secrets, watch, &mut |reading, row| {
-            comparing.as_mut().map_or(Ok(()), |comparing| comparing.take(reading, row))
+        let contents = read(path, secrets, progress, &mut |read_state, row| {
+            comparator.as_mut().map_or(Ok(()), |comparator| comparator.process_row(read_state, row))
         })?;
         let unusable = || Err("the current token cannot be used".to_owned());
-        let over_present = match (&store, comparing) {
+        let restorable_over_current = match (&store, comparator) {
             (None, _) => None,
-            (Some(Ok(store)), _) if !store.is(&contents.identity) => {
+            (Some(Ok(store)), _) if !store.has_identity(&contents.identity) => {
                 Some(Err("the current token is another one, and is never overwritten".to_owned()))
             }
             (Some(Ok(store)), _) if store.member_id()?.is_some() => {
-                Some(Err("it is a member of a cluster: choose --merge or --new-cluster"
-                    .to_owned()))
+                Some(Err("it is a member of a cluster: choose --merge or --new-cluster".to_owned()))
             }
-            (Some(_), Some(comparing)) => Some(
-                comparing
+            (Some(_), Some(comparator)) => Some(
+                comparator
                     .finish(contents.tip)?
-                    .objection()
-                    .map_or(Ok(()), |why| Err(why + "; force does it")),
+                    .force_reason()
+                    .map_or(Ok(()), |reason| Err(reason + "; force does it")),
             ),
             (Some(_), None) => Some(unusable()),
         };
-        Ok(Verified { contents, over_present })
+        Ok(VerifiedBackup { contents, restorable_over_current })
     }
 }

@@ -6,9 +6,9 @@
 //! The age format was not suitable: it has no plaintext metadata, and does not allow a passphrase alongside other
 //! recipients.
 
-use super::recipients::{MOST_SLOTS, Secrets, Slot};
-use super::stream::{CHECKSUM, Opener};
-use crate::audit::Tip;
+use super::recipients::{BackupSecret, MAX_RECIPIENTS, RecipientSlot};
+use super::stream::{CHECKSUM_LENGTH, StreamDecryptor};
+use crate::audit::AuditTip;
 use crate::store::file_error;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -21,13 +21,13 @@ use strongroom_crypto::hash::Context;
 use strongroom_model::Id;
 
 const MAGIC: &[u8] = b"strongroom backup ";
-const VERSION: &[u8] = b"1\n";
-const LONGEST_HEADER: usize = 1 << 20;
-pub const SUFFIX: &str = "strongroom-backup";
+const FORMAT_VERSION: &[u8] = b"1\n";
+const MAX_HEADER_LENGTH: usize = 1 << 20;
+pub const BACKUP_EXTENSION: &str = "strongroom-backup";
 
 /// The plaintext header of a backup, readable without a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct BackupHeader {
     /// The token's id.
     pub token: String,
     pub label: String,
@@ -39,24 +39,24 @@ pub struct Header {
     /// The id of the host that made it. Absent in backups of older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    pub recipients: Vec<Slot>,
+    pub recipients: Vec<RecipientSlot>,
 }
 
 /// Formats a time as it appears in backup headers.
-pub fn moment(at: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(strongroom_base::format::writable(at)).to_string()
+pub fn format_timestamp(at: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(strongroom_base::format::clamp_to_printable_time(at)).to_string()
 }
 
-impl Header {
-    pub fn made_at(&self) -> Option<SystemTime> {
+impl BackupHeader {
+    pub fn created_at(&self) -> Option<SystemTime> {
         humantime::parse_rfc3339(&self.made).ok()
     }
 
-    pub fn is_of(&self, token: Id) -> bool {
+    pub fn is_for_token(&self, token: Id) -> bool {
         self.token == token.to_string()
     }
 
-    pub fn tip_is(&self, tip: Tip) -> bool {
+    pub fn matches_tip(&self, tip: AuditTip) -> bool {
         self.sequence == tip.sequence && self.hash == strongroom_base::format::hex(&tip.hash)
     }
 
@@ -64,7 +64,7 @@ impl Header {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_vec(self).map_err(|e| Error::GeneralError.because(e))?;
         let length = u32::try_from(json.len()).map_err(|_| Error::ArgumentsBad)?;
-        Ok([MAGIC, VERSION, &length.to_le_bytes(), &json].concat())
+        Ok([MAGIC, FORMAT_VERSION, &length.to_le_bytes(), &json].concat())
     }
 
     /// Builds a file name from the token's label and the time.
@@ -72,28 +72,28 @@ impl Header {
         let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
         let label: String = label.trim().chars().map(plain).collect();
         let label = if label.is_empty() || label.starts_with('.') { format!("token{label}") } else { label };
-        let time: String = moment(at).chars().filter(|c| !matches!(c, '-' | ':')).collect();
-        format!("{label}-{time}.{SUFFIX}")
+        let time: String = format_timestamp(at).chars().filter(|c| !matches!(c, '-' | ':')).collect();
+        format!("{label}-{time}.{BACKUP_EXTENSION}")
     }
 }
 
 /// An open backup file whose header has been read.
 pub struct BackupFile {
-    pub header: Header,
+    pub header: BackupHeader,
     pub path: PathBuf,
     pub bytes: u64,
     file: File,
     hash: Context,
     /// Length of the encrypted stream in bytes.
-    left: u64,
+    remaining: u64,
 }
 
-fn foreign(path: &Path, why: &str) -> Error {
-    Error::ArgumentsBad.because(format_args!("{}: {why}", path.display()))
+fn unsupported_file_error(path: &Path, reason: &str) -> Error {
+    Error::ArgumentsBad.because(format_args!("{}: {reason}", path.display()))
 }
 
-fn damaged(path: &Path, why: &str) -> Error {
-    Error::EncryptedDataInvalid.because(format_args!("{}: {why}", path.display()))
+fn damaged_file_error(path: &Path, reason: &str) -> Error {
+    Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()))
 }
 
 impl BackupFile {
@@ -103,68 +103,72 @@ impl BackupFile {
         let failed = |e: std::io::Error| file_error(path, &e);
         let mut file = File::open(path).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
-        let mut start = [0; MAGIC.len() + VERSION.len() + 4];
+        let mut start = [0; MAGIC.len() + FORMAT_VERSION.len() + 4];
         let got = read_up_to(&mut file, &mut start).map_err(failed)?;
         if !start[..got].starts_with(MAGIC) {
-            return Err(foreign(path, "not a Strongroom backup"));
+            return Err(unsupported_file_error(path, "not a Strongroom backup"));
         }
         if got < start.len() {
-            return Err(damaged(path, "the backup is truncated"));
+            return Err(damaged_file_error(path, "the backup is truncated"));
         }
-        if !start[MAGIC.len()..].starts_with(VERSION) {
-            return Err(foreign(path, "made by a newer Strongroom, or damaged in its first line"));
+        if !start[MAGIC.len()..].starts_with(FORMAT_VERSION) {
+            return Err(unsupported_file_error(
+                path,
+                "made by a newer Strongroom, or damaged in its first line",
+            ));
         }
         let length = start.last_chunk().map_or(0, |length| u32::from_le_bytes(*length)) as usize;
         let rest = bytes.saturating_sub((start.len() + length) as u64);
-        if length > LONGEST_HEADER || rest < CHECKSUM {
-            return Err(damaged(path, "the backup is truncated, or its header is damaged"));
+        if length > MAX_HEADER_LENGTH || rest < CHECKSUM_LENGTH {
+            return Err(damaged_file_error(path, "the backup is truncated, or its header is damaged"));
         }
         let mut json = vec![0; length];
         file.read_exact(&mut json).map_err(failed)?;
-        let header: Header =
-            serde_json::from_slice(&json).map_err(|_| damaged(path, "the backup's header is damaged"))?;
-        if header.recipients.len() > MOST_SLOTS {
-            return Err(damaged(path, "the backup's header lists too many recipients"));
+        let header: BackupHeader = serde_json::from_slice(&json)
+            .map_err(|_| damaged_file_error(path, "the backup's header is damaged"))?;
+        if header.recipients.len() > MAX_RECIPIENTS {
+            return Err(damaged_file_error(path, "the backup's header lists too many recipients"));
         }
         let mut hash = Context::new(Hash::Sha256);
         hash.update(&start);
         hash.update(&json);
-        Ok(BackupFile { header, path: path.to_owned(), bytes, file, hash, left: rest - CHECKSUM })
+        Ok(BackupFile { header, path: path.to_owned(), bytes, file, hash, remaining: rest - CHECKSUM_LENGTH })
     }
 
     /// Returns whether the file matches its checksum. Nothing more can be checked without a secret.
     pub fn is_intact(self) -> bool {
-        let (mut hash, mut file, mut left) = (self.hash, self.file, self.left);
+        let (mut hash, mut file, mut remaining) = (self.hash, self.file, self.remaining);
         let mut piece = vec![0; 1 << 16];
-        while left > 0 {
-            let part = piece.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        while remaining > 0 {
+            let part = piece.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
             if file.read_exact(&mut piece[..part]).is_err() {
                 return false;
             }
             hash.update(&piece[..part]);
-            left -= part as u64;
+            remaining -= part as u64;
         }
-        let (mut made, mut said) = ([0; 32], [0; 32]);
-        hash.finish(&mut made);
-        file.read_exact(&mut said).is_ok() && made == said
+        let (mut computed, mut stored) = ([0; 32], [0; 32]);
+        hash.finish(&mut computed);
+        file.read_exact(&mut stored).is_ok() && computed == stored
     }
 
     /// Opens the encrypted stream. Fails with `PinIncorrect` if the file is intact but `secrets` opens none of its key
     /// slots, and with `EncryptedDataInvalid` if it is damaged.
-    pub fn unlock(self, secrets: &Secrets) -> Result<(Header, Opener)> {
-        let token = id_of(&self.header.token).ok_or_else(|| damaged(&self.path, "its header is damaged"))?;
+    pub fn unlock(self, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
+        let token = parse_id(&self.header.token)
+            .ok_or_else(|| damaged_file_error(&self.path, "its header is damaged"))?;
         let opened = self.header.recipients.iter().map(|slot| slot.open(secrets, token));
         let Some(key) = opened.filter_map(Result::transpose).next().transpose()? else {
             let path = self.path.clone();
             let what = match (self.is_intact(), secrets) {
-                (false, _) => return Err(damaged(&path, "the backup is damaged or truncated")),
-                (true, Secrets::Passphrase(_)) => "passphrase",
-                (true, Secrets::Recovery(_)) => "recovery key",
+                (false, _) => return Err(damaged_file_error(&path, "the backup is damaged or truncated")),
+                (true, BackupSecret::Passphrase(_)) => "passphrase",
+                (true, BackupSecret::Recovery(_)) => "recovery key",
             };
-            let why = format_args!("{}: the {what} does not open this backup", path.display());
-            return Err(Error::PinIncorrect.because(why));
+            let reason = format_args!("{}: the {what} does not open this backup", path.display());
+            return Err(Error::PinIncorrect.because(reason));
         };
-        let opener = Opener::new(self.file, &self.path, &key, self.hash, self.left)?;
+        let opener = StreamDecryptor::new(self.file, &self.path, &key, self.hash, self.remaining)?;
         Ok((self.header, opener))
     }
 }
@@ -181,7 +185,7 @@ fn read_up_to(file: &mut File, out: &mut [u8]) -> std::io::Result<usize> {
 }
 
 /// Parses an id from its display form.
-pub fn id_of(text: &str) -> Option<Id> {
+pub fn parse_id(text: &str) -> Option<Id> {
     let digits: String = text.chars().filter(|c| *c != '-').collect();
     let id = Id(strongroom_base::format::from_hex(&digits)?.try_into().ok()?);
     (id.to_string() == text).then_some(id)
@@ -192,16 +196,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_plain_and_sort_by_time() {
+    fn file_name_has_sanitized_label_and_timestamp() {
         let at = humantime::parse_rfc3339("2026-11-28T06:15:00Z").unwrap();
-        assert_eq!(Header::file_name("My vault/1", at), "My_vault_1-20261128T061500Z.strongroom-backup");
-        assert_eq!(Header::file_name("..", at), "token..-20261128T061500Z.strongroom-backup");
+        assert_eq!(
+            BackupHeader::file_name("My vault/1", at),
+            "My_vault_1-20261128T061500Z.strongroom-backup"
+        );
+        assert_eq!(BackupHeader::file_name("..", at), "token..-20261128T061500Z.strongroom-backup");
     }
 
     #[test]
-    fn ids_are_read_as_they_are_shown() {
+    fn parse_id_accepts_only_display_form() {
         let id = Id([0xab; 16]);
-        assert_eq!(id_of(&id.to_string()), Some(id));
-        assert_eq!((id_of("abababab"), id_of(&"ab".repeat(16))), (None, None));
+        assert_eq!(parse_id(&id.to_string()), Some(id));
+        assert_eq!((parse_id("abababab"), parse_id(&"ab".repeat(16))), (None, None));
     }
 }

@@ -1,6 +1,6 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
-use crate::store::{Kind, ReadRecords};
+use crate::store::{ReadRecords, RecordKind};
 use crate::token::objects::restrictions;
 use crate::token::records::client;
 use serde::Serialize;
@@ -11,7 +11,7 @@ use strongroom_model::Id;
 /// The warnings from one restore. Objects are identified by CKA_UNIQUE_ID, because an officer cannot read a private
 /// object's label.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Notices {
+pub struct RestoreNotices {
     /// Keys whose active version changed, that have a version suspended by the restore, or that have no active version.
     pub keys: Vec<RestoredKey>,
     /// Objects that the restore destroyed because the backup does not have them, private ones first.
@@ -38,14 +38,14 @@ pub struct RestoredKey {
 
 /// The ids of all objects in the file, private ones first.
 pub(super) fn all_objects(records: &impl ReadRecords) -> Result<Vec<Id>> {
-    let mut headers = records.list(Kind::Object)?;
-    headers.retain(|header| !restrictions::is_record(header.id) && !client::is_record(header));
+    let mut headers = records.list(RecordKind::Object)?;
+    headers.retain(|header| !restrictions::is_restrictions_record(header.id) && !client::is_record(header));
     headers.sort_by_key(|header| header.owner == Id::NONE);
     Ok(headers.into_iter().map(|header| header.id).collect())
 }
 
 /// Returns the ids in `before` that are not in `after`.
-pub(super) fn dropped(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
+pub(super) fn dropped_objects(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
     let after: HashSet<Id> = after.into_iter().collect();
     before.iter().filter(|id| !after.contains(id)).map(Id::to_string).collect()
 }

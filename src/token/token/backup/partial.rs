@@ -1,23 +1,30 @@
 //! Partial restores: one user into the current token, or all or part of a backup onto a host that has no token.
 
 use super::active_versions::{ActiveVersions, RotationLog};
-use super::contents::{self, Contents};
-use super::recipients::Secrets;
-use super::restore::{Restored, Terms, What, chosen, forget_requests, note, other_key, put_all};
-use super::revocations::{Distrusted, LockedSince, keep_locked, locked_users, raise_logout_counters};
-use super::versions::{Sought, Wanted};
+use super::contents::{self, BackupContents};
+use super::recipients::BackupSecret;
+use super::restore::{
+    RestoreOptions, RestoreOutcome, RestoreScope, audit_key_mismatch_error, check_cluster_mode,
+    drop_pending_requests, restore_all_records, restore_note,
+};
+use super::revocations::{
+    DistrustedObjects, LockedSinceBackup, keep_locked, locked_users, raise_logout_counters,
+};
+use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, public_objects};
-use crate::store::{BodyKey, Change, Check, Kind, ReadRecords, RecordRow, Row, Store};
+use crate::store::{
+    BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
+};
 use crate::token::cluster::clone;
-use crate::token::foreign_records::{ForeignRecords, Origin, Taken};
+use crate::token::foreign_records::{ImportOutcome, ImportSource, RecordImporter};
 use crate::token::objects::restrictions;
-use crate::token::objects::sharing::{shared_term, take_all};
+use crate::token::objects::sharing::{remove_user_objects, shared_term};
 use crate::token::policy::Operation;
-use crate::token::records::login::still_good;
-use crate::token::records::object::whose;
-use crate::token::records::token::ReadOwnRecord;
+use crate::token::records::login::check_login_valid;
+use crate::token::records::object::record_owner;
+use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};
-use crate::token::transaction::Durable;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,13 +33,13 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 
-fn no_user(name: &str) -> Error {
+fn no_such_user_error(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("the backup has no user {name}"))
 }
 
 /// One user's records, collected from a backup.
-struct Gathered {
-    contents: Contents,
+struct UserRecords {
+    contents: BackupContents,
     /// The user's own record.
     user: Option<RecordRow>,
     /// The user's objects.
@@ -40,37 +47,40 @@ struct Gathered {
     /// Other users' objects that are shared with the user.
     shared: Vec<RecordRow>,
     /// The restrictions records of all keys.
-    said: Vec<RecordRow>,
-    distrusted: Distrusted,
+    restriction_rows: Vec<RecordRow>,
+    distrusted: DistrustedObjects,
 }
 
 impl Token {
-    fn gather(
+    fn collect_user_records(
         &self,
         store: &Store,
-        (path, secrets): (&Path, &Secrets),
+        (path, secrets): (&Path, &BackupSecret),
         name: &str,
-        watch: &mut dyn FnMut(u64, u64),
-    ) -> Result<Gathered> {
-        let (mut user, mut objects, mut shared, mut said) = (None, Vec::new(), Vec::new(), Vec::new());
-        let mut distrusted = Distrusted::read(store)?;
-        let contents = self.looked_through(store, path, secrets, watch, &mut |reading, row| {
-            distrusted.take(store, reading, row)?;
-            let Row::Record(row) = row else { return Ok(()) };
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<UserRecords> {
+        let (mut user, mut objects, mut shared, mut restriction_rows) =
+            (None, Vec::new(), Vec::new(), Vec::new());
+        let mut distrusted = DistrustedObjects::read(store)?;
+        let contents = self.read_own_backup(store, path, secrets, progress, &mut |read_state, row| {
+            distrusted.process_row(store, read_state, row)?;
+            let ExportedRow::Record(row) = row else { return Ok(()) };
             let id = row.record.header.id;
-            let here = || store.sealed_here(row, |record| reading.check.open(record));
+            let reseal = || store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record));
             match row.record.header.kind {
-                Kind::User if reading.people.get(&id).is_some_and(|user| user.name == name) => {
-                    user = Some(here()?);
+                RecordKind::User if read_state.accounts.get(&id).is_some_and(|user| user.name == name) => {
+                    user = Some(reseal()?);
                 }
-                Kind::Object if restrictions::is_record(id) => said.push(row.clone()),
-                Kind::Object => {
+                RecordKind::Object if restrictions::is_restrictions_record(id) => {
+                    restriction_rows.push(row.clone())
+                }
+                RecordKind::Object => {
                     let Some(user) = user.as_ref().map(|user: &RecordRow| user.record.header.id) else {
                         return Ok(());
                     };
-                    if whose(&row.record, |record| reading.check.open(record))? == user {
-                        objects.push(here()?);
-                    } else if row.keys.iter().any(|(holder, _)| *holder == user) {
+                    if record_owner(&row.record, |record| read_state.check.open(record))? == user {
+                        objects.push(reseal()?);
+                    } else if row.keys.iter().any(|(grantee, _)| *grantee == user) {
                         shared.push(row.clone());
                     }
                 }
@@ -78,28 +88,32 @@ impl Token {
             }
             Ok(())
         })?;
-        Ok(Gathered { contents, user, objects, shared, said, distrusted })
+        Ok(UserRecords { contents, user, objects, shared, restriction_rows, distrusted })
     }
 
     /// Restores a deleted user. With `force`, replaces an existing user and all their objects with those in the backup.
     pub(super) fn restore_user(
         &self,
         access: Access<'_>,
-        from: (&Path, &Secrets),
+        from: (&Path, &BackupSecret),
         name: &str,
         force: bool,
-        watch: &mut dyn FnMut(u64, u64),
-    ) -> Result<Restored> {
-        let officer = Self::officer(access, Operation::Backup)?;
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<RestoreOutcome> {
+        let officer = Self::require_officer(access, Operation::Backup)?;
         let store = self.store()?;
-        let gathered = self.gather(&store, from, name, watch)?;
-        let row = gathered.user.as_ref().ok_or_else(|| no_user(name))?;
-        let user = gathered.contents.people.get(&row.record.header.id).ok_or_else(|| no_user(name))?;
+        let user_records = self.collect_user_records(&store, from, name, progress)?;
+        let row = user_records.user.as_ref().ok_or_else(|| no_such_user_error(name))?;
+        let user = user_records
+            .contents
+            .accounts
+            .get(&row.record.header.id)
+            .ok_or_else(|| no_such_user_error(name))?;
         let (policy, log) = (store.reset_policy()?, RotationLog::read(&store)?);
-        let mut restored = Restored::default();
-        let locked_since = LockedSince::read(&store, gathered.contents.header.sequence)?;
-        let written = self.write(&store, Durable::AsConfigured, |change| {
-            still_good(change, officer)?;
+        let mut restored = RestoreOutcome::default();
+        let locked_since = LockedSinceBackup::read(&store, user_records.contents.header.sequence)?;
+        let written = self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
             let id = user.header.id;
             if user.role != Role::User {
                 return Err(Error::ActionProhibited.because(format_args!(
@@ -116,156 +130,164 @@ impl Token {
             }
             let locked = locked_users(change)?;
             let mut keys = ActiveVersions::read(change, &log, None)?;
-            keys.compare_with(change, &gathered.said)?;
-            let gone = if present { take_all(change, id)? } else { Vec::new() };
-            restrictions::join_those_of(change, &gathered.said, gathered.objects.iter())?;
-            let origin = Origin::Backup(&gathered.contents.people);
-            let mut foreign = ForeignRecords::new(change, officer, origin, &gathered.distrusted.0)?;
-            if let Taken::Refused(_) = foreign.take(change, row, true)? {
+            keys.compare_with(change, &user_records.restriction_rows)?;
+            let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
+            restrictions::merge_for_keys(change, &user_records.restriction_rows, user_records.objects.iter())?;
+            let origin = ImportSource::Backup(&user_records.contents.accounts);
+            let mut foreign = RecordImporter::new(change, officer, origin, &user_records.distrusted.0)?;
+            if let ImportOutcome::Rejected(_) = foreign.import(change, row, true)? {
                 return Err(Error::ActionProhibited
                     .because(format_args!("another user named {name} now exists: delete that one first")));
             }
             let own;
-            (restored, own) = gathered.put_objects(change, &mut foreign, user, force)?;
+            (restored, own) = user_records.restore_objects(change, &mut foreign, user, force)?;
             let changed = keys.record(change, |id| own.contains(&id), &mut restored)?;
-            public_objects::follow(change, from, &gathered.contents, &changed)?;
+            public_objects::update_for_restored_keys(change, from, &user_records.contents, &changed)?;
             public_objects::add_labels(change, &changed, &mut restored.notices)?;
-            restored.notices.untrusted = gathered.distrusted.among(&own);
-            restored.notices.dropped = notices::dropped(&gone, own);
+            restored.notices.untrusted = user_records.distrusted.filter_restored(&own);
+            restored.notices.dropped = notices::dropped_objects(&removed, own);
             keep_locked(change, &locked)?;
             locked_since.apply(change, |user| user == id)?;
-            restored.notices.locked.extend(change.user(id)?.filter(User::is_barred).map(|user| user.name));
-            raise_logout_counters(change, &gathered.contents.logouts)?;
-            restored.returned.add_user(change, id, policy)?;
-            let note = note("user", from.0, &gathered.contents.header, present).user(user.person());
-            let note = gathered.objects.iter().fold(note, |note, row| note.object(row.record.header.id));
-            let note = if gone.is_empty() { note } else { note.detail("replaced", gone.len()) };
+            restored.notices.locked.extend(change.user(id)?.filter(User::is_locked_by_officer).map(|user| user.name));
+            raise_logout_counters(change, &user_records.contents.logout_counters)?;
+            restored.details.add_user(change, id, policy)?;
+            let note = restore_note("user", from.0, &user_records.contents.header, present).user(user.person());
+            let note = user_records.objects.iter().fold(note, |note, row| note.object(row.record.header.id));
+            let note = if removed.is_empty() { note } else { note.detail("replaced", removed.len()) };
             change.audit(Some(officer), note)
         });
         restored.merged.pending = is_pending(written)?;
-        self.forget_passwords();
-        let _ = self.look(&store);
+        self.clear_password_cache();
+        let _ = self.refresh_cache(&store);
         Ok(restored)
     }
 
     /// Creates a token on a host that has none. It gets the whole backup, or only the officers plus one user, or the
     /// officers plus one object and its owner. With `name`, this host becomes the first member of a new cluster under
     /// that name.
-    pub(super) fn restore_new(
+    pub(super) fn restore_to_new_token(
         &self,
-        (path, secrets): (&Path, &Secrets),
-        what: What<'_>,
-        Terms { audit_key, cluster, .. }: Terms,
+        (path, secrets): (&Path, &BackupSecret),
+        what: RestoreScope<'_>,
+        RestoreOptions { audit_key, cluster, .. }: RestoreOptions,
         name: Option<&str>,
-        watch: &mut dyn FnMut(u64, u64),
-    ) -> Result<Restored> {
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<RestoreOutcome> {
         let mut sought = match what {
-            What::Key(id) | What::Version(id) => Some(Sought::new(id)),
-            What::Whole | What::User(_) => None,
+            RestoreScope::Key(id) | RestoreScope::Version(id) => Some(ObjectLookup::new(id)),
+            RestoreScope::Whole | RestoreScope::User(_) => None,
         };
-        let contents = contents::read(path, secrets, watch, &mut |_, row| {
-            sought.iter_mut().for_each(|sought| sought.take(row));
+        let contents = contents::read(path, secrets, progress, &mut |_, row| {
+            sought.iter_mut().for_each(|sought| sought.process_row(row));
             Ok(())
         })?;
-        chosen(cluster, false, contents.counts.members > 0)?;
+        check_cluster_mode(cluster, false, contents.counts.members > 0)?;
         // This check also covers the second pass, which must find the same state digest, and so the same key.
         if audit_key.is_some() && contents.audit_key != audit_key {
-            return Err(other_key());
+            return Err(audit_key_mismatch_error());
         }
-        let part = |owner, objects| Part { people: kept_people(&contents, owner), owner, objects };
-        let (word, part) = match (what, sought) {
-            (What::User(name), _) => {
-                let owner = contents.named(name).ok_or_else(|| no_user(name))?.header.id;
+        let part =
+            |owner, objects| Selection { accounts: selected_accounts(&contents, owner), owner, objects };
+        let (scope_name, part) = match (what, sought) {
+            (RestoreScope::User(name), _) => {
+                let owner = contents.user_by_name(name).ok_or_else(|| no_such_user_error(name))?.header.id;
                 ("user", Some(part(owner, None)))
             }
             (_, Some(sought)) => {
                 // There is no audit log yet in which to look up a first version that is missing from the backup.
                 let (series, row) = sought.series(&contents, || Ok(BTreeSet::new()))?;
-                let check = Check::new(&contents.identity)?;
-                let owner = whose(&row.record, |record| check.open(record))?;
-                let objects =
-                    if let What::Version(id) = what { Wanted::One(id) } else { Wanted::Versions(series) };
+                let check = ExportVerifier::new(&contents.identity)?;
+                let owner = record_owner(&row.record, |record| check.open(record))?;
+                let objects = if let RestoreScope::Version(id) = what {
+                    ObjectSelector::One(id)
+                } else {
+                    ObjectSelector::Versions(series)
+                };
                 ("key", Some(part(owner, Some(objects))))
             }
             (_, None) => ("whole", None),
         };
-        let mut restored = Restored::default();
-        let note = note(word, path, &contents.header, false);
+        let mut restored = RestoreOutcome::default();
+        let note = restore_note(scope_name, path, &contents.header, false);
         let store = Store::restore(&self.config, &contents.identity, |change| {
             restored = match &part {
-                None => put_all(change, (path, secrets), &contents, true, watch)?,
+                None => restore_all_records(change, (path, secrets), &contents, true, progress)?,
                 Some(part) => {
-                    let (put, again) = put_some(change, (path, secrets), part, watch)?;
-                    again.is_still(&contents)?;
-                    forget_requests(change)?;
+                    let (put, second_pass) = restore_selection(change, (path, secrets), part, progress)?;
+                    second_pass.check_unchanged(&contents)?;
+                    drop_pending_requests(change)?;
                     put
                 }
             };
-            change.enter(note)?;
-            clone::leave(change)?;
-            raise_logout_counters(change, &contents.logouts)?;
+            change.append_audit_entry(note)?;
+            clone::leave_cluster(change)?;
+            raise_logout_counters(change, &contents.logout_counters)?;
             // No active version changes here, but a key may have none.
             let log = RotationLog::default();
             let mut keys = ActiveVersions::read(change, &log, None)?;
             keys.compare_with(change, &restrictions::rows(change)?)?;
             keys.record(change, |_| true, &mut restored)?;
             restored.notices.locked = locked_users(change)?.into_iter().map(|user| user.name).collect();
-            name.map_or(Ok(()), |name| clone::founded(change, name))
+            name.map_or(Ok(()), |name| clone::found_cloned_cluster(change, name))
         })?;
         self.replace_store(Some(Arc::new(store)));
-        Ok(Restored { new: true, ..restored })
+        Ok(RestoreOutcome { created_token: true, ..restored })
     }
 }
 
 /// Returns the ids of all officers, plus `user_id`.
-fn kept_people(contents: &Contents, one: Id) -> BTreeSet<Id> {
-    let people = contents.people.values();
-    let kept = people.filter(|user| user.role == Role::Officer || user.header.id == one);
+fn selected_accounts(contents: &BackupContents, user_id: Id) -> BTreeSet<Id> {
+    let accounts = contents.accounts.values();
+    let kept = accounts.filter(|user| user.role == Role::Officer || user.header.id == user_id);
     kept.map(|user| user.header.id).collect()
 }
 
 /// The accounts and objects selected for a partial restore.
-struct Part {
-    people: BTreeSet<Id>,
+struct Selection {
+    accounts: BTreeSet<Id>,
     /// The selected crypto user. All other selected accounts are officers.
     owner: Id,
     /// The selected objects, or `None` for all of the owner's.
-    objects: Option<Wanted>,
+    objects: Option<ObjectSelector>,
 }
 
 /// Stores the selected part of a backup, along with the token record and the audit log.
-fn put_some(
-    change: &mut Change<'_>,
-    (path, secrets): (&Path, &Secrets),
-    Part { people, owner, objects }: &Part,
-    watch: &mut dyn FnMut(u64, u64),
-) -> Result<(Restored, Contents)> {
-    let mut restored = Restored::default();
-    let contents = contents::read(path, secrets, watch, &mut |reading, row| {
+fn restore_selection(
+    change: &mut WriteTransaction<'_>,
+    (path, secrets): (&Path, &BackupSecret),
+    Selection { accounts, owner, objects }: &Selection,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(RestoreOutcome, BackupContents)> {
+    let mut restored = RestoreOutcome::default();
+    let contents = contents::read(path, secrets, progress, &mut |read_state, row| {
         let row = match row {
-            Row::Identity(_) => return Ok(()),
-            Row::Line(sequence, body) => return change.put_line_back(*sequence, body),
-            Row::Record(row) => row,
+            ExportedRow::TokenIdentity(_) => return Ok(()),
+            ExportedRow::Line(sequence, body) => return change.import_audit_line(*sequence, body),
+            ExportedRow::Record(row) => row,
         };
         let id = row.record.header.id;
         match row.record.header.kind {
-            Kind::Token => change.put_back(row),
-            Kind::Object if restrictions::is_record(id) => change.put_back(row),
-            Kind::User if people.contains(&id) => {
+            RecordKind::Token => change.import_record(row),
+            RecordKind::Object if restrictions::is_restrictions_record(id) => change.import_record(row),
+            RecordKind::User if accounts.contains(&id) => {
                 restored.users += 1;
-                change.put_back(row)
+                change.import_record(row)
             }
-            Kind::Object
+            RecordKind::Object
                 if match objects {
-                    Some(wanted) => wanted.has(&reading.check, row),
-                    None => whose(&row.record, |record| reading.check.open(record))? == *owner,
+                    Some(wanted) => wanted.matches(&read_state.check, row),
+                    None => record_owner(&row.record, |record| read_state.check.open(record))? == *owner,
                 } =>
             {
                 restored.objects += 1;
-                let keys = row.keys.iter().filter(|(holder, _)| people.contains(holder));
-                change.put_back(&RecordRow { keys: keys.cloned().collect(), ..row.clone() })
+                let keys = row.keys.iter().filter(|(grantee, _)| accounts.contains(grantee));
+                change.import_record(&RecordRow { keys: keys.cloned().collect(), ..row.clone() })
             }
-            Kind::User | Kind::Object | Kind::Gone | Kind::Member | Kind::Epoch => Ok(()),
+            RecordKind::User
+            | RecordKind::Object
+            | RecordKind::Gone
+            | RecordKind::Member
+            | RecordKind::Epoch => Ok(()),
         }
     })?;
     Ok((restored, contents))
@@ -280,62 +302,64 @@ pub(super) fn is_pending(written: Result<()>) -> Result<bool> {
     }
 }
 
-impl Gathered {
+impl UserRecords {
     /// Restores a user's objects, except those that now have a different owner. Also restores the user's access to
     /// shared objects whose data key has not changed since the backup. Returns the totals, and the ids of the restored
     /// objects that the user owns.
-    fn put_objects(
+    fn restore_objects(
         &self,
-        change: &mut Change<'_>,
-        foreign: &mut ForeignRecords<'_>,
+        change: &mut WriteTransaction<'_>,
+        foreign: &mut RecordImporter<'_>,
         user: &User,
         force: bool,
-    ) -> Result<(Restored, BTreeSet<Id>)> {
-        let (mut restored, mut own) = (Restored { users: 1, ..Restored::default() }, BTreeSet::new());
+    ) -> Result<(RestoreOutcome, BTreeSet<Id>)> {
+        let (mut restored, mut own) =
+            (RestoreOutcome { users: 1, ..RestoreOutcome::default() }, BTreeSet::new());
         for row in &self.objects {
             let id = row.record.header.id;
-            if let Some(present) = change.load(Kind::Object, id)? {
+            if let Some(present) = change.load(RecordKind::Object, id)? {
                 let public = row.record.header.owner == Id::NONE && present.header.owner == Id::NONE;
-                let his = public
-                    && whose(&present, |record| change.open_body(record, BodyKey::Seal))? == user.header.id;
-                if !(his && force) {
+                let same_user = public
+                    && record_owner(&present, |record| change.decrypt_body(record, BodyKey::Seal))?
+                        == user.header.id;
+                if !(same_user && force) {
                     // A public object of this user that still exists is not missing.
-                    restored.left_out += u64::from(!his);
+                    restored.skipped += u64::from(!same_user);
                     continue;
                 }
             }
-            foreign.take(change, row, true)?;
+            foreign.import(change, row, true)?;
             own.insert(id);
-            let said = foreign.restrictions_of(change, row);
-            restored.returned.add(change, (id, said), None)?;
+            let key_restrictions = foreign.restrictions_of(change, row);
+            restored.details.add(change, (id, key_restrictions), None)?;
             restored.objects += 1;
         }
         let me = user.header.id;
         for row in &self.shared {
             let (id, owner) = (row.record.header.id, row.record.header.owner);
-            let now = change.load(Kind::Object, id)?;
+            let now = change.load(RecordKind::Object, id)?;
             let same_owner = now.as_ref().is_some_and(|now| now.header.owner == owner);
             let wrapped =
-                |holder: Id| row.keys.iter().find(|(of, _)| *of == holder).map(|(_, key)| key.clone());
+                |grantee: Id| row.keys.iter().find(|(of, _)| *of == grantee).map(|(_, key)| key.clone());
             let same_key = same_owner && change.load_key(id, owner)? == wrapped(owner);
-            match wrapped(me).filter(|_| same_key && !foreign.is_ended(change, row, me)) {
+            match wrapped(me).filter(|_| same_key && !foreign.is_access_revoked(change, row, me)) {
                 Some(key) => {
                     change.put_key(id, me, &key)?;
                     // The backup's index terms would be stale if the owner has changed the object since. Until the
                     // owner next writes it, the grantee can find it by listing shared objects, but not by attribute.
                     if now.as_ref() == Some(&row.record) {
-                        change.put_terms_back(id, &row.terms)?;
+                        change.restore_terms(id, &row.terms)?;
                     } else {
                         change.add_terms(id, me, &[shared_term()])?;
                     }
                     if change.member_id().is_some() {
-                        change.next_version(id)?;
+                        change.bump_version(id)?;
                     }
-                    let said = foreign.restrictions_of(change, row);
-                    restored.returned.add(change, (id, said), Some(&[me]))?;
+                    let key_restrictions = foreign.restrictions_of(change, row);
+                    restored.details.add(change, (id, key_restrictions), Some(&[me]))?;
                     restored.objects += 1;
                 }
-                None => restored.left_out += 1,
+                None => restored.skipped += 1,
             }
         }
         Ok((restored, own))

@@ -6,10 +6,12 @@
 //! terms.
 
 use super::active_versions::ChangedKey;
-use super::contents::{self, Contents};
-use super::notices::Notices;
-use super::recipients::Secrets;
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Row, Term};
+use super::contents::{self, BackupContents};
+use super::notices::RestoreNotices;
+use super::recipients::BackupSecret;
+use crate::store::{
+    BodyKey, ExportedRow, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction,
+};
 use crate::token::objects::sharing;
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
@@ -19,28 +21,33 @@ use strongroom_model::Id;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
 use strongroom_model::object::{Object, Value, search, version};
 
-const CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
+const PUBLIC_CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
 
 /// What retirement changes in a public key, besides its names.
-const RETIREMENT: [AttributeType; 5] =
+const RETIREMENT_ATTRIBUTES: [AttributeType; 5] =
     [CKA_STRONGROOM_RETIRED, CKA_END_DATE, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
-fn class_term(class: CK_OBJECT_CLASS) -> Term {
+fn class_term(class: CK_OBJECT_CLASS) -> IndexTerm {
     (CKA_CLASS, class.to_le_bytes().to_vec())
 }
 
 /// An active or pending version of a key pair.
-struct Version {
-    private: Header,
+struct PairVersion {
+    private: RecordHeader,
     number: Option<u64>,
     /// Its public keys and certificates in the backup.
     in_backup: BTreeMap<Id, Object>,
 }
 
-impl Version {
+impl PairVersion {
     /// Returns whether the private key and `object` have the same value for an attribute. Always false for attributes
     /// that are not indexed.
-    fn shares(&self, change: &Change<'_>, object: &Object, kind: AttributeType) -> Result<bool> {
+    fn has_same_value(
+        &self,
+        change: &WriteTransaction<'_>,
+        object: &Object,
+        kind: AttributeType,
+    ) -> Result<bool> {
         let Some(term) = search::terms(object).into_iter().find(|(of, _)| *of == kind) else {
             return Ok(false);
         };
@@ -48,27 +55,34 @@ impl Version {
     }
 
     /// Returns whether `object` belongs to the private key, assuming that both date from the same time.
-    fn matches(&self, change: &Change<'_>, object: &Object) -> Result<bool> {
-        let value = version::shared_value(object.key_type());
+    fn matches(&self, change: &WriteTransaction<'_>, object: &Object) -> Result<bool> {
+        let value = version::pair_identifying_attribute(object.key_type());
         let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
-        self.shares(change, object, if is_indexed { value } else { CKA_ID })
+        self.has_same_value(change, object, if is_indexed { value } else { CKA_ID })
     }
 
     /// Returns the backup object to take this version's public key and names from, preferring a public key to a
     /// certificate.
-    fn reference(&self) -> Option<&Object> {
+    fn reference_object(&self) -> Option<&Object> {
         self.in_backup.values().min_by_key(|object| object.class() != CKO_PUBLIC_KEY)
     }
 
     /// Returns whether an object in the current token belongs to this version. For the active version CKA_ID is not
     /// enough, because each rotation reassigns it.
-    fn owns(&self, change: &Change<'_>, (id, object): (Id, &Object), is_active: bool) -> Result<bool> {
+    fn owns(
+        &self,
+        change: &WriteTransaction<'_>,
+        (id, object): (Id, &Object),
+        is_active: bool,
+    ) -> Result<bool> {
         let info = object.bytes(CKA_PUBLIC_KEY_INFO);
         if self.in_backup.contains_key(&id) {
             return Ok(true);
         }
-        match self.reference() {
-            Some(reference) => Ok(!info.is_empty() && reference.bytes(CKA_PUBLIC_KEY_INFO) == info),
+        match self.reference_object() {
+            Some(reference_object) => {
+                Ok(!info.is_empty() && reference_object.bytes(CKA_PUBLIC_KEY_INFO) == info)
+            }
             None if !is_active => self.matches(change, object),
             None => {
                 let renamed = self.without_suffix(object);
@@ -81,7 +95,7 @@ impl Version {
     fn without_suffix(&self, object: &Object) -> Object {
         let mut renamed = object.clone();
         let suffix = self.number.map(|number| format!(".v{number}"));
-        for kind in version::NAMES {
+        for kind in version::NAME_ATTRIBUTES {
             if let Some(name) =
                 suffix.as_ref().and_then(|suffix| object.bytes(kind).strip_suffix(suffix.as_bytes()))
             {
@@ -93,23 +107,23 @@ impl Version {
 
     /// Returns one of this version's objects with its pre-retirement attributes. `clashes` means that it shares a name
     /// with a different, active version.
-    fn reinstated(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
+    fn reinstate(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
         let mut next = self.without_suffix(object);
         if version::is_retired(object) {
             next.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
         }
         let then = self.in_backup.get(&id);
-        if let Some(named) = then.or(self.reference().filter(|_| clashes)) {
-            copy(named, &mut next, &version::NAMES);
+        if let Some(named) = then.or(self.reference_object().filter(|_| clashes)) {
+            copy_attributes(named, &mut next, &version::NAME_ATTRIBUTES);
         }
         if let Some(then) = then.filter(|_| version::is_retired(object)) {
-            copy(then, &mut next, &RETIREMENT);
+            copy_attributes(then, &mut next, &RETIREMENT_ATTRIBUTES);
         }
         next
     }
 }
 
-fn copy(from: &Object, to: &mut Object, kinds: &[AttributeType]) {
+fn copy_attributes(from: &Object, to: &mut Object, kinds: &[AttributeType]) {
     for kind in kinds {
         match from.get(*kind) {
             Some(value) => to.set(*kind, value.clone()),
@@ -119,29 +133,31 @@ fn copy(from: &Object, to: &mut Object, kinds: &[AttributeType]) {
 }
 
 /// A key pair whose active version changed.
-struct Pair {
-    active: Version,
-    pending: Vec<Version>,
+struct ChangedPair {
+    active: PairVersion,
+    pending: Vec<PairVersion>,
     previous_number: u64,
 }
 
-impl Pair {
+impl ChangedPair {
     /// Returns `None` for a secret key.
-    fn of(change: &Change<'_>, key: &ChangedKey) -> Result<Option<Pair>> {
+    fn of(change: &WriteTransaction<'_>, key: &ChangedKey) -> Result<Option<ChangedPair>> {
         let mut versions = Vec::new();
         for (id, number) in &key.current {
-            let Some(private) = change.load(Kind::Object, *id)?.map(|record| record.header) else { continue };
+            let Some(private) = change.load(RecordKind::Object, *id)?.map(|record| record.header) else {
+                continue;
+            };
             if change.has_term(*id, private.owner, &class_term(CKO_PRIVATE_KEY))? {
-                versions.push(Version { private, number: *number, in_backup: BTreeMap::new() });
+                versions.push(PairVersion { private, number: *number, in_backup: BTreeMap::new() });
             }
         }
         let mut versions = versions.into_iter();
         let previous_number = key.previous_number;
-        Ok(versions.next().map(|active| Pair { active, pending: versions.collect(), previous_number }))
+        Ok(versions.next().map(|active| ChangedPair { active, pending: versions.collect(), previous_number }))
     }
 
     /// Returns whether `public` is the public key of another version, and is not yet retired.
-    fn is_superseded(&self, change: &Change<'_>, public: &Object) -> Result<bool> {
+    fn is_superseded(&self, change: &WriteTransaction<'_>, public: &Object) -> Result<bool> {
         let owner = self.active.private.owner;
         if version::is_retired(public) || owner != Id::NONE && public.bytes(CKA_STRONGROOM_OWNER) != owner.0 {
             return Ok(false);
@@ -149,25 +165,29 @@ impl Pair {
         let mut known = self.pending.iter().chain([&self.active]).flat_map(|one| one.in_backup.values());
         let number = version::number(public);
         Ok(known.any(|other| version::series(other) == version::series(public))
-            || number == self.previous_number && self.active.shares(change, public, CKA_ID)?)
+            || number == self.previous_number && self.active.has_same_value(change, public, CKA_ID)?)
     }
 
     /// Renames, reinstates or retires this pair's public objects. `objects` has all public keys, followed by all
     /// certificates.
-    fn rename(&self, change: &mut Change<'_>, objects: &mut [(Header, Object)]) -> Result<()> {
+    fn rename(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        objects: &mut [(RecordHeader, Object)],
+    ) -> Result<()> {
         // The public keys retired so far, with their version numbers.
         let mut superseded: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (header, object) in objects {
-            let has_active_id = self.active.shares(change, object, CKA_ID)?;
+            let has_active_id = self.active.has_same_value(change, object, CKA_ID)?;
             let mut next = None;
             for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
                 if next.is_none() && one.owns(change, (header.id, object), position == 0)? {
                     // A version that is pending again had the key's names while it was active.
                     let renamed = one.without_suffix(object);
                     let clashes = position > 0
-                        && (self.active.shares(change, &renamed, CKA_ID)?
-                            || self.active.shares(change, &renamed, CKA_LABEL)?);
-                    next = Some(one.reinstated((header.id, object), clashes));
+                        && (self.active.has_same_value(change, &renamed, CKA_ID)?
+                            || self.active.has_same_value(change, &renamed, CKA_LABEL)?);
+                    next = Some(one.reinstate((header.id, object), clashes));
                 }
             }
             let info = object.bytes(CKA_PUBLIC_KEY_INFO);
@@ -177,12 +197,12 @@ impl Pair {
                     let number =
                         superseded.get(info).copied().or(has_active_id.then_some(self.previous_number));
                     let mut renamed = object.clone();
-                    number.into_iter().for_each(|number| version::rename(&mut renamed, number));
+                    number.into_iter().for_each(|number| version::add_version_suffix(&mut renamed, number));
                     renamed
                 }
                 None if self.is_superseded(change, object)? => {
                     superseded.extend((!info.is_empty()).then(|| (info.to_vec(), version::number(object))));
-                    version::retired(object)
+                    version::retire(object)
                 }
                 None => continue,
             };
@@ -196,42 +216,45 @@ impl Pair {
 }
 
 /// Returns all non-private public keys, followed by all non-private certificates. Skips damaged ones.
-fn public_objects(change: &Change<'_>) -> Result<Vec<(Header, Object)>> {
-    let open = |header: Header| {
-        let record = change.load(Kind::Object, header.id).ok()??;
-        Some((header, Object::decode(&change.open_body(&record, BodyKey::Seal).ok()?).ok()?))
+fn public_objects(change: &WriteTransaction<'_>) -> Result<Vec<(RecordHeader, Object)>> {
+    let open = |header: RecordHeader| {
+        let record = change.load(RecordKind::Object, header.id).ok()??;
+        Some((header, Object::decode(&change.decrypt_body(&record, BodyKey::Seal).ok()?).ok()?))
     };
     let mut all = Vec::new();
-    for class in CLASSES {
+    for class in PUBLIC_CLASSES {
         all.extend(
-            change.find(Kind::Object, &[Id::NONE], &[class_term(class)])?.into_iter().filter_map(open),
+            change.find(RecordKind::Object, &[Id::NONE], &[class_term(class)])?.into_iter().filter_map(open),
         );
     }
     Ok(all)
 }
 
 /// Renames the public keys and certificates of these keys. If there is a key pair among them, this reads the backup again.
-pub(super) fn follow(
-    change: &mut Change<'_>,
-    (path, secrets): (&Path, &Secrets),
-    first_reading: &Contents,
+pub(super) fn update_for_restored_keys(
+    change: &mut WriteTransaction<'_>,
+    (path, secrets): (&Path, &BackupSecret),
+    first_pass: &BackupContents,
     keys: &[ChangedKey],
 ) -> Result<()> {
     let mut pairs = Vec::new();
     for key in keys {
-        pairs.extend(Pair::of(change, key)?);
+        pairs.extend(ChangedPair::of(change, key)?);
     }
     if pairs.is_empty() {
         return Ok(());
     }
-    let again = contents::read(path, secrets, &mut |_, _| {}, &mut |reading, row| {
-        let Row::Record(row) = row else { return Ok(()) };
+    let second_pass = contents::read(path, secrets, &mut |_, _| {}, &mut |read_state, row| {
+        let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
-        let has_class = |class: &CK_OBJECT_CLASS| reading.check.has_term(row, &class_term(*class));
-        if header.kind != Kind::Object || header.owner != Id::NONE || !CLASSES.iter().any(has_class) {
+        let has_class = |class: &CK_OBJECT_CLASS| read_state.check.has_term(row, &class_term(*class));
+        if header.kind != RecordKind::Object
+            || header.owner != Id::NONE
+            || !PUBLIC_CLASSES.iter().any(has_class)
+        {
             return Ok(());
         }
-        let object = Object::decode(&reading.check.open(&row.record)?)?;
+        let object = Object::decode(&read_state.check.open(&row.record)?)?;
         for one in pairs.iter_mut().flat_map(|pair| pair.pending.iter_mut().chain([&mut pair.active])) {
             if !version::is_retired(&object) && one.matches(change, &object)? {
                 one.in_backup.insert(header.id, object.clone());
@@ -239,19 +262,23 @@ pub(super) fn follow(
         }
         Ok(())
     })?;
-    again.is_still(first_reading)?;
+    second_pass.check_unchanged(first_pass)?;
     let mut objects = public_objects(change)?;
     pairs.iter().try_for_each(|pair| pair.rename(change, &mut objects))
 }
 
 /// Adds key labels to the notices, where a public key or certificate reveals them.
-pub(super) fn add_labels(change: &Change<'_>, keys: &[ChangedKey], notices: &mut Notices) -> Result<()> {
+pub(super) fn add_labels(
+    change: &WriteTransaction<'_>,
+    keys: &[ChangedKey],
+    notices: &mut RestoreNotices,
+) -> Result<()> {
     let objects = if keys.is_empty() { Vec::new() } else { public_objects(change)? };
     for key in keys {
-        let Some(Pair { active, .. }) = Pair::of(change, key)? else { continue };
+        let Some(ChangedPair { active, .. }) = ChangedPair::of(change, key)? else { continue };
         for (_, object) in &objects {
-            if active.matches(change, object)? && active.shares(change, object, CKA_LABEL)? {
-                notices.keys[key.notice].label =
+            if active.matches(change, object)? && active.has_same_value(change, object, CKA_LABEL)? {
+                notices.keys[key.notice_index].label =
                     Some(String::from_utf8_lossy(object.bytes(CKA_LABEL)).into_owned());
                 break;
             }

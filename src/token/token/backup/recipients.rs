@@ -13,42 +13,42 @@ use strongroom_crypto::{Hash, Secret, argon2id, hpke, random};
 use strongroom_model::Id;
 use strongroom_model::config::KdfCost;
 
-const PURPOSE: &[u8] = b"strongroom backup key";
-const PUBLIC: &str = "strongroom-recovery-";
-const PRIVATE: &str = "strongroom-recovery-secret-";
+const WRAP_CONTEXT: &[u8] = b"strongroom backup key";
+const PUBLIC_KEY_PREFIX: &str = "strongroom-recovery-";
+const PRIVATE_KEY_PREFIX: &str = "strongroom-recovery-secret-";
 /// Length in bytes of the checksum appended to an encoded key. It catches typos: a backup for a mistyped key could
 /// never be decrypted.
-const CHECK: usize = 4;
+const KEY_CHECKSUM_LENGTH: usize = 4;
 /// Minimum passphrase length in bytes. Anyone with the backup file can guess passphrases offline.
-pub const SHORTEST_PASSPHRASE: usize = 12;
+pub const MIN_PASSPHRASE_LENGTH: usize = 12;
 
 /// Limits on the work that an untrusted header can cause: 32 key slots, each with Argon2id parameters of up to 1 GiB
 /// and 16 passes. A higher configured cost is capped at these limits.
-pub const MOST_SLOTS: usize = 32;
-const MOST_MEMORY_KIB: u32 = 1 << 20;
-const MOST_PASSES: u32 = 16;
+pub const MAX_RECIPIENTS: usize = 32;
+const MAX_KDF_MEMORY_KIB: u32 = 1 << 20;
+const MAX_KDF_PASSES: u32 = 16;
 
-pub fn too_many() -> Error {
-    Error::ArgumentsBad.because(format_args!("a backup can have at most {MOST_SLOTS} recipients"))
+pub fn too_many_recipients_error() -> Error {
+    Error::ArgumentsBad.because(format_args!("a backup can have at most {MAX_RECIPIENTS} recipients"))
 }
 
 /// A public key for which backups are encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecoveryKey(pub [u8; 32]);
 
-fn written(prefix: &str, key: &[u8]) -> String {
-    format!("{prefix}{}{}", hex(key), hex(&Hash::Sha256.digest(key)[..CHECK]))
+fn encode_key(prefix: &str, key: &[u8]) -> String {
+    format!("{prefix}{}{}", hex(key), hex(&Hash::Sha256.digest(key)[..KEY_CHECKSUM_LENGTH]))
 }
 
-fn read(prefix: &str, text: &str) -> Option<Secret> {
+fn decode_key(prefix: &str, text: &str) -> Option<Secret> {
     let bytes = Secret::from(from_hex(text.trim().strip_prefix(prefix)?)?);
     let (key, check) = bytes.split_at_checked(32)?;
-    (check == &Hash::Sha256.digest(key)[..CHECK]).then(|| key.into())
+    (check == &Hash::Sha256.digest(key)[..KEY_CHECKSUM_LENGTH]).then(|| key.into())
 }
 
 impl Display for RecoveryKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&written(PUBLIC, &self.0))
+        f.write_str(&encode_key(PUBLIC_KEY_PREFIX, &self.0))
     }
 }
 
@@ -56,9 +56,10 @@ impl Display for RecoveryKey {
 impl FromStr for RecoveryKey {
     type Err = Error;
     fn from_str(text: &str) -> Result<RecoveryKey> {
-        let key = read(PUBLIC, text).and_then(|key| key[..].try_into().ok());
+        let key = decode_key(PUBLIC_KEY_PREFIX, text).and_then(|key| key[..].try_into().ok());
         key.map(RecoveryKey).ok_or_else(|| {
-            Error::ArgumentsBad.because("a recovery public key is strongroom-recovery- followed by 72 hex digits")
+            Error::ArgumentsBad
+                .because("a recovery public key is strongroom-recovery- followed by 72 hex digits")
         })
     }
 }
@@ -73,7 +74,7 @@ impl RecoveryKey {
 /// Generates a recovery key pair. Returns the public key, and the private key as text for a key file.
 pub fn new_recovery_key() -> Result<(RecoveryKey, Secret)> {
     let (private, public) = hpke::key_pair()?;
-    Ok((RecoveryKey(public), Secret::from(written(PRIVATE, &private).into_bytes())))
+    Ok((RecoveryKey(public), Secret::from(encode_key(PRIVATE_KEY_PREFIX, &private).into_bytes())))
 }
 
 /// A passphrase or public key for which a backup is encrypted.
@@ -95,18 +96,19 @@ impl Recipient {
 
 /// A secret that opens a backup.
 #[derive(Clone)]
-pub enum Secrets {
+pub enum BackupSecret {
     Passphrase(Secret),
     /// A recovery private key.
     Recovery(Secret),
 }
 
-impl Secrets {
+impl BackupSecret {
     /// Parses a recovery key file, ignoring comment lines. Fails with `ArgumentsBad` if it contains no key.
-    pub fn from_key_file(text: &[u8]) -> Result<Secrets> {
+    pub fn from_key_file(text: &[u8]) -> Result<BackupSecret> {
         let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"#"));
-        let mut keys = lines.filter_map(|line| read(PRIVATE, std::str::from_utf8(line).ok()?));
-        keys.next().map(Secrets::Recovery).ok_or_else(|| {
+        let mut keys =
+            lines.filter_map(|line| decode_key(PRIVATE_KEY_PREFIX, std::str::from_utf8(line).ok()?));
+        keys.next().map(BackupSecret::Recovery).ok_or_else(|| {
             Error::ArgumentsBad.because("no recovery key in that file: strongroom-recovery-secret-…")
         })
     }
@@ -115,44 +117,52 @@ impl Secrets {
 /// A key slot in the header: the backup key, wrapped for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
-pub enum Slot {
+pub enum RecipientSlot {
     /// Wrapped under a key derived from a passphrase with Argon2id. The salt and key are in hex.
     Passphrase { salt: String, memory_kib: u32, passes: u32, key: String },
     /// Encrypted to a public key with HPKE.
     Recovery { public: String, key: String },
 }
 
-impl Slot {
-    pub fn new(recipient: &Recipient, cost: KdfCost, token: Id, backup_key: &Secret) -> Result<Slot> {
+impl RecipientSlot {
+    pub fn new(
+        recipient: &Recipient,
+        cost: KdfCost,
+        token: Id,
+        backup_key: &Secret,
+    ) -> Result<RecipientSlot> {
         match recipient {
             Recipient::Passphrase(passphrase) => {
-                if passphrase.len() < SHORTEST_PASSPHRASE {
+                if passphrase.len() < MIN_PASSPHRASE_LENGTH {
                     return Err(Error::ArgumentsBad.because(format_args!(
-                        "a backup's passphrase must have at least {SHORTEST_PASSPHRASE} bytes"
+                        "a backup's passphrase must have at least {MIN_PASSPHRASE_LENGTH} bytes"
                     )));
                 }
                 let (memory_kib, passes) =
-                    (cost.memory_kib.min(MOST_MEMORY_KIB), cost.passes.min(MOST_PASSES));
+                    (cost.memory_kib.min(MAX_KDF_MEMORY_KIB), cost.passes.min(MAX_KDF_PASSES));
                 let mut salt = [0; 16];
                 random::fill(&mut salt)?;
                 let kek = argon2id::derive(passphrase, &salt, memory_kib, passes)?;
-                let key = hex(&user_keys::wrap(&kek, PURPOSE, backup_key)?);
-                Ok(Slot::Passphrase { salt: hex(&salt), memory_kib, passes, key })
+                let key = hex(&user_keys::wrap(&kek, WRAP_CONTEXT, backup_key)?);
+                Ok(RecipientSlot::Passphrase { salt: hex(&salt), memory_kib, passes, key })
             }
             Recipient::Recovery(public) => {
-                let key = hex(&hpke::seal(&public.0, PURPOSE, &token.0, backup_key)?);
-                Ok(Slot::Recovery { public: hex(&public.0), key })
+                let key = hex(&hpke::seal(&public.0, WRAP_CONTEXT, &token.0, backup_key)?);
+                Ok(RecipientSlot::Recovery { public: hex(&public.0), key })
             }
         }
     }
 
     /// Unwraps the backup key. Returns `None` if `secrets` does not match this slot. Fails with `HostMemory` if there
     /// is too little memory for Argon2id, in which case the passphrase may still be correct.
-    pub fn open(&self, secrets: &Secrets, token: Id) -> Result<Option<Secret>> {
+    pub fn open(&self, secrets: &BackupSecret, token: Id) -> Result<Option<Secret>> {
         let (kek, key) = match (self, secrets) {
-            (Slot::Passphrase { salt, memory_kib, passes, key }, Secrets::Passphrase(passphrase)) => {
+            (
+                RecipientSlot::Passphrase { salt, memory_kib, passes, key },
+                BackupSecret::Passphrase(passphrase),
+            ) => {
                 // A crafted header must not be able to exhaust this host's memory.
-                if !(8..=MOST_MEMORY_KIB).contains(memory_kib) || !(1..=MOST_PASSES).contains(passes) {
+                if !(8..=MAX_KDF_MEMORY_KIB).contains(memory_kib) || !(1..=MAX_KDF_PASSES).contains(passes) {
                     return Ok(None);
                 }
                 let Some(salt) = from_hex(salt).and_then(|salt| salt.try_into().ok()) else {
@@ -160,20 +170,22 @@ impl Slot {
                 };
                 (argon2id::derive(passphrase, &salt, *memory_kib, *passes)?, key)
             }
-            (Slot::Recovery { key, .. }, Secrets::Recovery(private)) => {
+            (RecipientSlot::Recovery { key, .. }, BackupSecret::Recovery(private)) => {
                 let key = from_hex(key);
-                return Ok(key.and_then(|key| hpke::open(private, PURPOSE, &token.0, &key).ok()));
+                return Ok(key.and_then(|key| hpke::open(private, WRAP_CONTEXT, &token.0, &key).ok()));
             }
             _ => return Ok(None),
         };
-        Ok(from_hex(key).and_then(|key| user_keys::unwrap(&kek, PURPOSE, &key).ok()))
+        Ok(from_hex(key).and_then(|key| user_keys::unwrap(&kek, WRAP_CONTEXT, &key).ok()))
     }
 
     /// Returns the recipient's name for backup listings.
-    pub fn listed_name(&self) -> String {
+    pub fn display_name(&self) -> String {
         match self {
-            Slot::Passphrase { .. } => "passphrase".into(),
-            Slot::Recovery { public, .. } => format!("recovery {}", public.get(..16).unwrap_or(public)),
+            RecipientSlot::Passphrase { .. } => "passphrase".into(),
+            RecipientSlot::Recovery { public, .. } => {
+                format!("recovery {}", public.get(..16).unwrap_or(public))
+            }
         }
     }
 }
@@ -183,55 +195,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_recovery_key_is_none() {
+    fn mistyped_recovery_key_is_rejected() {
         let (public, private) = new_recovery_key().unwrap();
         let text = public.to_string();
         assert_eq!(text.parse(), Ok(public));
-        for place in PUBLIC.len()..text.len() {
+        for position in PUBLIC_KEY_PREFIX.len()..text.len() {
             let mut wrong = text.clone().into_bytes();
-            wrong[place] = if wrong[place] == b'0' { b'1' } else { b'0' };
-            assert!(String::from_utf8(wrong).unwrap().parse::<RecoveryKey>().is_err(), "{place}");
+            wrong[position] = if wrong[position] == b'0' { b'1' } else { b'0' };
+            assert!(String::from_utf8(wrong).unwrap().parse::<RecoveryKey>().is_err(), "{position}");
         }
         let file = [b"# a comment\n", &private[..], b"\n"].concat();
-        assert!(Secrets::from_key_file(&file).is_ok());
-        assert!(Secrets::from_key_file(&file[..file.len() - 3]).is_err());
-        assert!(Secrets::from_key_file(text.as_bytes()).is_err(), "the public half opens nothing");
+        assert!(BackupSecret::from_key_file(&file).is_ok());
+        assert!(BackupSecret::from_key_file(&file[..file.len() - 3]).is_err());
+        assert!(BackupSecret::from_key_file(text.as_bytes()).is_err(), "the public half opens nothing");
     }
 
     #[test]
-    fn a_slot_opens_for_its_recipient_only() {
+    fn slot_opens_only_for_its_recipient() {
         let (cost, token) = (KdfCost { memory_kib: 64, passes: 1 }, Id([3; 16]));
         let key = Secret::random(32).unwrap();
-        let words = |text: &str| Secret::from(text.as_bytes());
-        let by_words = Slot::new(&Recipient::Passphrase(words("correct horse")), cost, token, &key).unwrap();
-        let open = |text: &str| by_words.open(&Secrets::Passphrase(words(text)), token).unwrap();
+        let secret = |text: &str| Secret::from(text.as_bytes());
+        let by_passphrase =
+            RecipientSlot::new(&Recipient::Passphrase(secret("correct horse")), cost, token, &key).unwrap();
+        let open = |text: &str| by_passphrase.open(&BackupSecret::Passphrase(secret(text)), token).unwrap();
         assert_eq!(open("correct horse"), Some(key.clone()));
         assert_eq!(open("correct hors"), None);
-        assert!(Slot::new(&Recipient::Passphrase(words("short")), cost, token, &key).is_err());
+        assert!(RecipientSlot::new(&Recipient::Passphrase(secret("short")), cost, token, &key).is_err());
         let (public, private) = new_recovery_key().unwrap();
-        let by_key = Slot::new(&Recipient::Recovery(public), cost, token, &key).unwrap();
-        let secrets = Secrets::from_key_file(&private).unwrap();
+        let by_key = RecipientSlot::new(&Recipient::Recovery(public), cost, token, &key).unwrap();
+        let secrets = BackupSecret::from_key_file(&private).unwrap();
         assert_eq!(by_key.open(&secrets, token).unwrap(), Some(key));
         assert_eq!(by_key.open(&secrets, Id([4; 16])).unwrap(), None, "of another token");
         let (_, other) = new_recovery_key().unwrap();
-        assert_eq!(by_key.open(&Secrets::from_key_file(&other).unwrap(), token).unwrap(), None);
-        assert_eq!(by_words.open(&secrets, token).unwrap(), None);
+        assert_eq!(by_key.open(&BackupSecret::from_key_file(&other).unwrap(), token).unwrap(), None);
+        assert_eq!(by_passphrase.open(&secrets, token).unwrap(), None);
     }
     #[test]
-    fn a_header_cannot_ask_for_more_than_is_ever_made() {
+    fn kdf_cost_in_header_is_capped() {
         let (token, key) = (Id([3; 16]), Secret::random(32).unwrap());
-        let words = Secret::from(&b"correct horse"[..]);
+        let secret = Secret::from(&b"correct horse"[..]);
         let salt = [5; 16];
         let slot = |memory_kib, passes| {
-            let kek = argon2id::derive(&words, &salt, memory_kib, passes).unwrap();
-            let key = hex(&user_keys::wrap(&kek, PURPOSE, &key).unwrap());
-            Slot::Passphrase { salt: hex(&salt), memory_kib, passes, key }
+            let kek = argon2id::derive(&secret, &salt, memory_kib, passes).unwrap();
+            let key = hex(&user_keys::wrap(&kek, WRAP_CONTEXT, &key).unwrap());
+            RecipientSlot::Passphrase { salt: hex(&salt), memory_kib, passes, key }
         };
-        let secrets = Secrets::Passphrase(words.clone());
-        assert_eq!(slot(64, MOST_PASSES).open(&secrets, token).unwrap(), Some(key.clone()));
-        assert_eq!(slot(64, MOST_PASSES + 1).open(&secrets, token).unwrap(), None);
+        let secrets = BackupSecret::Passphrase(secret.clone());
+        assert_eq!(slot(64, MAX_KDF_PASSES).open(&secrets, token).unwrap(), Some(key.clone()));
+        assert_eq!(slot(64, MAX_KDF_PASSES + 1).open(&secrets, token).unwrap(), None);
         let costly = KdfCost { memory_kib: 64, passes: 64 };
-        let made = Slot::new(&Recipient::Passphrase(words.clone()), costly, token, &key).unwrap();
+        let made = RecipientSlot::new(&Recipient::Passphrase(secret.clone()), costly, token, &key).unwrap();
         assert_eq!(made.open(&secrets, token).unwrap(), Some(key.clone()), "cut to what opens");
     }
 }

@@ -1,11 +1,11 @@
 //! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
 
 use super::active_versions::scopes;
-use super::contents::Reading;
+use super::contents::ReadState;
 use crate::audit::Event;
-use crate::store::{BodyKey, Change, Kind, ReadRecords, Row, Store};
-use crate::token::audit::entries;
-use crate::token::cluster::history::distrusted;
+use crate::store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
+use crate::token::audit::for_each_entry;
+use crate::token::cluster::history::distrusted_keys;
 use crate::token::objects::trusted;
 use crate::token::records::client;
 use crate::token::records::user::{ReadUsers, User};
@@ -17,36 +17,38 @@ use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
 /// The objects from which an officer has withdrawn trust.
-pub(super) struct Distrusted(pub BTreeSet<Id>);
+pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
 
-impl Distrusted {
+impl DistrustedObjects {
     /// Reads them from the audit log and from the trust markers on private keys. The markers also reflect changes made
     /// on other hosts.
-    pub fn read(store: &Store) -> Result<Distrusted> {
-        let (mut ids, scopes) = (distrusted(store)?, scopes(store)?);
-        ids.extend(store.find(Kind::Object, &scopes, &[trusted::term(false)])?.iter().map(|key| key.id));
-        for key in store.find(Kind::Object, &scopes, &[trusted::term(true)])? {
+    pub fn read(store: &Store) -> Result<DistrustedObjects> {
+        let (mut ids, scopes) = (distrusted_keys(store)?, scopes(store)?);
+        ids.extend(
+            store.find(RecordKind::Object, &scopes, &[trusted::term(false)])?.iter().map(|key| key.id),
+        );
+        for key in store.find(RecordKind::Object, &scopes, &[trusted::term(true)])? {
             ids.remove(&key.id);
         }
-        Ok(Distrusted(ids))
+        Ok(DistrustedObjects(ids))
     }
 
     /// Processes the backup's next row. For a public object, the current record decides whether it is still trusted.
-    pub fn take(&mut self, store: &Store, reading: &Reading, row: &Row) -> Result<()> {
-        let Row::Record(row) = row else { return Ok(()) };
+    pub fn process_row(&mut self, store: &Store, read_state: &ReadState, row: &ExportedRow) -> Result<()> {
+        let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
-        let is_data = || reading.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
-        if header.kind != Kind::Object || header.owner != Id::NONE || is_data() {
+        let is_data = || read_state.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
+        if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
             return Ok(());
         }
-        if !Object::decode(&reading.check.open(&row.record)?)?.flag(CKA_TRUSTED) {
+        if !Object::decode(&read_state.check.open(&row.record)?)?.flag(CKA_TRUSTED) {
             self.0.remove(&header.id);
             return Ok(());
         }
         // A damaged record must not prevent its own restore.
-        let present = store.load(Kind::Object, header.id).ok().flatten();
+        let present = store.load(RecordKind::Object, header.id).ok().flatten();
         let present =
-            present.and_then(|record| Object::decode(&store.open_body(&record, BodyKey::Seal).ok()?).ok());
+            present.and_then(|record| Object::decode(&store.decrypt_body(&record, BodyKey::Seal).ok()?).ok());
         match present.map(|object| object.flag(CKA_TRUSTED)) {
             Some(true) => drop(self.0.remove(&header.id)),
             Some(false) => drop(self.0.insert(header.id)),
@@ -56,10 +58,10 @@ impl Distrusted {
     }
 
     /// Withdraws trust again after the whole token was replaced. Returns the objects concerned.
-    pub fn apply(&self, change: &mut Change<'_>) -> Result<Vec<String>> {
+    pub fn apply(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<String>> {
         let mut untrusted = Vec::new();
         for id in &self.0 {
-            if let Some(record) = change.load(Kind::Object, *id)? {
+            if let Some(record) = change.load(RecordKind::Object, *id)? {
                 trusted::distrust(change, *id, record.header.owner)?;
                 untrusted.push(id.to_string());
             }
@@ -67,33 +69,35 @@ impl Distrusted {
         Ok(untrusted)
     }
 
-    pub fn among(&self, restored: &BTreeSet<Id>) -> Vec<String> {
+    pub fn filter_restored(&self, restored: &BTreeSet<Id>) -> Vec<String> {
         self.0.intersection(restored).map(Id::to_string).collect()
     }
 }
 
 /// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
 pub(super) fn locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
-    let users = records.list(Kind::User)?.into_iter().filter_map(|user| records.user(user.id).ok().flatten());
-    Ok(users.filter(User::is_barred).collect())
+    let users =
+        records.list(RecordKind::User)?.into_iter().filter_map(|user| records.user(user.id).ok().flatten());
+    Ok(users.filter(User::is_locked_by_officer).collect())
 }
 
 /// Relocks any of these users that the restore unlocked. Fails with `ActionProhibited` if that leaves no officer able
 /// to log in.
-pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()> {
+pub(super) fn keep_locked(change: &mut WriteTransaction<'_>, locked: &[User]) -> Result<()> {
     let mut officers = Vec::new();
     for before in locked {
-        let Some(mut user) = change.user(before.header.id)?.filter(|user| !user.is_barred()) else {
+        let Some(mut user) = change.user(before.header.id)?.filter(|user| !user.is_locked_by_officer())
+        else {
             continue;
         };
-        user.bar();
+        user.lock_by_officer();
         user.save(change)?;
         if user.role == Role::Officer {
             officers.push(before.name.as_str());
         }
     }
     match officers.first() {
-        Some(name) if change.officers()?.iter().all(User::is_barred) => {
+        Some(name) if change.officers()?.iter().all(User::is_locked_by_officer) => {
             Err(Error::ActionProhibited.because(format_args!(
                 "every officer in the backup is locked now, and a restore keeps locks, so nobody could manage the \
                  token. Run `strongroom user unlock {name}` first, and change that password after the restore"
@@ -105,13 +109,13 @@ pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()
 
 /// The crypto users whom an officer locked after a given audit entry, and never unlocked. A password change or a
 /// deletion may have ended the lock, but restoring the backup would bring back the password that was locked out.
-pub(super) struct LockedSince(BTreeSet<Id>);
+pub(super) struct LockedSinceBackup(BTreeSet<Id>);
 
-impl LockedSince {
-    pub fn read(store: &Store, sequence: u64) -> Result<LockedSince> {
+impl LockedSinceBackup {
+    pub fn read(store: &Store, sequence: u64) -> Result<LockedSinceBackup> {
         let mut users = BTreeSet::new();
-        entries(store, sequence + 1, &mut |_, entry| {
-            let Some(user) = entry.user.as_ref().and_then(|user| Id::named(user.id.as_bytes())) else {
+        for_each_entry(store, sequence + 1, &mut |_, entry| {
+            let Some(user) = entry.user.as_ref().and_then(|user| Id::parse(user.id.as_bytes())) else {
                 return true;
             };
             // An automatic lockout after failed logins has no actor.
@@ -122,16 +126,16 @@ impl LockedSince {
             }
             true
         })?;
-        Ok(LockedSince(users))
+        Ok(LockedSinceBackup(users))
     }
 
     /// Relocks the users for which `is_restored` is true.
-    pub fn apply(&self, change: &mut Change<'_>, is_restored: impl Fn(Id) -> bool) -> Result<()> {
+    pub fn apply(&self, change: &mut WriteTransaction<'_>, is_restored: impl Fn(Id) -> bool) -> Result<()> {
         for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
             if let Some(mut user) =
-                change.user(id)?.filter(|user| user.role == Role::User && !user.is_barred())
+                change.user(id)?.filter(|user| user.role == Role::User && !user.is_locked_by_officer())
             {
-                user.bar();
+                user.lock_by_officer();
                 user.save(change)?;
             }
         }
@@ -140,10 +144,10 @@ impl LockedSince {
 }
 
 /// Raises users' logout counters to at least these values.
-pub(super) fn raise_logout_counters(change: &mut Change<'_>, counters: &[(Id, u64)]) -> Result<()> {
+pub(super) fn raise_logout_counters(change: &mut WriteTransaction<'_>, counters: &[(Id, u64)]) -> Result<()> {
     for (user, count) in counters {
-        for _ in client::logouts_of(change, *user)?..*count {
-            client::count_logout(change, *user)?;
+        for _ in client::logout_count(change, *user)?..*count {
+            client::increment_logout_counter(change, *user)?;
         }
     }
     Ok(())

@@ -8,43 +8,43 @@
 //!
 //! Values without a fixed width follow their length (u32 LE).
 
-use super::stream::{Opener, Sealer};
-use crate::store::{Identity, RecordRow, Ring, Row};
+use super::stream::{StreamDecryptor, StreamEncryptor};
+use crate::store::{ExportedRow, KeyRing, RecordRow, TokenIdentity};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 
-const RECORD: u8 = 2;
-const LINE: u8 = 3;
-const IDENTITY: u8 = 4;
+const RECORD_TAG: u8 = 2;
+const AUDIT_ENTRY_TAG: u8 = 3;
+const IDENTITY_TAG: u8 = 4;
 
-fn length_of(bytes: usize) -> Result<[u8; 4]> {
+fn encode_length(bytes: usize) -> Result<[u8; 4]> {
     u32::try_from(bytes).map(u32::to_le_bytes).map_err(|_| Error::DeviceMemory.because("a row over 4 GiB"))
 }
 
 /// Encodes a row into the stream.
-pub fn write(out: &mut Sealer, row: &Row) -> Result<()> {
+pub fn write(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
     let (kind, payload) = match row {
         // Write piece by piece, so that the token's secrets are copied only into the stream's chunk buffer.
-        Row::Identity(identity) => {
+        ExportedRow::TokenIdentity(identity) => {
             let ring = identity.ring.encode();
-            out.write(&[IDENTITY])?;
-            out.write(&length_of(16 + 4 + ring.len() + identity.state.len())?)?;
+            out.write(&[IDENTITY_TAG])?;
+            out.write(&encode_length(16 + 4 + ring.len() + identity.state.len())?)?;
             out.write(&identity.token.0)?;
-            out.write(&length_of(ring.len())?)?;
+            out.write(&encode_length(ring.len())?)?;
             out.write(&ring)?;
             return out.write(&identity.state);
         }
-        Row::Record(row) => (RECORD, row.encode()),
-        Row::Line(sequence, body) => (LINE, [&sequence.to_le_bytes()[..], body].concat()),
+        ExportedRow::Record(row) => (RECORD_TAG, row.encode()),
+        ExportedRow::Line(sequence, body) => (AUDIT_ENTRY_TAG, [&sequence.to_le_bytes()[..], body].concat()),
     };
     out.write(&[kind])?;
-    out.write(&length_of(payload.len())?)?;
+    out.write(&encode_length(payload.len())?)?;
     out.write(&payload)
 }
 
 /// Reads the next row. Returns `None` at the end of an intact stream.
-pub fn read(from: &mut Opener) -> Result<Option<Row>> {
+pub fn read(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
     if from.at_end()? {
         return Ok(None);
     }
@@ -54,30 +54,30 @@ pub fn read(from: &mut Opener) -> Result<Option<Row>> {
     let unknown =
         || Error::EncryptedDataInvalid.because("the backup holds a row that this version cannot read");
     // The length is authenticated, but still must not cause an allocation larger than the file.
-    if length as u64 > from.all {
+    if length as u64 > from.total {
         return Err(unknown());
     }
-    if start[0] == IDENTITY {
+    if start[0] == IDENTITY_TAG {
         let mut payload = Secret::zeroed(length);
         from.read(&mut payload)?;
-        return identity(&payload).map(Some).ok_or_else(unknown);
+        return decode_identity(&payload).map(Some).ok_or_else(unknown);
     }
     let mut payload = vec![0; length];
     from.read(&mut payload)?;
     let row = match start[0] {
-        RECORD => RecordRow::decode(&payload).map(Row::Record),
-        LINE => payload
+        RECORD_TAG => RecordRow::decode(&payload).map(ExportedRow::Record),
+        AUDIT_ENTRY_TAG => payload
             .split_first_chunk()
-            .map(|(sequence, line)| Row::Line(u64::from_le_bytes(*sequence), line.to_vec())),
+            .map(|(sequence, line)| ExportedRow::Line(u64::from_le_bytes(*sequence), line.to_vec())),
         _ => None,
     };
     row.map(Some).ok_or_else(unknown)
 }
 
-fn identity(payload: &[u8]) -> Option<Row> {
+fn decode_identity(payload: &[u8]) -> Option<ExportedRow> {
     let (token, rest) = payload.split_first_chunk::<16>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (ring, state) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    let ring = Ring::decode(ring)?;
-    Some(Row::Identity(Identity { token: Id(*token), ring, state: state.to_vec() }))
+    let ring = KeyRing::decode(ring)?;
+    Some(ExportedRow::TokenIdentity(TokenIdentity { token: Id(*token), ring, state: state.to_vec() }))
 }

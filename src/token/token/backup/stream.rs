@@ -15,16 +15,16 @@ use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Context;
 use strongroom_crypto::{Hash, Secret, derive};
 
-const CHUNK: usize = 64 * 1024;
-const TAG: usize = 16;
+const CHUNK_SIZE: usize = 64 * 1024;
+const TAG_LENGTH: usize = 16;
 /// Bytes of the checksum at the end.
-pub const CHECKSUM: u64 = 32;
+pub const CHECKSUM_LENGTH: u64 = 32;
 /// Bytes written between syncs. Many small syncs delay other writers to the disk less than one large sync.
-const SYNC_EVERY: usize = 1 << 20;
+const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
-fn nonce(number: u64, last: bool) -> [u8; 12] {
+fn nonce(chunk_index: u64, last: bool) -> [u8; 12] {
     let mut nonce = [0; 12];
-    nonce[3..11].copy_from_slice(&number.to_be_bytes());
+    nonce[3..11].copy_from_slice(&chunk_index.to_be_bytes());
     nonce[11] = last.into();
     nonce
 }
@@ -56,7 +56,7 @@ impl HashingFile {
         self.hash.update(bytes);
         self.written += bytes.len() as u64;
         self.unsynced += bytes.len();
-        if self.unsynced >= SYNC_EVERY {
+        if self.unsynced >= SYNC_INTERVAL_BYTES {
             self.unsynced = 0;
             self.file.sync_data().map_err(failed)?;
         }
@@ -64,14 +64,14 @@ impl HashingFile {
     }
 
     /// Returns the hash of everything written so far.
-    pub fn so_far(&self) -> [u8; 32] {
+    pub fn current_hash(&self) -> [u8; 32] {
         let mut hash = [0; 32];
         self.hash.clone().finish(&mut hash);
         hash
     }
 
     fn finish(mut self) -> Result<u64> {
-        let checksum = self.so_far();
+        let checksum = self.current_hash();
         self.write(&checksum)?;
         self.file.sync_all().map_err(|e| file_error(&self.path, &e))?;
         Ok(self.written)
@@ -79,45 +79,51 @@ impl HashingFile {
 }
 
 /// Encrypts into a file.
-pub struct Sealer {
+pub struct StreamEncryptor {
     out: HashingFile,
     key: GcmKey,
     header: [u8; 32],
     /// Plaintext of the chunk that is being filled.
     chunk: Secret,
-    filled: usize,
-    sealed: Vec<u8>,
-    number: u64,
+    chunk_length: usize,
+    ciphertext: Vec<u8>,
+    chunk_index: u64,
 }
 
-impl Sealer {
+impl StreamEncryptor {
     /// Starts the stream. Exactly the header must have been written to `out`.
-    pub fn new(out: HashingFile, backup_key: &Secret) -> Result<Sealer> {
-        let header = out.so_far();
+    pub fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
+        let header = out.current_hash();
         let key = key(backup_key, &header)?;
-        let (chunk, sealed) = (Secret::zeroed(CHUNK), vec![0; CHUNK + TAG]);
-        Ok(Sealer { out, key, header, chunk, filled: 0, sealed, number: 0 })
+        let (chunk, ciphertext) = (Secret::zeroed(CHUNK_SIZE), vec![0; CHUNK_SIZE + TAG_LENGTH]);
+        Ok(StreamEncryptor { out, key, header, chunk, chunk_length: 0, ciphertext, chunk_index: 0 })
     }
 
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
         while !bytes.is_empty() {
-            if self.filled == CHUNK {
+            if self.chunk_length == CHUNK_SIZE {
                 self.flush(false)?;
             }
-            let part = bytes.len().min(CHUNK - self.filled);
-            self.chunk[self.filled..self.filled + part].copy_from_slice(&bytes[..part]);
-            self.filled += part;
+            let part = bytes.len().min(CHUNK_SIZE - self.chunk_length);
+            self.chunk[self.chunk_length..self.chunk_length + part].copy_from_slice(&bytes[..part]);
+            self.chunk_length += part;
             bytes = &bytes[part..];
         }
         Ok(())
     }
 
     fn flush(&mut self, last: bool) -> Result<()> {
-        let sealed = &mut self.sealed[..self.filled + TAG];
-        self.key.seal(&nonce(self.number, last), &self.header, TAG, &self.chunk[..self.filled], sealed)?;
-        self.out.write(sealed)?;
-        self.number += 1;
-        self.filled = 0;
+        let ciphertext = &mut self.ciphertext[..self.chunk_length + TAG_LENGTH];
+        self.key.seal(
+            &nonce(self.chunk_index, last),
+            &self.header,
+            TAG_LENGTH,
+            &self.chunk[..self.chunk_length],
+            ciphertext,
+        )?;
+        self.out.write(ciphertext)?;
+        self.chunk_index += 1;
+        self.chunk_length = 0;
         Ok(())
     }
 
@@ -129,91 +135,107 @@ impl Sealer {
 }
 
 /// Decrypts from a file.
-pub struct Opener {
+pub struct StreamDecryptor {
     file: File,
     path: PathBuf,
     key: GcmKey,
     header: [u8; 32],
     /// Bytes of ciphertext not yet read, out of `total`.
-    left: u64,
-    pub all: u64,
+    remaining: u64,
+    pub total: u64,
     hash: Context,
     chunk: Secret,
     /// The decrypted range of `chunk` that has not been consumed yet.
     ready: std::ops::Range<usize>,
-    sealed: Vec<u8>,
-    number: u64,
+    ciphertext: Vec<u8>,
+    chunk_index: u64,
 }
 
-impl Opener {
+impl StreamDecryptor {
     /// `hash` must cover the header, which was just read. `remaining` is the number of bytes up to the checksum.
-    pub fn new(file: File, path: &Path, backup_key: &Secret, hash: Context, left: u64) -> Result<Opener> {
+    pub fn new(
+        file: File,
+        path: &Path,
+        backup_key: &Secret,
+        hash: Context,
+        remaining: u64,
+    ) -> Result<StreamDecryptor> {
         let mut header = [0; 32];
         hash.clone().finish(&mut header);
-        Ok(Opener {
+        Ok(StreamDecryptor {
             file,
             path: path.to_owned(),
             key: key(backup_key, &header)?,
             header,
-            left,
-            all: left,
+            remaining,
+            total: remaining,
             hash,
-            chunk: Secret::zeroed(CHUNK),
+            chunk: Secret::zeroed(CHUNK_SIZE),
             ready: 0..0,
-            sealed: vec![0; CHUNK + TAG],
-            number: 0,
+            ciphertext: vec![0; CHUNK_SIZE + TAG_LENGTH],
+            chunk_index: 0,
         })
     }
 
-    fn damaged(&self, why: impl std::fmt::Display) -> Error {
-        Error::EncryptedDataInvalid.because(format_args!("{}: {why}", self.path.display()))
+    fn damaged(&self, reason: impl std::fmt::Display) -> Error {
+        Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", self.path.display()))
     }
 
     /// Decrypts the next chunk. Returns false at the end of the stream.
-    fn fill(&mut self) -> Result<bool> {
-        if self.left == 0 {
-            return if self.number == 0 { Err(self.damaged("the backup is truncated")) } else { Ok(false) };
+    fn decrypt_next_chunk(&mut self) -> Result<bool> {
+        if self.remaining == 0 {
+            return if self.chunk_index == 0 {
+                Err(self.damaged("the backup is truncated"))
+            } else {
+                Ok(false)
+            };
         }
-        let length = (CHUNK + TAG).min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        if length < TAG {
+        let length = (CHUNK_SIZE + TAG_LENGTH).min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        if length < TAG_LENGTH {
             return Err(self.damaged("the backup is truncated"));
         }
-        self.left -= length as u64;
-        let last = self.left == 0;
-        self.file.read_exact(&mut self.sealed[..length]).map_err(|e| self.damaged(e))?;
-        self.hash.update(&self.sealed[..length]);
-        let (sealed, plain) = (&self.sealed[..length], length - TAG);
+        self.remaining -= length as u64;
+        let last = self.remaining == 0;
+        self.file.read_exact(&mut self.ciphertext[..length]).map_err(|e| self.damaged(e))?;
+        self.hash.update(&self.ciphertext[..length]);
+        let (ciphertext, plain) = (&self.ciphertext[..length], length - TAG_LENGTH);
         let mut open = |last| {
-            self.key.open(&nonce(self.number, last), &self.header, TAG, sealed, &mut self.chunk[..plain])
+            self.key.open(
+                &nonce(self.chunk_index, last),
+                &self.header,
+                TAG_LENGTH,
+                ciphertext,
+                &mut self.chunk[..plain],
+            )
         };
         if open(last).is_err() {
-            let why = match open(!last) {
+            let reason = match open(!last) {
                 Ok(()) if last => "the backup is truncated".to_owned(),
                 Ok(()) => "there is extra data after the end of the backup".to_owned(),
                 Err(_) if last => "the backup is damaged at its end, or truncated".to_owned(),
-                Err(_) => format!("the backup is damaged in chunk {}", self.number),
+                Err(_) => format!("the backup is damaged in chunk {}", self.chunk_index),
             };
-            return Err(self.damaged(why));
+            return Err(self.damaged(reason));
         }
-        self.number += 1;
+        self.chunk_index += 1;
         self.ready = 0..plain;
         Ok(true)
     }
 
     /// Returns whether the stream is exhausted, and if so verifies the checksum.
     pub fn at_end(&mut self) -> Result<bool> {
-        if !self.ready.is_empty() || self.fill()? && !self.ready.is_empty() {
+        if !self.ready.is_empty() || self.decrypt_next_chunk()? && !self.ready.is_empty() {
             return Ok(false);
         }
-        let (mut made, mut said) = ([0; 32], [0; 32]);
-        self.hash.clone().finish(&mut made);
-        self.file.read_exact(&mut said).map_err(|e| self.damaged(e))?;
-        if made == said { Ok(true) } else { Err(self.damaged("the checksum at its end is damaged")) }
+        let (mut computed, mut stored) = ([0; 32], [0; 32]);
+        self.hash.clone().finish(&mut computed);
+        self.file.read_exact(&mut stored).map_err(|e| self.damaged(e))?;
+        if computed == stored { Ok(true) } else { Err(self.damaged("the checksum at its end is damaged")) }
     }
 
     pub fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
         while !out.is_empty() {
-            if self.ready.is_empty() && !self.fill()? {
+            if self.ready.is_empty() && !self.decrypt_next_chunk()? {
                 return Err(self.damaged("it ends within a row"));
             }
             let part = out.len().min(self.ready.len());
@@ -225,7 +247,7 @@ impl Opener {
     }
 
     /// Returns the number of ciphertext bytes read so far.
-    pub fn done(&self) -> u64 {
-        self.all - self.left
+    pub fn bytes_read(&self) -> u64 {
+        self.total - self.remaining
     }
 }

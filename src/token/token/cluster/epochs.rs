@@ -5,40 +5,42 @@
 //! host that starts an epoch first writes the record to etcd, which accepts only one per epoch number (`epochs` in the
 //! replication crate). Every member, including that host, then reads the secret from the record.
 
-use crate::audit::{Event, Note};
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, RecordRow, Store};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{
+    BodyKey, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 use crate::token::cluster::members::Member;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::host;
-use crate::token::records::login::still_good;
-use crate::token::transaction::Durable;
+use crate::token::records::login::check_login_valid;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::collections::BTreeMap;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, hpke};
 use strongroom_model::Id;
 
-const INFO: &[u8] = b"strongroom cluster epoch";
+const HPKE_INFO: &[u8] = b"strongroom cluster epoch";
 /// The format version of an epoch record. It is followed by the epoch number (u32 LE), then each member's id and
 /// HPKE-encrypted secret.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The name of the host-local row that describes the member most recently removed on this host: the epoch at that time
 /// (u32 LE), the member's id and its name.
-const LEFT: &str = "left";
+const LAST_REMOVED_ROW: &str = "left";
 /// The length of the HPKE ciphertext of a 32-byte secret.
-const SEALED: usize = 80;
+const SEALED_SECRET_LENGTH: usize = 80;
 
 /// The content of an epoch's record.
-struct Beginning {
+struct EpochRecord {
     number: u32,
-    secrets: BTreeMap<Id, [u8; SEALED]>,
+    secrets: BTreeMap<Id, [u8; SEALED_SECRET_LENGTH]>,
 }
 
-impl Beginning {
+impl EpochRecord {
     /// Encodes the format version (1), the epoch number (u32 LE), then each member's id (16 bytes) and ciphertext (80
     /// bytes).
     fn encode(&self) -> Vec<u8> {
-        let mut out = [&[FORM][..], &self.number.to_le_bytes()].concat();
+        let mut out = [&[FORMAT_VERSION][..], &self.number.to_le_bytes()].concat();
         for (member, sealed) in &self.secrets {
             out.extend_from_slice(&member.0);
             out.extend_from_slice(sealed);
@@ -46,28 +48,28 @@ impl Beginning {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Option<Beginning> {
+    fn decode(bytes: &[u8]) -> Option<EpochRecord> {
         let (fixed, rest) = bytes.split_first_chunk::<5>()?;
-        let (entries, []) = rest.as_chunks::<{ 16 + SEALED }>() else { return None };
-        let entry = |bytes: &[u8; 16 + SEALED]| {
+        let (entries, []) = rest.as_chunks::<{ 16 + SEALED_SECRET_LENGTH }>() else { return None };
+        let entry = |bytes: &[u8; 16 + SEALED_SECRET_LENGTH]| {
             let (member, sealed) = bytes.split_first_chunk::<16>()?;
             Some((Id(*member), sealed.try_into().ok()?))
         };
         let number = u32::from_le_bytes([fixed[1], fixed[2], fixed[3], fixed[4]]);
         let secrets = entries.iter().map(entry).collect::<Option<_>>()?;
-        (fixed[0] == FORM).then_some(Beginning { number, secrets })
+        (fixed[0] == FORMAT_VERSION).then_some(EpochRecord { number, secrets })
     }
 }
 
 /// The id of an epoch's record.
-fn id_of(token: Id, number: u32) -> Id {
+fn epoch_record_id(token: Id, number: u32) -> Id {
     let mut id = Id::NONE;
-    let hash = Hash::Sha256.digest(&[INFO, &token.0, &number.to_le_bytes()].concat());
+    let hash = Hash::Sha256.digest(&[HPKE_INFO, &token.0, &number.to_le_bytes()].concat());
     id.0.copy_from_slice(&hash[..16]);
     id
 }
 
-fn bound_to(token: Id, number: u32, member: Id) -> Vec<u8> {
+fn associated_data(token: Id, number: u32, member: Id) -> Vec<u8> {
     [&token.0[..], &number.to_le_bytes(), &member.0].concat()
 }
 
@@ -79,7 +81,7 @@ pub struct NewEpoch {
 
 /// The result of scanning the epoch records for new secrets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Learned {
+pub struct EpochScan {
     /// The highest epoch whose secret this host has just obtained.
     pub new: Option<u32>,
     /// A later epoch, whose record has no secret for this host.
@@ -87,20 +89,23 @@ pub struct Learned {
 }
 
 /// Decrypts and stores the epoch secrets that this host does not have yet.
-pub fn learn(change: &mut Change<'_>) -> Result<Learned> {
-    let (mut learned, mut found) = (Learned::default(), BTreeMap::new());
-    let (token, present) = (change.token_id(), change.present_epoch());
-    for header in change.list(Kind::Epoch)? {
-        let Some(record) = change.load(Kind::Epoch, header.id)? else { continue };
-        let body = change.open_body(&record, BodyKey::Seal)?;
-        let begins = Beginning::decode(&body).filter(|begins| id_of(token, begins.number) == header.id);
-        let Some(Beginning { number, secrets }) = begins.filter(|begins| begins.number > present) else {
+pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochScan> {
+    let (mut learned, mut found) = (EpochScan::default(), BTreeMap::new());
+    let (token, present) = (change.token_id(), change.current_epoch());
+    for header in change.list(RecordKind::Epoch)? {
+        let Some(record) = change.load(RecordKind::Epoch, header.id)? else { continue };
+        let body = change.decrypt_body(&record, BodyKey::Seal)?;
+        let epoch_record = EpochRecord::decode(&body)
+            .filter(|epoch_record| epoch_record_id(token, epoch_record.number) == header.id);
+        let Some(EpochRecord { number, secrets }) =
+            epoch_record.filter(|epoch_record| epoch_record.number > present)
+        else {
             continue;
         };
-        let (private, me) = host::receiving_key(change)?;
-        let secret = secrets
-            .get(&me)
-            .and_then(|sealed| hpke::open(&private, INFO, &bound_to(token, number, me), sealed).ok());
+        let (private, me) = host::decryption_key(change)?;
+        let secret = secrets.get(&me).and_then(|sealed| {
+            hpke::open(&private, HPKE_INFO, &associated_data(token, number, me), sealed).ok()
+        });
         match secret {
             Some(secret) => drop(found.insert(number, (secret, header.author))),
             None => learned.missing = learned.missing.max(Some(number)),
@@ -110,16 +115,18 @@ pub fn learn(change: &mut Change<'_>) -> Result<Learned> {
     // A missing secret only matters if its epoch is later than the newest one that this host obtained.
     learned.missing = learned.missing.filter(|missing| Some(*missing) > learned.new);
     for (number, (secret, by)) in found {
-        change.learn_epochs([(number, secret)])?;
-        change.enter(Note::of(Event::EpochBegun).detail("epoch", number).detail("by", by))?;
+        change.add_epochs([(number, secret)])?;
+        change.append_audit_entry(
+            PendingAuditEntry::of(Event::EpochBegun).detail("epoch", number).detail("by", by),
+        )?;
     }
     Ok(learned)
 }
 
 /// Returns the member that started the current epoch, or `None` in the first epoch.
-pub fn begun_by(store: &Store) -> Result<Option<Id>> {
-    let id = id_of(store.token_id(), store.ring().present());
-    Ok(store.load(Kind::Epoch, id)?.map(|record| record.header.author))
+pub fn current_epoch_author(store: &Store) -> Result<Option<Id>> {
+    let id = epoch_record_id(store.token_id(), store.ring().current_epoch());
+    Ok(store.load(RecordKind::Epoch, id)?.map(|record| record.header.author))
 }
 
 impl Token {
@@ -134,30 +141,32 @@ impl Token {
         let store = self.store()?;
         let name = self.members()?.into_iter().find(|member| member.id == id).map(|member| member.name);
         let name = name.unwrap_or_default();
-        let left = [&store.ring().present().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
-        let left = store.seal_for((LEFT, None), &[], &left)?;
+        let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
+        let last_removal = store.seal_for((LAST_REMOVED_ROW, None), &[], &last_removal)?;
         // The caller sends this change to the other members, so no agent has to run.
-        let removed = self.write(&store, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        let removed = self.write(&store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             if change.member_id().is_none_or(|member| member == id) {
                 return Err(Error::ActionProhibited
                     .because("a host can only be removed from a cluster by an officer on another member"));
             }
-            if change.load(Kind::Member, id)?.is_none() {
-                let gone = change.load(Kind::Gone, id)?.is_some();
+            if change.load(RecordKind::Member, id)?.is_none() {
+                let gone = change.load(RecordKind::Gone, id)?.is_some();
                 return if gone { Ok(()) } else { Err(Error::ArgumentsBad) };
             }
-            change.remove(Kind::Member, id)?;
-            change.set_local(LEFT, &left)?;
-            change.audit(access.login, Note::of(Event::MemberRemoved).object(id))
+            change.remove(RecordKind::Member, id)?;
+            change.set_local(LAST_REMOVED_ROW, &last_removal)?;
+            change.audit(access.login, PendingAuditEntry::of(Event::MemberRemoved).object(id))
         });
         removed.map(drop)
     }
 
     /// Returns the epoch at the most recent member removal on this host, and that member's id and name.
-    fn left(&self) -> Result<Option<(u32, Id, String)>> {
+    fn last_removal(&self) -> Result<Option<(u32, Id, String)>> {
         let store = self.store()?;
-        let row = store.local(LEFT)?.and_then(|row| store.open_for((LEFT, None), &[], &row));
+        let row = store
+            .local_value(LAST_REMOVED_ROW)?
+            .and_then(|row| store.open_for((LAST_REMOVED_ROW, None), &[], &row));
         let parts = row.as_ref().and_then(|row| {
             let (epoch, rest) = row.split_first_chunk::<4>()?;
             let (id, name) = rest.split_first_chunk::<16>()?;
@@ -167,23 +176,23 @@ impl Token {
     }
 
     /// Returns the id and name of the member most recently removed on this host.
-    pub fn removed_last(&self) -> Result<Option<(Id, String)>> {
-        Ok(self.left()?.map(|(_, id, name)| (id, name)))
+    pub fn last_removed_member(&self) -> Result<Option<(Id, String)>> {
+        Ok(self.last_removal()?.map(|(_, id, name)| (id, name)))
     }
 
     /// Returns whether a new epoch has started since `member` was removed on this host, and has no secret for that
     /// member.
-    pub fn is_shut_out(&self, member: Id) -> Result<bool> {
+    pub fn is_excluded_from_epoch(&self, member: Id) -> Result<bool> {
         let store = self.store()?;
-        let present = store.ring().present();
-        if !self.left()?.is_some_and(|(epoch, id, _)| id == member && epoch < present) {
+        let present = store.ring().current_epoch();
+        if !self.last_removal()?.is_some_and(|(epoch, id, _)| id == member && epoch < present) {
             return Ok(false);
         }
-        let Some(record) = store.load(Kind::Epoch, id_of(store.token_id(), present))? else {
+        let Some(record) = store.load(RecordKind::Epoch, epoch_record_id(store.token_id(), present))? else {
             return Ok(false);
         };
-        let begins = Beginning::decode(&store.open_body(&record, BodyKey::Seal)?);
-        Ok(begins.is_some_and(|begins| !begins.secrets.contains_key(&member)))
+        let epoch_record = EpochRecord::decode(&store.decrypt_body(&record, BodyKey::Seal)?);
+        Ok(epoch_record.is_some_and(|epoch_record| !epoch_record.secrets.contains_key(&member)))
     }
 
     /// Generates a new epoch secret and encrypts it for each member. Fails with `ActionProhibited` if this host is not
@@ -193,32 +202,39 @@ impl Token {
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
         let author = store.member_id()?.ok_or(Error::ActionProhibited)?;
-        store.write(|change| still_good(change, officer))?;
-        let (token, number) = (store.token_id(), store.ring().present() + 1);
+        store.write(|change| check_login_valid(change, officer))?;
+        let (token, number) = (store.token_id(), store.ring().current_epoch() + 1);
         let secret = Secret::random(32)?;
         let mut secrets = BTreeMap::new();
-        for Member { id, receives, .. } in self.members()? {
-            let sealed = hpke::seal(&receives, INFO, &bound_to(token, number, id), &secret)?;
+        for Member { id, encryption_key: receives, .. } in self.members()? {
+            let sealed = hpke::seal(&receives, HPKE_INFO, &associated_data(token, number, id), &secret)?;
             secrets.insert(id, sealed.try_into().map_err(|_| Error::GeneralError)?);
         }
-        let id = id_of(token, number);
-        let header =
-            Header { kind: Kind::Epoch, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
-        let body = store.seal_body(&header, &Beginning { number, secrets }.encode())?;
+        let id = epoch_record_id(token, number);
+        let header = RecordHeader {
+            kind: RecordKind::Epoch,
+            id,
+            version: 1,
+            epoch: 1,
+            author,
+            owner: Id::NONE,
+            flags: 0,
+        };
+        let body = store.encrypt_body(&header, &EpochRecord { number, secrets }.encode())?;
         let record = Record { header, body };
         Ok(NewEpoch { number, row: RecordRow { record, keys: Vec::new(), terms: Vec::new() } })
     }
 
     /// Stores a new epoch locally, after its record has been written to etcd.
-    pub fn keep_epoch(&self, access: Access<'_>, store: &Store, new: &NewEpoch) -> Result<()> {
+    pub fn store_epoch(&self, access: Access<'_>, store: &Store, new: &NewEpoch) -> Result<()> {
         let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
         self.write_from_members((store, member), |change| {
             // The agent may have stored it already.
-            if change.load(Kind::Epoch, new.row.record.header.id)?.is_none() {
-                change.adopt(&new.row)?;
+            if change.load(RecordKind::Epoch, new.row.record.header.id)?.is_none() {
+                change.apply_remote(&new.row)?;
             }
-            learn(change)?;
-            change.audit(access.login, Note::of(Event::EpochRotated).detail("epoch", new.number))
+            import_epoch_secrets(change)?;
+            change.audit(access.login, PendingAuditEntry::of(Event::EpochRotated).detail("epoch", new.number))
         })?;
         store.refresh()
     }
@@ -226,13 +242,13 @@ impl Token {
     /// Whether this host was removed from the cluster it was in.
     pub fn was_removed(&self) -> Result<bool> {
         let store = self.store()?;
-        store.member_id()?.map_or(Ok(false), |member| store.is_gone(member))
+        store.member_id()?.map_or(Ok(false), |member| store.has_tombstone(member))
     }
 
     /// Returns the current epoch, and the number of records still encrypted under an earlier one.
     pub fn epoch(&self) -> Result<(u32, u64)> {
         let store = self.store()?;
-        Ok((store.ring().present(), store.stale()?))
+        Ok((store.ring().current_epoch(), store.stale()?))
     }
 }
 
@@ -243,13 +259,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_an_epoch_says_is_read_again(number in any::<u32>(), bytes in any::<[u8; SEALED]>(), cut in any::<u16>()) {
+        fn epoch_record_round_trips(number in any::<u32>(), bytes in any::<[u8; SEALED_SECRET_LENGTH]>(), cut in any::<u16>()) {
             let secrets = BTreeMap::from([(Id([1; 16]), bytes), (Id([2; 16]), bytes)]);
-            let said = Beginning { number, secrets }.encode();
-            let read = Beginning::decode(&said).unwrap();
+            let encoded = EpochRecord { number, secrets }.encode();
+            let read = EpochRecord::decode(&encoded).unwrap();
             prop_assert_eq!((read.number, read.secrets.len()), (number, 2));
-            let short = &said[..usize::from(cut) % said.len()];
-            prop_assert!(Beginning::decode(short).is_none_or(|read| read.secrets.len() < 2));
+            let short = &encoded[..usize::from(cut) % encoded.len()];
+            prop_assert!(EpochRecord::decode(short).is_none_or(|read| read.secrets.len() < 2));
         }
     }
 }

@@ -3,28 +3,28 @@
 
 use crate::audit::Event;
 use crate::store::Store;
-use crate::token::audit::entries;
+use crate::token::audit::for_each_entry;
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 
 /// Returns the ids of all rotated keys, including first versions that have since been deleted.
-pub(in crate::token) fn rotated(store: &Store) -> Result<BTreeSet<Id>> {
+pub(in crate::token) fn rotated_keys(store: &Store) -> Result<BTreeSet<Id>> {
     let mut found = BTreeSet::new();
-    entries(store, 1, &mut |_, entry| {
+    for_each_entry(store, 1, &mut |_, entry| {
         let from = entry.details.get("from").filter(|_| entry.event == Event::Rotate.name());
-        found.extend(from.and_then(|from| Id::named(from.as_bytes())));
+        found.extend(from.and_then(|from| Id::parse(from.as_bytes())));
         true
     })?;
     Ok(found)
 }
 
 /// The private keys that an officer distrusted and none has trusted since.
-pub(in crate::token) fn distrusted(store: &Store) -> Result<BTreeSet<Id>> {
+pub(in crate::token) fn distrusted_keys(store: &Store) -> Result<BTreeSet<Id>> {
     let mut found = BTreeSet::new();
-    entries(store, 1, &mut |_, entry| {
+    for_each_entry(store, 1, &mut |_, entry| {
         if let (Some(trusted), [id]) = (entry.details.get("trusted"), &entry.objects[..])
-            && let Some(id) = Id::named(id.as_bytes())
+            && let Some(id) = Id::parse(id.as_bytes())
         {
             let _ = if trusted == "false" { found.insert(id) } else { found.remove(&id) };
         }

@@ -6,12 +6,14 @@
 //! current members. HPKE does not authenticate the sender, so both sides then compare a confirmation code derived from
 //! these secrets.
 
-use crate::audit::{Event, Note};
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow, Ring, Store};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{
+    BodyKey, KeyRing, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 use crate::token::policy::{Operation, may_manage};
-use crate::token::records::host::{self, Appliance};
-use crate::token::records::login::still_good;
-use crate::token::transaction::Durable;
+use crate::token::records::host::{self, HostIdentity};
+use crate::token::records::login::check_login_valid;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::collections::BTreeMap;
 use strongroom_base::error::{Error, Result};
@@ -24,14 +26,14 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
 
 /// The field tag of the name in a member record.
-const NAME: u64 = 1;
+const NAME_FIELD: u64 = 1;
 /// The Ed25519 public key. The record's id is the first 16 bytes of its SHA-256.
-const SIGNS: u64 = 30;
+const SIGNING_KEY_FIELD: u64 = 30;
 /// The X25519 public key, for the secrets of new epochs.
-const RECEIVES: u64 = 31;
+const ENCRYPTION_KEY_FIELD: u64 = 31;
 
-const WELCOME: &[u8] = b"strongroom cluster welcome 2";
-const LONGEST_NAME: usize = 64;
+const APPROVAL_INFO: &[u8] = b"strongroom cluster welcome 2";
+const MAX_NAME_LENGTH: usize = 64;
 
 /// A member, as its record describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,20 +42,27 @@ pub struct Member {
     /// The human-readable host name.
     pub name: String,
     /// The Ed25519 public key that verifies the member's signatures.
-    pub signs: [u8; 32],
+    pub signing_key: [u8; 32],
     /// The X25519 public key to which new epoch secrets are encrypted.
-    pub receives: [u8; 32],
+    pub encryption_key: [u8; 32],
 }
 
 impl Member {
-    fn write(&self, change: &mut Change<'_>, version: u64) -> Result<()> {
+    fn write(&self, change: &mut WriteTransaction<'_>, version: u64) -> Result<()> {
         let author = change.author();
-        let header =
-            Header { kind: Kind::Member, id: self.id, version, epoch: 1, author, owner: Id::NONE, flags: 0 };
+        let header = RecordHeader {
+            kind: RecordKind::Member,
+            id: self.id,
+            version,
+            epoch: 1,
+            author,
+            owner: Id::NONE,
+            flags: 0,
+        };
         let fields = Object::new(vec![
-            (NAME, Value::Bytes(self.name.as_bytes().to_vec())),
-            (SIGNS, Value::Bytes(self.signs.to_vec())),
-            (RECEIVES, Value::Bytes(self.receives.to_vec())),
+            (NAME_FIELD, Value::Bytes(self.name.as_bytes().to_vec())),
+            (SIGNING_KEY_FIELD, Value::Bytes(self.signing_key.to_vec())),
+            (ENCRYPTION_KEY_FIELD, Value::Bytes(self.encryption_key.to_vec())),
         ]);
         change.put(header, BodyKey::Seal, &fields.encode(), &[])
     }
@@ -61,15 +70,20 @@ impl Member {
     fn decode(id: Id, body: &Secret) -> Result<Member> {
         let fields = Object::decode(body)?;
         let damaged = || Error::DeviceError.because("a member's record cannot be decoded");
-        let signs = signs(&fields).ok_or_else(damaged)?;
-        let receives = fields.bytes(RECEIVES).try_into().map_err(|_| damaged())?;
-        Ok(Member { id, name: String::from_utf8_lossy(fields.bytes(NAME)).into_owned(), signs, receives })
+        let signing_key = signing_key(&fields).ok_or_else(damaged)?;
+        let encryption_key = fields.bytes(ENCRYPTION_KEY_FIELD).try_into().map_err(|_| damaged())?;
+        Ok(Member {
+            id,
+            name: String::from_utf8_lossy(fields.bytes(NAME_FIELD)).into_owned(),
+            signing_key,
+            encryption_key,
+        })
     }
 }
 
 /// The public key that verifies a member's signatures, from the fields of its record.
-pub fn signs(fields: &Object) -> Option<[u8; 32]> {
-    fields.bytes(SIGNS).try_into().ok()
+pub fn signing_key(fields: &Object) -> Option<[u8; 32]> {
+    fields.bytes(SIGNING_KEY_FIELD).try_into().ok()
 }
 
 /// A new host's request to join a cluster. The matching private keys stay in that host's memory.
@@ -77,11 +91,11 @@ pub fn signs(fields: &Object) -> Option<[u8; 32]> {
 pub struct JoinRequest {
     pub member: Member,
     /// The X25519 public key to which the response, and later each new epoch secret, is encrypted.
-    pub sealed_to: [u8; 32],
+    pub response_key: [u8; 32],
 }
 
 /// A join request together with its private keys.
-pub struct Joining {
+pub struct PendingJoin {
     pub request: JoinRequest,
     seed: Secret,
     private: Secret,
@@ -90,100 +104,105 @@ pub struct Joining {
 impl JoinRequest {
     /// Encodes the format version (1), both public keys, then the host's name.
     pub fn encode(&self) -> Vec<u8> {
-        let Member { name, signs, .. } = &self.member;
-        [&[1][..], signs, &self.sealed_to, name.as_bytes()].concat()
+        let Member { name, signing_key, .. } = &self.member;
+        [&[1][..], signing_key, &self.response_key, name.as_bytes()].concat()
     }
 
     /// Parses a join request. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<JoinRequest> {
         let (fixed, name) = bytes.split_first_chunk::<65>()?;
-        let name = std::str::from_utf8(name).ok().filter(|name| is_name(name))?;
-        let signs: [u8; 32] = fixed[1..33].try_into().ok()?;
+        let name = std::str::from_utf8(name).ok().filter(|name| is_valid_name(name))?;
+        let signing_key: [u8; 32] = fixed[1..33].try_into().ok()?;
         // A key that can never verify a signature is refused.
-        PublicKey::new(&signs).ok()?;
-        let sealed_to = fixed[33..].try_into().ok()?;
-        let id = Appliance::named(signs).id;
-        let member = Member { id, name: name.to_owned(), signs, receives: sealed_to };
-        (fixed[0] == 1).then_some(JoinRequest { member, sealed_to })
+        PublicKey::new(&signing_key).ok()?;
+        let response_key = fixed[33..].try_into().ok()?;
+        let id = HostIdentity::from_public_key(signing_key).id;
+        let member = Member { id, name: name.to_owned(), signing_key, encryption_key: response_key };
+        (fixed[0] == 1).then_some(JoinRequest { member, response_key })
     }
 
     /// Reconstructs the request with which a member joined.
-    pub fn of(member: Member) -> JoinRequest {
-        JoinRequest { sealed_to: member.receives, member }
+    pub fn from_member(member: Member) -> JoinRequest {
+        JoinRequest { response_key: member.encryption_key, member }
     }
 
     /// Returns the fingerprint that the operators of both hosts compare: 128 bits of SHA-256, in groups of four hex
     /// digits.
     pub fn fingerprint(&self) -> String {
-        grouped(&Hash::Sha256.digest(&self.encode())[..16])
+        format_hex_groups(&Hash::Sha256.digest(&self.encode())[..16])
     }
 }
 
-fn grouped(bytes: &[u8]) -> String {
+fn format_hex_groups(bytes: &[u8]) -> String {
     let digits = hex(bytes);
     digits.as_bytes().chunks(4).map(String::from_utf8_lossy).collect::<Vec<_>>().join("-")
 }
 
-fn is_name(name: &str) -> bool {
-    (1..=LONGEST_NAME).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic())
+fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_NAME_LENGTH).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic())
 }
 
 pub(in crate::token) fn check_name(name: &str) -> Result<()> {
     let wrong = || Error::ArgumentsBad.because("a host's name must be 1 to 64 visible ASCII characters");
-    is_name(name).then_some(()).ok_or_else(wrong)
+    is_valid_name(name).then_some(()).ok_or_else(wrong)
 }
 
-/// An officer's approval of a join request: `sealed` is the encrypted response for the new host, and `code` is the
+/// An officer's approval of a join request: `sealed` is the encrypted response for the new host, and `confirmation_code` is the
 /// confirmation code that both sides compare.
-pub struct Welcome {
+pub struct JoinApproval {
     pub sealed: Vec<u8>,
-    pub code: String,
+    pub confirmation_code: String,
 }
 
-fn code(pepper: &Secret, fingerprint: &str) -> String {
-    grouped(&Hmac::sha256(pepper, &[fingerprint.as_bytes()])[..4])
+fn confirmation_code(pepper: &Secret, fingerprint: &str) -> String {
+    format_hex_groups(&Hmac::sha256(pepper, &[fingerprint.as_bytes()])[..4])
 }
 
-impl Joining {
+impl PendingJoin {
     /// Generates the keys for a join request. Fails with `ArgumentsBad` unless `name` is 1 to 64 visible ASCII
     /// characters.
-    pub fn new(name: &str) -> Result<Joining> {
+    pub fn new(name: &str) -> Result<PendingJoin> {
         check_name(name)?;
         let seed = PrivateKey::generate()?;
-        let Appliance { id, public } = Appliance::of(&seed)?;
-        let (private, sealed_to) = host::receiving_pair(&seed);
-        let member = Member { id, name: name.to_owned(), signs: public, receives: sealed_to };
-        Ok(Joining { request: JoinRequest { member, sealed_to }, seed, private })
+        let HostIdentity { id, public } = HostIdentity::from_seed(&seed)?;
+        let (private, response_key) = host::encryption_key_pair(&seed);
+        let member = Member { id, name: name.to_owned(), signing_key: public, encryption_key: response_key };
+        Ok(PendingJoin { request: JoinRequest { member, response_key }, seed, private })
     }
 
     /// Decrypts the response. Fails with `EncryptedDataInvalid` if it belongs to another request.
-    pub fn open(&self, sealed: &[u8]) -> Result<Joined<'_>> {
+    pub fn open(&self, sealed: &[u8]) -> Result<ApprovedJoin<'_>> {
         let fingerprint = self.request.fingerprint();
-        let plain = hpke::open(&self.private, WELCOME, fingerprint.as_bytes(), sealed)?;
-        let wrong =
-            || Error::EncryptedDataInvalid.because("the response has a format that this version does not support");
+        let plain = hpke::open(&self.private, APPROVAL_INFO, fingerprint.as_bytes(), sealed)?;
+        let wrong = || {
+            Error::EncryptedDataInvalid
+                .because("the response has a format that this version does not support")
+        };
         let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(wrong)?;
         let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(wrong)?;
         let length = length.try_into().map(u32::from_le_bytes).map_err(|_| wrong())?;
         let (ring, rest) = rest.split_at_checked(length as usize).ok_or_else(wrong)?;
-        let ring = Ring::decode(ring).ok_or_else(wrong)?;
+        let ring = KeyRing::decode(ring).ok_or_else(wrong)?;
         let members = RecordRow::decode_all(rest).ok_or_else(wrong)?;
-        Ok(Joined { joining: self, token: Id(*token), ring, members })
+        Ok(ApprovedJoin { joining: self, token: Id(*token), ring, members })
     }
 }
 
 /// The decrypted response to a join request.
-pub struct Joined<'a> {
-    joining: &'a Joining,
+pub struct ApprovedJoin<'a> {
+    joining: &'a PendingJoin,
     token: Id,
-    ring: Ring,
+    ring: KeyRing,
     members: Vec<RecordRow>,
 }
 
-impl Joined<'_> {
+impl ApprovedJoin<'_> {
     /// Returns the confirmation code, which must match the one shown to the approving officer.
-    pub fn code(&self) -> String {
-        code(&Store::secret_of(self.token, &self.ring, WELCOME), &self.joining.request.fingerprint())
+    pub fn confirmation_code(&self) -> String {
+        confirmation_code(
+            &Store::derive_secret(self.token, &self.ring, APPROVAL_INFO),
+            &self.joining.request.fingerprint(),
+        )
     }
 
     /// The id of the token that this host joins.
@@ -192,22 +211,22 @@ impl Joined<'_> {
     }
 
     /// Returns true if the officer approved this host as a member, and false if as a clone.
-    pub fn as_member(&self) -> bool {
+    pub fn is_member(&self) -> bool {
         self.members.iter().any(|member| member.record.header.id == self.joining.request.member.id)
     }
 
     /// Creates the token file on this host, with a new seal. At first it contains only the member records. Fails with
     /// `ActionProhibited` if a token already exists.
-    pub fn make(self, config: &SlotConfig) -> Result<()> {
+    pub fn create_token(self, config: &SlotConfig) -> Result<()> {
         if Store::exists(config) {
             return Err(Error::ActionProhibited.because("there is a token already"));
         }
         Store::create_from(config, self.token, self.ring, |change| {
-            let host = host::make_of(change, &self.joining.seed)?;
-            change.enlist(host.id)?;
-            change.from_members();
-            self.members.iter().try_for_each(|member| change.adopt(member))?;
-            change.enter(Note::of(Event::ClusterJoined).object(host.id))
+            let host = host::store_identity(change, &self.joining.seed)?;
+            change.join_cluster(host.id)?;
+            change.skip_outbox();
+            self.members.iter().try_for_each(|member| change.apply_remote(member))?;
+            change.append_audit_entry(PendingAuditEntry::of(Event::ClusterJoined).object(host.id))
         })
         .map(drop)
     }
@@ -220,16 +239,16 @@ impl Token {
         may_manage(access, Operation::ManageMembers)?;
         check_name(name)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
-        self.write(&*self.store()?, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             if change.member_id().is_some() {
                 return Err(Error::ActionProhibited.because("this token is a member of a cluster already"));
             }
-            let host = host::own(change)?;
+            let host = host::load_or_generate(change)?;
             // A restored backup may still list the members of its former cluster. They do not belong to the new one.
             drop_members(change)?;
-            first_member(change, host, name)?;
-            change.audit(access.login, Note::of(Event::ClusterFounded).object(host.id))
+            add_first_member(change, host, name)?;
+            change.audit(access.login, PendingAuditEntry::of(Event::ClusterFounded).object(host.id))
         })
         .map(drop)
     }
@@ -239,40 +258,40 @@ impl Token {
     ///
     /// The caller replicates the new member record before it responds to the host. Repeating the call does not create a
     /// second record.
-    pub fn welcome(&self, access: Access<'_>, request: &JoinRequest) -> Result<Welcome> {
-        self.let_in_host(access, request, false)
+    pub fn approve_join(&self, access: Access<'_>, request: &JoinRequest) -> Result<JoinApproval> {
+        self.approve_host(access, request, false)
     }
 
     /// Like `approve_join`, but for a host that copies this token into a separate cluster instead of becoming a member.
-    pub fn welcome_clone(&self, access: Access<'_>, request: &JoinRequest) -> Result<Welcome> {
-        self.let_in_host(access, request, true)
+    pub fn approve_clone(&self, access: Access<'_>, request: &JoinRequest) -> Result<JoinApproval> {
+        self.approve_host(access, request, true)
     }
 
-    fn let_in_host(&self, access: Access<'_>, request: &JoinRequest, clone: bool) -> Result<Welcome> {
+    fn approve_host(&self, access: Access<'_>, request: &JoinRequest, clone: bool) -> Result<JoinApproval> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
-        let members = self.write(&store, Durable::OnDisk, |change| {
-            still_good(change, officer)?;
+        let members = self.write(&store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
             if change.member_id().is_none() {
                 return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
             }
-            if change.load(Kind::Gone, request.member.id)?.is_some() {
-                let why =
+            if change.load(RecordKind::Gone, request.member.id)?.is_some() {
+                let reason =
                     "this host was removed from the cluster; it must join as a new host, with a file of its own";
-                return Err(Error::ActionProhibited.because(why));
+                return Err(Error::ActionProhibited.because(reason));
             }
-            if change.load(Kind::Member, request.member.id)?.is_none() {
+            if change.load(RecordKind::Member, request.member.id)?.is_none() {
                 let event = if clone { Event::CloneApproved } else { Event::MemberApproved };
-                let note = Note::of(event).object(request.member.id);
+                let note = PendingAuditEntry::of(event).object(request.member.id);
                 change.audit(access.login, note.detail("fingerprint", request.fingerprint()))?;
                 if !clone {
                     request.member.write(change, 1)?;
                 }
             }
             let mut members = Vec::new();
-            for header in change.list(Kind::Member)? {
-                members.extend(change.whole(header.id)?);
+            for header in change.list(RecordKind::Member)? {
+                members.extend(change.full_record(header.id)?);
             }
             Ok(members)
         })?;
@@ -280,18 +299,21 @@ impl Token {
         let length = (ring.len() as u32).to_le_bytes();
         let plain = Secret::from([&store.token_id().0[..], &length, &ring, &members].concat());
         let fingerprint = request.fingerprint();
-        let sealed = hpke::seal(&request.sealed_to, WELCOME, fingerprint.as_bytes(), &plain)
+        let sealed = hpke::seal(&request.response_key, APPROVAL_INFO, fingerprint.as_bytes(), &plain)
             .map_err(|_| Error::PublicKeyInvalid)?;
-        Ok(Welcome { sealed, code: code(&store.derived_secret(WELCOME), &fingerprint) })
+        Ok(JoinApproval {
+            sealed,
+            confirmation_code: confirmation_code(&store.derived_secret(APPROVAL_INFO), &fingerprint),
+        })
     }
 
     /// The members of the cluster; empty for a token that is in none.
     pub fn members(&self) -> Result<Vec<Member>> {
         let store = self.store()?;
         let mut members = Vec::new();
-        for header in store.list(Kind::Member)? {
-            let Some(record) = store.load(Kind::Member, header.id)? else { continue };
-            members.push(Member::decode(header.id, &store.open_body(&record, BodyKey::Seal)?)?);
+        for header in store.list(RecordKind::Member)? {
+            let Some(record) = store.load(RecordKind::Member, header.id)? else { continue };
+            members.push(Member::decode(header.id, &store.decrypt_body(&record, BodyKey::Seal)?)?);
         }
         Ok(members)
     }
@@ -312,39 +334,39 @@ impl Token {
     pub fn write_from_members<T>(
         &self,
         (store, member): (&Store, Id),
-        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         // No disk sync is needed: the other members have these changes and can send them again.
-        self.write(store, Durable::InOrder, |change| {
+        self.write(store, WriteDurability::InOrder, |change| {
             if change.member_id() != Some(member) {
                 return Err(Error::TokenNotRecognized.because("the token was reinitialised"));
             }
-            change.from_members();
-            work(change)
+            change.skip_outbox();
+            f(change)
         })
     }
 }
 
 /// Removes the members of a former cluster, and the records of its epochs. The secrets of these epochs stay in the key
 /// ring.
-pub(in crate::token) fn drop_members(change: &mut Change<'_>) -> Result<()> {
-    for kind in [Kind::Member, Kind::Epoch] {
+pub(in crate::token) fn drop_members(change: &mut WriteTransaction<'_>) -> Result<()> {
+    for kind in [RecordKind::Member, RecordKind::Epoch] {
         change.list(kind)?.into_iter().try_for_each(|old| change.remove(kind, old.id))?;
     }
     Ok(())
 }
 
-pub(in crate::token) fn first_member(
-    change: &mut Change<'_>,
-    Appliance { id, public }: Appliance,
+pub(in crate::token) fn add_first_member(
+    change: &mut WriteTransaction<'_>,
+    HostIdentity { id, public }: HostIdentity,
     name: &str,
 ) -> Result<()> {
-    change.enlist(id)?;
-    let receives = host::receives(change)?;
-    Member { id, name: name.to_owned(), signs: public, receives }.write(change, 1)
+    change.join_cluster(id)?;
+    let encryption_key = host::encryption_key(change)?;
+    Member { id, name: name.to_owned(), signing_key: public, encryption_key }.write(change, 1)
 }
 
 /// The public keys that verify the members' signatures.
-pub fn signers(members: Vec<Member>) -> BTreeMap<Id, [u8; 32]> {
-    members.into_iter().map(|member| (member.id, member.signs)).collect()
+pub fn signing_keys(members: Vec<Member>) -> BTreeMap<Id, [u8; 32]> {
+    members.into_iter().map(|member| (member.id, member.signing_key)).collect()
 }

@@ -1,7 +1,7 @@
 //! The interface to the replication crate, which replicates tokens between cluster members. The token crate does not
 //! depend on etcd. If no implementation is registered, only an agent replicates this host's tokens.
 
-use super::majority::{ByOthers, MajorityWriter};
+use super::majority::{AgentOnlyWriter, MajorityWriter};
 use crate::token::Token;
 use std::any::Any;
 use std::sync::OnceLock;
@@ -22,17 +22,17 @@ pub trait ClusterSync: MajorityWriter {
     }
 
     /// Resets the state in a forked child, which inherits none of its parent's threads.
-    fn forget_parents(&self) {}
+    fn after_fork_in_child(&self) {}
 }
 
-impl ClusterSync for ByOthers {}
+impl ClusterSync for AgentOnlyWriter {}
 
 static CLUSTER_SYNC: OnceLock<&'static dyn ClusterSync> = OnceLock::new();
 
 /// Returns the implementation registered with `set_cluster_sync`, or a default that leaves all replication to the
 /// agent.
 pub fn cluster_sync() -> &'static dyn ClusterSync {
-    CLUSTER_SYNC.get().copied().unwrap_or(&ByOthers)
+    CLUSTER_SYNC.get().copied().unwrap_or(&AgentOnlyWriter)
 }
 
 /// Must be called before this process uses a token. Later calls change nothing.

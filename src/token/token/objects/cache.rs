@@ -1,12 +1,12 @@
 //! The cache of decrypted objects, and its invalidation. Every object lookup sees other processes' commits immediately;
 //! key operations see them within [`MAX_CACHE_AGE_MS`].
 
-use crate::store::{BodyKey, Kind, ReadRecords, Store};
-use crate::token::objects::handles::{Cached, Place};
+use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
+use crate::token::objects::handles::{CachedRecord, HandleTarget};
 use crate::token::objects::{restrictions, trusted};
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::open_data_key;
-use crate::token::records::object::Opened;
+use crate::token::records::object::DecryptedObject;
 use crate::token::records::{client, user_keys};
 use crate::token::{Access, Login, Token};
 use rustix::time::{ClockId, clock_gettime};
@@ -17,16 +17,16 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::restrictions::keep;
+use strongroom_model::object::restrictions::copy_stricter;
 use strongroom_model::object::{Object, Template, version};
 use strongroom_model::token::Handle;
 
 /// How long after the last check for changes a cached key may still be used, in milliseconds.
-const FRESH_MS: u64 = 50;
+const MAX_CACHE_AGE_MS: u64 = 50;
 
 /// The same limit for starting an operation. It is shorter, so that the following call, which uses the key, rarely has
 /// to check again.
-const FRESH_TO_BEGIN_MS: u64 = FRESH_MS / 2;
+const MAX_CACHE_AGE_AT_INIT_MS: u64 = MAX_CACHE_AGE_MS / 2;
 
 /// Reads the kernel's coarse monotonic clock. It is accurate to a few milliseconds, and costs a quarter as much as the
 /// precise clock.
@@ -35,45 +35,45 @@ fn now_ms() -> u64 {
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 
-impl Opened {
+impl DecryptedObject {
     /// Returns whether the caller may see this object.
-    pub(super) fn seen_by(&self, login: Option<&Arc<Login>>) -> bool {
-        policy::may_see(login, true, self.holder != Id::NONE)
-            && (self.holder == Id::NONE || login.is_some_and(|login| login.user == self.holder))
+    pub(super) fn is_visible_to(&self, login: Option<&Arc<Login>>) -> bool {
+        policy::may_see(login, true, self.grantee != Id::NONE)
+            && (self.grantee == Id::NONE || login.is_some_and(|login| login.user == self.grantee))
     }
 }
 
 impl Token {
     /// Invalidates cached objects that other processes have changed since the last check.
-    pub(in crate::token) fn look(&self, store: &Store) -> Result<()> {
-        self.look_at(store, store.data_version()?)
+    pub(in crate::token) fn refresh_cache(&self, store: &Store) -> Result<()> {
+        self.refresh_cache_at(store, store.data_version()?)
     }
 
     /// Like `refresh_cache`, for a caller that has already read the file's data `version`.
-    pub(in crate::token) fn look_at(&self, store: &Store, version: i64) -> Result<()> {
-        let first = !self.is_fresh();
-        self.take_changes(store, version)?;
+    pub(in crate::token) fn refresh_cache_at(&self, store: &Store, version: i64) -> Result<()> {
+        let first = !self.is_cache_fresh();
+        self.invalidate_changed(store, version)?;
         if first {
             // This may block on other processes. The next refresh picks up whatever they change in the meantime.
-            store.tidy(Duration::ZERO);
+            store.purge_deleted_data(Duration::ZERO);
         }
         Ok(())
     }
 
-    fn take_changes(&self, store: &Store, version: i64) -> Result<()> {
+    fn invalidate_changed(&self, store: &Store, version: i64) -> Result<()> {
         if self.index.read().version == Some(version) {
-            self.looked.store(now_ms(), Ordering::Relaxed);
+            self.last_poll_ms.store(now_ms(), Ordering::Relaxed);
             return Ok(());
         }
-        if self.index.read().file != Some(store.number()) {
+        if self.index.read().file != Some(store.instance_id()) {
             // Another application in this process may have opened a different token file at the same path.
             let mut index = self.index_for_change();
-            if index.file.replace(store.number()).is_some() {
-                index.forget_token();
+            if index.file.replace(store.instance_id()).is_some() {
+                index.clear_token_objects();
             }
-            index.name_by(store);
+            index.init_handle_key(store);
         }
-        let seen = self.index.read().seen;
+        let seen = self.index.read().change_log_position;
         let changes = match store.changes(seen) {
             Ok(changes) => changes,
             Err(error) => {
@@ -84,25 +84,26 @@ impl Token {
         };
         let all = changes.reset || seen == u64::MAX;
         let is_changed = |user| {
-            let records = [(Kind::User, user), (Kind::Object, client::mirrored(user))];
+            let records = [(RecordKind::User, user), (RecordKind::Object, client::invert_id(user))];
             all || records.iter().any(|record| changes.records.contains(record))
         };
-        self.end_logins(store, is_changed)?;
-        let is_of_restrictions =
-            |(kind, id): &(Kind, Id)| *kind == Kind::Object && restrictions::is_record(*id);
+        self.end_invalid_logins(store, is_changed)?;
+        let is_of_restrictions = |(kind, id): &(RecordKind, Id)| {
+            *kind == RecordKind::Object && restrictions::is_restrictions_record(*id)
+        };
         let restrictions = changes.records.iter().any(is_of_restrictions);
         let mut index = self.index_for_change();
         if all || restrictions {
-            index.forget_restrictions();
+            index.invalidate_restrictions();
         }
         for (kind, id) in changes.records {
-            if kind == Kind::Object {
-                index.forget(id);
+            if kind == RecordKind::Object {
+                index.evict(id);
             }
         }
-        index.seen = changes.upto;
+        index.change_log_position = changes.upto;
         index.version = Some(version);
-        self.looked.store(now_ms(), Ordering::Relaxed);
+        self.last_poll_ms.store(now_ms(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -113,7 +114,7 @@ impl Token {
         store: &Store,
         login: Option<&Arc<Login>>,
         id: Id,
-    ) -> Result<Option<Opened>> {
+    ) -> Result<Option<DecryptedObject>> {
         Ok(self.open_cached(store, login, id)?.map(|cached| cached.opened))
     }
 
@@ -123,17 +124,17 @@ impl Token {
         store: &Store,
         login: Option<&Arc<Login>>,
         id: Id,
-    ) -> Result<Option<Cached>> {
+    ) -> Result<Option<CachedRecord>> {
         let (before, known) = {
             let index = self.index.read();
             ((index.version, self.generation()), index.opened(id).cloned())
         };
         // A record cached by another login is decrypted again, since that login may have different keys.
-        if let Some(known) = known.filter(|known| known.opened.seen_by(login)) {
+        if let Some(known) = known.filter(|known| known.opened.is_visible_to(login)) {
             return Ok(Some(known));
         }
-        let holder = login.map_or(Id::NONE, |login| login.user);
-        let Some((record, row, wrapped)) = store.load_with_key(Kind::Object, id, holder)? else {
+        let grantee = login.map_or(Id::NONE, |login| login.user);
+        let Some((record, row, wrapped)) = store.load_with_key(RecordKind::Object, id, grantee)? else {
             return Ok(None);
         };
         let header = record.header;
@@ -141,23 +142,23 @@ impl Token {
         if !policy::may_see(login, true, private) {
             return Ok(None);
         }
-        let has_own_data_key = wrapped.as_deref().is_some_and(user_keys::is_own);
+        let has_own_data_key = wrapped.as_deref().is_some_and(user_keys::is_self_wrapped);
         let body = match (login, wrapped) {
-            (_, _) if !private => store.open_body(&record, BodyKey::Seal)?,
+            (_, _) if !private => store.decrypt_body(&record, BodyKey::Seal)?,
             (Some(login), Some(wrapped)) => {
-                store.open_body(&record, BodyKey::Data(&open_data_key(login, id, &wrapped)?))?
+                store.decrypt_body(&record, BodyKey::Data(&open_data_key(login, id, &wrapped)?))?
             }
             _ => return Ok(None),
         };
-        let object = trusted::seen(store, &header, Object::decode(&body)?)?;
-        let Some(object) = self.restricted(store, login, (&header, object))? else { return Ok(None) };
+        let object = trusted::apply_trust(store, &header, Object::decode(&body)?)?;
+        let Some(object) = self.apply_restrictions(store, login, (&header, object))? else { return Ok(None) };
         let key = Arc::new(Key::new(object));
-        let opened = Opened { header, holder: if private { holder } else { Id::NONE }, key };
-        let cached = Cached { opened, row, has_own_data_key };
+        let opened = DecryptedObject { header, grantee: if private { grantee } else { Id::NONE }, key };
+        let cached = CachedRecord { opened, row, has_own_data_key };
         let mut index = self.index.write();
         // Do not cache the result if the file was refreshed or changed in the meantime: it may be stale.
         if (index.version, self.generation()) == before {
-            index.keep(id, cached.clone());
+            index.cache(id, cached.clone());
         }
         Ok(Some(cached))
     }
@@ -171,18 +172,18 @@ impl Token {
 
     /// Assigns handles to all visible records, in order to resolve a handle issued by another process: a previous
     /// service instance, or the parent process.
-    fn meet(&self, access: Access<'_>, handle: Handle) -> Result<()> {
-        let store = self.looked()?;
+    fn discover_handles(&self, access: Access<'_>, handle: Handle) -> Result<()> {
+        let store = self.refreshed_store()?;
         let user = access.login.map_or(Id::NONE, |login| login.user);
         let version = {
             let index = self.index.read();
-            if !index.may_be_of_record(handle, user) {
+            if !index.may_be_undiscovered_record(handle, user) {
                 return Ok(());
             }
             index.version
         };
         let all = self.candidates(&store, access, &Template::new())?;
-        self.index.write().meet(all, version, user)
+        self.index.write().assign_handles(all, version, user)
     }
 
     /// Resolves a handle to its record and its object. The record is `None` for an in-memory object.
@@ -190,21 +191,21 @@ impl Token {
         &self,
         access: Access<'_>,
         handle: Handle,
-    ) -> Result<(Option<Opened>, Arc<Key>)> {
-        let mut has_met = false;
+    ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
+        let mut has_discovered = false;
         let id = loop {
-            match self.index.read().place(handle) {
-                None if has_met => return Err(Error::ObjectHandleInvalid),
-                None => has_met = true,
-                Some(Place::Session { key, .. }) => {
+            match self.index.read().target(handle) {
+                None if has_discovered => return Err(Error::ObjectHandleInvalid),
+                None => has_discovered = true,
+                Some(HandleTarget::Session { key, .. }) => {
                     let seen = policy::may_see(access.login, key.is_token(), key.is_private());
                     return if seen { Ok((None, Arc::clone(key))) } else { Err(Error::ObjectHandleInvalid) };
                 }
-                Some(Place::Token { id, .. }) => break *id,
+                Some(HandleTarget::Token { id, .. }) => break *id,
             }
-            self.meet(access, handle)?;
+            self.discover_handles(access, handle)?;
         };
-        let store = self.looked()?;
+        let store = self.refreshed_store()?;
         match self.open_record(&store, access.login, id)? {
             Some(opened) => {
                 let key = Arc::clone(&opened.key);
@@ -221,118 +222,118 @@ impl Token {
         access: Access<'_>,
         operation: Operation,
         handle: Handle,
-    ) -> Result<(Option<Opened>, Arc<Key>)> {
+    ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
         let (found, key) = self.resolve(access, handle)?;
         policy::may(access, operation, &key, found.as_ref())?;
         Ok((found, key))
     }
 
     /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or policy errors.
-    pub fn may(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
+    pub fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
         self.resolve_for(access, operation, handle).map(drop)
     }
 
     /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
-    pub fn still_valid(&self, key: &Key, generation: u64) -> bool {
-        generation == self.generation() && (!(key.is_token() || key.is_private()) || self.is_fresh())
+    pub fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
+        generation == self.generation() && (!(key.is_token() || key.is_private()) || self.is_cache_fresh())
     }
 
     /// Returns the milliseconds since this process last checked the file for changes.
-    fn look_age(&self) -> u64 {
-        now_ms().saturating_sub(self.looked.load(Ordering::Relaxed))
+    fn cache_age_ms(&self) -> u64 {
+        now_ms().saturating_sub(self.last_poll_ms.load(Ordering::Relaxed))
     }
 
     /// Whether this process checked the file for changes recently enough to begin an operation.
-    pub fn is_fresh(&self) -> bool {
-        self.look_age() <= FRESH_TO_BEGIN_MS
+    pub fn is_cache_fresh(&self) -> bool {
+        self.cache_age_ms() <= MAX_CACHE_AGE_AT_INIT_MS
     }
 
     /// Returns whether an active operation may keep using a private or token key that was looked up at `generation`.
-    pub fn may_go_on(&self, generation: u64) -> bool {
-        generation == self.generation() && self.look_age() <= FRESH_MS
+    pub fn can_continue_operation(&self, generation: u64) -> bool {
+        generation == self.generation() && self.cache_age_ms() <= MAX_CACHE_AGE_MS
     }
 
     /// Returns the key for a handle, from the cache if the file was checked within the last 50 ms. Fails with
     /// `KeyHandleInvalid`, with `UserNotLoggedIn` if the login has ended, or with policy errors. Usage is not checked
     /// here: see [`Token::key_for_use`].
     pub(in crate::token) fn key(&self, access: Access<'_>, handle: Handle) -> Result<Arc<Key>> {
-        self.key_and(access, handle, |_, _| ()).map(|(key, ())| key)
+        self.key_with(access, handle, |_, _| ()).map(|(key, ())| key)
     }
 
     /// Applies the original key's current restrictions to a session copy, and fails if the original is no longer
     /// usable. `as_created` is the copy before any such restrictions.
-    pub(super) fn follow_original(
+    pub(super) fn sync_copy_with_original(
         &self,
         access: Access<'_>,
-        (original, made): (Handle, &Key),
+        (original, as_created): (Handle, &Key),
         copy: Handle,
     ) -> Result<()> {
         let original = self.key(access, original)?;
-        let mut object = made.object().clone();
-        keep(original.object(), &mut object);
-        version::keep_retired(original.object(), &mut object);
-        let is_so = match self.index.read().place(copy) {
-            Some(Place::Session { key, .. }) => object == *key.object(),
+        let mut object = as_created.object().clone();
+        copy_stricter(original.object(), &mut object);
+        version::remove_retired_usages(original.object(), &mut object);
+        let is_up_to_date = match self.index.read().target(copy) {
+            Some(HandleTarget::Session { key, .. }) => object == *key.object(),
             _ => return Err(Error::KeyHandleInvalid),
         };
-        if !is_so {
-            self.index_for_change().restrict_copy(copy, Arc::new(made.changed(object)));
+        if !is_up_to_date {
+            self.index_for_change().restrict_copy(copy, Arc::new(as_created.with_attributes(object)));
         }
         Ok(())
     }
 
     /// Links a session copy to its original. A copy that is a token object is an independent key, and is not linked.
-    pub fn copied(&self, original: Handle, copy: Handle) {
+    pub fn link_copy(&self, original: Handle, copy: Handle) {
         self.index.write().link(original, copy);
     }
 
     /// Like [`Token::key`], but also returns the result of calling `inspect` on the key.
-    pub(super) fn key_and<T>(
+    pub(super) fn key_with<T>(
         &self,
         access: Access<'_>,
         handle: Handle,
-        ask: impl Fn(&Key, Option<&Opened>) -> T,
+        inspect: impl Fn(&Key, Option<&DecryptedObject>) -> T,
     ) -> Result<(Arc<Key>, T)> {
-        if access.login.is_some() && !self.is_fresh() {
+        if access.login.is_some() && !self.is_cache_fresh() {
             // In-memory keys must also become unusable when their user's login ends.
-            self.looked()?;
+            self.refreshed_store()?;
         }
-        let may = |key: &Arc<Key>, found: Option<&Opened>| {
-            policy::may(access, policy::using(key), key, found)?;
+        let check = |key: &Arc<Key>, found: Option<&DecryptedObject>| {
+            policy::may(access, policy::use_operation(key), key, found)?;
             if key.is_suspended() {
-                let why = format_args!(
+                let reason = format_args!(
                     "key {} is suspended, by its owner or by a restore because it may be stolen",
                     key.id()
                 );
-                return Err(Error::KeyFunctionNotPermitted.because(why));
+                return Err(Error::KeyFunctionNotPermitted.because(reason));
             }
-            Ok((Arc::clone(key), ask(key, found)))
+            Ok((Arc::clone(key), inspect(key, found)))
         };
         let original = self.index.read().original(handle);
-        if let Some((original, made)) = original {
-            self.follow_original(access, (original, &made), handle)?;
+        if let Some((original, as_created)) = original {
+            self.sync_copy_with_original(access, (original, &as_created), handle)?;
         }
-        match self.index.read().place(handle) {
-            Some(Place::Session { key, .. })
+        match self.index.read().target(handle) {
+            Some(HandleTarget::Session { key, .. })
                 if policy::may_see(access.login, key.is_token(), key.is_private()) =>
             {
-                return may(key, None);
+                return check(key, None);
             }
-            Some(Place::Token { open: Some(cached), .. })
-                if self.is_fresh() && cached.opened.seen_by(access.login) =>
+            Some(HandleTarget::Token { open: Some(cached), .. })
+                if self.is_cache_fresh() && cached.opened.is_visible_to(access.login) =>
             {
-                return may(&cached.opened.key, Some(&cached.opened));
+                return check(&cached.opened.key, Some(&cached.opened));
             }
             _ => {}
         }
         let (found, key) = self.resolve(access, handle).map_err(|error| match error {
             // Report the ended login, or the caller would think that the key is missing.
             Error::ObjectHandleInvalid => {
-                let ended = access.login.filter(|login| login.ended());
-                ended.map_or(Error::KeyHandleInvalid, |login| login.refused())
+                let ended = access.login.filter(|login| login.has_ended());
+                ended.map_or(Error::KeyHandleInvalid, |login| login.ended_error())
             }
             other => other,
         })?;
-        may(&key, found.as_ref())
+        check(&key, found.as_ref())
     }
 }

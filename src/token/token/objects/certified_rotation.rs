@@ -9,23 +9,25 @@
 //! No attribute marks a version as pending. It is pending while an earlier version in its series is not
 //! CKA_STRONGROOM_RETIRED. Every build understands that rule, which matters because a cluster can mix builds.
 
-use crate::audit::{Event, Note};
-use crate::token::objects::rotation::{Begins, day, follow, replace, rewrite, sharers};
-use crate::token::objects::sharing::HolderChange;
-use crate::token::objects::versions::certificates_of;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::token::objects::rotation::{
+    Activation, record_succession, retire_object, rewrite_object, shared_users, utc_date,
+};
+use crate::token::objects::sharing::SharingChange;
+use crate::token::objects::versions::certificate_search_template;
 use crate::token::policy::{Operation, attacks};
-use crate::token::records::object::Opened;
-use crate::token::transaction::Durable;
-use crate::token::{Access, TRIES, Token};
+use crate::token::records::object::DecryptedObject;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{OCTET_STRING, element};
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_model::object::certificate::{Period, without_period_suffix};
+use strongroom_model::object::certificate::{CertificateStatus, without_period_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
-use strongroom_model::token::{Handle, Rotated};
+use strongroom_model::token::{Handle, RotatedKey};
 
 /// Returns the modulus or EC point of a certificate or public key, encoded as in the private key's attributes. Returns
 /// `None` for other key types.
@@ -40,7 +42,7 @@ pub(super) fn public_value(object: &Object) -> Option<(AttributeType, Value)> {
 }
 
 /// Returns an attribute by which to search for a certificate's private key.
-fn key_of(certificate: &Object) -> Option<(AttributeType, Value)> {
+fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, Value)> {
     public_value(certificate).or_else(|| {
         let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
         let id = match pkcs8::decode_public(info) {
@@ -53,9 +55,9 @@ fn key_of(certificate: &Object) -> Option<(AttributeType, Value)> {
 }
 
 /// Whether a certificate is valid now. Any other object, and a certificate whose dates cannot be read, counts as valid.
-fn period(object: &Object) -> Period {
+fn validity_period(object: &Object) -> CertificateStatus {
     let der = (object.class() == CKO_CERTIFICATE).then(|| object.bytes(CKA_VALUE));
-    der.and_then(|der| Period::of(der, SystemTime::now())).unwrap_or(Period::Valid)
+    der.and_then(|der| CertificateStatus::of(der, SystemTime::now())).unwrap_or(CertificateStatus::Valid)
 }
 
 /// Returns the CKA_IDs that programs derive from a key: SHA-1 of the public key, or of the RSA modulus as NSS does. Any
@@ -71,13 +73,13 @@ fn computed_ids(certificate: &Object) -> Vec<Vec<u8>> {
 }
 
 /// A private key with its public keys and certificates.
-struct Pair {
-    key: Opened,
-    others: Vec<Opened>,
+struct KeyPairObjects {
+    key: DecryptedObject,
+    others: Vec<DecryptedObject>,
 }
 
-impl Pair {
-    fn all(&self) -> impl Iterator<Item = &Opened> {
+impl KeyPairObjects {
+    fn all(&self) -> impl Iterator<Item = &DecryptedObject> {
         std::iter::once(&self.key).chain(&self.others)
     }
 
@@ -87,19 +89,22 @@ impl Pair {
 
     /// Returns the label that `object` inherits from this pair's object of the same class, or `None` if it keeps its
     /// own. `pending_label` is the new key's label while pending.
-    fn label_for(&self, object: &Object, waited: &[u8]) -> Option<Vec<u8>> {
+    fn inherited_label(&self, object: &Object, pending_label: &[u8]) -> Option<Vec<u8>> {
         let plain_label = |object: &Object| {
             let label = object.bytes(CKA_LABEL);
             let text = str::from_utf8(label).ok().filter(|_| object.class() == CKO_CERTIFICATE);
             text.map_or(label, |text| without_period_suffix(text).as_bytes()).to_vec()
         };
         let same = self.all().find(|one| one.key.class() == object.class());
-        let follows_key = object.class() == CKO_PUBLIC_KEY || plain_label(object) == waited;
+        let follows_key = object.class() == CKO_PUBLIC_KEY || plain_label(object) == pending_label;
         same.map(|one| plain_label(one.key.object())).or(follows_key.then(|| self.label().to_vec()))
     }
 
     fn has_valid_certificate(&self) -> bool {
-        self.all().any(|one| one.key.class() == CKO_CERTIFICATE && period(one.key.object()) == Period::Valid)
+        self.all().any(|one| {
+            one.key.class() == CKO_CERTIFICATE
+                && validity_period(one.key.object()) == CertificateStatus::Valid
+        })
     }
 }
 
@@ -107,92 +112,105 @@ impl Token {
     /// Creates a pending version of a key pair. The old version keeps signing and keeps its label. If a pending version
     /// already exists, returns that one, or for a secret key fails with `ActionProhibited`. Other errors are as for
     /// [`Token::rotate`].
-    pub fn prepare_rotation(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
-        self.new_version(access, key, Begins::Beside)
+    pub fn prepare_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        self.new_version(access, key, Activation::Pending)
     }
 
     /// Activates a key's pending version, which takes over the labels and grantees. The old version can sign until the
     /// end of the next day. Fails with `ActionProhibited` if the caller does not own the key, or no version is pending.
-    pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
-        for _ in 0..TRIES {
-            match self.finish_once(access, key) {
+    pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            match self.try_finish_rotation(access, key) {
                 Err(Error::FunctionFailed) => {}
-                done => return done,
+                result => return result,
             }
         }
         Err(Error::FunctionFailed)
     }
 
-    fn finish_once(&self, access: Access<'_>, handle: Handle) -> Result<Rotated> {
+    fn try_finish_rotation(&self, access: Access<'_>, handle: Handle) -> Result<RotatedKey> {
         let (found, key) = self.resolve_for(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let next = self.later(access, key.object())?.pop().ok_or(Error::ActionProhibited)?;
-        let old = self.pair(access, found.ok_or(Error::ActionProhibited)?)?;
-        let new = self.pair(access, next)?;
+        let old = self.key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
+        let new = self.key_pair_objects(access, next)?;
         let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
-        let relieved = version::relieved(key.object(), day(1));
-        attacks::may_become(self.allowed(), key.object(), &relieved)?;
-        self.write(&*self.store()?, Durable::AsConfigured, |change| {
-            let note = Note::of(Event::Rotate).detail("from", key.id()).detail("version", to);
+        let relieved = version::retire_with_grace_period(key.object(), utc_date(1));
+        attacks::check_attribute_change(self.allowed(), key.object(), &relieved)?;
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            let note = PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
             change.audit(access.login, note.object(new.key.header.id))?;
-            let users = HolderChange::ShareWith(sharers(change, &old.key.header)?);
-            rewrite(change, login, &old.key, &relieved, &[])?;
+            let users = SharingChange::ShareWith(shared_users(change, &old.key.header)?);
+            rewrite_object(change, login, &old.key, &relieved, &[])?;
             for other in &old.others {
                 match other.key.class() {
                     CKO_PUBLIC_KEY => {
-                        let relieved = version::relieved(other.key.object(), day(1));
-                        rewrite(change, login, other, &relieved, &[])?;
+                        let relieved = version::retire_with_grace_period(other.key.object(), utc_date(1));
+                        rewrite_object(change, login, other, &relieved, &[])?;
                     }
-                    _ => replace(change, login, other, from)?,
+                    _ => retire_object(change, login, other, from)?,
                 }
             }
             for one in new.all() {
                 // The new version must not inherit an end date that has already passed.
-                let mut object = version::without_past_end(one.key.object(), day(0));
-                if let Some(mut label) = old.label_for(&object, new.label()) {
+                let mut object = version::without_past_end(one.key.object(), utc_date(0));
+                if let Some(mut label) = old.inherited_label(&object, new.label()) {
                     if new.has_valid_certificate() && !label.is_empty() {
-                        label.extend(period(&object).label_suffix().as_bytes());
+                        label.extend(validity_period(&object).label_suffix().as_bytes());
                     }
                     object.set(CKA_LABEL, Value::Bytes(label));
                 }
-                version::take_id(&mut object, key.object());
+                version::inherit_id(&mut object, key.object());
                 if one.header.id != new.key.header.id {
-                    rewrite(change, login, one, &object, &[])?;
+                    rewrite_object(change, login, one, &object, &[])?;
                     continue;
                 }
                 // Restrictions placed on the old version in the meantime also apply to the new one.
-                restrictions::keep(&version::without_past_end(key.object(), day(0)), &mut object);
-                follow(change, &old.key, (&object, one.header.id), None)?;
-                rewrite(change, login, one, &object, std::slice::from_ref(&users))?;
+                restrictions::copy_stricter(
+                    &version::without_past_end(key.object(), utc_date(0)),
+                    &mut object,
+                );
+                record_succession(change, &old.key, (&object, one.header.id), None)?;
+                rewrite_object(change, login, one, &object, std::slice::from_ref(&users))?;
             }
             Ok(())
         })?;
         {
             let mut index = self.index_for_change();
-            index.forget_restrictions();
-            old.all().chain(new.all()).for_each(|one| index.forget(one.header.id));
+            index.invalidate_restrictions();
+            old.all().chain(new.all()).for_each(|one| index.evict(one.header.id));
         }
-        self.rotated(access, &new.key)
+        self.rotation_result(access, &new.key)
     }
 
     /// Returns the handles and version number of a key version, for its owner.
-    pub(in crate::token) fn rotated(&self, access: Access<'_>, version: &Opened) -> Result<Rotated> {
-        let public = self.public_halves(access, &version.key)?;
+    pub(in crate::token) fn rotation_result(
+        &self,
+        access: Access<'_>,
+        version: &DecryptedObject,
+    ) -> Result<RotatedKey> {
+        let public = self.unretired_public_keys(access, &version.key)?;
         let mut index = self.index.write();
-        Ok(Rotated {
+        Ok(RotatedKey {
             key: index.handle(version.header.id),
-            public: public.first().map(|half| index.handle(half.header.id)),
+            public: public.first().map(|public_key| index.handle(public_key.header.id)),
             version: version::number(version.key.object()),
         })
     }
 
     /// Gives a new certificate its key's CKA_ID, by which programs match the two. A user-chosen id is left unchanged.
-    pub(in crate::token) fn join_key(&self, access: Access<'_>, certificate: &mut Object) -> Result<()> {
+    pub(in crate::token) fn assign_certificate_id(
+        &self,
+        access: Access<'_>,
+        certificate: &mut Object,
+    ) -> Result<()> {
         let (id, computed) = (certificate.bytes(CKA_ID), computed_ids(certificate));
         if !id.is_empty() && !computed.iter().any(|computed| computed == id) {
             return Ok(());
         }
-        let Some(term) = key_of(certificate).filter(|(kind, _)| *kind != CKA_ID) else { return Ok(()) };
+        let Some(term) = private_key_search_attribute(certificate).filter(|(kind, _)| *kind != CKA_ID) else {
+            return Ok(());
+        };
         for key in self.find(access, &vec![(CKA_TOKEN, Value::Bool(true)), term])? {
             let (_, key) = self.resolve(access, key)?;
             let own = key.object().bytes(CKA_ID);
@@ -206,19 +224,19 @@ impl Token {
 
     /// Activates any pending versions that these new certificates certify. The certificates are already stored, so
     /// errors are only logged; `strongroom key rotate --finish` can complete the rotation later.
-    pub(in crate::token) fn certified(&self, access: Access<'_>, certificates: &[Object]) {
+    pub(in crate::token) fn activate_certified_keys(&self, access: Access<'_>, certificates: &[Object]) {
         for certificate in certificates {
-            if let Err(error) = self.certified_by(access, certificate) {
+            if let Err(error) = self.activate_key_for_certificate(access, certificate) {
                 log::warn!("a new certificate's key did not replace the old one: {}", error.name());
             }
         }
     }
 
-    fn certified_by(&self, access: Access<'_>, certificate: &Object) -> Result<()> {
-        let Some(term) = key_of(certificate) else { return Ok(()) };
+    fn activate_key_for_certificate(&self, access: Access<'_>, certificate: &Object) -> Result<()> {
+        let Some(term) = private_key_search_attribute(certificate) else { return Ok(()) };
         for key in self.find(access, &vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), term])? {
             if let Some(before) = self.predecessor(access, key)? {
-                if period(certificate) == Period::Valid {
+                if validity_period(certificate) == CertificateStatus::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
                     // Not a warning: the CLI prints warnings, and already reports this case itself.
@@ -227,7 +245,7 @@ impl Token {
                 continue;
             }
             let key = self.resolve(access, key)?.1;
-            if self.waits(access, &key)? {
+            if self.has_active_predecessor(access, &key)? {
                 log::warn!(
                     "{} is still pending: its owner can activate it with `strongroom key rotate KEY --finish`",
                     String::from_utf8_lossy(key.object().bytes(CKA_LABEL))
@@ -244,28 +262,33 @@ impl Token {
         let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));
         let certificate = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), id];
         let by_id = !key.object().bytes(CKA_ID).is_empty() && !self.find(access, &certificate)?.is_empty();
-        let by_key = certificates_of(&key).map(|wanted| self.find(access, &wanted)).transpose()?;
+        let by_key =
+            certificate_search_template(&key).map(|wanted| self.find(access, &wanted)).transpose()?;
         Ok(by_id || by_key.is_some_and(|found| !found.is_empty()))
     }
 
-    fn pair(&self, access: Access<'_>, key: Opened) -> Result<Pair> {
-        let mut others = self.public_halves(access, &key.key)?;
+    fn key_pair_objects(&self, access: Access<'_>, key: DecryptedObject) -> Result<KeyPairObjects> {
+        let mut others = self.unretired_public_keys(access, &key.key)?;
         others.extend(self.certificates(access, &key.key)?);
-        Ok(Pair { key, others })
+        Ok(KeyPairObjects { key, others })
     }
 
     /// Returns an unused label for the pending version of a key labelled `label`.
-    pub(in crate::token) fn label_beside(&self, access: Access<'_>, label: &[u8]) -> Result<Vec<u8>> {
+    pub(in crate::token) fn pending_version_label(
+        &self,
+        access: Access<'_>,
+        label: &[u8],
+    ) -> Result<Vec<u8>> {
         if label.is_empty() {
             return Ok(Vec::new());
         }
-        let mut beside = [label, b".next"].concat();
+        let mut candidate = [label, b".next"].concat();
         for number in 2.. {
-            if self.find(access, &vec![(CKA_LABEL, Value::Bytes(beside.clone()))])?.is_empty() {
+            if self.find(access, &vec![(CKA_LABEL, Value::Bytes(candidate.clone()))])?.is_empty() {
                 break;
             }
-            beside = [label, format!(".next-{number}").as_bytes()].concat();
+            candidate = [label, format!(".next-{number}").as_bytes()].concat();
         }
-        Ok(beside)
+        Ok(candidate)
     }
 }

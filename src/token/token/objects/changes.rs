@@ -5,16 +5,16 @@
 //! each version's record. Other attributes, such as the label, belong to one version. A session can also limit its
 //! changes to one version ([`Token::limit_changes_to_one_version`]).
 
-use super::rotation::{self, rewrite};
-use super::sharing::{self, HolderChange};
-use super::{names, restrictions};
-use crate::audit::{Event, Note};
-use crate::store::{BodyKey, Change, Kind, ReadRecords};
+use super::rotation::{self, rewrite_object};
+use super::sharing::{self, SharingChange};
+use super::{attribute_names, restrictions};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
 use crate::token::policy::{self, Operation, attacks};
-use crate::token::records::login::{open_data_key, still_good};
-use crate::token::records::object::Opened;
-use crate::token::transaction::Durable;
-use crate::token::{Access, Login, TRIES, Token};
+use crate::token::records::login::{check_login_valid, open_data_key};
+use crate::token::records::object::DecryptedObject;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -23,12 +23,12 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED,
 };
-use strongroom_model::object::restrictions::{has_liftable, impose, is_one};
+use strongroom_model::object::restrictions::{apply_changes, has_liftable_restriction, is_restriction};
 use strongroom_model::object::{Object, Template, Value, rules, template, version};
 use strongroom_model::token::Handle;
 
 /// Adds the new value of each boolean or date attribute, under the attribute's name. Other values may be secret.
-pub(super) fn with_values(note: Note, changes: &Template) -> Note {
+pub(super) fn with_attribute_values(note: PendingAuditEntry, changes: &Template) -> PendingAuditEntry {
     changes.iter().fold(note, |note, (kind, value)| {
         let text = match value {
             Value::Bool(flag) => flag.to_string(),
@@ -38,48 +38,56 @@ pub(super) fn with_values(note: Note, changes: &Template) -> Note {
         };
         // Restores read this detail (`cluster/history.rs`).
         let note = if *kind == CKA_TRUSTED { note.detail("trusted", &text) } else { note };
-        note.detail(&names(&vec![(*kind, value.clone())]), text)
+        note.detail(&attribute_names(&vec![(*kind, value.clone())]), text)
     })
 }
 
 /// Builds the audit notes for changed attributes. A key's dates get a separate entry.
-fn notes_of(object: &Object, changes: &Template) -> Vec<Note> {
+fn change_notes(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
     let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
     let (dates, rest): (Template, Template) =
         changes.iter().cloned().partition(|(kind, _)| is_date(*kind) && object.key_type().is_some());
     let mut notes = Vec::new();
     if !rest.is_empty() || dates.is_empty() {
-        notes.push(with_values(Note::of(Event::Modify).detail("attributes", names(&rest)), &rest));
+        notes.push(with_attribute_values(
+            PendingAuditEntry::of(Event::Modify).detail("attributes", attribute_names(&rest)),
+            &rest,
+        ));
     }
     if !dates.is_empty() {
-        notes.push(rotation::validity(object));
+        notes.push(rotation::validity_note(object));
     }
     notes
 }
 
 /// A requested change to an object.
-struct Wish<'a> {
-    holder_changes: &'a [HolderChange],
+struct ChangeRequest<'a> {
+    sharing_changes: &'a [SharingChange],
     suspended: Option<Value>,
     changes: Template,
 }
 
-impl Wish<'_> {
+impl ChangeRequest<'_> {
     /// The restrictions among the changes.
     fn restrictions(&self) -> Template {
         let suspended = self.suspended.iter().map(|value| (CKA_STRONGROOM_SUSPENDED, value.clone()));
-        self.changes.iter().filter(|(kind, _)| is_one(*kind)).cloned().chain(suspended).collect()
+        self.changes.iter().filter(|(kind, _)| is_restriction(*kind)).cloned().chain(suspended).collect()
     }
 
     /// Returns whether any part of the request applies to all versions of a key.
-    fn is_for_all(&self) -> bool {
-        !self.holder_changes.is_empty() || !self.restrictions().is_empty()
+    fn affects_all_versions(&self) -> bool {
+        !self.sharing_changes.is_empty() || !self.restrictions().is_empty()
     }
 
-    fn may_change_holders(&self, access: Access<'_>, key: &Key, found: Option<&Opened>) -> Result<()> {
-        self.holder_changes.iter().try_for_each(|change| {
+    fn authorize_sharing_changes(
+        &self,
+        access: Access<'_>,
+        key: &Key,
+        found: Option<&DecryptedObject>,
+    ) -> Result<()> {
+        self.sharing_changes.iter().try_for_each(|change| {
             let operation = match change {
-                HolderChange::Give(_) => Operation::Transfer,
+                SharingChange::TransferTo(_) => Operation::Transfer,
                 _ => Operation::Share,
             };
             policy::may(access, operation, key, found)
@@ -88,37 +96,41 @@ impl Wish<'_> {
 }
 
 /// Returns the users who gain (true) or lose (false) access through these changes.
-fn shares(change: &mut Change<'_>, id: Id, holder_changes: &[HolderChange]) -> Result<Vec<(Id, bool)>> {
-    let mut shares = Vec::new();
-    for holder_change in holder_changes {
-        match holder_change {
-            HolderChange::Share(user) => shares.push((*user, true)),
-            HolderChange::Unshare(user) => shares.push((*user, false)),
-            HolderChange::ShareWith(users) => {
-                let before = change.holders(id)?.into_iter().filter(|holder| !users.contains(holder));
-                shares.extend(before.map(|holder| (holder, false)));
-                shares.extend(users.iter().map(|user| (*user, true)));
+fn access_changes(
+    change: &mut WriteTransaction<'_>,
+    id: Id,
+    sharing_changes: &[SharingChange],
+) -> Result<Vec<(Id, bool)>> {
+    let mut access_changes = Vec::new();
+    for sharing_change in sharing_changes {
+        match sharing_change {
+            SharingChange::Share(user) => access_changes.push((*user, true)),
+            SharingChange::Unshare(user) => access_changes.push((*user, false)),
+            SharingChange::ShareWith(users) => {
+                let before = change.grantees(id)?.into_iter().filter(|grantee| !users.contains(grantee));
+                access_changes.extend(before.map(|grantee| (grantee, false)));
+                access_changes.extend(users.iter().map(|user| (*user, true)));
             }
-            HolderChange::Give(_) => {}
+            SharingChange::TransferTo(_) => {}
         }
     }
-    Ok(shares)
+    Ok(access_changes)
 }
 
 /// Writes the next revision of a record. A public object stores its owner as an attribute.
-fn write_next(
-    change: &mut Change<'_>,
+fn write_next_revision(
+    change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
-    (found, mut object): (&Opened, Object),
-    holder_changes: &[HolderChange],
+    (found, mut object): (&DecryptedObject, Object),
+    sharing_changes: &[SharingChange],
 ) -> Result<()> {
-    if let [.., HolderChange::Give(owner)] = holder_changes {
+    if let [.., SharingChange::TransferTo(owner)] = sharing_changes {
         object.set(CKA_STRONGROOM_GIVEN_BY, Value::Bytes(login.user.0.to_vec()));
         if found.header.owner == Id::NONE {
             object.set(CKA_STRONGROOM_OWNER, Value::Bytes(owner.0.to_vec()));
         }
     }
-    rewrite(change, login, found, &object, holder_changes)
+    rewrite_object(change, login, found, &object, sharing_changes)
 }
 
 fn is_retired_version(object: &Object) -> bool {
@@ -126,21 +138,22 @@ fn is_retired_version(object: &Object) -> bool {
 }
 
 /// Returns the object as stored in its record, without applying the restrictions record.
-fn stored(change: &Change<'_>, login: &Login, found: &Opened) -> Result<Object> {
+fn stored(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject) -> Result<Object> {
     let changed = || Error::FunctionFailed.because("the key was changed meanwhile");
     let id = found.header.id;
-    let record = change.load(Kind::Object, id)?.filter(|now| now.header.version == found.header.version);
+    let record =
+        change.load(RecordKind::Object, id)?.filter(|now| now.header.version == found.header.version);
     let record = record.ok_or_else(changed)?;
     if record.header.owner == Id::NONE {
-        return Object::decode(&change.open_body(&record, BodyKey::Seal)?);
+        return Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?);
     }
     let data_key = open_data_key(login, id, &change.load_key(id, login.user)?.ok_or_else(changed)?)?;
-    Object::decode(&change.open_body(&record, BodyKey::Data(&data_key))?)
+    Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)
 }
 
 /// Keeps the stored end date. A retired version's end date can never be extended, so it must not receive a date that
 /// was set for the whole key.
-fn keep_last_day(stored: &Object, object: &mut Object) {
+fn keep_end_date(stored: &Object, object: &mut Object) {
     match stored.get(CKA_END_DATE) {
         Some(date) => object.set(CKA_END_DATE, date.clone()),
         None => drop(object.take(CKA_END_DATE)),
@@ -148,65 +161,70 @@ fn keep_last_day(stored: &Object, object: &mut Object) {
 }
 
 /// Writes a change to another version of the key, or to one of its public keys or certificates.
-fn write_other(change: &mut Change<'_>, login: &Arc<Login>, other: &Opened, wish: &Wish<'_>) -> Result<()> {
+fn write_related_object(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    other: &DecryptedObject,
+    request: &ChangeRequest<'_>,
+) -> Result<()> {
     let mut object = other.key.object().clone();
     if version::is_versioned(&object) {
         let stored = stored(change, login, other)?;
-        impose(&wish.restrictions(), &mut object);
+        apply_changes(&request.restrictions(), &mut object);
         let is_pending = !version::is_retired(&object);
         if !is_pending {
-            keep_last_day(&stored, &mut object);
+            keep_end_date(&stored, &mut object);
         }
         // Another host may be activating the pending version. If this write won that conflict, no version would have the
         // key's name.
-        let may_conflict = is_pending && change.member_id().is_some() && !has_liftable(&stored);
-        if wish.holder_changes.is_empty() && (object == stored || may_conflict) {
+        let may_conflict = is_pending && change.member_id().is_some() && !has_liftable_restriction(&stored);
+        if request.sharing_changes.is_empty() && (object == stored || may_conflict) {
             return Ok(());
         }
     }
-    write_next(change, login, (other, object), wish.holder_changes)
+    write_next_revision(change, login, (other, object), request.sharing_changes)
 }
 
 impl Token {
     /// C_SetAttributeValue. Owner and sharing change together with the other attributes, or not at all.
     pub fn modify(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<()> {
-        let (holder_changes, changes) = sharing::split(changes);
+        let (sharing_changes, changes) = sharing::split_sharing_attributes(changes);
         let (_, key) = self.resolve(access, handle)?;
-        holder_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
-        self.change(access, handle, &self.holder_changes(&holder_changes)?, changes)
+        sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
+        self.change(access, handle, &self.holder_changes(&sharing_changes)?, changes)
     }
 
     /// Makes this session's later changes apply only to the key version that they name.
-    pub fn change_one_version(&self, session: u64) {
-        self.index.write().set_single(session);
+    pub fn limit_changes_to_one_version(&self, session: u64) {
+        self.index.write().set_single_version(session);
     }
 
     pub(in crate::token) fn change(
         &self,
         access: Access<'_>,
         handle: Handle,
-        holder_changes: &[HolderChange],
+        sharing_changes: &[SharingChange],
         changes: Template,
     ) -> Result<()> {
-        let (suspended, changes) = rotation::split(changes)?;
-        let wish = Wish { holder_changes, suspended, changes };
-        let mut means_all = None;
-        for _ in 0..TRIES {
+        let (suspended, changes) = rotation::split_suspension(changes)?;
+        let request = ChangeRequest { sharing_changes, suspended, changes };
+        let mut applies_to_all = None;
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let (found, key) = self.resolve(access, handle)?;
-            let (object, notes) = self.changed(access, (found.as_ref(), &key), &wish)?;
+            let (object, notes) = self.changed(access, (found.as_ref(), &key), &request)?;
             let Some(found) = found else {
-                self.index_for_change().set_session(handle, Arc::new(key.changed(object)));
+                self.index_for_change().replace_session_object(handle, Arc::new(key.with_attributes(object)));
                 return Ok(());
             };
             // Decide this once: if a concurrent rotation activates another version, the change applies to that one too.
-            let means_all = match means_all {
-                Some(means_all) => means_all,
-                None if !wish.is_for_all() => false,
-                None => *means_all.insert(self.means_all(access, &found)?),
+            let applies_to_all = match applies_to_all {
+                Some(applies_to_all) => applies_to_all,
+                None if !request.affects_all_versions() => false,
+                None => *applies_to_all.insert(self.change_affects_all_versions(access, &found)?),
             };
-            match self.write_changes(access, found, (object, notes), (&wish, means_all)) {
+            match self.write_changes(access, found, (object, notes), (&request, applies_to_all)) {
                 Err(Error::FunctionFailed) => {}
-                done => return done,
+                result => return result,
             }
         }
         Err(Error::FunctionFailed)
@@ -216,20 +234,20 @@ impl Token {
     fn changed(
         &self,
         access: Access<'_>,
-        (found, key): (Option<&Opened>, &Key),
-        wish: &Wish<'_>,
-    ) -> Result<(Object, Vec<Note>)> {
-        wish.may_change_holders(access, key, found)?;
+        (found, key): (Option<&DecryptedObject>, &Key),
+        request: &ChangeRequest<'_>,
+    ) -> Result<(Object, Vec<PendingAuditEntry>)> {
+        request.authorize_sharing_changes(access, key, found)?;
         let (mut object, mut notes) = (key.object().clone(), Vec::new());
         // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
-        if wish.holder_changes.is_empty() && wish.suspended.is_none() || !wish.changes.is_empty() {
+        if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
             policy::may(access, Operation::Change, key, found)?;
-            let after = template::modify(&object, wish.changes.clone(), policy::asker(access.login))?;
-            attacks::may_become(self.allowed(), &object, &after)?;
+            let after = template::modify(&object, request.changes.clone(), policy::asker(access.login))?;
+            attacks::check_attribute_change(self.allowed(), &object, &after)?;
             object = after;
-            notes.extend(notes_of(&object, &wish.changes));
+            notes.extend(change_notes(&object, &request.changes));
         }
-        if let Some(value) = &wish.suspended {
+        if let Some(value) = &request.suspended {
             rules::read(&object, CKA_STRONGROOM_SUSPENDED)?;
             policy::may(access, Operation::Suspend, key, found)?;
             notes.extend(rotation::suspend(&mut object, value)?);
@@ -241,58 +259,62 @@ impl Token {
     fn write_changes(
         &self,
         access: Access<'_>,
-        found: Opened,
-        (object, notes): (Object, Vec<Note>),
-        (wish, means_all): (&Wish<'_>, bool),
+        found: DecryptedObject,
+        (object, notes): (Object, Vec<PendingAuditEntry>),
+        (request, applies_to_all): (&ChangeRequest<'_>, bool),
     ) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let said = wish.restrictions();
+        let restriction_changes = request.restrictions();
         let id = found.header.id;
-        let mut others = if wish.is_for_all() { self.other_versions(access, &found)? } else { Vec::new() };
-        let left: Vec<_> = others.iter().map(|other| other.header.id.0).collect();
-        let alone = (!means_all).then_some(id.0);
-        if !means_all {
+        let mut others =
+            if request.affects_all_versions() { self.other_versions(access, &found)? } else { Vec::new() };
+        let other_ids: Vec<_> = others.iter().map(|other| other.header.id.0).collect();
+        let only_version = (!applies_to_all).then_some(id.0);
+        if !applies_to_all {
             others.clear();
         }
-        match wish.holder_changes {
-            [] if said.is_empty() => others.clear(),
-            [.., HolderChange::Give(_)] => {
-                others.extend(self.belongings(access, others.iter().chain([&found]))?);
+        match request.sharing_changes {
+            [] if restriction_changes.is_empty() => others.clear(),
+            [.., SharingChange::TransferTo(_)] => {
+                others.extend(self.related_objects(access, others.iter().chain([&found]))?);
             }
             _ => {}
         }
-        self.write(&*self.store()?, Durable::ForSession(access.session), |change| {
-            still_good(change, login)?;
-            let shares = shares(change, id, wish.holder_changes)?;
-            if !(said.is_empty() && shares.is_empty()) {
-                restrictions::say(change, (&object, id), |restrictions, speaker| {
-                    restrictions.change(speaker, &said, alone);
-                    for (user, shared) in &shares {
-                        restrictions.share(speaker, user.0, *shared, alone);
+        self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
+            check_login_valid(change, login)?;
+            let access_changes = access_changes(change, id, request.sharing_changes)?;
+            if !(restriction_changes.is_empty() && access_changes.is_empty()) {
+                restrictions::update_for_object(change, (&object, id), |restrictions, author| {
+                    restrictions.change(author, &restriction_changes, only_version);
+                    for (user, shared) in &access_changes {
+                        restrictions.share(author, user.0, *shared, only_version);
                     }
                 })?;
             }
             for note in notes {
-                let all = if means_all && !said.is_empty() { &left[..] } else { &[] };
+                let all =
+                    if applies_to_all && !restriction_changes.is_empty() { &other_ids[..] } else { &[] };
                 let note = all.iter().fold(note.object(id), |note, other| note.object(Id(*other)));
                 change.audit(access.login, note)?;
             }
             // An older build may have resumed the key only in its attributes, so always rewrite a key's record.
-            let only_suspends = wish.holder_changes.is_empty() && wish.changes.is_empty();
+            let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
             if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
                 let mut object = object;
-                if wish.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE) && is_retired_version(&object) {
-                    keep_last_day(&stored(change, login, &found)?, &mut object);
+                if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE)
+                    && is_retired_version(&object)
+                {
+                    keep_end_date(&stored(change, login, &found)?, &mut object);
                 }
-                write_next(change, login, (&found, object), wish.holder_changes)?;
+                write_next_revision(change, login, (&found, object), request.sharing_changes)?;
             }
-            others.iter().try_for_each(|other| write_other(change, login, other, wish))
+            others.iter().try_for_each(|other| write_related_object(change, login, other, request))
         })?;
         let mut index = self.index_for_change();
-        if !said.is_empty() || !wish.holder_changes.is_empty() {
-            index.forget_restrictions();
+        if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() {
+            index.invalidate_restrictions();
         }
-        others.iter().chain([&found]).for_each(|one| index.forget(one.header.id));
+        others.iter().chain([&found]).for_each(|one| index.evict(one.header.id));
         Ok(())
     }
 }

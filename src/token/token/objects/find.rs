@@ -15,13 +15,13 @@
 //!
 //! A search with an empty template decrypts no record, so it knows neither of these, nor who created a public object.
 
-use crate::store::{Kind, RowId, Store};
-use crate::token::objects::handles::{BUILT_IN, Cached};
+use crate::store::{RecordKind, RowId, Store};
+use crate::token::objects::handles::{BUILT_IN_SESSION, CachedRecord};
 use crate::token::objects::{profile, restrictions, sharing};
 use crate::token::policy::{self, Operation};
-use crate::token::records::object::Opened;
+use crate::token::records::object::DecryptedObject;
 use crate::token::records::user_keys::OWN_DATA_KEY_LENGTH;
-use crate::token::{Access, TRIES, Token};
+use crate::token::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -35,16 +35,16 @@ use strongroom_model::object::{Object, Template, Value, certificate, rules, sear
 use strongroom_model::token::Handle;
 
 /// The token objects that a search found, in their final order.
-struct Found {
+struct SearchResults {
     ids: Vec<Id>,
     /// How many of them, from the start, are the caller's own. Session objects are returned after these.
-    own: usize,
+    own_count: usize,
 }
 
 /// An object's group in the result order. Anyone can give the caller a key with any label, or create a public one, so
 /// those come after the caller's own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Origin {
+enum ResultGroup {
     /// Without a login, all objects are in this group.
     Own,
     GivenOrShared,
@@ -56,7 +56,7 @@ const TIMESTAMP_LENGTH: usize = 27;
 
 /// An object's sort key among objects of the same kind.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum SortKey {
     /// All zeros for a key from before the attribute existed.
     Key {
         made_at: [u8; TIMESTAMP_LENGTH],
@@ -73,41 +73,45 @@ enum Rank {
 #[derive(Clone)]
 struct Match {
     id: Id,
-    origin: Origin,
+    origin: ResultGroup,
     row: RowId,
-    rank: Rank,
+    rank: SortKey,
 }
 
 impl Token {
     /// Handles of all matching objects that the caller may see, in the order that this file's header describes.
     pub fn find(&self, access: Access<'_>, template: &Template) -> Result<Vec<Handle>> {
-        let (holder_changes, template) = sharing::split(template.clone());
-        let found = match template.is_empty() && holder_changes.is_empty() {
+        let (sharing_attributes, template) = sharing::split_sharing_attributes(template.clone());
+        let found = match template.is_empty() && sharing_attributes.is_empty() {
             true => self.all_records(access)?,
-            false => in_order(self.find_records(access, &template, &holder_changes)?)?,
+            false => sort_matches(self.find_records(access, &template, &sharing_attributes)?)?,
         };
-        let (mut of_sessions, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
+        let (mut session_handles, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
         let mut index = self.index.write();
-        for (session, handle, key) in index.sessions() {
+        for (session, handle, key) in index.session_objects() {
             let object = key.object();
             let seen = policy::may_see(access.login, object.is_token(), object.is_private());
-            if seen && holder_changes.is_empty() && searchable(access, key, None, &template) {
-                if session == BUILT_IN {
+            if seen
+                && sharing_attributes.is_empty()
+                && matches_readable_attributes(access, key, None, &template)
+            {
+                if session == BUILT_IN_SESSION {
                     built_in.push(handle);
-                    conditional = conditional.or(profile::is_public_certificates(object).then_some(handle));
+                    conditional =
+                        conditional.or(profile::is_public_certificates_profile(object).then_some(handle));
                 } else {
-                    try_push(&mut of_sessions, handle)?;
+                    try_push(&mut session_handles, handle)?;
                 }
             }
         }
-        of_sessions.sort_unstable();
-        let mut handles = with_capacity(found.ids.len() + of_sessions.len() + built_in.len())?;
-        let (own, others) = found.ids.split_at(found.own);
+        session_handles.sort_unstable();
+        let mut handles = with_capacity(found.ids.len() + session_handles.len() + built_in.len())?;
+        let (own, others) = found.ids.split_at(found.own_count);
         index.append_handles(own, &mut handles)?;
-        handles.append(&mut of_sessions);
+        handles.append(&mut session_handles);
         index.append_handles(others, &mut handles)?;
         drop(index);
-        if conditional.is_some() && !self.shows_keys_of_certificates()? {
+        if conditional.is_some() && !self.meets_public_certificates_profile()? {
             built_in.retain(|handle| Some(*handle) != conditional);
         }
         handles.append(&mut built_in);
@@ -116,17 +120,20 @@ impl Token {
 
     /// All records that the caller may see. They are not decrypted: that would be slow in a large token, and a damaged
     /// record is reported when it is used.
-    fn all_records(&self, access: Access<'_>) -> Result<Found> {
-        let store = self.looked()?;
-        let mut public = store.ids(Kind::Object, &[Id::NONE], &[])?;
+    fn all_records(&self, access: Access<'_>) -> Result<SearchResults> {
+        let store = self.refreshed_store()?;
+        let mut public = store.find_ids(RecordKind::Object, &[Id::NONE], &[])?;
         let Some(login) = access.login.filter(|login| policy::may_see(Some(login), true, true)) else {
-            return Ok(Found { own: if access.login.is_none() { public.len() } else { 0 }, ids: public });
+            return Ok(SearchResults {
+                own_count: if access.login.is_none() { public.len() } else { 0 },
+                ids: public,
+            });
         };
         let (mut ids, mut others) =
             store.objects_of(login.user, OWN_DATA_KEY_LENGTH, &sharing::shared_term())?;
-        if !others.is_empty() && !self.all_restrictions(&store)?.is_empty() {
+        if !others.is_empty() && !self.restriction_record_ids(&store)?.is_empty() {
             // The owner may have revoked a share on another host, which only shows once the record is decrypted.
-            let shared = store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?;
+            let shared = store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_term()])?;
             let mut ended = HashSet::new();
             self.open_all(&store, Some(login), shared, &mut |id, opened| {
                 ended.extend(opened.is_none().then_some(id));
@@ -138,7 +145,7 @@ impl Token {
         ids.try_reserve_exact(others.len() + public.len()).map_err(|_| Error::HostMemory)?;
         ids.append(&mut others);
         ids.append(&mut public);
-        Ok(Found { ids, own })
+        Ok(SearchResults { ids, own_count: own })
     }
 
     /// The records that match, as of one moment. Another process may change a record between reading the blind index and
@@ -147,15 +154,15 @@ impl Token {
         &self,
         access: Access<'_>,
         template: &Template,
-        holder_changes: &Template,
+        sharing_attributes: &Template,
     ) -> Result<Vec<Match>> {
-        let store = self.looked()?;
+        let store = self.refreshed_store()?;
         let mut found = Vec::new();
         let now = LazyCell::new(|| certificate::timestamp(SystemTime::now()));
-        for _ in 0..TRIES {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let (version, seen) = {
                 let index = self.index.read();
-                (index.version, index.seen)
+                (index.version, index.change_log_position)
             };
             found.clear();
             let mut missed = Vec::new();
@@ -163,11 +170,11 @@ impl Token {
             let candidates = self.candidates(&store, access, template)?;
             found.try_reserve_exact(candidates.len()).map_err(|_| Error::HostMemory)?;
             self.open_all(&store, access.login, candidates, &mut |id, cached| match cached
-                .filter(|cached| self.matches(access, &cached.opened, template, holder_changes))
+                .filter(|cached| self.matches(access, &cached.opened, template, sharing_attributes))
             {
                 Some(cached) => {
-                    let rank = Rank::of(cached.opened.key.object(), || &now[..]);
-                    let origin = Origin::of(cached, access);
+                    let rank = SortKey::of(cached.opened.key.object(), || &now[..]);
+                    let origin = ResultGroup::of(cached, access);
                     try_push(&mut found, Match { id, origin, row: cached.row, rank })
                 }
                 None => try_push(&mut missed, id),
@@ -180,7 +187,7 @@ impl Token {
             if !changes.reset && !missed.iter().any(|id| changed.contains(id)) {
                 break;
             }
-            self.look(&store)?;
+            self.refresh_cache(&store)?;
         }
         Ok(found)
     }
@@ -194,28 +201,32 @@ impl Token {
         template: &Template,
     ) -> Result<Vec<Id>> {
         if let Some((_, named)) = template.iter().find(|(kind, _)| *kind == CKA_UNIQUE_ID) {
-            return Ok(named.bytes().and_then(Id::named).into_iter().collect());
+            return Ok(named.bytes().and_then(Id::parse).into_iter().collect());
         }
         let terms = search::query(template);
         let own = access.login.filter(|login| policy::may_see(Some(login), true, true));
         let mut scopes = vec![Id::NONE];
         scopes.extend(own.map(|login| login.user));
-        let mut found = store.ids(Kind::Object, &scopes, &terms)?;
+        let mut found = store.find_ids(RecordKind::Object, &scopes, &terms)?;
         if let (Some(login), true) = (own, terms.is_empty()) {
-            found.extend(store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?);
+            found.extend(store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_term()])?);
         }
-        if let (Some(login), false) = (own, terms.is_empty() || self.all_restrictions(store)?.is_empty()) {
-            let mut more = store.ids(Kind::Object, &[login.user], &[restrictions::returned_term()])?;
+        if let (Some(login), false) =
+            (own, terms.is_empty() || self.restriction_record_ids(store)?.is_empty())
+        {
+            let mut more =
+                store.find_ids(RecordKind::Object, &[login.user], &[restrictions::restored_term()])?;
             // A version that another host retired, or that was restored from a backup, is still indexed under the key's
             // unsuffixed names.
             let (mut before, mut is_of_version) = (template.clone(), false);
-            for (_, value) in before.iter_mut().filter(|(kind, _)| version::NAMES.contains(kind)) {
-                if let Some(name) = value.bytes().and_then(version::name_before).map(<[u8]>::to_vec) {
+            for (_, value) in before.iter_mut().filter(|(kind, _)| version::NAME_ATTRIBUTES.contains(kind)) {
+                if let Some(name) = value.bytes().and_then(version::strip_version_suffix).map(<[u8]>::to_vec)
+                {
                     (*value, is_of_version) = (Value::Bytes(name), true);
                 }
             }
             if is_of_version {
-                more.extend(store.ids(Kind::Object, &[login.user], &search::query(&before))?);
+                more.extend(store.find_ids(RecordKind::Object, &[login.user], &search::query(&before))?);
             }
             if !more.is_empty() {
                 found.append(&mut more);
@@ -230,68 +241,75 @@ impl Token {
     fn matches(
         &self,
         access: Access<'_>,
-        opened: &Opened,
+        opened: &DecryptedObject,
         template: &Template,
-        holder_changes: &Template,
+        sharing_attributes: &Template,
     ) -> bool {
         let same = |(kind, wanted): &(AttributeType, Value)| {
-            self.attribute(access, (Some(opened), &opened.key), *kind).is_ok_and(|value| value.same(wanted))
+            self.attribute(access, (Some(opened), &opened.key), *kind)
+                .is_ok_and(|value| value.has_same_value(wanted))
         };
-        searchable(access, &opened.key, Some(opened), template) && holder_changes.iter().all(same)
+        matches_readable_attributes(access, &opened.key, Some(opened), template)
+            && sharing_attributes.iter().all(same)
     }
 }
 
 /// Returns whether an object matches a template. An attribute that the caller may not read never matches, so a search
 /// cannot leak its value.
-pub(super) fn searchable(access: Access<'_>, key: &Key, found: Option<&Opened>, template: &Template) -> bool {
-    let secret = || template.iter().any(|(kind, _)| rules::is_hidden(key.object(), *kind));
+pub(super) fn matches_readable_attributes(
+    access: Access<'_>,
+    key: &Key,
+    found: Option<&DecryptedObject>,
+    template: &Template,
+) -> bool {
+    let secret = || template.iter().any(|(kind, _)| rules::is_key_material(key.object(), *kind));
     search::matches(key.object(), template)
         && (!secret() || policy::may(access, Operation::Reveal, key, found).is_ok())
 }
 
-impl Origin {
-    fn of(cached: &Cached, access: Access<'_>) -> Origin {
-        let Some(login) = access.login else { return Origin::Own };
-        let Opened { header, key, .. } = &cached.opened;
+impl ResultGroup {
+    fn of(cached: &CachedRecord, access: Access<'_>) -> ResultGroup {
+        let Some(login) = access.login else { return ResultGroup::Own };
+        let DecryptedObject { header, key, .. } = &cached.opened;
         match header.owner {
-            Id::NONE if key.object().bytes(CKA_STRONGROOM_OWNER) == login.user.0 => Origin::Own,
-            Id::NONE => Origin::Public,
-            owner if owner == login.user && cached.has_own_data_key => Origin::Own,
-            _ => Origin::GivenOrShared,
+            Id::NONE if key.object().bytes(CKA_STRONGROOM_OWNER) == login.user.0 => ResultGroup::Own,
+            Id::NONE => ResultGroup::Public,
+            owner if owner == login.user && cached.has_own_data_key => ResultGroup::Own,
+            _ => ResultGroup::GivenOrShared,
         }
     }
 }
 
-impl Rank {
-    fn of<'a>(object: &Object, now: impl FnOnce() -> &'a [u8]) -> Rank {
+impl SortKey {
+    fn of<'a>(object: &Object, now: impl FnOnce() -> &'a [u8]) -> SortKey {
         if object.key_type().is_some() {
-            return Rank::Key {
+            return SortKey::Key {
                 made_at: object.bytes(CKA_STRONGROOM_MADE_AT).try_into().unwrap_or_default(),
             };
         }
         if object.class() == CKO_CERTIFICATE
             && let Some([begins, expires]) = certificate::validity(object.bytes(CKA_VALUE))
         {
-            return Rank::Certificate { is_future: &begins[..] > now(), expires: Reverse(expires) };
+            return SortKey::Certificate { is_future: &begins[..] > now(), expires: Reverse(expires) };
         }
-        Rank::Other
+        SortKey::Other
     }
 }
 
-fn in_order(mut matches: Vec<Match>) -> Result<Found> {
+fn sort_matches(mut matches: Vec<Match>) -> Result<SearchResults> {
     if matches.len() > 1 {
         matches.sort_unstable_by_key(|one| (one.origin, one.row));
-        sort_among_themselves(&mut matches, |rank| matches!(rank, Rank::Key { .. }))?;
-        sort_among_themselves(&mut matches, |rank| matches!(rank, Rank::Certificate { .. }))?;
+        sort_subset_in_place(&mut matches, |rank| matches!(rank, SortKey::Key { .. }))?;
+        sort_subset_in_place(&mut matches, |rank| matches!(rank, SortKey::Certificate { .. }))?;
     }
     let mut ids = with_capacity(matches.len())?;
     ids.extend(matches.iter().map(|one| one.id));
-    Ok(Found { ids, own: matches.partition_point(|one| one.origin == Origin::Own) })
+    Ok(SearchResults { ids, own_count: matches.partition_point(|one| one.origin == ResultGroup::Own) })
 }
 
 /// Sorts the selected objects by rank, within the positions that they occupy. All other objects keep their positions.
-fn sort_among_themselves(matches: &mut [Match], is_selected: impl Fn(&Rank) -> bool) -> Result<()> {
-    fn key(one: &Match) -> (Origin, &Rank, RowId) {
+fn sort_subset_in_place(matches: &mut [Match], is_selected: impl Fn(&SortKey) -> bool) -> Result<()> {
+    fn key(one: &Match) -> (ResultGroup, &SortKey, RowId) {
         (one.origin, &one.rank, one.row)
     }
     let selected = || matches.iter().filter(|one| is_selected(&one.rank));
@@ -301,7 +319,7 @@ fn sort_among_themselves(matches: &mut [Match], is_selected: impl Fn(&Rank) -> b
     let mut sorted = with_capacity(selected().count())?;
     sorted.extend(selected().cloned());
     sorted.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
-    matches.iter_mut().filter(|one| is_selected(&one.rank)).zip(sorted).for_each(|(place, one)| *place = one);
+    matches.iter_mut().filter(|one| is_selected(&one.rank)).zip(sorted).for_each(|(slot, one)| *slot = one);
     Ok(())
 }
 
@@ -324,7 +342,7 @@ mod tests {
     use crate::token::objects::rotation;
 
     #[test]
-    fn a_timestamp_has_the_length_of_the_stored_ones() {
-        assert_eq!(rotation::made_now().bytes().map(<[u8]>::len), Some(TIMESTAMP_LENGTH));
+    fn timestamp_length_matches_stored_format() {
+        assert_eq!(rotation::creation_timestamp().bytes().map(<[u8]>::len), Some(TIMESTAMP_LENGTH));
     }
 }

@@ -1,14 +1,14 @@
 //! Bulk reads for listings and searches. Records are loaded in batches, and each user name is looked up only once.
 
-use crate::store::{BodyKey, Kind, ReadRecords, RecordRow, Store, unless_altered};
-use crate::token::objects::find::searchable;
-use crate::token::objects::handles::Cached;
-use crate::token::objects::sharing::{self, People};
+use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
+use crate::token::objects::find::matches_readable_attributes;
+use crate::token::objects::handles::CachedRecord;
+use crate::token::objects::sharing::{self, UserLookup};
 use crate::token::objects::trusted;
 use crate::token::records::login::open_data_key;
-use crate::token::records::object::Opened;
+use crate::token::records::object::DecryptedObject;
 use crate::token::records::user_keys;
-use crate::token::{Access, Login, TRIES, Token, policy};
+use crate::token::{Access, Login, MAX_WRITE_ATTEMPTS, Token, policy};
 use cryptoki_sys::CKA_TRUSTED;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -17,10 +17,10 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, Template, Value};
-use strongroom_model::token::{Answers, Page};
+use strongroom_model::token::{AttributeResults, ObjectPage};
 
 /// Below this many uncached records, each is loaded individually instead of in a batch.
-const MANY: usize = 32;
+const MIN_BATCH_LOAD: usize = 32;
 
 impl Token {
     /// Returns one page of attributes of the matching token objects that the caller may see, in no particular order.
@@ -31,27 +31,27 @@ impl Token {
         access: Access<'_>,
         template: &Template,
         kinds: &[AttributeType],
-        (after, most): (Id, usize),
-    ) -> Result<Page> {
-        let (holder_changes, plain) = sharing::split(template.clone());
-        let store = self.looked()?;
-        let mut page = Page::default();
-        for _ in 0..TRIES {
+        (after, limit): (Id, usize),
+    ) -> Result<ObjectPage> {
+        let (sharing_attributes, plain) = sharing::split_sharing_attributes(template.clone());
+        let store = self.refreshed_store()?;
+        let mut page = ObjectPage::default();
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let version = store.data_version()?;
             let mut ids = self.candidates(&store, access, &plain)?;
-            if after != Id::NONE || ids.len() > most {
+            if after != Id::NONE || ids.len() > limit {
                 ids.retain(|id| *id > after);
                 // Only this page is sorted: a token of a million keys has some sixty pages.
-                if ids.len() > most {
-                    ids.select_nth_unstable(most);
+                if ids.len() > limit {
+                    ids.select_nth_unstable(limit);
                 }
-                let length = most.min(ids.len());
+                let length = limit.min(ids.len());
                 ids[..length].sort_unstable();
             }
-            page = Page { more: ids.len().saturating_sub(most), ..Page::default() };
-            ids.truncate(most);
-            (page.looked, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
-            self.list_once(&store, access, (&plain, &holder_changes), kinds, (ids, &mut page.rows))?;
+            page = ObjectPage { remaining: ids.len().saturating_sub(limit), ..ObjectPage::default() };
+            ids.truncate(limit);
+            (page.scanned, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
+            self.list_once(&store, access, (&plain, &sharing_attributes), kinds, (ids, &mut page.rows))?;
             // Retry if the file changed, so that a concurrent rotation that moves a label cannot make a search for it
             // come up empty.
             if template.is_empty() || version == store.data_version()? {
@@ -65,9 +65,9 @@ impl Token {
         &self,
         store: &Store,
         access: Access<'_>,
-        (template, holder_changes): (&Template, &Template),
+        (template, sharing_attributes): (&Template, &Template),
         kinds: &[AttributeType],
-        (ids, rows): (Vec<Id>, &mut Vec<Answers>),
+        (ids, rows): (Vec<Id>, &mut Vec<AttributeResults>),
     ) -> Result<()> {
         let names = RefCell::new(HashMap::new());
         let name = |id: Id| {
@@ -80,18 +80,22 @@ impl Token {
         };
         // An officer's trust in a key is stored outside its record and costs two hashes to look up, so read it only on
         // request.
-        let trust = kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
-        store.load_many(Kind::Object, ids, &mut |_, row| {
-            let Some((row, _)) = unless_altered(row)? else { return Ok(()) };
-            let Some(opened) = unless_altered(self.open_row(store, access.login, &row, trust))? else {
+        let load_trust =
+            kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
+        store.load_many(RecordKind::Object, ids, &mut |_, row| {
+            let Some((row, _)) = skip_if_tampered(row)? else { return Ok(()) };
+            let Some(opened) = skip_if_tampered(self.open_row(store, access.login, &row, load_trust))? else {
                 return Ok(());
             };
-            let holders = |_| Ok(row.keys.iter().map(|(holder, _)| *holder).collect());
-            let people = People { holders: &holders, name: &name };
-            let read = |kind| self.attribute_by(access, (Some(&opened), &opened.key), kind, &people);
-            let same =
-                |(kind, wanted): &(AttributeType, Value)| read(*kind).is_ok_and(|value| value.same(wanted));
-            if searchable(access, &opened.key, Some(&opened), template) && holder_changes.iter().all(same) {
+            let grantees = |_| Ok(row.keys.iter().map(|(grantee, _)| *grantee).collect());
+            let people = UserLookup { grantees: &grantees, name: &name };
+            let read = |kind| self.attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &people);
+            let same = |(kind, wanted): &(AttributeType, Value)| {
+                read(*kind).is_ok_and(|value| value.has_same_value(wanted))
+            };
+            if matches_readable_attributes(access, &opened.key, Some(&opened), template)
+                && sharing_attributes.iter().all(same)
+            {
                 rows.push(kinds.iter().map(|kind| read(*kind)).collect());
             }
             Ok(())
@@ -105,40 +109,40 @@ impl Token {
         store: &Store,
         login: Option<&Arc<Login>>,
         ids: Vec<Id>,
-        take: &mut dyn FnMut(Id, Option<&Cached>) -> Result<()>,
+        on_record: &mut dyn FnMut(Id, Option<&CachedRecord>) -> Result<()>,
     ) -> Result<()> {
         let before = (self.index.read().version, self.generation());
-        let mut unknown = Vec::new();
+        let mut uncached = Vec::new();
         for id in ids {
             // Release the lock before calling `on_record`, which may need it.
             let known = self.index.read().opened(id).cloned();
-            match known.filter(|known| known.opened.seen_by(login)) {
-                Some(known) => take(id, Some(&known))?,
+            match known.filter(|known| known.opened.is_visible_to(login)) {
+                Some(known) => on_record(id, Some(&known))?,
                 None => {
-                    unknown.try_reserve(1).map_err(|_| Error::HostMemory)?;
-                    unknown.push(id);
+                    uncached.try_reserve(1).map_err(|_| Error::HostMemory)?;
+                    uncached.push(id);
                 }
             }
         }
-        if unknown.len() < MANY {
-            let open = |id| take(id, unless_altered(self.open_cached(store, login, id))?.as_ref());
-            return unknown.into_iter().try_for_each(open);
+        if uncached.len() < MIN_BATCH_LOAD {
+            let open = |id| on_record(id, skip_if_tampered(self.open_cached(store, login, id))?.as_ref());
+            return uncached.into_iter().try_for_each(open);
         }
-        store.load_many(Kind::Object, unknown, &mut |id, stored| {
-            let Some((stored, row)) = unless_altered(stored)? else { return take(id, None) };
-            let Some(opened) = unless_altered(self.open_row(store, login, &stored, true))? else {
-                return take(id, None);
+        store.load_many(RecordKind::Object, uncached, &mut |id, stored| {
+            let Some((stored, row)) = skip_if_tampered(stored)? else { return on_record(id, None) };
+            let Some(opened) = skip_if_tampered(self.open_row(store, login, &stored, true))? else {
+                return on_record(id, None);
             };
             let has_own_data_key = stored
                 .keys
                 .iter()
-                .any(|(holder, wrapped)| *holder == opened.holder && user_keys::is_own(wrapped));
-            let cached = Cached { opened, row, has_own_data_key };
-            take(id, Some(&cached))?;
+                .any(|(grantee, wrapped)| *grantee == opened.grantee && user_keys::is_self_wrapped(wrapped));
+            let cached = CachedRecord { opened, row, has_own_data_key };
+            on_record(id, Some(&cached))?;
             let mut index = self.index.write();
             // As in `open_cached`, do not cache a result that may be stale.
             if (index.version, self.generation()) == before {
-                index.keep_found(id, cached);
+                index.cache_if_not_full(id, cached);
             }
             Ok(())
         })
@@ -151,25 +155,25 @@ impl Token {
         store: &Store,
         login: Option<&Arc<Login>>,
         row: &RecordRow,
-        trust: bool,
-    ) -> Result<Option<Opened>> {
+        load_trust: bool,
+    ) -> Result<Option<DecryptedObject>> {
         let header = row.record.header;
         let private = header.owner != Id::NONE;
-        let holder = login.filter(|_| private).map_or(Id::NONE, |login| login.user);
+        let grantee = login.filter(|_| private).map_or(Id::NONE, |login| login.user);
         if !policy::may_see(login, true, private) {
             return Ok(None);
         }
         let body = if private {
-            let wrapped = row.keys.iter().find(|(one, _)| *one == holder);
+            let wrapped = row.keys.iter().find(|(one, _)| *one == grantee);
             let (Some(login), Some((_, wrapped))) = (login, wrapped) else { return Ok(None) };
-            store.open_body(&row.record, BodyKey::Data(&open_data_key(login, header.id, wrapped)?))?
+            store.decrypt_body(&row.record, BodyKey::Data(&open_data_key(login, header.id, wrapped)?))?
         } else {
-            store.open_body(&row.record, BodyKey::Seal)?
+            store.decrypt_body(&row.record, BodyKey::Seal)?
         };
         let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
         let object = Object::decode(&body)?;
-        let object = if trust { trusted::seen_by(&header, object, has)? } else { object };
-        let object = self.restricted(store, login, (&header, object))?;
-        Ok(object.map(|object| Opened { header, holder, key: Arc::new(Key::new(object)) }))
+        let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
+        let object = self.apply_restrictions(store, login, (&header, object))?;
+        Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))
     }
 }

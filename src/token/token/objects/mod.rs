@@ -6,9 +6,9 @@ pub mod certified_rotation;
 mod changes;
 mod find;
 pub mod handles;
+pub mod idempotency;
 pub mod key_use;
 pub mod listing;
-pub mod numbered;
 pub mod profile;
 pub mod restrictions;
 pub mod rotation;
@@ -17,14 +17,14 @@ pub mod sharing;
 pub mod trusted;
 mod versions;
 
-use crate::audit::{Event, Note};
-use crate::store::{Change, Header, Kind, ReadRecords};
-use crate::token::objects::sharing::HolderChange;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use crate::token::objects::sharing::SharingChange;
 use crate::token::policy::{self, Operation, attacks};
-use crate::token::records::login::still_good;
+use crate::token::records::login::check_login_valid;
 use crate::token::records::user_keys;
-use crate::token::transaction::Durable;
-use crate::token::{Access, Login, TRIES, Token};
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -37,7 +37,7 @@ use strongroom_model::object::{Object, Template, Value, template};
 use strongroom_model::token::Handle;
 
 /// Formats the attribute names in a template for the audit log.
-fn names(template: &Template) -> String {
+fn attribute_names(template: &Template) -> String {
     let name = |kind| attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned);
     template.iter().map(|(kind, _)| name(*kind)).collect::<Vec<_>>().join(" ")
 }
@@ -49,51 +49,54 @@ impl Token {
         &self,
         access: Access<'_>,
         objects: Vec<Object>,
-        note: &dyn Fn() -> Note,
+        note: &dyn Fn() -> PendingAuditEntry,
     ) -> Result<Vec<Handle>> {
-        objects.iter().try_for_each(|object| attacks::may_exist(self.allowed(), object))?;
+        objects.iter().try_for_each(|object| attacks::check_new_object(self.allowed(), object))?;
         self.index.write().reserve(objects.len())?;
         let mut named = Vec::new();
         for mut object in objects {
             if object.is_token() && object.class() == CKO_CERTIFICATE {
-                self.join_key(access, &mut object)?;
+                self.assign_certificate_id(access, &mut object)?;
             }
-            let (id, holder_changes) = self.name_new(access, &mut object)?;
+            let (id, sharing_changes) = self.assign_new_id(access, &mut object)?;
             if object.is_token() && object.key_type().is_some() {
-                object.set(CKA_STRONGROOM_MADE_AT, rotation::made_now());
+                object.set(CKA_STRONGROOM_MADE_AT, rotation::creation_timestamp());
             }
-            named.push((id, object, holder_changes));
+            named.push((id, object, sharing_changes));
         }
         if named.iter().any(|(_, object, _)| object.is_token()) {
             let store = self.store()?;
-            self.index.write().name_by(&store);
-            if numbered::was_sent_elsewhere() {
-                self.wait_for(&named, |store, (id, object, _)| Ok(!object.is_token() || store.has(*id)?))?;
+            self.index.write().init_handle_key(&store);
+            if idempotency::was_sent_elsewhere() {
+                self.wait_for(&named, |store, (id, object, _)| {
+                    Ok(!object.is_token() || store.contains(*id)?)
+                })?;
             }
-            self.write(&store, Durable::ForSession(access.session), |change| {
-                let (kind, epoch, author) = (Kind::Object, 1, change.token_id());
+            self.write(&store, WriteDurability::ForSession(access.session), |change| {
+                let (kind, epoch, author) = (RecordKind::Object, 1, change.token_id());
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-                numbered::settle_ids(change, &mut named)?;
+                idempotency::finalize_ids(change, &mut named)?;
                 let stored = named.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
-                let is_carried_out = Self::is_carried_out(change, ids)?;
+                let is_already_applied = Self::is_already_applied(change, ids)?;
                 // A retried request generated different key material, which is discarded. The first attempt's entry has
                 // the correct hash.
-                let new = stored.clone().filter(|_| !is_carried_out).map(|(_, object, _)| object);
-                let note = note().public_keys(new);
+                let new = stored.clone().filter(|_| !is_already_applied).map(|(_, object, _)| object);
+                let note = note().with_public_key_hashes(new);
                 // Audit a retried request too: this write ensures that what the first attempt created is on disk.
                 change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
-                if is_carried_out {
+                if is_already_applied {
                     return match records == named.len() {
                         true => Ok(()),
                         false => Err(Error::DeviceError.because("the session's part of a request was lost")),
                     };
                 }
                 named.iter().filter(|(_, object, _)| object.is_token()).try_for_each(
-                    |(id, object, holder_changes)| {
+                    |(id, object, sharing_changes)| {
                         let owner = Id::NONE;
-                        let header = Header { kind, id: *id, version: 1, epoch, author, owner, flags: 0 };
-                        sharing::write(change, login, header, object, holder_changes)
+                        let header =
+                            RecordHeader { kind, id: *id, version: 1, epoch, author, owner, flags: 0 };
+                        sharing::write(change, login, header, object, sharing_changes)
                     },
                 )
             })?;
@@ -107,59 +110,67 @@ impl Token {
                 if object.is_token() {
                     index.handle(id)
                 } else {
-                    index.add_session(access.session, Arc::new(Key::new(object)), numbered::next_handle())
+                    index.add_session_object(
+                        access.session,
+                        Arc::new(Key::new(object)),
+                        idempotency::next_handle(),
+                    )
                 }
             });
             handles.collect()
         };
-        self.certified(access, &certificates);
+        self.activate_certified_keys(access, &certificates);
         Ok(handles)
     }
 
     /// A fast path of [`Token::insert_all`] for one session object. Some programs create one per message.
     pub fn insert_in_memory(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
-        attacks::may_exist(self.allowed(), &object)?;
-        self.name_new(access, &mut object)?;
+        attacks::check_new_object(self.allowed(), &object)?;
+        self.assign_new_id(access, &mut object)?;
         let key = Arc::new(Key::new(object));
         let mut index = self.index.write();
         index.reserve(1)?;
-        Ok(index.add_session(access.session, key, numbered::next_handle()))
+        Ok(index.add_session_object(access.session, key, idempotency::next_handle()))
     }
 
     /// Returns whether an earlier attempt with the same idempotency key already created these records, and its response
     /// was lost.
-    fn is_carried_out(change: &Change<'_>, mut records: impl Iterator<Item = Id>) -> Result<bool> {
-        match records.next().filter(|_| numbered::is_under_way()) {
-            Some(first) => Ok(change.whole(first)?.is_some()),
+    fn is_already_applied(
+        change: &WriteTransaction<'_>,
+        mut records: impl Iterator<Item = Id>,
+    ) -> Result<bool> {
+        match records.next().filter(|_| idempotency::has_idempotency_key()) {
+            Some(first) => Ok(change.full_record(first)?.is_some()),
             None => Ok(false),
         }
     }
 
     /// Checks that the caller may create the object, and assigns its CKA_UNIQUE_ID. Also returns the sharing that it
     /// requests.
-    fn name_new(&self, access: Access<'_>, object: &mut Object) -> Result<(Id, Vec<HolderChange>)> {
-        policy::may_make(access, object)?;
-        let holder_changes = self.custody_of_new(access, object)?;
+    fn assign_new_id(&self, access: Access<'_>, object: &mut Object) -> Result<(Id, Vec<SharingChange>)> {
+        policy::may_create(access, object)?;
+        let sharing_changes = self.take_initial_sharing(access, object)?;
         let id = match (object.is_token(), access.login) {
             (false, _) => Id::in_memory()?,
             (true, login) => {
-                let numbered = login.and_then(|login| numbered::next_id(login.user));
-                numbered.map_or_else(Id::of_next, Ok)?
+                let numbered = login.and_then(|login| idempotency::next_id(login.user));
+                numbered.map_or_else(Id::random_clustered, Ok)?
             }
         };
         object.set_unique_id(id.0);
-        Ok((id, holder_changes))
+        Ok((id, sharing_changes))
     }
 
     /// Removes the owner and sharing attributes from a new object, and returns the sharing that they request. A public
     /// token object records its creator as its owner.
-    fn custody_of_new(&self, access: Access<'_>, object: &mut Object) -> Result<Vec<HolderChange>> {
+    fn take_initial_sharing(&self, access: Access<'_>, object: &mut Object) -> Result<Vec<SharingChange>> {
         object.take(CKA_STRONGROOM_OWNER);
-        let shared =
-            object.take(CKA_STRONGROOM_SHARED_WITH).filter(|names| !names.same(&Value::Bytes(vec![])));
+        let shared = object
+            .take(CKA_STRONGROOM_SHARED_WITH)
+            .filter(|names| !names.has_same_value(&Value::Bytes(vec![])));
         if object.is_token() && !object.is_private() {
-            let maker = access.login.map_or(Id::NONE, |login| login.user);
-            object.set(CKA_STRONGROOM_OWNER, Value::Bytes(maker.0.to_vec()));
+            let creator = access.login.map_or(Id::NONE, |login| login.user);
+            object.set(CKA_STRONGROOM_OWNER, Value::Bytes(creator.0.to_vec()));
         }
         let Some(names) = shared else { return Ok(Vec::new()) };
         if !(object.is_token() && object.is_private()) {
@@ -180,21 +191,30 @@ impl Token {
     }
 
     /// C_CopyObject: the object to store, and the note to record for it.
-    pub fn copy(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<(Object, Note)> {
+    pub fn copy(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        changes: Template,
+    ) -> Result<(Object, PendingAuditEntry)> {
         // A copy of a session copy must not escape what has happened to the original since.
-        let original = self.index.read().original(handle).filter(|(_, made)| made.key_type().is_some());
-        if let Some((original, made)) = original {
-            self.follow_original(access, (original, &made), handle).map_err(|error| match error {
-                Error::KeyHandleInvalid => Error::ObjectHandleInvalid,
-                Error::KeyFunctionNotPermitted => Error::ActionProhibited,
-                other => other,
-            })?;
+        let original =
+            self.index.read().original(handle).filter(|(_, as_created)| as_created.key_type().is_some());
+        if let Some((original, as_created)) = original {
+            self.sync_copy_with_original(access, (original, &as_created), handle).map_err(
+                |error| match error {
+                    Error::KeyHandleInvalid => Error::ObjectHandleInvalid,
+                    Error::KeyFunctionNotPermitted => Error::ActionProhibited,
+                    other => other,
+                },
+            )?;
         }
         let (_, key) = self.resolve_for(access, Operation::Copy, handle)?;
-        let note = Note::of(Event::Copy).detail("from", key.id());
-        let note = changes::with_values(note.detail("attributes", names(&changes)), &changes);
+        let note = PendingAuditEntry::of(Event::Copy).detail("from", key.id());
+        let note =
+            changes::with_attribute_values(note.detail("attributes", attribute_names(&changes)), &changes);
         let copy = template::copy(key.object(), changes, policy::asker(access.login))?;
-        attacks::may_become(self.allowed(), key.object(), &copy)?;
+        attacks::check_attribute_change(self.allowed(), key.object(), &copy)?;
         Ok((copy, note))
     }
 
@@ -205,7 +225,7 @@ impl Token {
 
     /// Destroys several objects atomically.
     pub fn destroy_all(&self, access: Access<'_>, handles: &[Handle]) -> Result<()> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let mut records = Vec::new();
             for handle in handles {
                 let (found, key) = self.resolve(access, *handle)?;
@@ -228,28 +248,29 @@ impl Token {
 
     /// Destroys the records with these headers. Fails with `FunctionFailed` if another process changed one first, since
     /// it may now have another owner or be protected.
-    pub(in crate::token) fn destroy_records(&self, access: Access<'_>, seen: &[Header]) -> Result<()> {
+    pub(in crate::token) fn destroy_records(&self, access: Access<'_>, seen: &[RecordHeader]) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        self.write(&*self.store()?, Durable::ForSession(access.session), |change| {
-            still_good(change, login)?;
+        self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
+            check_login_valid(change, login)?;
             for seen in seen {
-                let record = change.load(Kind::Object, seen.id)?.ok_or(Error::ObjectHandleInvalid)?;
+                let record = change.load(RecordKind::Object, seen.id)?.ok_or(Error::ObjectHandleInvalid)?;
                 if record.header.version != seen.version {
                     return Err(Error::FunctionFailed);
                 }
-                change.remove(Kind::Object, seen.id)?;
-                change.audit(access.login, Note::of(Event::Destroy).object(seen.id))?;
+                change.remove(RecordKind::Object, seen.id)?;
+                change.audit(access.login, PendingAuditEntry::of(Event::Destroy).object(seen.id))?;
             }
             Ok(())
         })
     }
 
     /// Returns whether the caller created the object, so that nobody else can have planted it.
-    pub fn is_own(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
+    pub fn is_created_by_caller(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };
         let wrapped = self.store()?.load_key(found.header.id, login.user)?;
-        Ok(found.header.owner == login.user && wrapped.is_some_and(|wrapped| user_keys::is_own(&wrapped)))
+        Ok(found.header.owner == login.user
+            && wrapped.is_some_and(|wrapped| user_keys::is_self_wrapped(&wrapped)))
     }
 
     /// Drops the session objects of a closed session.
@@ -261,12 +282,12 @@ impl Token {
     }
 
     /// Invalidates cached key lookups after a login, which changes who may use what.
-    pub fn log_in_changed(&self) {
+    pub fn on_login_changed(&self) {
         drop(self.index_for_change());
     }
 
     /// Ends a login whose password was correct, but that completed too late to be used. The logout is audited.
-    pub fn end_unused(&self, login: &Login) {
+    pub fn end_unused_login(&self, login: &Login) {
         login.end();
         self.record_logout(login);
     }
@@ -277,7 +298,7 @@ impl Token {
             self.record_logout(&login);
         }
         let mut index = self.index_for_change();
-        index.drop_sessions(|key| key.object().is_private());
-        index.forget_opened(true);
+        index.drop_session_objects_if(|key| key.object().is_private());
+        index.evict_all(true);
     }
 }

@@ -1,7 +1,7 @@
 //! The built-in objects that advertise conformance: a CKO_PROFILE object per supported profile (PKCS#11 Profiles 3.1)
 //! and, in the `fips` build, a CKO_VALIDATION object that names the cryptographic module.
 
-use crate::store::{Kind, ReadRecords, Store};
+use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -19,7 +19,7 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
 pub const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.
-fn own(class: u64, id: String, label: &str, more: Template) -> Object {
+fn built_in_object(class: u64, id: String, label: &str, extra: Template) -> Object {
     let no = [CKA_PRIVATE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE];
     let mut attributes = vec![
         (CKA_CLASS, Value::Ulong(class)),
@@ -28,13 +28,13 @@ fn own(class: u64, id: String, label: &str, more: Template) -> Object {
         (CKA_TOKEN, Value::Bool(true)),
     ];
     attributes.extend(no.map(|kind| (kind, Value::Bool(false))));
-    attributes.extend(more);
+    attributes.extend(extra);
     Object::new(attributes)
 }
 
 /// Returns whether `object` is the public certificates profile, which is advertised only if
 /// [`Token::meets_public_certificates_profile`].
-pub fn is_public_certificates(object: &Object) -> bool {
+pub fn is_public_certificates_profile(object: &Object) -> bool {
     object.number(CKA_PROFILE_ID) == Some(CKP_PUBLIC_CERTIFICATES_TOKEN)
 }
 
@@ -42,15 +42,15 @@ impl Token {
     /// Returns whether the token conforms to CKP_PUBLIC_CERTIFICATES_TOKEN: for each public certificate, a program can
     /// tell from the CKA_ID, without logging in, whether its key exists. NSS relies on this, and does not search again
     /// after login. A private key with no public key object, as Java creates them, violates it.
-    pub fn shows_keys_of_certificates(&self) -> Result<bool> {
-        let store = self.looked()?;
+    pub fn meets_public_certificates_profile(&self) -> Result<bool> {
+        let store = self.refreshed_store()?;
         let certificates = self.ids_of_certificates(&store)?;
         // This runs for every search that matches the profile, and a token may have thousands of users.
         let owners = if certificates.is_empty() { Vec::new() } else { owners(&store)? };
         for id in certificates {
-            let seen = !halves(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
-                || !halves(&store, &[Id::NONE], CKO_PRIVATE_KEY, Some(&id))?.is_empty();
-            if !seen && !halves(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?.is_empty() {
+            let seen = !find_by_class(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
+                || !find_by_class(&store, &[Id::NONE], CKO_PRIVATE_KEY, Some(&id))?.is_empty();
+            if !seen && !find_by_class(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?.is_empty() {
                 return Ok(false);
             }
         }
@@ -59,12 +59,12 @@ impl Token {
 
     /// Returns the private keys of all users that have no public certificate with the same CKA_ID.
     pub fn keys_without_certificate(&self) -> Result<Vec<Id>> {
-        let store = self.looked()?;
+        let store = self.refreshed_store()?;
         let owners = owners(&store)?;
-        let mut keys = halves(&store, &owners, CKO_PRIVATE_KEY, None)?;
+        let mut keys = find_by_class(&store, &owners, CKO_PRIVATE_KEY, None)?;
         for id in self.ids_of_certificates(&store)? {
-            let beside = halves(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?;
-            keys.retain(|key| !beside.contains(key));
+            let certified_keys = find_by_class(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?;
+            keys.retain(|key| !certified_keys.contains(key));
         }
         Ok(keys)
     }
@@ -72,7 +72,7 @@ impl Token {
     /// CKA_ID of each public certificate that has one.
     fn ids_of_certificates(&self, store: &Store) -> Result<Vec<Value>> {
         let mut ids = Vec::new();
-        for certificate in halves(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
+        for certificate in find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
             let opened = match self.open_record(store, None, certificate) {
                 // A damaged certificate is logged, and is not visible to any caller.
                 Err(Error::DeviceError) => None,
@@ -87,21 +87,26 @@ impl Token {
 
 /// Returns every possible object owner: `Id::NONE` for public objects, and each user.
 fn owners(store: &Store) -> Result<Vec<Id>> {
-    let users = store.list(Kind::User)?;
+    let users = store.list(RecordKind::User)?;
     Ok([Id::NONE].into_iter().chain(users.iter().map(|header| header.id)).collect())
 }
 
 /// Finds the objects of a class in the blind index, which needs no login. `id` optionally filters by CKA_ID.
-fn halves(store: &Store, owners: &[Id], class: u64, id: Option<&Value>) -> Result<Vec<Id>> {
+fn find_by_class(store: &Store, owners: &[Id], class: u64, id: Option<&Value>) -> Result<Vec<Id>> {
     let mut template = vec![(CKA_CLASS, Value::Ulong(class))];
     template.extend(id.map(|id| (CKA_ID, id.clone())));
-    store.ids(Kind::Object, owners, &search::query(&template))
+    store.find_ids(RecordKind::Object, owners, &search::query(&template))
 }
 
 /// Returns the built-in objects: one per profile, and the validation object if there is one.
 pub fn objects() -> impl Iterator<Item = Object> {
     let profiles = PROFILES.iter().map(|(profile, label)| {
-        own(CKO_PROFILE, format!("profile-{profile}"), label, vec![(CKA_PROFILE_ID, Value::Ulong(*profile))])
+        built_in_object(
+            CKO_PROFILE,
+            format!("profile-{profile}"),
+            label,
+            vec![(CKA_PROFILE_ID, Value::Ulong(*profile))],
+        )
     });
     profiles.chain(validation())
 }
@@ -110,7 +115,7 @@ pub fn objects() -> impl Iterator<Item = Object> {
 fn validation() -> Option<Object> {
     let version = strongroom_crypto::fips_module_version()?;
     let text = |text: &str| Value::Bytes(text.as_bytes().to_vec());
-    let more = vec![
+    let extra = vec![
         (CKA_VALIDATION_TYPE, Value::Ulong(CKV_TYPE_SOFTWARE)),
         (CKA_VALIDATION_VERSION, Value::Bytes(vec![0, 0])),
         (CKA_VALIDATION_LEVEL, Value::Ulong(0)),
@@ -123,5 +128,5 @@ fn validation() -> Option<Object> {
         (CKA_VALIDATION_VENDOR_URI, text("")),
         (CKA_VALIDATION_PROFILE, text("approved services of this module; no certificate covers this build")),
     ];
-    Some(own(CKO_VALIDATION, "validation".into(), "FIPS module", more))
+    Some(built_in_object(CKO_VALIDATION, "validation".into(), "FIPS module", extra))
 }

@@ -11,9 +11,11 @@
 //! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
 //! build overrides the record: see [`reconciled_term`].
 
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, RecordRow, Store, Term};
+use crate::store::{
+    BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 use crate::token::records::host;
-use crate::token::records::object::is_version;
+use crate::token::records::object::is_version_of;
 use crate::token::{Login, Token};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -21,21 +23,21 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
-use strongroom_model::object::restrictions::{Restrictions, Speaker, has_liftable};
+use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_liftable_restriction};
 use strongroom_model::object::{Object, version};
 
 /// The placeholder owner of restrictions records. It matches no user, so searches never return them.
-const NOBODY: Id = Id([0xff; 16]);
+const RESTRICTIONS_OWNER: Id = Id([0xff; 16]);
 
 /// The derivation label for the key that encrypts these records. The key is derived from the root secret, so it is
 /// independent of epochs.
-const KEY: &[u8] = b"restrictions";
+const KEY_DERIVATION_LABEL: &[u8] = b"restrictions";
 
 /// The number of leading bytes that a restrictions record's id shares with its key's id.
-const SAME: usize = 12;
+const SHARED_ID_PREFIX_LENGTH: usize = 12;
 
 /// Computes the id suffix that identifies a restrictions record. An ordinary id has it by chance once in four billion.
-fn mark(start: [u8; SAME]) -> [u8; 4] {
+fn id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
     let words = start.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word));
     words
         .fold(0x5352_4553_u32, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b1).rotate_left(13))
@@ -43,10 +45,10 @@ fn mark(start: [u8; SAME]) -> [u8; 4] {
 }
 
 /// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
-fn place(series: Id) -> Id {
+fn record_id(series: Id) -> Id {
     let mut id = series;
     if let Some(start) = series.0.first_chunk() {
-        id.0[SAME..].copy_from_slice(&mark(*start));
+        id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&id_suffix(*start));
     }
     id
 }
@@ -54,203 +56,216 @@ fn place(series: Id) -> Id {
 /// The index term that marks a key restored from a backup, in each grantee's scope. The version may since have been
 /// retired and so renamed, which its record does not show; every search therefore examines it. The owner's next change
 /// removes the mark.
-pub fn returned_term() -> Term {
+pub fn restored_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
 }
 
 /// The index term that marks a key whose attributes contain no restriction unknown to the restrictions record, so that
 /// the record is authoritative. Each write replaces a key's terms, so the mark disappears when an older build changes
 /// the key.
-pub fn reconciled_term() -> Term {
+pub fn reconciled_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
 }
 
 /// Returns whether a key that is about to be written should get [`reconciled_term`]. A key with no restrictions in its
 /// attributes does not need it.
-pub fn is_reconciled(change: &Change<'_>, header: &Header, object: &Object) -> Result<bool> {
-    let Some(series) = has_liftable(object).then(|| series(object, header.id)).flatten() else {
+pub fn is_reconciled(change: &WriteTransaction<'_>, header: &RecordHeader, object: &Object) -> Result<bool> {
+    let Some(series) = has_liftable_restriction(object).then(|| series(object, header.id)).flatten() else {
         return Ok(false);
     };
-    let said = Said::load(change, place(series))?;
-    let is_stricter = said.is_some_and(|(_, said)| said.restrictions.is_exceeded_by(object, header.id.0));
+    let entry = RestrictionsRecord::load(change, record_id(series))?;
+    let is_stricter = entry.is_some_and(|(_, entry)| entry.restrictions.is_exceeded_by(object, header.id.0));
     Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_term())?)
 }
 
 /// Returns whether `id` is that of a restrictions record.
-pub fn is_record(id: Id) -> bool {
-    id.0.first_chunk().is_some_and(|start| id.0[SAME..] == mark(*start))
+pub fn is_restrictions_record(id: Id) -> bool {
+    id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == id_suffix(*start))
 }
 
 /// The id of a key's first version, if the object is a private or secret key of the token's file.
 fn series(object: &Object, id: Id) -> Option<Id> {
-    version::is_versioned(object).then(|| Id::named(&version::series(object)).unwrap_or(id))
+    version::is_versioned(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
 
 /// The restrictions of a key, and the id of its first version.
 #[derive(Clone, PartialEq, Eq)]
-struct Said {
+struct RestrictionsRecord {
     series: Id,
     restrictions: Restrictions,
 }
 
-impl Said {
-    fn decode(id: Id, body: &[u8]) -> Result<Said> {
+impl RestrictionsRecord {
+    fn decode(id: Id, body: &[u8]) -> Result<RestrictionsRecord> {
         let split = body.split_first_chunk();
         let read = split.and_then(|(series, rest)| Some((Id(*series), Restrictions::decode(rest)?)));
-        let read = read.filter(|(series, _)| place(*series) == id);
+        let read = read.filter(|(series, _)| record_id(*series) == id);
         let (series, restrictions) = read.ok_or_else(|| {
             Error::DeviceError
                 .because(format_args!("the restrictions {id} are of a newer Strongroom, or damaged"))
         })?;
-        Ok(Said { series, restrictions })
+        Ok(RestrictionsRecord { series, restrictions })
     }
 
-    fn open(records: &impl ReadRecords, record: &Record) -> Result<Said> {
-        let key = records.derived_secret(KEY);
-        Said::decode(record.header.id, &records.open_body(record, BodyKey::Data(&key))?)
+    fn open(records: &impl ReadRecords, record: &Record) -> Result<RestrictionsRecord> {
+        let key = records.derived_secret(KEY_DERIVATION_LABEL);
+        RestrictionsRecord::decode(record.header.id, &records.decrypt_body(record, BodyKey::Data(&key))?)
     }
 
-    fn load(records: &impl ReadRecords, id: Id) -> Result<Option<(Header, Said)>> {
-        let Some(record) = records.load(Kind::Object, id)? else { return Ok(None) };
-        let said = Said::open(records, &record)?;
-        Ok(Some((record.header, said)))
+    fn load(records: &impl ReadRecords, id: Id) -> Result<Option<(RecordHeader, RestrictionsRecord)>> {
+        let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
+        let entry = RestrictionsRecord::open(records, &record)?;
+        Ok(Some((record.header, entry)))
     }
 
-    fn save(&self, change: &mut Change<'_>, before: Option<Header>) -> Result<()> {
-        let (kind, id, author) = (Kind::Object, place(self.series), change.token_id());
-        let new = Header { kind, id, version: 1, epoch: 1, author, owner: NOBODY, flags: 0 };
-        let header = before.map_or(new, |before| Header { version: before.version + 1, ..before });
-        let (key, series) = (change.derived_secret(KEY), self.series.0);
+    fn save(&self, change: &mut WriteTransaction<'_>, before: Option<RecordHeader>) -> Result<()> {
+        let (kind, id, author) = (RecordKind::Object, record_id(self.series), change.token_id());
+        let new =
+            RecordHeader { kind, id, version: 1, epoch: 1, author, owner: RESTRICTIONS_OWNER, flags: 0 };
+        let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
+        let (key, series) = (change.derived_secret(KEY_DERIVATION_LABEL), self.series.0);
         change.put(header, BodyKey::Data(&key), &[&series[..], &self.restrictions.encode()].concat(), &[])
     }
 }
 
 /// Updates the restrictions of the key that `object` is a version of. Does nothing for objects that have no versions.
-pub fn say(
-    change: &mut Change<'_>,
+pub fn update_for_object(
+    change: &mut WriteTransaction<'_>,
     (object, id): (&Object, Id),
-    say: impl FnOnce(&mut Restrictions, Speaker),
+    update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
-    series(object, id).map_or(Ok(()), |series| update(change, series, say))
+    series(object, id).map_or(Ok(()), |series| update(change, series, update_for_object))
 }
 
 /// Changes the restrictions of the key whose first version has this id.
 pub fn update(
-    change: &mut Change<'_>,
+    change: &mut WriteTransaction<'_>,
     series: Id,
-    say: impl FnOnce(&mut Restrictions, Speaker),
+    update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
-    let (before, mut said) = match Said::load(change, place(series))? {
-        Some((header, said)) => (Some(header), said),
-        None => (None, Said { series, restrictions: Restrictions::default() }),
+    let (before, mut entry) = match RestrictionsRecord::load(change, record_id(series))? {
+        Some((header, entry)) => (Some(header), entry),
+        None => (None, RestrictionsRecord { series, restrictions: Restrictions::default() }),
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let known = said.clone();
-    say(&mut said.restrictions, Speaker { host: host::own(change)?.id.0, now });
-    if said == known { Ok(()) } else { said.save(change, before) }
+    let unchanged = entry.clone();
+    update_for_object(
+        &mut entry.restrictions,
+        StatementAuthor { host: host::load_or_generate(change)?.id.0, now },
+    );
+    if entry == unchanged { Ok(()) } else { entry.save(change, before) }
 }
 
 /// Filters out the users whose access to this key version was revoked.
-pub fn not_ended(
-    change: &mut Change<'_>,
+pub fn without_revoked_users(
+    change: &mut WriteTransaction<'_>,
     (object, id): (&Object, Id),
     users: BTreeSet<Id>,
 ) -> Result<BTreeSet<Id>> {
     let restrictions = match series(object, id) {
-        Some(series) => Said::load(change, place(series))?.map(|(_, said)| said.restrictions),
+        Some(series) => {
+            RestrictionsRecord::load(change, record_id(series))?.map(|(_, entry)| entry.restrictions)
+        }
         None => None,
     };
-    let ended = |user: &Id| restrictions.as_ref().is_some_and(|said| said.is_ended(user.0, id.0));
-    Ok(users.into_iter().filter(|user| !ended(user)).collect())
+    let is_revoked =
+        |user: &Id| restrictions.as_ref().is_some_and(|entry| entry.is_share_revoked(user.0, id.0));
+    Ok(users.into_iter().filter(|user| !is_revoked(user)).collect())
 }
 
 /// Merges another copy of a restrictions record into the local one: a copy that lost a conflict, or one from another
 /// host or a backup. Returns whether the local record changed.
-pub fn join(change: &mut Change<'_>, other: &RecordRow) -> Result<bool> {
+pub fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
     let id = other.record.header.id;
-    let theirs = Said::open(change, &other.record)?;
-    let Some((header, ours)) = Said::load(change, id)? else {
-        change.adopt(other)?;
+    let incoming = RestrictionsRecord::open(change, &other.record)?;
+    let Some((header, local)) = RestrictionsRecord::load(change, id)? else {
+        change.apply_remote(other)?;
         return Ok(true);
     };
-    let mut both = ours.clone();
-    both.restrictions.join(&theirs.restrictions);
-    if both == ours {
+    let mut merged = local.clone();
+    merged.restrictions.merge(&incoming.restrictions);
+    if merged == local {
         return Ok(false);
     }
-    both.save(change, Some(header))?;
+    merged.save(change, Some(header))?;
     Ok(true)
 }
 
 /// The version that the last rotation made active, if one is recorded. `series`: the id of the key's first version.
 pub fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
-    Ok(Said::load(records, place(series))?.and_then(|(_, said)| said.restrictions.in_place()).map(Id))
+    Ok(RestrictionsRecord::load(records, record_id(series))?
+        .and_then(|(_, entry)| entry.restrictions.active_version_id())
+        .map(Id))
 }
 
 /// The ids of the first versions of all keys that have restrictions.
 pub fn recorded_series(records: &impl ReadRecords) -> Result<Vec<Id>> {
-    rows(records)?.iter().map(|row| Ok(Said::open(records, &row.record)?.series)).collect()
+    rows(records)?.iter().map(|row| Ok(RestrictionsRecord::open(records, &row.record)?.series)).collect()
 }
 
 /// Returns all restrictions records in the file.
 pub fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
-    let headers = records.find(Kind::Object, &[NOBODY], &[])?;
-    let rows = headers.into_iter().map(|header| records.whole(header.id));
+    let headers = records.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?;
+    let rows = headers.into_iter().map(|header| records.full_record(header.id));
     rows.filter_map(Result::transpose).collect()
 }
 
 /// Opens restrictions records of this token, and returns them by the id of each key's first version.
 pub fn by_series(records: &impl ReadRecords, rows: &[RecordRow]) -> Result<BTreeMap<Id, Restrictions>> {
     rows.iter()
-        .map(|row| Said::open(records, &row.record).map(|said| (said.series, said.restrictions)))
+        .map(|row| {
+            RestrictionsRecord::open(records, &row.record).map(|entry| (entry.series, entry.restrictions))
+        })
         .collect()
 }
 
 /// Merges those of the records in `others` that belong to one of `keys`.
-pub fn join_those_of<'a>(
-    change: &mut Change<'_>,
+pub fn merge_for_keys<'a>(
+    change: &mut WriteTransaction<'_>,
     others: &[RecordRow],
     keys: impl Iterator<Item = &'a RecordRow> + Clone,
 ) -> Result<()> {
     for other in others {
-        let first = Said::open(change, &other.record)?.series;
-        if keys.clone().any(|key| is_version(change, key, first)) {
-            join(change, other)?;
+        let first = RestrictionsRecord::open(change, &other.record)?.series;
+        if keys.clone().any(|key| is_version_of(change, key, first)) {
+            merge(change, other)?;
         }
     }
     Ok(())
 }
 
 /// The restrictions of all keys. This is for officers, who cannot decrypt a key but can match it by its index terms.
-pub struct AllSaid(Vec<Said>);
+pub struct AllRestrictions(Vec<RestrictionsRecord>);
 
-impl AllSaid {
-    pub fn load(change: &Change<'_>) -> Result<AllSaid> {
+impl AllRestrictions {
+    pub fn load(change: &WriteTransaction<'_>) -> Result<AllRestrictions> {
         let mut all = Vec::new();
-        for header in change.find(Kind::Object, &[NOBODY], &[])? {
-            all.extend(Said::load(change, header.id)?.map(|(_, said)| said));
+        for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
+            all.extend(RestrictionsRecord::load(change, header.id)?.map(|(_, entry)| entry));
         }
-        Ok(AllSaid(all))
+        Ok(AllRestrictions(all))
     }
 
     /// Returns a key's restrictions. `is_series` tests whether the key belongs to the series with the given
     /// first-version id.
-    pub fn of(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
-        self.0.iter().find(|said| is_series(said.series)).map(|said| &said.restrictions)
+    pub fn find(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
+        self.0.iter().find(|entry| is_series(entry.series)).map(|entry| &entry.restrictions)
     }
 }
 
 impl Token {
     /// Returns the ids of all restrictions records. The result is cached until restrictions change.
-    pub(super) fn all_restrictions(&self, store: &Store) -> Result<Arc<HashSet<Id>>> {
-        if let Some(known) = &self.index.read().restricted {
-            return Ok(Arc::clone(known));
+    pub(super) fn restriction_record_ids(&self, store: &Store) -> Result<Arc<HashSet<Id>>> {
+        if let Some(unchanged) = &self.index.read().restriction_ids {
+            return Ok(Arc::clone(unchanged));
         }
-        let (before, all): (_, Arc<HashSet<Id>>) =
-            (self.generation(), Arc::new(store.ids(Kind::Object, &[NOBODY], &[])?.into_iter().collect()));
+        let (before, all): (_, Arc<HashSet<Id>>) = (
+            self.generation(),
+            Arc::new(store.find_ids(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?.into_iter().collect()),
+        );
         let mut index = self.index.write();
         if self.generation() == before {
-            index.restricted = Some(Arc::clone(&all));
+            index.restriction_ids = Some(Arc::clone(&all));
         }
         Ok(all)
     }
@@ -263,43 +278,43 @@ impl Token {
         id: Id,
     ) -> Result<Option<Restrictions>> {
         let Some(series) = series(object, id) else { return Ok(None) };
-        let id = place(series);
-        if !self.all_restrictions(store)?.contains(&id) {
+        let id = record_id(series);
+        if !self.restriction_record_ids(store)?.contains(&id) {
             return Ok(None);
         }
-        Ok(Said::load(store, id)?.map(|(_, said)| said.restrictions))
+        Ok(RestrictionsRecord::load(store, id)?.map(|(_, entry)| entry.restrictions))
     }
 
     /// Applies the key's restrictions record to an object. Returns `None` if the owner has revoked this user's access.
-    pub(in crate::token) fn restricted(
+    pub(in crate::token) fn apply_restrictions(
         &self,
         store: &Store,
         login: Option<&Arc<Login>>,
-        (header, mut object): (&Header, Object),
+        (header, mut object): (&RecordHeader, Object),
     ) -> Result<Option<Object>> {
-        let Some(said) = self.restrictions(store, &object, header.id)? else { return Ok(Some(object)) };
+        let Some(entry) = self.restrictions(store, &object, header.id)? else { return Ok(Some(object)) };
         let is_shared = |login: &&Arc<Login>| header.owner != Id::NONE && header.owner != login.user;
-        if login.filter(is_shared).is_some_and(|login| said.is_ended(login.user.0, header.id.0)) {
+        if login.filter(is_shared).is_some_and(|login| entry.is_share_revoked(login.user.0, header.id.0)) {
             return Ok(None);
         }
         let id = header.id;
-        if said.is_exceeded_by(&object, id.0) && !store.has_term(id, header.owner, &reconciled_term())? {
-            said.apply_keeping_stricter(&mut object, id.0);
+        if entry.is_exceeded_by(&object, id.0) && !store.has_term(id, header.owner, &reconciled_term())? {
+            entry.apply_keeping_stricter(&mut object, id.0);
         } else {
-            said.apply(&mut object, id.0);
+            entry.apply(&mut object, id.0);
         }
         Ok(Some(object))
     }
 
     /// Filters out the grantees whose access to the key was revoked.
-    pub(in crate::token) fn present_holders(
+    pub(in crate::token) fn current_grantees(
         &self,
         object: &Object,
         id: Id,
-        holders: Vec<Id>,
+        grantees: Vec<Id>,
     ) -> Result<Vec<Id>> {
-        let Some(said) = self.restrictions(&*self.store()?, object, id)? else { return Ok(holders) };
-        Ok(holders.into_iter().filter(|holder| !said.is_ended(holder.0, id.0)).collect())
+        let Some(entry) = self.restrictions(&*self.store()?, object, id)? else { return Ok(grantees) };
+        Ok(grantees.into_iter().filter(|grantee| !entry.is_share_revoked(grantee.0, id.0)).collect())
     }
 }
 
@@ -308,11 +323,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_tells_whether_it_is_of_restrictions() {
+    fn restrictions_record_is_recognized_by_its_id() {
         for _ in 0..100 {
             let key = Id::random().unwrap();
-            assert!(is_record(place(key)) && !is_record(key) && place(key) != key);
-            assert_eq!(place(key), place(key));
+            assert!(
+                is_restrictions_record(record_id(key))
+                    && !is_restrictions_record(key)
+                    && record_id(key) != key
+            );
+            assert_eq!(record_id(key), record_id(key));
         }
     }
 }

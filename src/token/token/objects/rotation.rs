@@ -11,160 +11,171 @@ mod pending;
 pub(in crate::token) mod undecrypted;
 mod without_active;
 
-use crate::audit::{Event, Note, time};
-use crate::store::{Change, Header, Kind, ReadRecords};
+use crate::audit::{Event, PendingAuditEntry, time};
+use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::objects::restrictions;
-use crate::token::objects::sharing::{self, HolderChange};
+use crate::token::objects::sharing::{self, SharingChange};
 use crate::token::policy::{self, Operation, attacks};
-use crate::token::records::object::Opened;
+use crate::token::records::object::DecryptedObject;
 use crate::token::records::user::ReadUsers;
-use crate::token::transaction::Durable;
-use crate::token::{Access, Login, TRIES, Token};
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Id;
-use strongroom_model::config::Allowed;
-use strongroom_model::mechanism::{self, Key, Material, Mechanism, Params, import, weakness};
+use strongroom_model::config::AllowedSwitches;
+use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params, import, weakness};
 use strongroom_model::object::attribute::{
     CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
 };
 use strongroom_model::object::restrictions::ActiveVersion;
-use strongroom_model::object::template::{Draft, Origin};
+use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
-use strongroom_model::token::{Handle, Rotated};
+use strongroom_model::token::{Handle, RotatedKey};
 
 /// Whether a new version is active immediately or pending.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::token) enum Begins {
+pub(in crate::token) enum Activation {
     /// The new version is active, and the old one is retired immediately. `compromised` means that the old key may have
     /// leaked, so a restore must not put it back into use.
-    InPlace { compromised: bool },
+    Immediate { compromised: bool },
     /// The new version is pending, under a separate label.
-    Beside,
+    Pending,
 }
 
 /// The old and new version of one object in a rotation. A new public key may have no predecessor.
-struct Step {
-    old: Option<Opened>,
+struct RotationStep {
+    old: Option<DecryptedObject>,
     id: Id,
     new: Object,
 }
 
 /// Returns the UTC date `days` days from now, as YYYYMMDD.
-pub(super) fn day(later: u64) -> [u8; 8] {
-    let at = time(SystemTime::now() + Duration::from_secs(later * 86_400));
-    let mut day = *b"00000000";
-    day.iter_mut().zip(at.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
-    day
+pub(super) fn utc_date(days: u64) -> [u8; 8] {
+    let at = time(SystemTime::now() + Duration::from_secs(days * 86_400));
+    let mut utc_date = *b"00000000";
+    utc_date.iter_mut().zip(at.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
+    utc_date
 }
 
 /// Returns the current time as a value for CKA_STRONGROOM_MADE_AT.
-pub(in crate::token) fn made_now() -> Value {
+pub(in crate::token) fn creation_timestamp() -> Value {
     Value::Bytes(time(SystemTime::now()).into_bytes())
 }
 
 /// Separates CKA_STRONGROOM_SUSPENDED from the other changes. Fails with `TemplateInconsistent` if it occurs twice.
-pub(in crate::token) fn split(changes: Template) -> Result<(Option<Value>, Template)> {
-    let (mut said, rest): (Template, Template) =
+pub(in crate::token) fn split_suspension(changes: Template) -> Result<(Option<Value>, Template)> {
+    let (mut suspended, rest): (Template, Template) =
         changes.into_iter().partition(|(kind, _)| *kind == CKA_STRONGROOM_SUSPENDED);
-    match said.len() {
-        0 | 1 => Ok((said.pop().map(|(_, value)| value), rest)),
+    match suspended.len() {
+        0 | 1 => Ok((suspended.pop().map(|(_, value)| value), rest)),
         _ => Err(Error::TemplateInconsistent),
     }
 }
 
 /// Suspends or resumes a key. Returns the audit note, or `None` if nothing changed.
-pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Option<Note>> {
+pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Option<PendingAuditEntry>> {
     let Value::Bool(suspended) = value else { return Err(Error::AttributeValueInvalid) };
     if object.flag(CKA_STRONGROOM_SUSPENDED) == *suspended {
         return Ok(None);
     }
     object.set(CKA_STRONGROOM_SUSPENDED, value.clone());
-    Ok(Some(Note::of(if *suspended { Event::Suspend } else { Event::Resume })))
+    Ok(Some(PendingAuditEntry::of(if *suspended { Event::Suspend } else { Event::Resume })))
 }
 
 /// Builds the audit note for a change to a key's dates.
-pub(in crate::token) fn validity(object: &Object) -> Note {
+pub(in crate::token) fn validity_note(object: &Object) -> PendingAuditEntry {
     let day = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => String::from_utf8_lossy(date).into_owned(),
         _ => "-".to_owned(),
     };
-    Note::of(Event::Validity).detail("from", day(CKA_START_DATE)).detail("until", day(CKA_END_DATE))
+    PendingAuditEntry::of(Event::Validity)
+        .detail("from", day(CKA_START_DATE))
+        .detail("until", day(CKA_END_DATE))
 }
 
 /// Returns the mechanism that generates keys of this type, if it is enabled on this host.
-fn maker(allowed: Allowed, key_type: u64, makes: fn(&Mechanism) -> bool) -> Result<&'static Mechanism> {
-    let found = mechanism::all().find(|row| makes(row) && row.keys.contains(&key_type));
-    let found =
-        found.ok_or_else(|| Error::KeyTypeInconsistent.because("no mechanism generates keys of this type"))?;
-    found.check_on(allowed, CKF_GENERATE).map(|()| found)
+fn generation_mechanism(
+    allowed: AllowedSwitches,
+    key_type: u64,
+    can_generate: fn(&Mechanism) -> bool,
+) -> Result<&'static Mechanism> {
+    let found = mechanism::all().find(|row| can_generate(row) && row.keys.contains(&key_type));
+    let found = found
+        .ok_or_else(|| Error::KeyTypeInconsistent.because("no mechanism generates keys of this type"))?;
+    found.check_enabled(allowed, CKF_GENERATE).map(|()| found)
 }
 
 /// Builds the new version's object from generated material. The caller adds the version attributes.
-fn complete(draft: Draft, mut material: Material, mechanism: &Mechanism) -> Result<Object> {
+fn build_generated_object(
+    draft: ObjectBuilder,
+    mut material: KeyMaterial,
+    mechanism: &Mechanism,
+) -> Result<Object> {
     material.push((CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id)));
     draft.complete(material)
 }
 
-fn draft(template: Template, login: &Arc<Login>) -> Result<Draft> {
-    Draft::new(Origin::Generated, None, None, template, policy::asker(Some(login)))
+fn draft(template: Template, login: &Arc<Login>) -> Result<ObjectBuilder> {
+    ObjectBuilder::new(Origin::Generated, None, None, template, policy::asker(Some(login)))
 }
 
 /// Generates the next version of a secret key.
-fn next_secret(allowed: Allowed, old: &Object, login: &Arc<Login>) -> Result<Object> {
-    let mechanism = maker(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
+fn next_secret(allowed: AllowedSwitches, old: &Object, login: &Arc<Login>) -> Result<Object> {
+    let mechanism =
+        generation_mechanism(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
-    let mut template = version::next_template(old, day(0))?;
+    let mut template = version::next_template(old, utc_date(0))?;
     template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
     template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
     let draft = draft(template, login)?;
     let secret = generate(Params::None, draft.attributes())?;
     let material = import::secret(old.key_type().unwrap_or_default(), secret)?;
-    let mut new = complete(draft, material.into(), mechanism)?;
+    let mut new = build_generated_object(draft, material.into(), mechanism)?;
     let mut id = [0; 20];
     random::fill(&mut id)?;
-    version::follow(old, &mut new, &id);
+    version::make_successor(old, &mut new, &id);
     Ok(new)
 }
 
 /// Generates the next version of a key pair, as (public, private). By convention both get the SHA-1 of the public value
 /// as their CKA_ID.
 fn next_pair(
-    allowed: Allowed,
+    allowed: AllowedSwitches,
     (public, private): (Option<&Object>, &Object),
     login: &Arc<Login>,
 ) -> Result<(Object, Object)> {
     let key_type = private.key_type().unwrap_or_default();
-    let mechanism = maker(allowed, key_type, |row| row.generate_pair.is_some())?;
+    let mechanism = generation_mechanism(allowed, key_type, |row| row.generate_pair.is_some())?;
     let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
     let mut template = match public {
-        Some(public) => version::next_template(public, day(0))?,
+        Some(public) => version::next_template(public, utc_date(0))?,
         None => {
             let key = vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
             [key, version::public_template(private)].concat()
         }
     };
-    if weakness::of(private).is_some() {
+    if weakness::find_weakness(private).is_some() {
         // The successor of a weak RSA key gets the default exponent, 65537.
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
     }
     let public_draft = draft(template, login)?;
-    let private_draft = draft(version::next_template(private, day(0))?, login)?;
+    let private_draft = draft(version::next_template(private, utc_date(0))?, login)?;
     let (first, second) = generate(Params::None, public_draft.attributes(), private_draft.attributes())?;
-    let mut new_public = complete(public_draft, first, mechanism)?;
-    let mut new_private = complete(private_draft, second, mechanism)?;
-    let value = match version::shared_value(private.key_type()) {
+    let mut new_public = build_generated_object(public_draft, first, mechanism)?;
+    let mut new_private = build_generated_object(private_draft, second, mechanism)?;
+    let value = match version::pair_identifying_attribute(private.key_type()) {
         CKA_PUBLIC_KEY_INFO => CKA_VALUE,
         value => value,
     };
     let id = Hash::Sha1.digest(new_public.bytes(value));
-    version::follow(public.unwrap_or(private), &mut new_public, &id);
-    version::follow(private, &mut new_private, &id);
+    version::make_successor(public.unwrap_or(private), &mut new_public, &id);
+    version::make_successor(private, &mut new_private, &id);
     // Both keys of a pair have the same version number. A public key without a predecessor starts a new series.
     new_public.set(CKA_STRONGROOM_VERSION, Value::Ulong(version::number(&new_private)));
     if public.is_none() {
@@ -181,85 +192,98 @@ impl Token {
     /// * `KeyTypeInconsistent`: it is a public key.
     /// * `KeySizeRange`: keys of this size can no longer be generated.
     /// * `AttributeReadOnly`: the usages left to the retired version would conflict with its earlier ones
-    ///   ([`attacks::may_become`]).
-    pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
-        self.new_version(access, key, Begins::InPlace { compromised: true })
+    ///   ([`attacks::check_attribute_change`]).
+    pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        self.new_version(access, key, Activation::Immediate { compromised: true })
     }
 
     /// As [`Token::rotate`], for a key that is not suspected to be compromised.
-    pub fn rotate_routinely(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
-        self.new_version(access, key, Begins::InPlace { compromised: false })
+    pub fn rotate_routinely(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        self.new_version(access, key, Activation::Immediate { compromised: false })
     }
 
     pub(in crate::token) fn new_version(
         &self,
         access: Access<'_>,
         key: Handle,
-        begins: Begins,
-    ) -> Result<Rotated> {
-        for _ in 0..TRIES {
-            match self.new_version_once(access, key, begins) {
+        activation: Activation,
+    ) -> Result<RotatedKey> {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            match self.try_new_version(access, key, activation) {
                 Err(Error::FunctionFailed) => {}
-                done => return done,
+                result => return result,
             }
         }
         Err(Error::FunctionFailed)
     }
 
-    fn new_version_once(&self, access: Access<'_>, handle: Handle, begins: Begins) -> Result<Rotated> {
+    fn try_new_version(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        activation: Activation,
+    ) -> Result<RotatedKey> {
         let (found, key) = self.resolve_for(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let found = found.ok_or(Error::ActionProhibited)?;
         if version::is_retired(key.object()) {
-            return match begins {
-                Begins::InPlace { compromised } => self.rotate_without_active(access, found, compromised),
-                Begins::Beside => {
+            return match activation {
+                Activation::Immediate { compromised } => {
+                    self.rotate_without_active(access, found, compromised)
+                }
+                Activation::Pending => {
                     Err(Error::ActionProhibited.because("a newer version has replaced this one"))
                 }
             };
         }
         let family = self.own_family(access, key.object())?;
-        let is_later = |one: &&Opened| version::number(one.key.object()) > version::number(key.object());
-        let waits = |one: &&Opened| is_later(one) && !version::is_retired(one.key.object());
-        match (begins, family.iter().rfind(waits)) {
+        let is_later =
+            |one: &&DecryptedObject| version::number(one.key.object()) > version::number(key.object());
+        let is_pending = |one: &&DecryptedObject| is_later(one) && !version::is_retired(one.key.object());
+        match (activation, family.iter().rfind(is_pending)) {
             // A secret key's pending version is never activated automatically, so reporting success would hide that it
             // was not rotated.
-            (Begins::Beside, Some(_)) if key.class() == CKO_SECRET_KEY => {
-                let why = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
-                return Err(Error::ActionProhibited.because(why));
+            (Activation::Pending, Some(_)) if key.class() == CKO_SECRET_KEY => {
+                let reason = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
+                return Err(Error::ActionProhibited.because(reason));
             }
-            (Begins::Beside, Some(next)) => return self.rotated(access, next),
-            (Begins::Beside, None) => {}
-            (Begins::InPlace { .. }, _) => {
-                attacks::may_become(self.allowed(), key.object(), &version::retired(key.object()))?;
+            (Activation::Pending, Some(next)) => return self.rotation_result(access, next),
+            (Activation::Pending, None) => {}
+            (Activation::Immediate { .. }, _) => {
+                attacks::check_attribute_change(
+                    self.allowed(),
+                    key.object(),
+                    &version::retire(key.object()),
+                )?;
             }
         }
         let from = found.header.id;
         // Never reuse a version number, whether of a pending version or of an active one that was deleted or dropped.
-        let recorded =
-            self.restrictions(&*self.store()?, key.object(), from)?.map_or(1, |said| said.highest_number());
+        let recorded = self
+            .restrictions(&*self.store()?, key.object(), from)?
+            .map_or(1, |key_restrictions| key_restrictions.highest_number());
         let number =
             1 + family.iter().map(|one| version::number(one.key.object())).fold(recorded.max(1), u64::max);
         let (mut steps, mut replaced) = self.steps(access, login, found, &key)?;
-        if begins != Begins::Beside {
+        if activation != Activation::Pending {
             replaced.extend(self.certificates(access, &key)?);
             // Anyone who could use this version could also use a pending one, or one still in its grace period, so
             // retire those too.
-            let works = |one: &Opened| {
-                !version::is_retired(one.key.object()) || version::is_relieved(one.key.object())
+            let is_usable = |one: &DecryptedObject| {
+                !version::is_retired(one.key.object()) || version::is_in_grace_period(one.key.object())
             };
-            for one in family.into_iter().filter(|one| one.header.id != from && works(one)) {
-                replaced.extend(self.public_halves(access, &one.key)?);
+            for one in family.into_iter().filter(|one| one.header.id != from && is_usable(one)) {
+                replaced.extend(self.unretired_public_keys(access, &one.key)?);
                 replaced.push(one);
             }
         }
         for step in &mut steps {
             step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
-            match begins {
-                // The old version keeps its CKA_ID: see `version::retired_at_once`.
-                Begins::InPlace { .. } if key.class() == CKO_SECRET_KEY => {}
-                Begins::InPlace { .. } => version::take_id(&mut step.new, key.object()),
-                Begins::Beside => {
+            match activation {
+                // The old version keeps its CKA_ID: see `version::retire_immediately`.
+                Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
+                Activation::Immediate { .. } => version::inherit_id(&mut step.new, key.object()),
+                Activation::Pending => {
                     replaced.clear();
                     let mut label = step.new.bytes(CKA_LABEL).to_vec();
                     if label.is_empty() {
@@ -269,17 +293,17 @@ impl Token {
                             .first()
                             .map_or(label, |one| one.key.object().bytes(CKA_LABEL).to_vec());
                     }
-                    step.new.set(CKA_LABEL, Value::Bytes(self.label_beside(access, &label)?));
+                    step.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
                 }
             }
-            attacks::may_exist(self.allowed(), &step.new)?;
+            attacks::check_new_object(self.allowed(), &step.new)?;
         }
-        let note = Note::of(Event::Rotate).detail("from", key.id()).detail("version", number);
-        self.store_version(access, login, note, (&steps, begins), &replaced)?;
+        let note = PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", number);
+        self.store_version(access, login, note, (&steps, activation), &replaced)?;
         let mut index = self.index.write();
         let mut handles = steps.iter().map(|step| index.handle(step.id));
         let key = handles.next().ok_or(Error::GeneralError)?;
-        Ok(Rotated { key, public: handles.next(), version: number })
+        Ok(RotatedKey { key, public: handles.next(), version: number })
     }
 
     /// Stores the new version and retires what it replaces, in one transaction.
@@ -287,25 +311,25 @@ impl Token {
         &self,
         access: Access<'_>,
         login: &Arc<Login>,
-        note: Note,
-        (steps, begins): (&[Step], Begins),
-        replaced: &[Opened],
+        note: PendingAuditEntry,
+        (steps, activation): (&[RotationStep], Activation),
+        replaced: &[DecryptedObject],
     ) -> Result<()> {
-        let note = if begins == Begins::Beside { note.detail("begins", "beside") } else { note };
+        let note = if activation == Activation::Pending { note.detail("begins", "beside") } else { note };
         let note = steps.iter().fold(note, |note, step| note.object(step.id));
-        let note = note.public_keys(steps.iter().map(|step| &step.new));
-        let [Step { old: Some(old), id, new }, ..] = steps else { return Err(Error::GeneralError) };
-        self.write(&*self.store()?, Durable::AsConfigured, |change| {
+        let note = note.with_public_key_hashes(steps.iter().map(|step| &step.new));
+        let [RotationStep { old: Some(old), id, new }, ..] = steps else { return Err(Error::GeneralError) };
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             change.audit(access.login, note)?;
-            follow(change, old, (new, *id), Some(begins))?;
+            record_succession(change, old, (new, *id), Some(activation))?;
             let number = version::number(old.key.object());
-            replaced.iter().try_for_each(|one| replace(change, login, one, number))?;
-            steps.iter().try_for_each(|step| step.store(change, login, begins))
+            replaced.iter().try_for_each(|one| retire_object(change, login, one, number))?;
+            steps.iter().try_for_each(|step| step.store(change, login, activation))
         })?;
         let mut index = self.index_for_change();
-        index.forget_restrictions();
+        index.invalidate_restrictions();
         let olds = steps.iter().filter_map(|step| step.old.as_ref());
-        olds.chain(replaced).for_each(|old| index.forget(old.header.id));
+        olds.chain(replaced).for_each(|old| index.evict(old.header.id));
         Ok(())
     }
 
@@ -315,20 +339,23 @@ impl Token {
         &self,
         access: Access<'_>,
         login: &Arc<Login>,
-        found: Opened,
+        found: DecryptedObject,
         key: &Key,
-    ) -> Result<(Vec<Step>, Vec<Opened>)> {
+    ) -> Result<(Vec<RotationStep>, Vec<DecryptedObject>)> {
         match key.class() {
             CKO_SECRET_KEY => {
                 let next = next_secret(self.allowed(), key.object(), login)?;
-                Ok((vec![Step::new(Some(found), next)?], Vec::new()))
+                Ok((vec![RotationStep::new(Some(found), next)?], Vec::new()))
             }
             CKO_PRIVATE_KEY => {
-                let mut halves = self.public_halves(access, key)?;
-                let first = if halves.is_empty() { None } else { Some(halves.remove(0)) };
+                let mut public_keys = self.unretired_public_keys(access, key)?;
+                let first = if public_keys.is_empty() { None } else { Some(public_keys.remove(0)) };
                 let old = first.as_ref().map(|opened| opened.key.object());
                 let (public, private) = next_pair(self.allowed(), (old, key.object()), login)?;
-                Ok((vec![Step::new(Some(found), private)?, Step::new(first, public)?], halves))
+                Ok((
+                    vec![RotationStep::new(Some(found), private)?, RotationStep::new(first, public)?],
+                    public_keys,
+                ))
             }
             _ => Err(Error::KeyTypeInconsistent),
         }
@@ -338,89 +365,99 @@ impl Token {
 /// Records in the key's restrictions that a new version succeeds `old`. This retires all earlier versions, including
 /// any restored from a backup later. `activation` is how the version was just created, or `None` when a pending version
 /// is being activated.
-pub(super) fn follow(
-    change: &mut Change<'_>,
-    old: &Opened,
+pub(super) fn record_succession(
+    change: &mut WriteTransaction<'_>,
+    old: &DecryptedObject,
     (new, id): (&Object, Id),
-    begins: Option<Begins>,
+    activation: Option<Activation>,
 ) -> Result<()> {
-    restrictions::say(change, (new, id), |said, speaker| {
+    restrictions::update_for_object(change, (new, id), |key_restrictions, author| {
         let active = ActiveVersion { number: version::number(new), id: id.0 };
-        match begins {
-            Some(Begins::InPlace { compromised }) => said.replace_at_once(speaker, active, compromised),
-            Some(Begins::Beside) => {}
-            None => said.finish_rotation(speaker, active),
+        match activation {
+            Some(Activation::Immediate { compromised }) => {
+                key_restrictions.rotate_immediately(author, active, compromised)
+            }
+            Some(Activation::Pending) => {}
+            None => key_restrictions.finish_rotation(author, active),
         }
-        said.follow(speaker, old.header.id.0, id.0);
-        said.agree(speaker, new, id.0);
+        key_restrictions.inherit_exceptions(author, old.header.id.0, id.0);
+        key_restrictions.adopt_version_attributes(author, new, id.0);
     })
 }
 
 /// Retires a key, or renames a certificate, that belongs to the superseded version `number`.
-pub(in crate::token) fn replace(
-    change: &mut Change<'_>,
+pub(in crate::token) fn retire_object(
+    change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
-    old: &Opened,
+    old: &DecryptedObject,
     number: u64,
 ) -> Result<()> {
     let mut object = old.key.object().clone();
     match old.key.class() {
-        CKO_CERTIFICATE => version::rename(&mut object, number),
-        _ => object = version::retired_at_once(&object),
+        CKO_CERTIFICATE => version::add_version_suffix(&mut object, number),
+        _ => object = version::retire_immediately(&object),
     }
-    rewrite(change, login, old, &object, &[])
+    rewrite_object(change, login, old, &object, &[])
 }
 
 /// Writes the next revision of a record that was read earlier. Fails with `FunctionFailed` if another process changed
 /// it first.
-pub(in crate::token) fn rewrite(
-    change: &mut Change<'_>,
+pub(in crate::token) fn rewrite_object(
+    change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
-    old: &Opened,
+    old: &DecryptedObject,
     next: &Object,
-    holder_changes: &[HolderChange],
+    sharing_changes: &[SharingChange],
 ) -> Result<()> {
-    let header = Header { version: old.header.version + 1, ..old.header };
-    sharing::write(change, login, header, next, holder_changes)
+    let header = RecordHeader { version: old.header.version + 1, ..old.header };
+    sharing::write(change, login, header, next, sharing_changes)
 }
 
 /// Returns the users that an object is shared with, excluding its owner.
-pub(in crate::token) fn sharers(change: &mut Change<'_>, header: &Header) -> Result<Vec<Id>> {
-    let mut sharers = Vec::new();
-    for holder in change.holders(header.id)? {
-        if holder != header.owner && change.user(holder)?.is_some() {
-            sharers.push(holder);
+pub(in crate::token) fn shared_users(
+    change: &mut WriteTransaction<'_>,
+    header: &RecordHeader,
+) -> Result<Vec<Id>> {
+    let mut shared_users = Vec::new();
+    for grantee in change.grantees(header.id)? {
+        if grantee != header.owner && change.user(grantee)?.is_some() {
+            shared_users.push(grantee);
         }
     }
-    Ok(sharers)
+    Ok(shared_users)
 }
 
-impl Step {
-    fn new(old: Option<Opened>, mut new: Object) -> Result<Step> {
+impl RotationStep {
+    fn new(old: Option<DecryptedObject>, mut new: Object) -> Result<RotationStep> {
         let id = Id::random()?;
         new.set(CKA_UNIQUE_ID, Value::Bytes(id.to_string().into_bytes()));
-        new.set(CKA_STRONGROOM_MADE_AT, made_now());
-        Ok(Step { old, id, new })
+        new.set(CKA_STRONGROOM_MADE_AT, creation_timestamp());
+        Ok(RotationStep { old, id, new })
     }
 
     /// Writes the old and the new version. Fails with `FunctionFailed` if another process changed the old one first.
-    fn store(&self, change: &mut Change<'_>, login: &Arc<Login>, begins: Begins) -> Result<()> {
+    fn store(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        login: &Arc<Login>,
+        activation: Activation,
+    ) -> Result<()> {
         let mut shared = Vec::new();
         if let Some(old) = &self.old {
-            shared = sharers(change, &old.header)?;
+            shared = shared_users(change, &old.header)?;
             let object = old.key.object();
-            let next = match begins {
-                Begins::InPlace { .. } => version::retired_at_once(object),
-                Begins::Beside => version::followed(object),
+            let next = match activation {
+                Activation::Immediate { .. } => version::retire_immediately(object),
+                Activation::Pending => version::with_series(object),
             };
-            rewrite(change, login, old, &next, &[])?;
+            rewrite_object(change, login, old, &next, &[])?;
         }
         let mut new = self.new.clone();
         if !new.is_private() {
             new.set(CKA_STRONGROOM_OWNER, Value::Bytes(login.user.0.to_vec()));
         }
-        let (kind, id, author) = (Kind::Object, self.id, change.token_id());
-        let header = Header { kind, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
-        sharing::write(change, login, header, &new, &[HolderChange::ShareWith(shared)])
+        let (kind, id, author) = (RecordKind::Object, self.id, change.token_id());
+        let header = RecordHeader { kind, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
+        sharing::write(change, login, header, &new, &[SharingChange::ShareWith(shared)])
     }
 }

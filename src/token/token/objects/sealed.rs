@@ -13,7 +13,7 @@
 //! data.
 
 use crate::store::{ReadRecords, Store};
-use crate::token::objects::handles::Place;
+use crate::token::objects::handles::HandleTarget;
 use crate::token::policy::{self, attacks};
 use crate::token::records::user_keys;
 use crate::token::{Access, Login, Token};
@@ -28,10 +28,10 @@ use strongroom_model::token::Handle;
 
 /// The maximum number of copies of an object in memory while it is sealed or restored. A data object can be many
 /// megabytes.
-const COPIES: usize = 5;
+const PEAK_COPIES_IN_MEMORY: usize = 5;
 
 /// An encrypted session object, as stored by the client.
-pub struct Sealed {
+pub struct SealedObject {
     pub handle: Handle,
     pub is_private: bool,
     pub bytes: Vec<u8>,
@@ -39,28 +39,35 @@ pub struct Sealed {
 
 /// Derives the sealing key. `user` is the login for a private object, and `None` otherwise.
 fn sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
-    let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.own[..], login.logouts));
+    let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.wrapping_key[..], login.logouts));
     let purpose = [&b"strongroom session object"[..], &logouts.to_le_bytes(), scope].concat();
     derive::hkdf_sha256(&store.derived_secret(b"session objects"), own, &purpose, 32)
 }
 
-fn key_material(object: &Object) -> Vec<AttributeType> {
+fn secret_attribute_types(object: &Object) -> Vec<AttributeType> {
     let kinds = object.attributes().into_iter().map(|(kind, _)| kind);
-    kinds.filter(|kind| rules::is_hidden(object, *kind)).collect()
+    kinds.filter(|kind| rules::is_key_material(object, *kind)).collect()
 }
 
 impl Token {
     /// The objects that must be sealed again when the user gets new keys.
     pub fn private_session_objects(&self) -> Vec<Handle> {
         let index = self.index.read();
-        index.sessions().filter(|(.., key)| key.is_private()).map(|(_, handle, _)| handle).collect()
+        index.session_objects().filter(|(.., key)| key.is_private()).map(|(_, handle, _)| handle).collect()
     }
 
     /// Seals a session object for the client with this scope. `None` if the handle names no session object that the caller sees.
-    pub fn seal_object(&self, access: Access<'_>, scope: &[u8], handle: Handle) -> Result<Option<Sealed>> {
+    pub fn seal_object(
+        &self,
+        access: Access<'_>,
+        scope: &[u8],
+        handle: Handle,
+    ) -> Result<Option<SealedObject>> {
         let (original, key) = {
             let index = self.index.read();
-            let Some(Place::Session { key, session: 1.. }) = index.place(handle) else { return Ok(None) };
+            let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) else {
+                return Ok(None);
+            };
             let original = index.original(handle).filter(|(_, copy)| copy.key_type().is_some());
             original.unwrap_or_else(|| (CK_INVALID_HANDLE, Arc::clone(key)))
         };
@@ -69,17 +76,17 @@ impl Token {
             return Ok(None);
         }
         let values = key.object().attributes().into_iter().filter_map(|(_, value)| value.bytes());
-        heap::room_for(COPIES * values.map(<[u8]>::len).sum::<usize>())?;
+        heap::check_allocation(PEAK_COPIES_IN_MEMORY * values.map(<[u8]>::len).sum::<usize>())?;
         let mut object = key.object().clone();
         if original != CK_INVALID_HANDLE {
-            key_material(&object).into_iter().for_each(|kind| drop(object.take(kind)));
+            secret_attribute_types(&object).into_iter().for_each(|kind| drop(object.take(kind)));
         }
         let id = object.id_in_memory().ok_or(Error::GeneralError)?;
         let plain = Secret::from([&original.to_le_bytes()[..], &id, &object.encode()].concat());
         let user = access.login.filter(|_| is_private).map(|login| &**login);
         let encrypted =
             user_keys::wrap(&sealing_key(&*self.store()?, scope, user), &handle.to_le_bytes(), &plain)?;
-        Ok(Some(Sealed { handle, is_private, bytes: [&[is_private.into()][..], &encrypted].concat() }))
+        Ok(Some(SealedObject { handle, is_private, bytes: [&[is_private.into()][..], &encrypted].concat() }))
     }
 
     /// Restores a sealed object under its handle, as an object of the caller's session. It replaces an earlier version.
@@ -91,7 +98,7 @@ impl Token {
         handle: Handle,
         sealed: &[u8],
     ) -> Result<()> {
-        heap::room_for(COPIES * sealed.len())?;
+        heap::check_allocation(PEAK_COPIES_IN_MEMORY * sealed.len())?;
         let plain = self.unseal(access, scope, handle, sealed)?;
         let (original, rest) = plain.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
         let (id, attributes) = rest.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
@@ -99,20 +106,20 @@ impl Token {
         object.set_unique_id(*id);
         if original != CK_INVALID_HANDLE {
             let (_, key) = self.resolve(access, original)?;
-            for kind in key_material(key.object()) {
+            for kind in secret_attribute_types(key.object()) {
                 key.object().get(kind).into_iter().for_each(|value| object.set(kind, value.clone()));
             }
         }
-        attacks::may_exist(self.allowed(), &object)?;
-        policy::may_make(access, &object)?;
+        attacks::check_new_object(self.allowed(), &object)?;
+        policy::may_create(access, &object)?;
         let mut index = self.index_for_change();
-        if let Some(Place::Session { key, session: 1.. }) = index.place(handle) {
-            let changed = Arc::new(key.changed(object));
-            index.set_session(handle, changed);
+        if let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) {
+            let changed = Arc::new(key.with_attributes(object));
+            index.replace_session_object(handle, changed);
             return Ok(());
         }
         index.reserve(1)?;
-        let added = index.add_session(access.session, Arc::new(Key::new(object)), Some(handle));
+        let added = index.add_session_object(access.session, Arc::new(Key::new(object)), Some(handle));
         if added != handle {
             // Only a handle derived from an idempotency key can be reproduced in another application.
             index.remove(added);

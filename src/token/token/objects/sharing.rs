@@ -6,12 +6,12 @@
 //!
 //! PKCS#11 applications see this as two attributes, CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH.
 
-use crate::audit::{Event, Note, Person};
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Store, Term};
+use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
+use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
 use crate::token::objects::restrictions;
 use crate::token::policy::{self, Operation};
-use crate::token::records::login::still_good;
-use crate::token::records::object::Opened;
+use crate::token::records::login::check_login_valid;
+use crate::token::records::object::DecryptedObject;
 use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys;
 use crate::token::{Access, Login, Token};
@@ -30,39 +30,39 @@ use strongroom_model::object::{Object, Template, Value, rules, search};
 use strongroom_model::token::{Handle, Role};
 
 /// One change to an object's owner, or to the users it is shared with.
-pub enum HolderChange {
+pub enum SharingChange {
     Share(Id),
     Unshare(Id),
     /// Shares with these users and nobody else.
     ShareWith(Vec<Id>),
-    Give(Id),
+    TransferTo(Id),
 }
 
 /// Callbacks that look up an object's grantees and users' names, for the owner and sharing attributes.
-pub(in crate::token) struct People<'a> {
-    pub holders: &'a dyn Fn(Id) -> Result<Vec<Id>>,
+pub(in crate::token) struct UserLookup<'a> {
+    pub grantees: &'a dyn Fn(Id) -> Result<Vec<Id>>,
     pub name: &'a dyn Fn(Id) -> Result<String>,
 }
 
 /// The index term under which everything shared with a user is found, in that user's scope.
-pub fn shared_term() -> Term {
+pub fn shared_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, Vec::new())
 }
 
 /// The index term, in the owner's scope, that forces a new data key on the next write: a user who lost access may have
 /// kept the old one. Whoever sets it, such as an officer, cannot re-encrypt the object.
-pub fn lost_term() -> Term {
+pub fn rekey_required_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, b"lost".to_vec())
 }
 
 /// The index term, in the owner's scope, recording that a grantee's copy of the data key was rewrapped for their new
 /// public key. Each rewrap adds a term, so hosts with two copies of one revision all keep the newer one.
-pub fn moved_term(sharer: Id, public: &[u8; 32]) -> Term {
-    (CKA_STRONGROOM_SHARED_WITH, [&b"moved"[..], &sharer.0, public].concat())
+pub fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
+    (CKA_STRONGROOM_SHARED_WITH, [&b"moved"[..], &grantee.0, public].concat())
 }
 
 /// Splits a template into the owner and sharing attributes, and the rest.
-pub fn split(template: Template) -> (Template, Template) {
+pub fn split_sharing_attributes(template: Template) -> (Template, Template) {
     let ours = |kind: AttributeType| matches!(kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
     template.into_iter().partition(|(kind, _)| ours(*kind))
 }
@@ -70,25 +70,25 @@ pub fn split(template: Template) -> (Template, Template) {
 impl Token {
     /// Shares a key with crypto users. Fails with `ArgumentsBad` for an unknown user name.
     pub fn share(&self, access: Access<'_>, handle: Handle, names: &[impl AsRef<str>]) -> Result<()> {
-        self.change_custody(access, handle, names, HolderChange::Share)
+        self.change_sharing(access, handle, names, SharingChange::Share)
     }
 
     /// Revokes users' access to a key. Users who have no access are ignored.
     pub fn unshare(&self, access: Access<'_>, handle: Handle, names: &[impl AsRef<str>]) -> Result<()> {
-        self.change_custody(access, handle, names, HolderChange::Unshare)
+        self.change_sharing(access, handle, names, SharingChange::Unshare)
     }
 
     /// Transfers an object to another user. The previous owner loses access; users it is shared with keep theirs.
     pub fn transfer(&self, access: Access<'_>, handle: Handle, name: &str) -> Result<()> {
-        self.change_custody(access, handle, &[name], HolderChange::Give)
+        self.change_sharing(access, handle, &[name], SharingChange::TransferTo)
     }
 
-    fn change_custody(
+    fn change_sharing(
         &self,
         access: Access<'_>,
         handle: Handle,
         names: &[impl AsRef<str>],
-        what: fn(Id) -> HolderChange,
+        to_change: fn(Id) -> SharingChange,
     ) -> Result<()> {
         let store = self.store()?;
         let person = |name| {
@@ -98,7 +98,7 @@ impl Token {
             })
         };
         let names = names.iter().map(AsRef::as_ref);
-        let holder_changes = names.map(|name| person(name).map(what)).collect::<Result<Vec<_>>>()?;
+        let holder_changes = names.map(|name| person(name).map(to_change)).collect::<Result<Vec<_>>>()?;
         self.change(access, handle, &holder_changes, Vec::new())
     }
 
@@ -109,38 +109,38 @@ impl Token {
     }
 
     /// Parses owner and sharing attributes into changes. Fails with `AttributeValueInvalid` for an unknown user name.
-    pub(in crate::token) fn holder_changes(&self, said: &Template) -> Result<Vec<HolderChange>> {
+    pub(in crate::token) fn holder_changes(&self, attributes: &Template) -> Result<Vec<SharingChange>> {
         let one = |(kind, value): &(AttributeType, Value)| {
             let text = std::str::from_utf8(value.bytes().unwrap_or_default());
             let text = text.map_err(|_| Error::AttributeValueInvalid)?;
             let store = self.store()?;
             if *kind == CKA_STRONGROOM_OWNER {
-                return self.person(&store, text).map(HolderChange::Give);
+                return self.person(&store, text).map(SharingChange::TransferTo);
             }
             let names = text.split(['\n', '\0']).filter(|name| !name.is_empty());
-            names.map(|name| self.person(&store, name)).collect::<Result<_>>().map(HolderChange::ShareWith)
+            names.map(|name| self.person(&store, name)).collect::<Result<_>>().map(SharingChange::ShareWith)
         };
-        said.iter().map(one).collect()
+        attributes.iter().map(one).collect()
     }
 
     /// Reads one attribute, if the caller may: see `rules::read`.
     pub(in crate::token) fn attribute(
         &self,
         access: Access<'_>,
-        object: (Option<&Opened>, &Key),
+        object: (Option<&DecryptedObject>, &Key),
         kind: AttributeType,
     ) -> Result<Value> {
-        let people = People { holders: &|id| self.store()?.holders(id), name: &|id| self.name_of(id) };
-        self.attribute_by(access, object, kind, &people)
+        let users = UserLookup { grantees: &|id| self.store()?.grantees(id), name: &|id| self.name_of(id) };
+        self.attribute_with_lookup(access, object, kind, &users)
     }
 
     /// Like `attribute`, using `users` to look up grantees and names.
-    pub(in crate::token) fn attribute_by(
+    pub(in crate::token) fn attribute_with_lookup(
         &self,
         access: Access<'_>,
-        (found, key): (Option<&Opened>, &Key),
+        (found, key): (Option<&DecryptedObject>, &Key),
         kind: AttributeType,
-        people: &People<'_>,
+        users: &UserLookup<'_>,
     ) -> Result<Value> {
         let object = key.object();
         let value = rules::read(object, kind)?;
@@ -151,11 +151,11 @@ impl Token {
                 } else {
                     found.header.owner
                 };
-                Ok(Value::Bytes((people.name)(owner)?.into_bytes()))
+                Ok(Value::Bytes((users.name)(owner)?.into_bytes()))
             }
             (CKA_STRONGROOM_GIVEN_BY, _) => {
                 let giver = Id(object.bytes(kind).try_into().unwrap_or_default());
-                Ok(Value::Bytes((people.name)(giver)?.into_bytes()))
+                Ok(Value::Bytes((users.name)(giver)?.into_bytes()))
             }
             (CKA_STRONGROOM_OWNER, None) => {
                 let owner = access.login.filter(|_| object.is_private()).map(|login| login.name.clone());
@@ -165,16 +165,16 @@ impl Token {
                 policy::may(Access { write: true, ..access }, Operation::Share, &found.key, Some(found))
                     .map_err(|_| Error::AttributeSensitive)?;
                 let mut names = Vec::new();
-                let holders = (people.holders)(found.header.id)?;
-                for holder in self.present_holders(object, found.header.id, holders)? {
-                    if holder != found.header.owner {
-                        names.push((people.name)(holder)?);
+                let grantees = (users.grantees)(found.header.id)?;
+                for grantee in self.current_grantees(object, found.header.id, grantees)? {
+                    if grantee != found.header.owner {
+                        names.push((users.name)(grantee)?);
                     }
                 }
                 names.sort();
                 Ok(Value::Bytes(names.join("\n").into_bytes()))
             }
-            _ if rules::is_hidden(object, kind) => {
+            _ if rules::is_key_material(object, kind) => {
                 policy::may(access, Operation::Reveal, key, found).map(|()| value)
             }
             _ => Ok(value),
@@ -194,92 +194,99 @@ impl Token {
 /// private one is encrypted under a data key that is wrapped for its owner and each user it is shared with. A new
 /// object belongs to the logged-in user.
 pub fn write(
-    change: &mut Change<'_>,
+    change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
-    header: Header,
+    header: RecordHeader,
     object: &Object,
-    holder_changes: &[HolderChange],
+    holder_changes: &[SharingChange],
 ) -> Result<()> {
-    write_under(change, login, header, object, holder_changes, false)
+    write_record(change, login, header, object, holder_changes, false)
 }
 
 /// Like `write`, but with a fresh data key. Ownership and sharing are unchanged.
-pub fn reseal(change: &mut Change<'_>, login: &Arc<Login>, header: Header, object: &Object) -> Result<()> {
-    write_under(change, login, header, object, &[], true)
+pub fn write_with_new_data_key(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    header: RecordHeader,
+    object: &Object,
+) -> Result<()> {
+    write_record(change, login, header, object, &[], true)
 }
 
-fn write_under(
-    change: &mut Change<'_>,
+fn write_record(
+    change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
-    mut header: Header,
+    mut header: RecordHeader,
     object: &Object,
-    holder_changes: &[HolderChange],
-    fresh: bool,
+    holder_changes: &[SharingChange],
+    force_new_key: bool,
 ) -> Result<()> {
-    still_good(change, login)?;
+    check_login_valid(change, login)?;
     let mut terms = search::terms(object);
     terms.extend(restrictions::is_reconciled(change, &header, object)?.then(restrictions::reconciled_term));
     let id = header.id;
     header.set_strictness(strictness(object));
     if !object.is_private() {
-        if let Some(HolderChange::Give(owner)) = holder_changes.last() {
+        if let Some(SharingChange::TransferTo(owner)) = holder_changes.last() {
             change.user(*owner)?.ok_or(Error::AttributeValueInvalid)?;
-            record(change, login, Event::Transfer, id, *owner)?;
+            audit_access_change(change, login, Event::Transfer, id, *owner)?;
         }
         return change.put(header, BodyKey::Seal, &object.encode(), &terms);
     }
-    let before: BTreeSet<Id> = change.holders(id)?.into_iter().collect();
+    let before: BTreeSet<Id> = change.grantees(id)?.into_iter().collect();
     let is_new = before.is_empty();
     let (owner, mut wanted) = wanted(login, &header, &before, holder_changes);
     // A new key has no restrictions yet, unless it is the next version of another one.
     if !(is_new && object.bytes(CKA_STRONGROOM_SERIES).is_empty()) {
-        wanted = restrictions::not_ended(change, (object, id), wanted)?;
+        wanted = restrictions::without_revoked_users(change, (object, id), wanted)?;
     }
     wanted.insert(owner);
-    let holders = public_keys(change, login, &before, wanted)?;
+    let grantees = grantee_public_keys(change, login, &before, wanted)?;
     // A new key has no data key yet, and no revoked users.
     let wrapped = if is_new { None } else { change.load_key(id, login.user)? };
     // A key received from another user stays marked as received across rewrites.
-    let was_given = wrapped.as_ref().is_some_and(|wrapped| !user_keys::is_own(wrapped));
+    let was_received = wrapped.as_ref().is_some_and(|wrapped| !user_keys::is_self_wrapped(wrapped));
     // Replace a data key that only this user's previous keys can unwrap.
     let present =
-        wrapped.filter(|_| !fresh).map(|wrapped| login.keys.open_data_key(id, login.user, &wrapped));
-    let lost = fresh
+        wrapped.filter(|_| !force_new_key).map(|wrapped| login.keys.open_data_key(id, login.user, &wrapped));
+    let must_rekey = force_new_key
         || matches!(present, Some(Err(_)))
-        || before.iter().any(|holder| !holders.contains_key(holder))
-        || !is_new && change.has_term(id, header.owner, &lost_term())?;
+        || before.iter().any(|grantee| !grantees.contains_key(grantee))
+        || !is_new && change.has_term(id, header.owner, &rekey_required_term())?;
     let data_key = match present {
-        Some(Ok(data_key)) if !lost => data_key,
+        Some(Ok(data_key)) if !must_rekey => data_key,
         _ => Secret::random(32)?,
     };
-    let anew = lost || is_new;
+    let has_new_data_key = must_rekey || is_new;
     if header.owner != Id::NONE && header.owner != owner {
-        record(change, login, Event::Transfer, id, owner)?;
+        audit_access_change(change, login, Event::Transfer, id, owner)?;
     }
-    for holder in holders.keys().filter(|holder| **holder != owner && !before.contains(holder)) {
-        record(change, login, Event::Share, id, *holder)?;
+    for grantee in grantees.keys().filter(|grantee| **grantee != owner && !before.contains(grantee)) {
+        audit_access_change(change, login, Event::Share, id, *grantee)?;
     }
-    for gone in before.iter().filter(|gone| !holders.contains_key(gone) && **gone != header.owner) {
-        record(change, login, Event::Unshare, id, *gone)?;
+    for removed in
+        before.iter().filter(|removed| !grantees.contains_key(removed) && **removed != header.owner)
+    {
+        audit_access_change(change, login, Event::Unshare, id, *removed)?;
     }
     header.owner = owner;
     change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)?;
     // Explicitly remove all copies of a replaced data key, as for revoked users, so that none of their bytes remain.
-    for gone in before.iter().filter(|holder| lost || !holders.contains_key(holder)) {
-        change.remove_key(id, *gone)?;
+    for removed in before.iter().filter(|grantee| must_rekey || !grantees.contains_key(grantee)) {
+        change.remove_key(id, *removed)?;
     }
-    for (holder, public) in holders {
-        if anew || !before.contains(&holder) {
-            let wrapped = if holder == login.user && !was_given {
-                login.keys.wrap_data_key(id, holder, &data_key)?
+    for (grantee, public) in grantees {
+        if has_new_data_key || !before.contains(&grantee) {
+            let wrapped = if grantee == login.user && !was_received {
+                login.keys.wrap_data_key(id, grantee, &data_key)?
             } else {
-                user_keys::give_data_key(&public, id, holder, &data_key)?
+                user_keys::encrypt_data_key_for(&public, id, grantee, &data_key)?
             };
-            change.put_key(id, holder, &wrapped)?;
+            change.put_key(id, grantee, &wrapped)?;
         }
-        if holder != owner {
-            change.add_terms(id, holder, &terms)?;
-            change.add_terms(id, holder, &[shared_term()])?;
+        if grantee != owner {
+            change.add_terms(id, grantee, &terms)?;
+            change.add_terms(id, grantee, &[shared_term()])?;
         }
     }
     Ok(())
@@ -287,13 +294,13 @@ fn write_under(
 
 /// Destroys a user's private objects and revokes the user's access to shared ones, which get a new data key on their
 /// owner's next write. Returns the ids of the destroyed objects.
-pub fn take_all(change: &mut Change<'_>, user: Id) -> Result<Vec<Id>> {
-    let owned: Vec<Id> = change.owned(user)?.into_iter().map(|header| header.id).collect();
-    owned.iter().try_for_each(|id| change.remove(Kind::Object, *id))?;
-    for object in change.held_by(user)? {
+pub fn remove_user_objects(change: &mut WriteTransaction<'_>, user: Id) -> Result<Vec<Id>> {
+    let owned: Vec<Id> = change.objects_owned_by(user)?.into_iter().map(|header| header.id).collect();
+    owned.iter().try_for_each(|id| change.remove(RecordKind::Object, *id))?;
+    for object in change.objects_granted_to(user)? {
         change.remove_key(object, user)?;
-        if let Some(record) = change.load(Kind::Object, object)? {
-            change.add_terms(object, record.header.owner, &[lost_term()])?;
+        if let Some(record) = change.load(RecordKind::Object, object)? {
+            change.add_terms(object, record.header.owner, &[rekey_required_term()])?;
         }
     }
     Ok(owned)
@@ -316,45 +323,52 @@ fn strictness(object: &Object) -> u32 {
 }
 
 /// Whether an object's own record is retired, which the highest bit of its [`strictness`] shows without decrypting it.
-pub fn is_retired(header: &Header) -> bool {
+pub fn is_retired(header: &RecordHeader) -> bool {
     header.strictness() & 1 << 6 != 0
 }
 
 /// Writes the next revision of a public object on behalf of an officer. In a cluster it wins against the current
 /// revision even if it is less strict.
-pub fn rewrite_public(change: &mut Change<'_>, id: Id, object: &Object) -> Result<()> {
-    let before = change.load(Kind::Object, id)?.ok_or(Error::GeneralError)?.header;
-    let mut header = Header { version: before.version + 1, ..before };
+pub fn rewrite_public(change: &mut WriteTransaction<'_>, id: Id, object: &Object) -> Result<()> {
+    let before = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?.header;
+    let mut header = RecordHeader { version: before.version + 1, ..before };
     header.set_strictness(strictness(object));
     change.put(header, BodyKey::Seal, &object.encode(), &search::terms(object))?;
-    match change.whole(id)? {
-        Some(row) if header.strictness() < before.strictness() => change.bring_back(&row),
+    match change.full_record(id)? {
+        Some(row) if header.strictness() < before.strictness() => change.restore_record(&row),
         _ => Ok(()),
     }
 }
 
 /// Writes the audit entry for a user gaining or losing access to an object.
-fn record(change: &mut Change<'_>, login: &Arc<Login>, event: Event, object: Id, user: Id) -> Result<()> {
+fn audit_access_change(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    event: Event,
+    object: Id,
+    user: Id,
+) -> Result<()> {
     let person = change.user(user)?.map(|user| user.person());
-    let gone = || Person { id: user.to_string(), ..Person::default() };
-    change.audit(Some(login), Note::of(event).object(object).user(person.unwrap_or_else(gone)))
+    let removed = || AuditPrincipal { id: user.to_string(), ..AuditPrincipal::default() };
+    change
+        .audit(Some(login), PendingAuditEntry::of(event).object(object).user(person.unwrap_or_else(removed)))
 }
 
 /// Returns the owner and the grantees after applying the changes.
 fn wanted(
     login: &Login,
-    header: &Header,
+    header: &RecordHeader,
     before: &BTreeSet<Id>,
-    holder_changes: &[HolderChange],
+    holder_changes: &[SharingChange],
 ) -> (Id, BTreeSet<Id>) {
     let mut owner = if header.owner == Id::NONE { login.user } else { header.owner };
     let mut wanted = before.clone();
     for change in holder_changes {
         match change {
-            HolderChange::Share(user) => drop(wanted.insert(*user)),
-            HolderChange::Unshare(user) => drop(wanted.remove(user)),
-            HolderChange::ShareWith(users) => wanted = users.iter().copied().collect(),
-            HolderChange::Give(user) => {
+            SharingChange::Share(user) => drop(wanted.insert(*user)),
+            SharingChange::Unshare(user) => drop(wanted.remove(user)),
+            SharingChange::ShareWith(users) => wanted = users.iter().copied().collect(),
+            SharingChange::TransferTo(user) => {
                 wanted.remove(&owner);
                 owner = *user;
             }
@@ -365,24 +379,24 @@ fn wanted(
 
 /// Looks up the grantees' public keys. Fails with `AttributeValueInvalid` if a new grantee has been deleted in the
 /// meantime. Existing grantees who were deleted are skipped.
-fn public_keys(
-    change: &mut Change<'_>,
+fn grantee_public_keys(
+    change: &mut WriteTransaction<'_>,
     login: &Login,
     before: &BTreeSet<Id>,
     wanted: BTreeSet<Id>,
 ) -> Result<BTreeMap<Id, [u8; 32]>> {
-    let mut holders = BTreeMap::new();
-    for holder in wanted {
-        // The writing user's record was already checked: see `still_good`.
-        let public = match holder == login.user {
+    let mut grantees = BTreeMap::new();
+    for grantee in wanted {
+        // The writing user's record was already checked: see `check_login_valid`.
+        let public = match grantee == login.user {
             true => Some(login.keys.public),
-            false => change.user(holder)?.map(|user| user.public),
+            false => change.user(grantee)?.map(|user| user.public),
         };
         match public {
-            Some(public) => drop(holders.insert(holder, public)),
-            None if before.contains(&holder) => {}
+            Some(public) => drop(grantees.insert(grantee, public)),
+            None if before.contains(&grantee) => {}
             None => return Err(Error::AttributeValueInvalid),
         }
     }
-    Ok(holders)
+    Ok(grantees)
 }

@@ -8,13 +8,13 @@
 //! token and was never extractable. To trust a key that is deliberately known elsewhere, an officer uses a public
 //! object.
 
-use crate::audit::{Event, Note};
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Term};
-use crate::token::objects::changes::with_values;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use crate::token::objects::changes::with_attribute_values;
 use crate::token::objects::sharing;
 use crate::token::policy::{self, Operation, attacks};
-use crate::token::records::login::still_good;
-use crate::token::transaction::Durable;
+use crate::token::records::login::check_login_valid;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -22,20 +22,20 @@ use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
 /// The index term that records an officer's decision, in the scope of the key's owner.
-pub fn term(trusted: bool) -> Term {
+pub fn term(trusted: bool) -> IndexTerm {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
 
 /// Returns whether this object's trust is stored as an index term.
-fn concerns(header: &Header, object: &Object) -> bool {
+fn has_external_trust(header: &RecordHeader, object: &Object) -> bool {
     header.owner != Id::NONE && object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP)
 }
 
 /// Sets CKA_TRUSTED according to the officer's decision. `has` tests for a term in the owner's scope.
-fn as_decided(mut object: Object, has: impl Fn(&Term) -> Result<bool>) -> Result<Object> {
+fn apply_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<bool>) -> Result<Object> {
     if has(&term(false))? {
         object.set(CKA_TRUSTED, Value::Bool(false));
-    } else if attacks::is_known_to_nobody(&object) && has(&term(true))? {
+    } else if attacks::is_confined_to_token(&object) && has(&term(true))? {
         object.set(CKA_TRUSTED, Value::Bool(true));
     }
     Ok(object)
@@ -43,21 +43,25 @@ fn as_decided(mut object: Object, has: impl Fn(&Term) -> Result<bool>) -> Result
 
 /// Applies the officer's trust decision, if any, to an object that was just read. `has` tests for a term in the owner's
 /// scope.
-pub fn seen_by(header: &Header, object: Object, has: impl Fn(&Term) -> Result<bool>) -> Result<Object> {
-    if concerns(header, &object) { as_decided(object, has) } else { Ok(object) }
+pub fn apply_trust_with(
+    header: &RecordHeader,
+    object: Object,
+    has: impl Fn(&IndexTerm) -> Result<bool>,
+) -> Result<Object> {
+    if has_external_trust(header, &object) { apply_decision(object, has) } else { Ok(object) }
 }
 
 /// Applies the officer's trust decision, if any, to an object that was just read.
-pub fn seen(records: &impl ReadRecords, header: &Header, object: Object) -> Result<Object> {
-    seen_by(header, object, |term| records.has_term(header.id, header.owner, term))
+pub fn apply_trust(records: &impl ReadRecords, header: &RecordHeader, object: Object) -> Result<Object> {
+    apply_trust_with(header, object, |term| records.has_term(header.id, header.owner, term))
 }
 
 /// Withdraws trust from an imported or restored object, whatever its record says, so that an officer's earlier
 /// withdrawal still applies.
-pub fn distrust(change: &mut Change<'_>, id: Id, owner: Id) -> Result<()> {
+pub fn distrust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
     if owner == Id::NONE {
-        let record = change.load(Kind::Object, id)?.ok_or(Error::GeneralError)?;
-        let mut object = Object::decode(&change.open_body(&record, BodyKey::Seal)?)?;
+        let record = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?;
+        let mut object = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
         if !object.flag(CKA_TRUSTED) {
             return Ok(());
         }
@@ -73,22 +77,22 @@ impl Token {
     /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
     pub fn trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let nothing = || Error::ArgumentsBad.because(format_args!("there is no private secret key {id}"));
-        self.write(&*self.store()?, Durable::AsConfigured, |change| {
-            still_good(change, login)?;
-            let owner = change.load(Kind::Object, id)?.ok_or_else(nothing)?.header.owner;
-            policy::may_to_record(access, Operation::Trust, owner, owner != Id::NONE)?;
+        let not_found = || Error::ArgumentsBad.because(format_args!("there is no private secret key {id}"));
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, login)?;
+            let owner = change.load(RecordKind::Object, id)?.ok_or_else(not_found)?.header.owner;
+            policy::may_access_record(access, Operation::Trust, owner, owner != Id::NONE)?;
             let class = (CKA_CLASS, CKO_SECRET_KEY.to_le_bytes().to_vec());
             if owner == Id::NONE || !change.has_term(id, owner, &class)? {
-                return Err(nothing());
+                return Err(not_found());
             }
             change.remove_term(id, owner, &term(!trusted))?;
             change.add_terms(id, owner, &[term(trusted)])?;
-            change.next_version(id)?;
-            let note = Note::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
-            change.audit(Some(login), with_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))
+            change.bump_version(id)?;
+            let note = PendingAuditEntry::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
+            change.audit(Some(login), with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))
         })?;
-        self.index_for_change().forget(id);
+        self.index_for_change().evict(id);
         Ok(())
     }
 }

@@ -5,7 +5,7 @@
 //! applies only to that version.
 
 use crate::token::policy::{self, Operation};
-use crate::token::records::object::Opened;
+use crate::token::records::object::DecryptedObject;
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -16,28 +16,33 @@ use strongroom_model::token::Handle;
 
 /// Returns a search template for a key's certificates, regardless of CKA_ID. Returns `None` if the key has no
 /// CKA_PUBLIC_KEY_INFO.
-pub(super) fn certificates_of(key: &Key) -> Option<Template> {
+pub(super) fn certificate_search_template(key: &Key) -> Option<Template> {
     let info = key.object().bytes(CKA_PUBLIC_KEY_INFO).to_vec();
     let terms = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (CKA_TOKEN, Value::Bool(true))];
     (!info.is_empty()).then(|| [&terms[..], &[(CKA_PUBLIC_KEY_INFO, Value::Bytes(info))]].concat())
 }
 
 /// Returns whether `earlier` is an older version that is not yet retired, which makes `key` pending.
-fn waits_behind(key: &Object, earlier: &Object) -> bool {
+fn is_pending_behind(key: &Object, earlier: &Object) -> bool {
     !version::is_retired(earlier) && version::number(earlier) < version::number(key)
 }
 
 impl Token {
     /// Returns all existing versions of a key that the caller can see, oldest first.
-    pub(in crate::token) fn family(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
+    pub(in crate::token) fn family(
+        &self,
+        access: Access<'_>,
+        object: &Object,
+    ) -> Result<Vec<DecryptedObject>> {
         let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
-        let mut family: Vec<Opened> = Vec::new();
+        let mut family: Vec<DecryptedObject> = Vec::new();
         // The first version only gets a series attribute when it is rotated, so one restored from a backup may have
         // none.
         for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
             for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
                 let found = self.resolve(access, handle)?.0;
-                let known = |found: &Opened| family.iter().any(|one| one.header.id == found.header.id);
+                let known =
+                    |found: &DecryptedObject| family.iter().any(|one| one.header.id == found.header.id);
                 family.extend(found.filter(|found| !known(found)));
             }
         }
@@ -46,7 +51,7 @@ impl Token {
     }
 
     /// The versions of a key that belong to the caller.
-    pub(super) fn own_family(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
+    pub(super) fn own_family(&self, access: Access<'_>, object: &Object) -> Result<Vec<DecryptedObject>> {
         let mut family = self.family(access, object)?;
         family.retain(|one| policy::may(access, Operation::Rotate, &one.key, Some(one)).is_ok());
         Ok(family)
@@ -64,17 +69,25 @@ impl Token {
     }
 
     /// Returns whether a change to this version applies to all versions of the key.
-    pub(super) fn means_all(&self, access: Access<'_>, found: &Opened) -> Result<bool> {
-        if !version::is_versioned(found.key.object()) || self.index.read().is_single(access.session) {
+    pub(super) fn change_affects_all_versions(
+        &self,
+        access: Access<'_>,
+        found: &DecryptedObject,
+    ) -> Result<bool> {
+        if !version::is_versioned(found.key.object()) || self.index.read().is_single_version(access.session) {
             return Ok(false);
         }
         let family = self.own_family(access, found.key.object())?;
-        let in_place = family.iter().find(|one| !version::is_retired(one.key.object()));
-        Ok(in_place.is_some_and(|one| one.header.id == found.header.id))
+        let active = family.iter().find(|one| !version::is_retired(one.key.object()));
+        Ok(active.is_some_and(|one| one.header.id == found.header.id))
     }
 
     /// The other versions of a key that belong to the caller.
-    pub(super) fn other_versions(&self, access: Access<'_>, found: &Opened) -> Result<Vec<Opened>> {
+    pub(super) fn other_versions(
+        &self,
+        access: Access<'_>,
+        found: &DecryptedObject,
+    ) -> Result<Vec<DecryptedObject>> {
         if !version::is_versioned(found.key.object()) {
             return Ok(Vec::new());
         }
@@ -84,10 +97,10 @@ impl Token {
     }
 
     /// Returns the versions affected by a change to this one, oldest first.
-    pub fn meant_versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+    pub fn affected_versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (found, _) = self.resolve(access, key)?;
         let Some(found) = found else { return Ok(vec![key]) };
-        if !self.means_all(access, &found)? {
+        if !self.change_affects_all_versions(access, &found)? {
             return Ok(vec![key]);
         }
         let family = self.own_family(access, found.key.object())?;
@@ -95,7 +108,7 @@ impl Token {
     }
 
     /// Returns a key's pending versions, newest last: those that are later and not retired.
-    pub(super) fn later(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
+    pub(super) fn later(&self, access: Access<'_>, object: &Object) -> Result<Vec<DecryptedObject>> {
         let mut later = self.own_family(access, object)?;
         later.retain(|one| {
             !version::is_retired(one.key.object())
@@ -117,54 +130,58 @@ impl Token {
         if version::is_retired(key.object()) {
             return Ok(None);
         }
-        let before = |one: &&Opened| waits_behind(key.object(), one.key.object());
+        let before = |one: &&DecryptedObject| is_pending_behind(key.object(), one.key.object());
         Ok(self.own_family(access, key.object())?.iter().rfind(before).map(|one| self.handle_of(one)))
     }
 
     /// Returns whether a key is pending behind another visible version, whoever owns them.
-    pub(super) fn waits(&self, access: Access<'_>, key: &Key) -> Result<bool> {
+    pub(super) fn has_active_predecessor(&self, access: Access<'_>, key: &Key) -> Result<bool> {
         let family = self.family(access, key.object())?;
         Ok(!version::is_retired(key.object())
-            && family.iter().any(|one| waits_behind(key.object(), one.key.object())))
+            && family.iter().any(|one| is_pending_behind(key.object(), one.key.object())))
     }
 
-    fn handle_of(&self, opened: &Opened) -> Handle {
+    fn handle_of(&self, opened: &DecryptedObject) -> Handle {
         self.index.write().handle(opened.header.id)
     }
 
     /// Returns the caller's public key objects for a private key, including retired ones. One with the same CKA_ID
     /// comes first. Other users' public key objects are not included.
-    pub(super) fn all_public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
+    pub(super) fn all_public_keys(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
         let object = private.object();
-        let value = version::shared_value(private.key_type());
+        let value = version::pair_identifying_attribute(private.key_type());
         let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
         let wanted =
             vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_TOKEN, Value::Bool(true)), same(value)];
-        let mut halves = self.own(access, &wanted)?;
-        halves.retain(|half| half.key.key_type() == private.key_type());
-        halves.sort_by_key(|half| half.key.object().bytes(CKA_ID) != object.bytes(CKA_ID));
-        Ok(halves)
+        let mut public_keys = self.own(access, &wanted)?;
+        public_keys.retain(|public_key| public_key.key.key_type() == private.key_type());
+        public_keys.sort_by_key(|public_key| public_key.key.object().bytes(CKA_ID) != object.bytes(CKA_ID));
+        Ok(public_keys)
     }
 
     /// The public keys of a private key that the caller may retire.
-    pub(super) fn public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
-        let mut halves = self.all_public_halves(access, private)?;
-        halves.retain(|half| !version::is_retired(half.key.object()));
-        Ok(halves)
+    pub(super) fn unretired_public_keys(
+        &self,
+        access: Access<'_>,
+        private: &Key,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut public_keys = self.all_public_keys(access, private)?;
+        public_keys.retain(|public_key| !version::is_retired(public_key.key.object()));
+        Ok(public_keys)
     }
 
     /// Returns handles to the caller's public key objects for a private key.
-    pub fn public_halves_of(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+    pub fn public_key_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (_, key) = self.resolve(access, key)?;
         if key.class() != CKO_PRIVATE_KEY {
             return Ok(Vec::new());
         }
-        let halves = self.all_public_halves(access, &key)?;
-        Ok(halves.iter().map(|half| self.handle_of(half)).collect())
+        let public_keys = self.all_public_keys(access, &key)?;
+        Ok(public_keys.iter().map(|public_key| self.handle_of(public_key)).collect())
     }
 
     /// Returns the matching objects that the caller may rotate.
-    fn own(&self, access: Access<'_>, template: &Template) -> Result<Vec<Opened>> {
+    fn own(&self, access: Access<'_>, template: &Template) -> Result<Vec<DecryptedObject>> {
         let mut own = Vec::new();
         for handle in self.find(access, template)? {
             let (found, key) = self.resolve(access, handle)?;
@@ -176,26 +193,26 @@ impl Token {
     }
 
     /// Returns a private key's certificates, regardless of who imported them.
-    pub(super) fn certificates(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
-        let Some(wanted) = certificates_of(private) else { return Ok(Vec::new()) };
+    pub(super) fn certificates(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
+        let Some(wanted) = certificate_search_template(private) else { return Ok(Vec::new()) };
         let found = self.find(access, &wanted)?;
         let opened = found.into_iter().map(|handle| self.resolve(access, handle));
         opened.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
     }
 
     /// Returns the caller's public keys and certificates, which are transferred along with these key versions.
-    pub(super) fn belongings<'a>(
+    pub(super) fn related_objects<'a>(
         &self,
         access: Access<'_>,
-        versions: impl Iterator<Item = &'a Opened>,
-    ) -> Result<Vec<Opened>> {
-        let mut belongings = Vec::new();
+        versions: impl Iterator<Item = &'a DecryptedObject>,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut related_objects = Vec::new();
         for version in versions.filter(|version| version.key.class() == CKO_PRIVATE_KEY) {
-            belongings.extend(self.all_public_halves(access, &version.key)?);
-            if let Some(certificates) = certificates_of(&version.key) {
-                belongings.extend(self.own(access, &certificates)?);
+            related_objects.extend(self.all_public_keys(access, &version.key)?);
+            if let Some(certificates) = certificate_search_template(&version.key) {
+                related_objects.extend(self.own(access, &certificates)?);
             }
         }
-        Ok(belongings)
+        Ok(related_objects)
     }
 }

@@ -19,31 +19,36 @@ pub use sources::*;
 pub use wrapping::*;
 
 use cryptoki_sys::*;
-use rule::holds;
+use rule::is_enforced;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::config::{Allowed, Switch};
+use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::approval::{self, Unapproved};
 use strongroom_model::mechanism::{Key, Mechanism, weakness};
 use strongroom_model::object::template::merge;
 use strongroom_model::object::{AttributeType, Object, Template, Value, rules};
 
 /// The key-management usages.
-const KEY_USES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
+const KEY_MANAGEMENT_USAGES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
 /// The data usages. Signing is one, because AES-GMAC with a caller-chosen nonce reveals the encryption of any block.
-const DATA_USES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
+const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
 
 /// Fails with an error whose message names the switch that would allow the call.
-fn refused(switch: Switch, error: Error, what: impl std::fmt::Display) -> Result<()> {
-    Err(error.because(format_args!("{what} (`{} = true` in [slot.allow] lets it)", switch.name())))
+fn reject_with_switch_hint(switch: AllowSwitch, error: Error, reason: impl std::fmt::Display) -> Result<()> {
+    Err(error.because(format_args!("{reason} (`{} = true` in [slot.allow] lets it)", switch.name())))
 }
 
 /// Reports a violation of `rule`: fails if this token enforces it, and succeeds otherwise.
-fn unless(allowed: Allowed, rule: Rule, error: Error, what: impl std::fmt::Display) -> Result<()> {
-    if holds(allowed, rule) { refused(rule.switch(), error, what) } else { Ok(()) }
+fn reject_if_enforced(
+    allowed: AllowedSwitches,
+    rule: Rule,
+    error: Error,
+    reason: impl std::fmt::Display,
+) -> Result<()> {
+    if is_enforced(allowed, rule) { reject_with_switch_hint(rule.switch(), error, reason) } else { Ok(()) }
 }
 
 /// The attributes that the rules read. Implemented for a new `Object`, and for `Key`, whose lookups are faster.
-pub trait Attributes {
+pub trait KeyAttributes {
     fn class(&self) -> u64;
     fn key_type(&self) -> Option<u64>;
     fn flag(&self, kind: AttributeType) -> bool;
@@ -51,7 +56,7 @@ pub trait Attributes {
 
 macro_rules! attributes {
     ($($type:ty),+) => {
-        $(impl Attributes for $type {
+        $(impl KeyAttributes for $type {
             fn class(&self) -> u64 {
                 self.class()
             }
@@ -67,13 +72,13 @@ macro_rules! attributes {
 
 attributes!(Object, Key);
 
-fn has_any(object: &impl Attributes, uses: &[AttributeType]) -> bool {
+fn has_any(object: &impl KeyAttributes, uses: &[AttributeType]) -> bool {
     uses.iter().any(|usage| object.flag(*usage))
 }
 
 /// Returns whether any mechanism encrypts or wraps with this key type. None does for MAC and derivation secrets,
 /// whatever usages they have (pkcs11-tool requests every usage for an ECDH result).
-fn has_ciphers(object: &impl Attributes) -> bool {
+fn has_cipher_mechanisms(object: &impl KeyAttributes) -> bool {
     !object.key_type().is_some_and(|kind| {
         matches!(kind, CKK_GENERIC_SECRET | CKK_HKDF) || rules::HMAC_KEY_TYPES.contains(&kind)
     })
@@ -84,82 +89,95 @@ fn has_ciphers(object: &impl Attributes) -> bool {
 ///
 /// Key pairs are exempt. A public key does nothing that cannot be done outside the token, and wraps sensitive keys only
 /// if it is trusted. OpenSSL's provider and NSS request every usage for a private key.
-fn mixes_uses(object: &impl Attributes) -> bool {
+fn has_mixed_usages(object: &impl KeyAttributes) -> bool {
     object.class() == CKO_SECRET_KEY
-        && has_ciphers(object)
-        && has_any(object, &KEY_USES)
-        && has_any(object, &DATA_USES)
+        && has_cipher_mechanisms(object)
+        && has_any(object, &KEY_MANAGEMENT_USAGES)
+        && has_any(object, &DATA_USAGES)
 }
 
 /// Returns whether the secrecy of other keys depends on this one. If it were re-imported with a different usage, it
 /// could reveal what it wrapped or derived.
-fn guards_keys(object: &impl Attributes) -> bool {
-    has_ciphers(object) && has_any(object, &KEY_USES)
+fn protects_other_keys(object: &impl KeyAttributes) -> bool {
+    has_cipher_mechanisms(object) && has_any(object, &KEY_MANAGEMENT_USAGES)
         || object.class() == CKO_SECRET_KEY && object.flag(CKA_DERIVE)
 }
 
 /// Returns whether a secret key's usages give the caller an oracle for its cipher or HMAC on chosen data. CKA_VERIFY is
 /// enough, because one-byte MACs can be guessed.
-fn is_betrayed(object: &impl Attributes) -> bool {
+fn exposes_oracle(object: &impl KeyAttributes) -> bool {
     object.class() == CKO_SECRET_KEY
         && (has_any(object, &[CKA_SIGN, CKA_VERIFY])
-            || has_ciphers(object) && (has_any(object, &KEY_USES) || has_any(object, &DATA_USES)))
+            || has_cipher_mechanisms(object)
+                && (has_any(object, &KEY_MANAGEMENT_USAGES) || has_any(object, &DATA_USAGES)))
 }
 
 /// Returns whether a key was generated in the token and was never extractable, so that nobody can know its value. A
 /// non-extractable key is unreadable whatever CKA_SENSITIVE says (pkcs11-tool sets it to false).
-pub fn is_known_to_nobody(object: &impl Attributes) -> bool {
+pub fn is_confined_to_token(object: &impl KeyAttributes) -> bool {
     object.flag(CKA_LOCAL) && object.flag(CKA_NEVER_EXTRACTABLE)
 }
 
 /// Checks the rules that apply to every new object, however it is created.
-pub fn may_exist(allowed: Allowed, object: &Object) -> Result<()> {
+pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     if allowed.is_approved_only() {
         approval::object(object).map_err(Unapproved::refused)?;
     }
-    if object.key_type() == Some(CKK_DES3) && !allowed.has(Switch::TripleDes) {
-        refused(Switch::TripleDes, Error::AttributeValueInvalid, "triple DES keys are not accepted")?;
+    if object.key_type() == Some(CKK_DES3) && !allowed.has(AllowSwitch::TripleDes) {
+        reject_with_switch_hint(
+            AllowSwitch::TripleDes,
+            Error::AttributeValueInvalid,
+            "triple DES keys are not accepted",
+        )?;
     }
     // Weak public keys are allowed, because old signatures must remain verifiable.
     let verifies_only = object.class() == CKO_PUBLIC_KEY && !object.flag(CKA_WRAP);
-    match weakness::of(object).filter(|_| !verifies_only && !allowed.has(Switch::WeakRsaKeys)) {
-        Some(what) => refused(Switch::WeakRsaKeys, Error::AttributeValueInvalid, what),
+    match weakness::find_weakness(object).filter(|_| !verifies_only && !allowed.has(AllowSwitch::WeakRsaKeys))
+    {
+        Some(reason) => {
+            reject_with_switch_hint(AllowSwitch::WeakRsaKeys, Error::AttributeValueInvalid, reason)
+        }
         None => Ok(()),
     }
 }
 
 /// Checks that an object may be changed or copied from `before` to `after`. Usages that must not be combined must not
 /// be held one after the other either.
-pub fn may_become(allowed: Allowed, before: &Object, after: &Object) -> Result<()> {
-    let unless = |rule, what| unless(allowed, rule, Error::AttributeReadOnly, what);
-    let gets = |usage: &AttributeType| after.flag(*usage) && !before.flag(*usage);
+pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: &Object) -> Result<()> {
+    let reject_if_enforced =
+        |rule, reason| reject_if_enforced(allowed, rule, Error::AttributeReadOnly, reason);
+    let gains = |usage: &AttributeType| after.flag(*usage) && !before.flag(*usage);
     let signs = |object: &Object| has_any(object, &[CKA_SIGN, CKA_SIGN_RECOVER]);
     let new = match before.class() {
         // CKM_RSA_X_509 signing is raw decryption, and key agreement can decrypt what was wrapped under the public key.
-        CKO_PRIVATE_KEY => gets(&CKA_DERIVE) || gets(&CKA_DECRYPT) || signs(after) && !signs(before),
+        CKO_PRIVATE_KEY => gains(&CKA_DERIVE) || gains(&CKA_DECRYPT) || signs(after) && !signs(before),
         CKO_SECRET_KEY => {
-            let works = !has_any(before, &DATA_USES) && has_any(after, &DATA_USES);
-            works || KEY_USES.iter().chain(&[CKA_DERIVE]).any(gets)
+            let gains_data_usage = !has_any(before, &DATA_USAGES) && has_any(after, &DATA_USAGES);
+            gains_data_usage || KEY_MANAGEMENT_USAGES.iter().chain(&[CKA_DERIVE]).any(gains)
         }
         _ => false,
     };
     if new {
-        let what = "a use that tells what the key did before comes with the key or never";
-        unless(Rule::NoNewUse, what)?;
+        let reason = "a use that tells what the key did before comes with the key or never";
+        reject_if_enforced(Rule::NoNewUse, reason)?;
     }
-    if mixes_uses(before) && !mixes_uses(after) && has_any(after, &KEY_USES) {
-        let what = "a key that worked on data does not become one that only wraps or unwraps";
-        unless(Rule::StaysMixed, what)?;
+    if has_mixed_usages(before) && !has_mixed_usages(after) && has_any(after, &KEY_MANAGEMENT_USAGES) {
+        let reason = "a key that worked on data does not become one that only wraps or unwraps";
+        reject_if_enforced(Rule::StaysMixed, reason)?;
     }
-    if after.flag(CKA_DERIVE) && before.is_hidden() && is_betrayed(before) && !is_betrayed(after) {
-        let what =
+    if after.flag(CKA_DERIVE) && before.is_hidden() && exposes_oracle(before) && !exposes_oracle(after) {
+        let reason =
             "a key that derives does not lose all its other uses: they may have told already what it derives";
-        unless(Rule::RootStaysTold, what)?;
+        reject_if_enforced(Rule::RootStaysTold, reason)?;
     }
-    let leaves_freely = after.flag(CKA_EXTRACTABLE) && !after.flag(CKA_WRAP_WITH_TRUSTED);
-    if before.flag(CKA_SENSITIVE) && guards_keys(before) && !guards_keys(after) && leaves_freely {
-        let what = "a key that wrapped, unwrapped or derived goes on leaving under CKA_TRUSTED keys only: set CKA_WRAP_WITH_TRUSTED, too";
-        unless(Rule::GuardsStayLater, what)?;
+    let is_freely_exportable = after.flag(CKA_EXTRACTABLE) && !after.flag(CKA_WRAP_WITH_TRUSTED);
+    if before.flag(CKA_SENSITIVE)
+        && protects_other_keys(before)
+        && !protects_other_keys(after)
+        && is_freely_exportable
+    {
+        let reason = "a key that wrapped, unwrapped or derived goes on leaving under CKA_TRUSTED keys only: set CKA_WRAP_WITH_TRUSTED, too";
+        reject_if_enforced(Rule::GuardsStayLater, reason)?;
     }
     Ok(())
 }
@@ -173,7 +191,7 @@ pub fn imposed(key: &Key, kind: AttributeType) -> Option<&Template> {
 }
 
 /// Merges the template attribute `kind` of `key`, if set, into the template for a new key.
-pub fn bound(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
+pub fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
     match imposed(key, kind) {
         Some(imposed) => merge(template, imposed),
         None => Ok(template),
@@ -186,22 +204,22 @@ pub fn may_use(key: &Key, mechanism: &Mechanism, usage: AttributeType) -> Result
     if !key.key_type().is_some_and(|key_type| mechanism.keys.contains(&key_type)) {
         return Err(Error::KeyTypeInconsistent);
     }
-    if usage != 0 && !key.may(usage) {
+    if usage != 0 && !key.has_usage(usage) {
         return Err(Error::KeyFunctionNotPermitted);
     }
-    if !key.allows(mechanism.id) {
+    if !key.allows_mechanism(mechanism.id) {
         return Err(Error::MechanismInvalid);
     }
     Ok(())
 }
 
-fn leaves(template: &Template) -> bool {
+fn requests_extractable(template: &Template) -> bool {
     template.contains(&(CKA_EXTRACTABLE, Value::Bool(true)))
 }
 
-fn strict(template: Template, imposed: &Template) -> Result<Template> {
+fn merge_required_attributes(template: Template, imposed: &Template) -> Result<Template> {
     merge(template, imposed).map_err(|error| {
-        let switch = Switch::Loosening.name();
+        let switch = AllowSwitch::Loosening.name();
         error.because(format_args!(
             "the template makes the new key less protected than the old one (`{switch} = true` in [slot.allow] lets it)"
         ))

@@ -14,55 +14,57 @@ mod tests;
 use crate::token::Token;
 use cryptoki_sys::*;
 use strongroom_base::error::{Result, succeeds};
-use strongroom_model::config::{Allowed, Defaults, Switch};
-use strongroom_model::object::template::{Origin, named};
+use strongroom_model::config::{AllowSwitch, AllowedSwitches, Defaults};
+use strongroom_model::object::template::{Origin, attribute_label};
 use strongroom_model::object::{AttributeType, Template, Value, defaults};
 
 /// Defaults that are skipped for certain keys, because they would defeat what the program requested.
-pub struct LeftOut {
+pub struct SkippedDefaults {
     defaults: &'static [(AttributeType, bool)],
     /// A description of the keys affected.
-    pub of: &'static str,
-    pub why: &'static str,
+    pub applies_to: &'static str,
+    pub reason: &'static str,
     /// The switch under which these defaults are applied after all.
-    pub switch: Switch,
-    holds: fn(&New<'_>) -> bool,
+    pub switch: AllowSwitch,
+    condition: fn(&NewObject<'_>) -> bool,
 }
 
-const DATA_USES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
-const KEY_USES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
+const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
+const KEY_MANAGEMENT_USAGES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
 
-const LEFT_OUT: &[LeftOut] = &[
-    LeftOut {
+const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
+    SkippedDefaults {
         defaults: &[
             (CKA_SENSITIVE, true),
             (CKA_SENSITIVE, false),
             (CKA_EXTRACTABLE, true),
             (CKA_EXTRACTABLE, false),
         ],
-        of: "a secret key that a program brings into a session to derive from",
-        why: "it can be read, or nothing that is derived from it could be",
-        switch: Switch::Loosening,
-        holds: |new| {
-            let brought = new.class == CKO_SECRET_KEY && new.origin == Origin::Created;
-            brought && new.asks(&[CKA_DERIVE]) && !new.asks(&[CKA_TOKEN])
+        applies_to: "a secret key that a program brings into a session to derive from",
+        reason: "it can be read, or nothing that is derived from it could be",
+        switch: AllowSwitch::Loosening,
+        condition: |new| {
+            let is_imported = new.class == CKO_SECRET_KEY && new.origin == Origin::Created;
+            is_imported && new.requests_any(&[CKA_DERIVE]) && !new.requests_any(&[CKA_TOKEN])
         },
     },
-    LeftOut {
+    SkippedDefaults {
         defaults: &[(CKA_EXTRACTABLE, true)],
-        of: "an AES key that is asked to wrap",
-        why: "one that may leave wraps no sensitive key",
-        switch: Switch::ForeignWrappingKeys,
-        holds: |new| new.has_cipher() && new.asks(&[CKA_WRAP]),
+        applies_to: "an AES key that is asked to wrap",
+        reason: "one that may leave wraps no sensitive key",
+        switch: AllowSwitch::ForeignWrappingKeys,
+        condition: |new| new.has_cipher() && new.requests_any(&[CKA_WRAP]),
     },
-    LeftOut {
+    SkippedDefaults {
         defaults: &[(CKA_ENCRYPT, true), (CKA_DECRYPT, true), (CKA_SIGN, true), (CKA_VERIFY, true)],
-        of: "an AES key that is asked to wrap or unwrap, and not to work on data",
-        why: "one that works on data wraps no sensitive key and unwraps nothing",
-        switch: Switch::WrapAndDecrypt,
-        holds: |new| new.has_cipher() && new.asks(&KEY_USES) && !new.asks(&DATA_USES),
+        applies_to: "an AES key that is asked to wrap or unwrap, and not to work on data",
+        reason: "one that works on data wraps no sensitive key and unwraps nothing",
+        switch: AllowSwitch::WrapAndDecrypt,
+        condition: |new| {
+            new.has_cipher() && new.requests_any(&KEY_MANAGEMENT_USAGES) && !new.requests_any(&DATA_USAGES)
+        },
     },
-    LeftOut {
+    SkippedDefaults {
         defaults: &[
             (CKA_ENCRYPT, true),
             (CKA_DECRYPT, true),
@@ -71,51 +73,54 @@ const LEFT_OUT: &[LeftOut] = &[
             (CKA_WRAP, true),
             (CKA_UNWRAP, true),
         ],
-        of: "a secret key that is asked to derive",
-        why: "other uses would tell what it derives",
-        switch: Switch::Loosening,
-        holds: |new| new.class == CKO_SECRET_KEY && new.asks(&[CKA_DERIVE]),
+        applies_to: "a secret key that is asked to derive",
+        reason: "other uses would tell what it derives",
+        switch: AllowSwitch::Loosening,
+        condition: |new| new.class == CKO_SECRET_KEY && new.requests_any(&[CKA_DERIVE]),
     },
-    LeftOut {
+    SkippedDefaults {
         defaults: &[(CKA_UNWRAP, true)],
-        of: "an AES key that works on data",
-        why: "it unwraps nothing",
-        switch: Switch::WrapAndDecrypt,
-        holds: |new| new.has_cipher() && has_any(&new.whole, &DATA_USES),
+        applies_to: "an AES key that works on data",
+        reason: "it unwraps nothing",
+        switch: AllowSwitch::WrapAndDecrypt,
+        condition: |new| new.has_cipher() && has_any(&new.completed, &DATA_USAGES),
     },
-    LeftOut {
+    SkippedDefaults {
         defaults: &[(CKA_WRAP, true), (CKA_UNWRAP, true)],
-        of: "a sensitive AES or private key that may leave, and is not asked to wrap or unwrap",
-        why: "one that does so leaves under CKA_TRUSTED keys only",
-        switch: Switch::WrapWrappingKeys,
-        holds: |new| {
+        applies_to: "a sensitive AES or private key that may leave, and is not asked to wrap or unwrap",
+        reason: "one that does so leaves under CKA_TRUSTED keys only",
+        switch: AllowSwitch::WrapWrappingKeys,
+        condition: |new| {
             let guards = new.has_cipher() || new.class == CKO_PRIVATE_KEY;
-            guards && new.leaves_sensitive() && !new.asks(&KEY_USES)
+            guards && new.is_extractable_and_sensitive() && !new.requests_any(&KEY_MANAGEMENT_USAGES)
         },
     },
 ];
 
-impl LeftOut {
+impl SkippedDefaults {
     /// Returns the names of the attributes for which the emulated `token` has these defaults.
     pub fn attributes(&self, token: Defaults) -> String {
-        let given = self.defaults.iter().filter(|default| defaults::gives(token, **default));
-        given.map(|(kind, _)| named(*kind)).collect::<Vec<_>>().join(", ")
+        let matching = self.defaults.iter().filter(|default| defaults::has_default(token, **default));
+        matching.map(|(kind, _)| attribute_label(*kind)).collect::<Vec<_>>().join(", ")
     }
 }
 
 /// Returns the emulated token's defaults that are skipped in a slot with these switches.
-pub fn left_out(token: Defaults, allowed: Allowed) -> impl Iterator<Item = &'static LeftOut> {
-    LEFT_OUT.iter().filter(move |row| !allowed.has(row.switch) && !row.attributes(token).is_empty())
+pub fn skipped_defaults(
+    token: Defaults,
+    allowed: AllowedSwitches,
+) -> impl Iterator<Item = &'static SkippedDefaults> {
+    SKIPPED_DEFAULTS.iter().filter(move |row| !allowed.has(row.switch) && !row.attributes(token).is_empty())
 }
 
 /// A new object whose template is being filled with defaults.
-struct New<'a> {
+struct NewObject<'a> {
     class: u64,
     key_type: Option<u64>,
     origin: Origin,
     /// The template as the program passed it.
-    asked: &'a Template,
-    whole: Template,
+    requested: &'a Template,
+    completed: Template,
 }
 
 fn number(template: &Template, kind: AttributeType) -> Option<u64> {
@@ -125,73 +130,74 @@ fn number(template: &Template, kind: AttributeType) -> Option<u64> {
     })
 }
 
-fn says(template: &Template, kind: AttributeType) -> bool {
-    template.iter().any(|(said, _)| *said == kind)
+fn has_attribute(template: &Template, kind: AttributeType) -> bool {
+    template.iter().any(|(present, _)| *present == kind)
 }
 
 fn has_any(template: &Template, flags: &[AttributeType]) -> bool {
     flags.iter().any(|flag| template.contains(&(*flag, Value::Bool(true))))
 }
 
-impl New<'_> {
+impl NewObject<'_> {
     /// Returns whether the key is a cipher key. The other secret keys that have defaults are only for MACs and
     /// derivation.
     fn has_cipher(&self) -> bool {
         matches!(self.key_type, Some(CKK_AES | CKK_DES3))
     }
 
-    fn asks(&self, flags: &[AttributeType]) -> bool {
-        has_any(self.asked, flags)
+    fn requests_any(&self, flags: &[AttributeType]) -> bool {
+        has_any(self.requested, flags)
     }
 
-    fn leaves_sensitive(&self) -> bool {
-        let is_open = self.whole.contains(&(CKA_SENSITIVE, Value::Bool(false)));
-        has_any(&self.whole, &[CKA_EXTRACTABLE]) && !is_open
+    fn is_extractable_and_sensitive(&self) -> bool {
+        let is_open = self.completed.contains(&(CKA_SENSITIVE, Value::Bool(false)));
+        has_any(&self.completed, &[CKA_EXTRACTABLE]) && !is_open
     }
 
-    fn takes(&self, allowed: Allowed, default: (AttributeType, bool)) -> bool {
-        let gives_way =
-            |row: &LeftOut| row.defaults.contains(&default) && !allowed.has(row.switch) && (row.holds)(self);
-        !LEFT_OUT.iter().any(gives_way)
+    fn accepts_default(&self, allowed: AllowedSwitches, default: (AttributeType, bool)) -> bool {
+        let is_skipped_by = |row: &SkippedDefaults| {
+            row.defaults.contains(&default) && !allowed.has(row.switch) && (row.condition)(self)
+        };
+        !SKIPPED_DEFAULTS.iter().any(is_skipped_by)
     }
 
     /// Adds each default in turn, unless it is skipped or rejected.
     fn fill(
         mut self,
-        allowed: Allowed,
+        allowed: AllowedSwitches,
         defaults: impl Iterator<Item = (AttributeType, bool)>,
-        is_taken: impl Fn(&Template) -> bool,
+        is_accepted: impl Fn(&Template) -> bool,
     ) -> Template {
         for (kind, value) in defaults {
-            if says(self.asked, kind) || !self.takes(allowed, (kind, value)) {
+            if has_attribute(self.requested, kind) || !self.accepts_default(allowed, (kind, value)) {
                 continue;
             }
-            self.whole.push((kind, Value::Bool(value)));
-            if !is_taken(&self.whole) {
-                self.whole.pop();
+            self.completed.push((kind, Value::Bool(value)));
+            if !is_accepted(&self.completed) {
+                self.completed.pop();
             }
         }
-        self.whole
+        self.completed
     }
 }
 
 /// Adds the emulated token's defaults to a template. `class` and `key_type` are those implied by the call, if any.
 /// `validate` checks a complete template as the call would, without side effects. It is called once with all defaults
 /// and, if that fails, once per default.
-pub fn complete<T>(
-    (token, allowed): (Defaults, Allowed),
+pub fn apply_defaults<T>(
+    (token, allowed): (Defaults, AllowedSwitches),
     origin: Origin,
     (class, key_type): (Option<u64>, Option<u64>),
     template: Template,
-    make: impl Fn(Template) -> Result<T>,
+    validate: impl Fn(Template) -> Result<T>,
 ) -> Template {
     let Some(class) = class.or_else(|| number(&template, CKA_CLASS)) else { return template };
     let key_type = number(&template, CKA_KEY_TYPE).or(key_type);
-    let defaults = || defaults::of(token, class, key_type, origin == Origin::Generated);
-    let new = || New { class, key_type, origin, asked: &template, whole: template.clone() };
-    let is_taken = |template: &Template| succeeds(|| make(template.clone()));
-    let whole = new().fill(allowed, defaults(), |_| true);
-    if is_taken(&whole) { whole } else { new().fill(allowed, defaults(), is_taken) }
+    let defaults = || defaults::for_object(token, class, key_type, origin == Origin::Generated);
+    let new = || NewObject { class, key_type, origin, requested: &template, completed: template.clone() };
+    let is_accepted = |template: &Template| succeeds(|| validate(template.clone()));
+    let completed = new().fill(allowed, defaults(), |_| true);
+    if is_accepted(&completed) { completed } else { new().fill(allowed, defaults(), is_accepted) }
 }
 
 impl Token {
@@ -200,12 +206,14 @@ impl Token {
     pub fn with_defaults<T>(
         &self,
         origin: Origin,
-        made: (Option<u64>, Option<u64>),
+        class_and_type: (Option<u64>, Option<u64>),
         template: Template,
-        make: impl Fn(Template) -> Result<T>,
+        validate: impl Fn(Template) -> Result<T>,
     ) -> Template {
         match self.config().defaults {
-            Some(token) => complete((token, self.allowed()), origin, made, template, make),
+            Some(token) => {
+                apply_defaults((token, self.allowed()), origin, class_and_type, template, validate)
+            }
             None => template,
         }
     }

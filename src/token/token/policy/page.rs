@@ -6,26 +6,26 @@
 use std::path::Path;
 
 /// Returns the page with the named section replaced by `text`.
-fn with(page: &str, (place, text): &(&str, String)) -> String {
-    let (start, end) = (format!("<!-- {place} -->\n"), format!("<!-- end of {place} -->"));
+fn replace_section(page: &str, (section, text): &(&str, String)) -> String {
+    let (start, end) = (format!("<!-- {section} -->\n"), format!("<!-- end of {section} -->"));
     let (before, rest) = page.split_once(&start).unwrap_or_else(|| panic!("there is no {start}"));
     let (_, after) = rest.split_once(&end).unwrap_or_else(|| panic!("there is no {end}"));
     format!("{before}{start}{text}{end}{after}")
 }
 
 /// Checks that the page's named sections contain these texts. `SNAPSHOTS=overwrite` updates them instead.
-pub fn check(name: &str, texts: &[(&str, String)]) {
-    check_file(name, |page| texts.iter().fold(page.to_owned(), |page, text| with(&page, text)));
+pub fn check_sections(name: &str, texts: &[(&str, String)]) {
+    check_file(name, |page| texts.iter().fold(page.to_owned(), |page, text| replace_section(&page, text)));
 }
 
 /// Checks that a file equals what `expected` returns for its current contents. `SNAPSHOTS=overwrite` updates it
 /// instead.
-pub fn check_file(name: &str, wanted: impl FnOnce(&str) -> String) {
+pub fn check_file(name: &str, expected: impl FnOnce(&str) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
-    let there = std::fs::read_to_string(&path).unwrap_or_default();
-    let wanted = wanted(&there);
+    let actual = std::fs::read_to_string(&path).unwrap_or_default();
+    let expected = expected(&actual);
     if std::env::var("SNAPSHOTS").is_ok_and(|what| what == "overwrite") {
-        return std::fs::write(&path, wanted).expect(name);
+        return std::fs::write(&path, expected).expect(name);
     }
-    assert!(there == wanted, "{name} is not what the code says: SNAPSHOTS=overwrite writes it anew");
+    assert!(actual == expected, "{name} is not what the code says: SNAPSHOTS=overwrite writes it anew");
 }

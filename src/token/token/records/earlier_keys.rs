@@ -14,7 +14,7 @@
 //! Two versions of a record are merged by taking the union. The merge is commutative and idempotent, and can run on any
 //! host.
 
-use crate::token::records::user_keys::{Stretch, UserKeys};
+use crate::token::records::user_keys::{KdfParams, UserKeys};
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
@@ -22,17 +22,17 @@ use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
 /// A user's public key, which identifies their key set.
-pub type Public = [u8; 32];
+pub type UserPublicKey = [u8; 32];
 
 /// The maximum number of earlier keys that a record stores. Of older ones it keeps only the public key: they would
 /// matter only to a host that was offline for that many resets, each followed by a user-chosen password.
-const MOST: usize = 16;
+const MAX_EARLIER_KEYS: usize = 16;
 
 /// Earlier keys (`of`), encrypted for later ones (`under`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Link {
-    of: Public,
-    under: Public,
+    of: UserPublicKey,
+    under: UserPublicKey,
     /// Empty if the keys are unrecoverable: a reset destroyed them deliberately, or there were more than
     /// [`MAX_EARLIER_KEYS`].
     sealed: Vec<u8>,
@@ -41,12 +41,12 @@ struct Link {
 /// The keys of a record version that lost a conflict, in their original encrypted form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnlinkedKeys {
-    pub public: Public,
-    pub stretch: Stretch,
+    pub public: UserPublicKey,
+    pub kdf_params: KdfParams,
     /// Encrypted under the KEK of the password at that time.
     pub keys: Vec<u8>,
-    /// As [`User::keys_for_reset`](super::user::User::keys_for_reset).
-    pub for_reset: Vec<u8>,
+    /// As [`User::escrowed_keys`](super::user::User::keys_for_reset).
+    pub escrowed_keys: Vec<u8>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,28 +57,32 @@ pub struct EarlierKeys {
 
 impl EarlierKeys {
     /// Returns this key and all keys reachable from it through links.
-    fn from(&self, public: &Public) -> BTreeSet<Public> {
-        self.by(public, |_| true)
+    fn from(&self, public: &UserPublicKey) -> BTreeSet<UserPublicKey> {
+        self.reachable_via(public, |_| true)
     }
 
     /// Returns this key and all keys reachable from it through links that satisfy `filter`.
-    fn by(&self, public: &Public, counts: impl Fn(&Link) -> bool) -> BTreeSet<Public> {
+    fn reachable_via(
+        &self,
+        public: &UserPublicKey,
+        filter: impl Fn(&Link) -> bool,
+    ) -> BTreeSet<UserPublicKey> {
         let (mut known, mut next) = (BTreeSet::from([*public]), vec![*public]);
         while let Some(under) = next.pop() {
-            let led = self.links.iter().filter(|link| link.under == under && counts(link));
+            let led = self.links.iter().filter(|link| link.under == under && filter(link));
             next.extend(led.map(|link| link.of).filter(|of| known.insert(*of)));
         }
         known
     }
 
     /// Returns whether a chain of links leads from one key to the other.
-    pub fn leads(&self, from: &Public, to: &Public) -> bool {
+    pub fn has_link_path(&self, from: &UserPublicKey, to: &UserPublicKey) -> bool {
         self.from(from).contains(to)
     }
 
     /// Returns whether `keys` can decrypt data encrypted for `of`, directly or through links.
-    pub fn opens(&self, keys: &Public, of: &Public) -> bool {
-        self.by(keys, |link| !link.sealed.is_empty()).contains(of)
+    pub fn can_decrypt(&self, keys: &UserPublicKey, of: &UserPublicKey) -> bool {
+        self.reachable_via(keys, |link| !link.sealed.is_empty()).contains(of)
     }
 
     /// Decrypts the earlier keys reachable from `keys`, newest first.
@@ -88,7 +92,7 @@ impl EarlierKeys {
         while let Some(under) = all.get(at).cloned() {
             for link in self.links.iter().filter(|link| link.under == under.public) {
                 if all.iter().all(|known| known.public != link.of) {
-                    all.extend(under.take_earlier(user, link.of, &link.sealed).ok());
+                    all.extend(under.decrypt_earlier_keys(user, link.of, &link.sealed).ok());
                 }
             }
             at += 1;
@@ -97,14 +101,14 @@ impl EarlierKeys {
     }
 
     /// Links previously unlinked keys that have been decrypted, by encrypting them for the current keys.
-    pub fn link(&mut self, user: Id, present: &Public, found: &UserKeys) -> Result<()> {
+    pub fn link(&mut self, user: Id, current: &UserPublicKey, found: &UserKeys) -> Result<()> {
         if self.unlinked.iter().all(|one| one.public != found.public) {
             return Ok(());
         }
         self.links.push(Link {
             of: found.public,
-            under: *present,
-            sealed: found.give_earlier(user, present)?,
+            under: *current,
+            sealed: found.encrypt_for_successor(user, current)?,
         });
         self.unlinked.retain(|one| one.public != found.public);
         Ok(())
@@ -115,14 +119,14 @@ impl EarlierKeys {
         &mut self,
         user: Id,
         (former, earlier): (&UserKeys, &[UserKeys]),
-        new: &Public,
+        new: &UserPublicKey,
     ) -> Result<()> {
         let known = self.from(&former.public);
         let mut links: Vec<Link> = Vec::new();
-        for keys in std::iter::once(former).chain(earlier).take(MOST) {
-            links.push(Link { of: keys.public, under: *new, sealed: keys.give_earlier(user, new)? });
+        for keys in std::iter::once(former).chain(earlier).take(MAX_EARLIER_KEYS) {
+            links.push(Link { of: keys.public, under: *new, sealed: keys.encrypt_for_successor(user, new)? });
         }
-        let opened: BTreeSet<Public> = links.iter().map(|link| link.of).collect();
+        let opened: BTreeSet<UserPublicKey> = links.iter().map(|link| link.of).collect();
         let rest = known.difference(&opened);
         links.extend(rest.map(|of| Link { of: *of, under: *new, sealed: Vec::new() }));
         links.extend(self.links.drain(..).filter(|link| !known.contains(&link.of)));
@@ -131,7 +135,7 @@ impl EarlierKeys {
     }
 
     /// Records that `new` replaces `former` after a reset without escrow. The new keys cannot decrypt any earlier ones.
-    pub fn give_up(&mut self, former: &Public, new: &Public) {
+    pub fn discard_all(&mut self, former: &UserPublicKey, new: &UserPublicKey) {
         let mut all = self.from(former);
         all.extend(self.links.iter().map(|link| link.of));
         all.extend(self.unlinked.drain(..).map(|one| one.public));
@@ -140,19 +144,19 @@ impl EarlierKeys {
 
     /// Merges in the history of another version of the record. `current` is this version's public key, and `discarded`
     /// holds the other version's keys if they differ.
-    pub fn join(&mut self, present: &Public, other: &EarlierKeys, gave_way: Option<UnlinkedKeys>) {
+    pub fn merge(&mut self, current: &UserPublicKey, other: &EarlierKeys, discarded: Option<UnlinkedKeys>) {
         for link in &other.links {
             let is_same = |one: &Link| (one.of, one.under) == (link.of, link.under);
-            if !self.from(present).contains(&link.of) && !self.links.iter().any(is_same) {
+            if !self.from(current).contains(&link.of) && !self.links.iter().any(is_same) {
                 self.links.push(link.clone());
             }
         }
-        for one in other.unlinked.iter().cloned().chain(gave_way) {
+        for one in other.unlinked.iter().cloned().chain(discarded) {
             if self.unlinked.iter().all(|known| known.public != one.public) {
                 self.unlinked.push(one);
             }
         }
-        let known = self.from(present);
+        let known = self.from(current);
         self.unlinked.retain(|one| !known.contains(&one.public));
     }
 }
@@ -169,12 +173,12 @@ fn bytes(bytes: &[u8]) -> Value {
     Value::Bytes(bytes.to_vec())
 }
 
-fn list(of: impl Iterator<Item = Value>) -> Option<Value> {
-    let all: Vec<_> = of.enumerate().map(|(place, value)| (place as u64, value)).collect();
+fn encode_list(of: impl Iterator<Item = Value>) -> Option<Value> {
+    let all: Vec<_> = of.enumerate().map(|(index, value)| (index as u64, value)).collect();
     (!all.is_empty()).then_some(Value::Template(all))
 }
 
-fn each<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+fn decode_list<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     match value {
         None => Some(Vec::new()),
         Some(Value::Template(all)) => all.iter().map(|(_, value)| read(value)).collect(),
@@ -190,14 +194,14 @@ impl EarlierKeys {
         let unlinked = |one: &UnlinkedKeys| {
             Value::Template(vec![
                 (PUBLIC, bytes(&one.public)),
-                (SALT, bytes(&one.stretch.salt)),
-                (MEMORY_KIB, Value::Ulong(one.stretch.memory_kib.into())),
-                (PASSES, Value::Ulong(one.stretch.passes.into())),
+                (SALT, bytes(&one.kdf_params.salt)),
+                (MEMORY_KIB, Value::Ulong(one.kdf_params.memory_kib.into())),
+                (PASSES, Value::Ulong(one.kdf_params.passes.into())),
                 (KEYS, bytes(&one.keys)),
-                (FOR_RESET, bytes(&one.for_reset)),
+                (FOR_RESET, bytes(&one.escrowed_keys)),
             ])
         };
-        [list(self.links.iter().map(link)), list(self.unlinked.iter().map(unlinked))]
+        [encode_list(self.links.iter().map(link)), encode_list(self.unlinked.iter().map(unlinked))]
     }
 
     pub fn decode([links, unlinked]: [Option<&Value>; 2]) -> Option<EarlierKeys> {
@@ -212,24 +216,24 @@ impl EarlierKeys {
             let small = |kind| fields.number(kind).and_then(|number| u32::try_from(number).ok());
             Some(UnlinkedKeys {
                 public: fields.bytes(PUBLIC).try_into().ok()?,
-                stretch: Stretch {
+                kdf_params: KdfParams {
                     salt: fields.bytes(SALT).try_into().ok()?,
                     memory_kib: small(MEMORY_KIB)?,
                     passes: small(PASSES)?,
                 },
                 keys: fields.bytes(KEYS).to_vec(),
-                for_reset: fields.bytes(FOR_RESET).to_vec(),
+                escrowed_keys: fields.bytes(FOR_RESET).to_vec(),
             })
         };
-        Some(EarlierKeys { links: each(links, link)?, unlinked: each(unlinked, one)? })
+        Some(EarlierKeys { links: decode_list(links, link)?, unlinked: decode_list(unlinked, one)? })
     }
 }
 
 impl UnlinkedKeys {
     /// Decrypts the keys with their original password.
     pub fn unlock(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
-        let kek = self.stretch.kek(password, pepper).ok()?;
-        UserKeys::unwrap(&kek, &self.keys).ok()?.with(&self.public).ok()
+        let kek = self.kdf_params.kek(password, pepper).ok()?;
+        UserKeys::unwrap(&kek, &self.keys).ok()?.check_public_key(&self.public).ok()
     }
 }
 
@@ -243,50 +247,53 @@ mod tests {
         UserKeys::random().unwrap()
     }
 
-    fn opens(earlier_keys: &EarlierKeys, by: &UserKeys) -> Vec<Public> {
+    fn can_decrypt(earlier_keys: &EarlierKeys, by: &UserKeys) -> Vec<UserPublicKey> {
         earlier_keys.open(USER, by).iter().map(|keys| keys.public).collect()
     }
 
     fn unlinked(of: &UserKeys) -> UnlinkedKeys {
-        let stretch = Stretch { salt: [1; 16], memory_kib: 8, passes: 1 };
-        UnlinkedKeys { public: of.public, stretch, keys: vec![1; 92], for_reset: vec![2; 112] }
+        let kdf_params = KdfParams { salt: [1; 16], memory_kib: 8, passes: 1 };
+        UnlinkedKeys { public: of.public, kdf_params, keys: vec![1; 92], escrowed_keys: vec![2; 112] }
     }
 
     #[test]
-    fn later_keys_open_earlier_ones_and_never_the_other_way() {
+    fn later_keys_decrypt_earlier_keys_but_not_the_reverse() {
         let (one, two, three) = (keys(), keys(), keys());
         let mut earlier_keys = EarlierKeys::default();
         earlier_keys.renew(USER, (&one, &[]), &two.public).unwrap();
-        assert_eq!((opens(&earlier_keys, &two), opens(&earlier_keys, &one)), (vec![one.public], vec![]));
+        assert_eq!(
+            (can_decrypt(&earlier_keys, &two), can_decrypt(&earlier_keys, &one)),
+            (vec![one.public], vec![])
+        );
         earlier_keys.renew(USER, (&two, &earlier_keys.open(USER, &two)), &three.public).unwrap();
-        assert_eq!(opens(&earlier_keys, &three), [two.public, one.public]);
-        assert!(opens(&earlier_keys, &two).is_empty() && opens(&earlier_keys, &one).is_empty());
+        assert_eq!(can_decrypt(&earlier_keys, &three), [two.public, one.public]);
+        assert!(can_decrypt(&earlier_keys, &two).is_empty() && can_decrypt(&earlier_keys, &one).is_empty());
         assert!(earlier_keys.open(Id([4; 16]), &three).is_empty(), "it is bound to the user");
         let encoded = earlier_keys.encode();
         assert_eq!(EarlierKeys::decode(encoded.each_ref().map(Option::as_ref)), Some(earlier_keys.clone()));
-        earlier_keys.give_up(&three.public, &keys().public);
-        assert!(opens(&earlier_keys, &three).is_empty(), "given up");
+        earlier_keys.discard_all(&three.public, &keys().public);
+        assert!(can_decrypt(&earlier_keys, &three).is_empty(), "given up");
     }
 
     #[test]
-    fn it_does_not_grow_for_ever_and_forgets_nobody() {
+    fn history_is_bounded_and_dropped_keys_do_not_return() {
         let (mut earlier_keys, mut now, first) = (EarlierKeys::default(), keys(), keys());
         earlier_keys.renew(USER, (&first, &[]), &now.public).unwrap();
-        for _ in 0..2 * MOST {
+        for _ in 0..2 * MAX_EARLIER_KEYS {
             let next = keys();
             let earlier = earlier_keys.open(USER, &now);
             earlier_keys.renew(USER, (&now, &earlier), &next.public).unwrap();
             now = next;
         }
-        assert_eq!(opens(&earlier_keys, &now).len(), MOST);
+        assert_eq!(can_decrypt(&earlier_keys, &now).len(), MAX_EARLIER_KEYS);
         // An old record version that arrives late does not restore dropped keys.
         let before = earlier_keys.clone();
-        earlier_keys.join(&now.public, &EarlierKeys::default(), Some(unlinked(&first)));
+        earlier_keys.merge(&now.public, &EarlierKeys::default(), Some(unlinked(&first)));
         assert_eq!(earlier_keys, before);
     }
 
     #[test]
-    fn joined_in_any_order_it_knows_the_same() {
+    fn merge_is_commutative_and_idempotent() {
         let (root, here, there, third) = (keys(), keys(), keys(), keys());
         let renewed = |to: &UserKeys| {
             let mut earlier_keys = EarlierKeys::default();
@@ -295,10 +302,10 @@ mod tests {
         };
         let (of_here, of_there, of_third) = (renewed(&here), renewed(&there), renewed(&third));
         let (mut one, mut other) = (of_here.clone(), of_here.clone());
-        one.join(&here.public, &of_there, Some(unlinked(&there)));
-        one.join(&here.public, &of_third, Some(unlinked(&third)));
-        other.join(&here.public, &of_third, Some(unlinked(&third)));
-        other.join(&here.public, &of_there, Some(unlinked(&there)));
+        one.merge(&here.public, &of_there, Some(unlinked(&there)));
+        one.merge(&here.public, &of_third, Some(unlinked(&third)));
+        other.merge(&here.public, &of_third, Some(unlinked(&third)));
+        other.merge(&here.public, &of_there, Some(unlinked(&there)));
         let publics = |earlier_keys: &EarlierKeys| {
             earlier_keys.unlinked.iter().map(|one| one.public).collect::<BTreeSet<_>>()
         };
@@ -306,11 +313,11 @@ mod tests {
         assert_eq!(publics(&one), publics(&other));
         // Linked on one host and not on the other: after joining, they are linked on both.
         one.link(USER, &here.public, &there).unwrap();
-        other.join(&here.public, &one, None);
+        other.merge(&here.public, &one, None);
         assert_eq!(publics(&other), BTreeSet::from([third.public]));
-        assert_eq!(opens(&other, &here), [root.public, there.public]);
+        assert_eq!(can_decrypt(&other, &here), [root.public, there.public]);
         let before = other.clone();
-        other.join(&here.public, &of_there, Some(unlinked(&there)));
+        other.merge(&here.public, &of_there, Some(unlinked(&there)));
         assert_eq!(other, before, "once more changes nothing");
     }
 }

@@ -10,11 +10,11 @@
 
 pub use strongroom_model::token::APPLIANCE_NAME as NAME;
 
-use crate::audit::{Event, Note};
-use crate::store::{Change, ReadRecords, Store};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::Token;
 use crate::token::records::user_keys;
-use crate::token::transaction::{Durable, unless_full};
+use crate::token::transaction::{WriteDurability, ignore_disk_full};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_crypto::ed25519::PrivateKey;
@@ -23,29 +23,29 @@ use strongroom_model::Id;
 
 /// The row of the token's file with the seed of the host's key: nonce, AES-256-GCM ciphertext and tag. It is encrypted
 /// under a secret of the token, and bound to the token's id.
-const ROW: &str = "appliance";
-const SECRET: &[u8] = b"appliance identity";
+const IDENTITY_ROW: &str = "appliance";
+const WRAPPING_KEY_LABEL: &[u8] = b"appliance identity";
 
 /// This host's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Appliance {
+pub struct HostIdentity {
     /// Derived from the public key.
     pub id: Id,
     /// Ed25519.
     pub public: [u8; 32],
 }
 
-impl Appliance {
-    pub(in crate::token) fn of(seed: &Secret) -> Result<Appliance> {
+impl HostIdentity {
+    pub(in crate::token) fn from_seed(seed: &Secret) -> Result<HostIdentity> {
         let public = PrivateKey::new(seed)?.public();
-        Ok(Appliance::named(public))
+        Ok(HostIdentity::from_public_key(public))
     }
 
     /// The identity with this public key.
-    pub(in crate::token) fn named(public: [u8; 32]) -> Appliance {
+    pub(in crate::token) fn from_public_key(public: [u8; 32]) -> HostIdentity {
         let mut id = Id::NONE;
         id.0.copy_from_slice(&Hash::Sha256.digest(&public)[..16]);
-        Appliance { id, public }
+        HostIdentity { id, public }
     }
 
     /// Returns the SHA-256 of the public key, formatted for manual comparison.
@@ -55,55 +55,58 @@ impl Appliance {
 }
 
 /// Generates and stores a new identity for this file.
-pub fn make(change: &mut Change<'_>) -> Result<Appliance> {
-    make_of(change, &PrivateKey::generate()?)
+pub fn generate_identity(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
+    store_identity(change, &PrivateKey::generate()?)
 }
 
 /// Stores an identity for this file from an existing seed.
-pub(in crate::token) fn make_of(change: &mut Change<'_>, seed: &Secret) -> Result<Appliance> {
-    let sealed = user_keys::wrap(&change.derived_secret(SECRET), &change.token_id().0, seed)?;
-    change.set_local(ROW, &sealed)?;
-    Appliance::of(seed)
+pub(in crate::token) fn store_identity(
+    change: &mut WriteTransaction<'_>,
+    seed: &Secret,
+) -> Result<HostIdentity> {
+    let sealed = user_keys::wrap(&change.derived_secret(WRAPPING_KEY_LABEL), &change.token_id().0, seed)?;
+    change.set_local(IDENTITY_ROW, &sealed)?;
+    HostIdentity::from_seed(seed)
 }
 
 /// Returns this file's identity within a transaction, generating one if there is none.
-pub(in crate::token) fn own(change: &mut Change<'_>) -> Result<Appliance> {
+pub(in crate::token) fn load_or_generate(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
     match seed(change)? {
-        Some(seed) => Appliance::of(&seed),
-        None => make(change),
+        Some(seed) => HostIdentity::from_seed(&seed),
+        None => generate_identity(change),
     }
 }
 
 fn seed(records: &impl ReadRecords) -> Result<Option<Secret>> {
-    let Some(sealed) = records.local(ROW)? else { return Ok(None) };
-    let seed = user_keys::unwrap(&records.derived_secret(SECRET), &records.token_id().0, &sealed);
+    let Some(sealed) = records.local_value(IDENTITY_ROW)? else { return Ok(None) };
+    let seed = user_keys::unwrap(&records.derived_secret(WRAPPING_KEY_LABEL), &records.token_id().0, &sealed);
     seed.map(Some).map_err(|_| Error::DeviceError.because("this host's identity (AU) was altered"))
 }
 
 /// Derives a host's X25519 key pair from its seed. Other hosts use it to encrypt secrets for this one.
-pub(in crate::token) fn receiving_pair(seed: &Secret) -> (Secret, [u8; 32]) {
-    hpke::key_pair_of(&derive::hkdf_sha256(b"", seed, b"strongroom member receives", 32))
+pub(in crate::token) fn encryption_key_pair(seed: &Secret) -> (Secret, [u8; 32]) {
+    hpke::key_pair_from_seed(&derive::hkdf_sha256(b"", seed, b"strongroom member receives", 32))
 }
 
 /// Returns this host's X25519 private key and its id. Fails with `DeviceError` if the file has no identity.
-pub(in crate::token) fn receiving_key(change: &Change<'_>) -> Result<(Secret, Id)> {
-    let seed = present_seed(change)?;
-    Ok((receiving_pair(&seed).0, Appliance::of(&seed)?.id))
+pub(in crate::token) fn decryption_key(change: &WriteTransaction<'_>) -> Result<(Secret, Id)> {
+    let seed = require_seed(change)?;
+    Ok((encryption_key_pair(&seed).0, HostIdentity::from_seed(&seed)?.id))
 }
 
 /// Returns this host's X25519 public key. Errors as for [`decryption_key`].
-pub(in crate::token) fn receives(change: &Change<'_>) -> Result<[u8; 32]> {
-    Ok(receiving_pair(&present_seed(change)?).1)
+pub(in crate::token) fn encryption_key(change: &WriteTransaction<'_>) -> Result<[u8; 32]> {
+    Ok(encryption_key_pair(&require_seed(change)?).1)
 }
 
-fn present_seed(change: &Change<'_>) -> Result<Secret> {
+fn require_seed(change: &WriteTransaction<'_>) -> Result<Secret> {
     seed(change)?.ok_or_else(|| Error::DeviceError.because("this host has no identity (AU)"))
 }
 
 /// This file's identity; `DeviceError` when it was altered. `None` after a restore by Strongroom 0.1.0, until an
 /// officer logs in.
-pub fn load(store: &Store) -> Result<Option<Appliance>> {
-    seed(store)?.map(|seed| Appliance::of(&seed)).transpose()
+pub fn load(store: &Store) -> Result<Option<HostIdentity>> {
+    seed(store)?.map(|seed| HostIdentity::from_seed(&seed)).transpose()
 }
 
 /// The key that signs what this host sends.
@@ -113,22 +116,24 @@ pub fn signing_key(store: &Store) -> Result<Option<PrivateKey>> {
 
 impl Token {
     /// This host's identity. `None` and errors as for [`load`].
-    pub fn appliance(&self) -> Result<Option<Appliance>> {
+    pub fn host_identity(&self) -> Result<Option<HostIdentity>> {
         load(&*self.store()?)
     }
 
     /// Makes an identity for a file that Strongroom 0.1.0 restored: that version made none.
-    pub(in crate::token) fn give_appliance(&self, store: &Store) -> Result<()> {
-        if store.read_only() || store.local(ROW)?.is_some() {
+    pub(in crate::token) fn ensure_host_identity(&self, store: &Store) -> Result<()> {
+        if store.read_only() || store.local_value(IDENTITY_ROW)?.is_some() {
             return Ok(());
         }
-        let written = self.write(store, Durable::OnDisk, |change| {
-            if change.local(ROW)?.is_some() {
+        let written = self.write(store, WriteDurability::OnDisk, |change| {
+            if change.local_value(IDENTITY_ROW)?.is_some() {
                 return Ok(());
             }
-            let made = make(change)?;
-            change.enter(Note::of(Event::ApplianceMade).detail("appliance", made.fingerprint()))
+            let identity = generate_identity(change)?;
+            change.append_audit_entry(
+                PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", identity.fingerprint()),
+            )
         });
-        unless_full(written)
+        ignore_disk_full(written)
     }
 }

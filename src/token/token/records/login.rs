@@ -1,7 +1,7 @@
 //! An authenticated login: the user, the keys that their password decrypted, and the checks that it is still valid.
 
-use crate::audit::Person;
-use crate::store::{Change, ReadRecords, Store};
+use crate::audit::AuditPrincipal;
+use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
@@ -29,7 +29,7 @@ pub struct Login {
     pub(in crate::token) credential: u64,
     pub(in crate::token) keys: UserKeys,
     /// Keys that this user had earlier.
-    pub(in crate::token) earlier: OpenedEarlierKeys,
+    pub(in crate::token) earlier: EarlierKeyCache,
     /// When the user entered the password, on the [`now`] clock. Wraps around if that was before this machine booted.
     pub(in crate::token) since: u64,
     /// The user's logout counter at login. The login ends once the stored counter is greater.
@@ -40,9 +40,9 @@ pub struct Login {
     /// logged in.
     pub(in crate::token) ended: AtomicBool,
     /// Whether the reason for the end of the login has been logged.
-    pub(in crate::token) explained: AtomicBool,
-    /// The value of [`Change::people`] when this login was last validated against the user record, or 0 if never.
-    pub(in crate::token) compared: AtomicU64,
+    pub(in crate::token) end_reason_logged: AtomicBool,
+    /// The value of [`WriteTransaction::people`] when this login was last validated against the user record, or 0 if never.
+    pub(in crate::token) validated_at: AtomicU64,
 }
 
 /// Returns the seconds since boot. This clock is unaffected by changes to the system time, and is the same for all
@@ -60,29 +60,29 @@ impl Login {
             role: user.role,
             token,
             process: std::process::id(),
-            credential: user.credential,
+            credential: user.credential_version,
             keys,
             last_lock: user.last_lock.unwrap_or_default(),
-            earlier: OpenedEarlierKeys::of(user.earlier_keys),
+            earlier: EarlierKeyCache::of(user.earlier_keys),
             since: now(),
             logouts: 0,
             ended: AtomicBool::new(false),
-            explained: AtomicBool::new(false),
-            compared: AtomicU64::new(0),
+            end_reason_logged: AtomicBool::new(false),
+            validated_at: AtomicU64::new(0),
         }
     }
 
     /// Sets the value of the user's logout counter that this login begins with.
-    pub(in crate::token) fn after_logouts(mut self, logouts: u64) -> Login {
+    pub(in crate::token) fn with_logout_count(mut self, logouts: u64) -> Login {
         self.logouts = logouts;
         self
     }
 
     /// Returns a login as the appliance user, for operations that run while no user is logged in.
-    pub(in crate::token) fn of_host(store: &Store) -> Result<Arc<Login>> {
+    pub(in crate::token) fn for_appliance_user(store: &Store) -> Result<Arc<Login>> {
         let known = host::load(store).ok().flatten();
         Ok(Arc::new(Login {
-            earlier: OpenedEarlierKeys::default(),
+            earlier: EarlierKeyCache::default(),
             user: known.map_or(Id::NONE, |appliance| appliance.id),
             name: host::NAME.to_owned(),
             role: Role::Appliance,
@@ -95,8 +95,8 @@ impl Login {
             logouts: 0,
             last_lock: 0,
             ended: AtomicBool::new(false),
-            explained: AtomicBool::new(false),
-            compared: AtomicU64::new(0),
+            end_reason_logged: AtomicBool::new(false),
+            validated_at: AtomicU64::new(0),
         }))
     }
 
@@ -105,7 +105,7 @@ impl Login {
         Duration::from_secs(now().wrapping_sub(self.since))
     }
 
-    pub fn ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
     }
 
@@ -115,8 +115,8 @@ impl Login {
 
     /// Returns the error for using keys after the login has ended. The reason is logged only once, because a server may
     /// retry on every connection.
-    pub(in crate::token) fn refused(&self) -> Error {
-        if self.explained.swap(true, Ordering::Relaxed) {
+    pub(in crate::token) fn ended_error(&self) -> Error {
+        if self.end_reason_logged.swap(true, Ordering::Relaxed) {
             return Error::UserNotLoggedIn;
         }
         Error::UserNotLoggedIn.because(format_args!(
@@ -144,27 +144,27 @@ impl Login {
 }
 
 impl Login {
-    pub(in crate::token) fn person(&self) -> Person {
+    pub(in crate::token) fn person(&self) -> AuditPrincipal {
         person(self.user, &self.name, self.role)
     }
 }
 
 /// The earlier keys of a user who is logged in. They are decrypted when a data key first needs them.
-pub struct OpenedEarlierKeys(Mutex<(EarlierKeys, Option<Arc<[UserKeys]>>)>);
+pub struct EarlierKeyCache(Mutex<(EarlierKeys, Option<Arc<[UserKeys]>>)>);
 
-impl Default for OpenedEarlierKeys {
-    fn default() -> OpenedEarlierKeys {
-        OpenedEarlierKeys::of(EarlierKeys::default())
+impl Default for EarlierKeyCache {
+    fn default() -> EarlierKeyCache {
+        EarlierKeyCache::of(EarlierKeys::default())
     }
 }
 
-impl OpenedEarlierKeys {
-    pub fn of(earlier_keys: EarlierKeys) -> OpenedEarlierKeys {
-        OpenedEarlierKeys(Mutex::new(Rank::Leaf, (earlier_keys, None)))
+impl EarlierKeyCache {
+    pub fn of(earlier_keys: EarlierKeys) -> EarlierKeyCache {
+        EarlierKeyCache(Mutex::new(Rank::Leaf, (earlier_keys, None)))
     }
 
     /// Updates the key history after a change to the user record, which may list more earlier keys.
-    pub fn follow(&self, earlier_keys: EarlierKeys) {
+    pub fn update(&self, earlier_keys: EarlierKeys) {
         let mut now = self.0.lock();
         if now.0 != earlier_keys {
             *now = (earlier_keys, None);
@@ -174,21 +174,24 @@ impl OpenedEarlierKeys {
 
 /// Whether a login is still valid: the user has the same keys, and was neither locked by an officer nor logged out since.
 /// `logouts` is the user's logout counter.
-pub fn goes_on(user: &User, logouts: u64, login: &Login) -> bool {
-    let was_locked = user.is_barred() || user.last_lock.unwrap_or_default() > login.last_lock;
+pub fn is_login_valid(user: &User, logouts: u64, login: &Login) -> bool {
+    let was_locked = user.is_locked_by_officer() || user.last_lock.unwrap_or_default() > login.last_lock;
     user.public == login.keys.public && logouts <= login.logouts && !was_locked
 }
 
 /// Checks within a transaction that a login is still valid. Fails with `UserNotLoggedIn` if it is not, or if the token
 /// was reinitialised.
-pub fn still_good(change: &mut Change<'_>, login: &Login) -> Result<()> {
-    let people = change.people().unwrap_or(0);
-    if login.token == change.token_id() && people != 0 && login.compared.load(Ordering::Acquire) == people {
+pub fn check_login_valid(change: &mut WriteTransaction<'_>, login: &Login) -> Result<()> {
+    let accounts_version = change.account_generation().unwrap_or(0);
+    if login.token == change.token_id()
+        && accounts_version != 0
+        && login.validated_at.load(Ordering::Acquire) == accounts_version
+    {
         return Ok(());
     }
-    let (user, logouts) = (change.user(login.user)?, client::logouts_of(change, login.user)?);
-    if login.token == change.token_id() && user.is_some_and(|user| goes_on(&user, logouts, login)) {
-        login.compared.store(people, Ordering::Release);
+    let (user, logouts) = (change.user(login.user)?, client::logout_count(change, login.user)?);
+    if login.token == change.token_id() && user.is_some_and(|user| is_login_valid(&user, logouts, login)) {
+        login.validated_at.store(accounts_version, Ordering::Release);
         Ok(())
     } else {
         Err(Error::UserNotLoggedIn)
@@ -209,6 +212,6 @@ pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret
 }
 
 /// Returns a user's identity in the form used by audit entries.
-pub(in crate::token) fn person(id: Id, name: &str, role: Role) -> Person {
-    Person { name: name.to_owned(), id: id.to_string(), role: role.short().to_owned() }
+pub(in crate::token) fn person(id: Id, name: &str, role: Role) -> AuditPrincipal {
+    AuditPrincipal { name: name.to_owned(), id: id.to_string(), role: role.abbreviation().to_owned() }
 }

@@ -1,6 +1,6 @@
 //! Stored objects in decrypted form, and lookups of their owner and key versions.
 
-use crate::store::{Header, ReadRecords, Record, RecordRow, Term};
+use crate::store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordRow};
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
@@ -11,16 +11,16 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_S
 
 /// An object of the token's file, decrypted.
 #[derive(Clone)]
-pub struct Opened {
-    pub header: Header,
+pub struct DecryptedObject {
+    pub header: RecordHeader,
     /// The user whose keys decrypted the object, or [`Id::NONE`] for a public object. A private object is served only
     /// to this user.
-    pub holder: Id,
+    pub grantee: Id,
     pub key: Arc<Key>,
 }
 
 /// Returns the owner of a private object, or the creator of a public one, whose body is decrypted with `open`.
-pub fn whose(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
+pub fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
     if record.header.owner != Id::NONE {
         return Ok(record.header.owner);
     }
@@ -30,12 +30,12 @@ pub fn whose(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> R
 
 /// Returns the index term shared by all versions of the key whose first version is `first`. The first version gets this
 /// term only when a second one is created.
-pub(in crate::token) fn series_term(first: Id) -> Term {
+pub(in crate::token) fn series_term(first: Id) -> IndexTerm {
     (CKA_STRONGROOM_SERIES, first.to_string().into_bytes())
 }
 
 /// Whether an object is a version of the key whose first version has this id.
-pub(in crate::token) fn is_version(records: &impl ReadRecords, row: &RecordRow, first: Id) -> bool {
-    let Header { id, owner, .. } = row.record.header;
+pub(in crate::token) fn is_version_of(records: &impl ReadRecords, row: &RecordRow, first: Id) -> bool {
+    let RecordHeader { id, owner, .. } = row.record.header;
     id == first || records.row_has_term(row, owner, &series_term(first))
 }

@@ -1,46 +1,46 @@
 //! Record fields for password resets: reset key ids, reset requests and approvals, and an officer's shareholder status.
 
-use crate::store::Term;
+use crate::store::IndexTerm;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
 /// How long a reset request is valid, in seconds: one day.
-const LONGEST_S: u64 = 24 * 60 * 60;
+const REQUEST_LIFETIME_SECS: u64 = 24 * 60 * 60;
 
 /// The token record's field for the public key of the reset key, with reset policy `keeps`.
-pub const RESET_PUBLIC: u64 = 22;
+pub const RESET_PUBLIC_KEY_FIELD: u64 = 22;
 /// The token record's field for the number of earlier reset keys. Absent if there were none.
-const RESET_NUMBER: u64 = 27;
+const RESET_KEY_NUMBER_FIELD: u64 = 27;
 
 /// An officer's status as a shareholder under reset policy `quorum`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Part {
+pub enum ShareholderStatus {
     /// The officer receives a share of the reset key of every user whose password is set from now on. Also the value
     /// for all officers under other policies.
     #[default]
-    Holds,
+    Shareholder,
     /// The officer has a temporary password, which another officer knows.
-    Given,
+    TemporaryPassword,
     /// The officer has chosen a password and awaits the other officers' approval.
-    Waits,
+    AwaitingApproval,
 }
 
-impl Part {
+impl ShareholderStatus {
     /// Returns the value of the field in the officer's record, or `None` if it is omitted.
     pub(in crate::token) fn number(self) -> Option<u64> {
         match self {
-            Part::Holds => None,
-            Part::Given => Some(1),
-            Part::Waits => Some(2),
+            ShareholderStatus::Shareholder => None,
+            ShareholderStatus::TemporaryPassword => Some(1),
+            ShareholderStatus::AwaitingApproval => Some(2),
         }
     }
 
-    pub(in crate::token) fn of(number: Option<u64>) -> Option<Part> {
+    pub(in crate::token) fn of(number: Option<u64>) -> Option<ShareholderStatus> {
         match number {
-            None => Some(Part::Holds),
-            Some(1) => Some(Part::Given),
-            Some(2) => Some(Part::Waits),
+            None => Some(ShareholderStatus::Shareholder),
+            Some(1) => Some(ShareholderStatus::TemporaryPassword),
+            Some(2) => Some(ShareholderStatus::AwaitingApproval),
             Some(_) => None,
         }
     }
@@ -64,18 +64,19 @@ impl ResetKeyId {
 
     /// Reads the current reset key's id from the token record.
     pub fn of(fields: &Object) -> ResetKeyId {
-        match fields.number(RESET_NUMBER) {
-            Some(number) => {
-                ResetKeyId { number, public: fields.bytes(RESET_PUBLIC).try_into().unwrap_or_default() }
-            }
+        match fields.number(RESET_KEY_NUMBER_FIELD) {
+            Some(number) => ResetKeyId {
+                number,
+                public: fields.bytes(RESET_PUBLIC_KEY_FIELD).try_into().unwrap_or_default(),
+            },
             None => ResetKeyId::default(),
         }
     }
 
     /// Writes this id into the fields of the token record.
-    pub fn tell(&self, fields: &mut Object) {
-        fields.set(RESET_NUMBER, Value::Ulong(self.number));
-        fields.set(RESET_PUBLIC, Value::Bytes(self.public.to_vec()));
+    pub fn write_to(&self, fields: &mut Object) {
+        fields.set(RESET_KEY_NUMBER_FIELD, Value::Ulong(self.number));
+        fields.set(RESET_PUBLIC_KEY_FIELD, Value::Bytes(self.public.to_vec()));
     }
 
     /// Encodes this id as a field of a user record, which is omitted for the first reset key.
@@ -85,8 +86,8 @@ impl ResetKeyId {
     }
 
     /// Returns the index term of users whose keys are escrowed under this reset key.
-    pub fn term(&self) -> Term {
-        (RESET_NUMBER, [&self.number.to_le_bytes()[..], &self.public].concat())
+    pub fn term(&self) -> IndexTerm {
+        (RESET_KEY_NUMBER_FIELD, [&self.number.to_le_bytes()[..], &self.public].concat())
     }
 
     pub fn decode(bytes: &[u8]) -> Option<ResetKeyId> {
@@ -99,78 +100,78 @@ impl ResetKeyId {
 }
 
 /// Earlier reset keys, each encrypted as the officer received it.
-pub type Former = Vec<(ResetKeyId, Vec<u8>)>;
+pub type FormerResetKeys = Vec<(ResetKeyId, Vec<u8>)>;
 
-pub fn encode_former(former: &Former) -> Option<Value> {
-    let one = |(place, (which, sealed)): (usize, &(ResetKeyId, Vec<u8>))| {
-        let bytes = [&which.number.to_le_bytes()[..], &which.public, sealed].concat();
-        (place as u64, Value::Bytes(bytes))
+pub fn encode_former_reset_keys(former: &FormerResetKeys) -> Option<Value> {
+    let one = |(index, (key_id, sealed)): (usize, &(ResetKeyId, Vec<u8>))| {
+        let bytes = [&key_id.number.to_le_bytes()[..], &key_id.public, sealed].concat();
+        (index as u64, Value::Bytes(bytes))
     };
     (!former.is_empty()).then(|| Value::Template(former.iter().enumerate().map(one).collect()))
 }
 
-pub fn decode_former(value: Option<&Value>) -> Option<Former> {
+pub fn decode_former_reset_keys(value: Option<&Value>) -> Option<FormerResetKeys> {
     let Some(Value::Template(all)) = value else { return value.is_none().then(Vec::new) };
     let one = |(_, value): &(u64, Value)| {
-        let (which, sealed) = value.bytes()?.split_at_checked(40)?;
-        Some((ResetKeyId::decode(which)?, sealed.to_vec()))
+        let (key_id, sealed) = value.bytes()?.split_at_checked(40)?;
+        Some((ResetKeyId::decode(key_id)?, sealed.to_vec()))
     };
     all.iter().map(one).collect()
 }
 
 /// Shares of a reset key, each encrypted, with the officer who holds or gave it.
-pub type Shares = Vec<(Id, Vec<u8>)>;
+pub type EncryptedShares = Vec<(Id, Vec<u8>)>;
 
 /// A pending request for a reset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct ResetRequest {
     /// The officer who made the request. Approvals are encrypted for this officer.
     pub officer: Id,
     pub nonce: [u8; 16],
     /// The creation time, in Unix seconds.
-    pub begun: u64,
-    pub approvals: Shares,
+    pub created_at: u64,
+    pub approvals: EncryptedShares,
 }
 
 const OFFICER: u64 = 1;
 const NONCE: u64 = 2;
-const BEGUN: u64 = 3;
+const CREATED_AT: u64 = 3;
 const APPROVALS: u64 = 4;
 
-impl Request {
-    pub fn new(officer: Id, nonce: [u8; 16]) -> Request {
-        Request { officer, nonce, begun: now(), approvals: Vec::new() }
+impl ResetRequest {
+    pub fn new(officer: Id, nonce: [u8; 16]) -> ResetRequest {
+        ResetRequest { officer, nonce, created_at: now(), approvals: Vec::new() }
     }
 
     /// Returns the expiry time, in Unix seconds.
     pub fn expires(&self) -> u64 {
-        self.begun.saturating_add(LONGEST_S)
+        self.created_at.saturating_add(REQUEST_LIFETIME_SECS)
     }
 
     pub fn encode(&self) -> Value {
         Value::Template(vec![
             (OFFICER, Value::Bytes(self.officer.0.to_vec())),
             (NONCE, Value::Bytes(self.nonce.to_vec())),
-            (BEGUN, Value::Ulong(self.begun)),
+            (CREATED_AT, Value::Ulong(self.created_at)),
             (APPROVALS, encode_shares(&self.approvals)),
         ])
     }
 
-    pub fn decode(value: &Value) -> Option<Request> {
+    pub fn decode(value: &Value) -> Option<ResetRequest> {
         let Value::Template(fields) = value else { return None };
         let fields = Object::new(fields.clone());
-        Some(Request {
+        Some(ResetRequest {
             officer: Id(fields.bytes(OFFICER).try_into().ok()?),
             nonce: fields.bytes(NONCE).try_into().ok()?,
-            begun: fields.number(BEGUN)?,
+            created_at: fields.number(CREATED_AT)?,
             approvals: decode_shares(fields.get(APPROVALS))?,
         })
     }
 
     /// Returns whether the request has expired. A request dated in the future counts as expired, because a clock was
     /// changed.
-    pub(in crate::token) fn is_void(&self) -> bool {
-        !(self.begun..=self.expires()).contains(&now())
+    pub(in crate::token) fn is_expired(&self) -> bool {
+        !(self.created_at..=self.expires()).contains(&now())
     }
 
     /// Returns the associated data that binds an approval to this request.
@@ -180,14 +181,14 @@ impl Request {
 }
 
 /// Encodes shares as a field value: each share's officer id and ciphertext.
-pub fn encode_shares(shares: &Shares) -> Value {
-    let one = |(place, (officer, sealed)): (usize, &(Id, Vec<u8>))| {
-        (place as u64, Value::Bytes([&officer.0[..], sealed].concat()))
+pub fn encode_shares(shares: &EncryptedShares) -> Value {
+    let one = |(index, (officer, sealed)): (usize, &(Id, Vec<u8>))| {
+        (index as u64, Value::Bytes([&officer.0[..], sealed].concat()))
     };
     Value::Template(shares.iter().enumerate().map(one).collect())
 }
 
-pub fn decode_shares(value: Option<&Value>) -> Option<Shares> {
+pub fn decode_shares(value: Option<&Value>) -> Option<EncryptedShares> {
     let Some(Value::Template(list)) = value else { return value.is_none().then(Vec::new) };
     let one = |(_, value): &(u64, Value)| {
         let (officer, sealed) = value.bytes()?.split_first_chunk::<16>()?;

@@ -2,11 +2,13 @@
 //!
 //! User records and the token record share one space of tags. 19, 21, 29 and all from 33 up are free.
 
-use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, Term};
+use crate::store::{BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::host;
-use crate::token::records::resets::{self, Former, Part, Request, ResetKeyId, Shares};
-use crate::token::records::user_keys::{Stretch, UserKeys};
+use crate::token::records::resets::{
+    self, EncryptedShares, FormerResetKeys, ResetKeyId, ResetRequest, ShareholderStatus,
+};
+use crate::token::records::user_keys::{KdfParams, UserKeys};
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -30,13 +32,13 @@ const KEYS: u64 = 6;
 const PUBLIC: u64 = 7;
 /// The user keys under the reset key: as [`KEYS`] with "user keys for reset" (92 bytes), or by HPKE (112 bytes). Empty for
 /// officers, and with policy `destroys`.
-const KEYS_FOR_RESET: u64 = 8;
+const ESCROWED_KEYS: u64 = 8;
 /// An officer's copy of the reset key of policy `keeps`, by HPKE.
 const RESET_KEY: u64 = 9;
 const FAILURES: u64 = 10;
 /// The credential version. It is incremented with each new password, so that verification of an earlier password is not
 /// accepted for the current one.
-const CREDENTIAL: u64 = 11;
+const CREDENTIAL_VERSION: u64 = 11;
 // 12, 13 and 15 are fields of the token record (`token.rs`). 14 used to count password attempts in progress; old
 // records may have it, and it is ignored.
 /// Shares of the user's reset key, each encrypted for an officer.
@@ -44,16 +46,16 @@ const RESET_SHARES: u64 = 16;
 /// The pending request for a reset; absent for none.
 const REQUEST: u64 = 17;
 /// An officer's [`ShareholderStatus`], as a number. Absent for a shareholder.
-const PART: u64 = 18;
+const SHAREHOLDER_STATUS: u64 = 18;
 /// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
 pub const AUDIT_KEY: u64 = 20;
 /// Present when the user chose the password. (22 and 27 are fields of the token's own record: `resets.rs`.)
 const OWN_PASSWORD: u64 = 23;
 /// Links to earlier keys, and unlinked keys (`earlier_keys.rs`). Absent for none.
-const EARLIER: u64 = 24;
-const ASTRAY: u64 = 25;
+const EARLIER_KEY_LINKS: u64 = 24;
+const UNLINKED_KEYS: u64 = 25;
 /// Which reset key of the token (policy `keeps`) fields 8 and 9 belong to. Absent for the first one.
-const RESET_WHICH: u64 = 26;
+const RESET_KEY_ID: u64 = 26;
 /// Up to 16 earlier reset keys that an officer received, each as fields 26 and 9. Absent for none.
 const FORMER_RESET_KEYS: u64 = 28;
 /// A 16-byte tag for each wrong password counted in [`FAILURES`] (`accounts/failures.rs`). Absent if there are none.
@@ -65,61 +67,61 @@ const LAST_LOCK: u64 = 32;
 pub type FailureTag = [u8; 16];
 
 /// The failure count that marks a user as locked by an officer. Wrong passwords can never reach it.
-const BARRED: u32 = u32::MAX;
+const LOCKED_BY_OFFICER: u32 = u32::MAX;
 
 /// How much a key renewal by the user raises the record's strictness. It outweighs any concurrent changes by officers
 /// on other hosts: each password reset or unlock adds 2, and a lock adds 1 while it lasts.
-const RENEWED: u32 = 1 << 10;
+const KEY_RENEWAL_STRICTNESS: u32 = 1 << 10;
 
 /// A decrypted user record.
 #[derive(Clone)]
 pub struct User {
-    pub header: Header,
+    pub header: RecordHeader,
     pub name: String,
     pub role: Role,
-    pub stretch: Stretch,
+    pub kdf_params: KdfParams,
     pub keys: Vec<u8>,
     pub public: [u8; 32],
-    pub keys_for_reset: Vec<u8>,
+    pub escrowed_keys: Vec<u8>,
     pub reset_key: Vec<u8>,
-    pub reset_which: ResetKeyId,
-    pub former_reset_keys: Former,
+    pub reset_key_id: ResetKeyId,
+    pub former_reset_keys: FormerResetKeys,
     pub earlier_keys: EarlierKeys,
-    pub reset_shares: Shares,
-    pub request: Option<Request>,
-    pub part: Part,
+    pub reset_shares: EncryptedShares,
+    pub request: Option<ResetRequest>,
+    pub shareholder_status: ShareholderStatus,
     /// The number of wrong passwords since the last correct one.
     pub failures: u32,
     pub failure_tags: Vec<FailureTag>,
     /// The time of the last lock by an officer that this version knows of. `None` if an older build wrote it.
     pub last_lock: Option<u64>,
-    pub credential: u64,
+    pub credential_version: u64,
     /// Whether the password is temporary: someone else set it, or may know the keys that it protects.
-    pub given: bool,
+    pub has_temporary_password: bool,
 }
 
-fn name_term(name: &str) -> Term {
+fn name_term(name: &str) -> IndexTerm {
     (NAME, name.as_bytes().to_vec())
 }
 
-fn officer_term() -> Term {
+fn officer_term() -> IndexTerm {
     (ROLE, Vec::new())
 }
 
 /// Returns the index term of users with a pending reset request.
-pub fn request_term() -> Term {
+pub fn request_term() -> IndexTerm {
     (REQUEST, Vec::new())
 }
 
 /// Returns the index term of users with unlinked keys, which their current keys cannot decrypt.
-pub fn astray_term() -> Term {
-    (ASTRAY, Vec::new())
+pub fn unlinked_keys_term() -> IndexTerm {
+    (UNLINKED_KEYS, Vec::new())
 }
 
 impl User {
-    pub fn new(name: &str, role: Role, author: Id, stretch: Stretch) -> Result<User> {
-        let header = Header {
-            kind: Kind::User,
+    pub fn new(name: &str, role: Role, author: Id, kdf_params: KdfParams) -> Result<User> {
+        let header = RecordHeader {
+            kind: RecordKind::User,
             id: Id::random()?,
             version: 0,
             epoch: 1,
@@ -131,26 +133,26 @@ impl User {
             header,
             name: name.to_owned(),
             role,
-            stretch,
+            kdf_params,
             keys: Vec::new(),
             public: [0; 32],
-            keys_for_reset: Vec::new(),
+            escrowed_keys: Vec::new(),
             reset_key: Vec::new(),
-            reset_which: ResetKeyId::default(),
+            reset_key_id: ResetKeyId::default(),
             former_reset_keys: Vec::new(),
             earlier_keys: EarlierKeys::default(),
             reset_shares: Vec::new(),
             request: None,
-            part: Part::Holds,
+            shareholder_status: ShareholderStatus::Shareholder,
             failures: 0,
             failure_tags: Vec::new(),
             last_lock: Some(0),
-            credential: 0,
-            given: true,
+            credential_version: 0,
+            has_temporary_password: true,
         })
     }
 
-    pub fn decode(header: Header, body: &Secret) -> Result<User> {
+    pub fn decode(header: RecordHeader, body: &Secret) -> Result<User> {
         let fields = Object::decode(body)?;
         let damaged = || Error::DeviceError.because("a user record cannot be decoded");
         let number = |kind| fields.number(kind).ok_or_else(damaged);
@@ -159,49 +161,51 @@ impl User {
             header,
             name: String::from_utf8(fields.bytes(NAME).to_vec()).map_err(|_| damaged())?,
             role: if number(ROLE)? == 0 { Role::Officer } else { Role::User },
-            stretch: Stretch {
+            kdf_params: KdfParams {
                 salt: fields.bytes(SALT).try_into().map_err(|_| damaged())?,
                 memory_kib: small(MEMORY_KIB)?,
                 passes: small(PASSES)?,
             },
             keys: fields.bytes(KEYS).to_vec(),
             public: fields.bytes(PUBLIC).try_into().map_err(|_| damaged())?,
-            keys_for_reset: fields.bytes(KEYS_FOR_RESET).to_vec(),
+            escrowed_keys: fields.bytes(ESCROWED_KEYS).to_vec(),
             reset_key: fields.bytes(RESET_KEY).to_vec(),
-            reset_which: ResetKeyId::decode(fields.bytes(RESET_WHICH)).ok_or_else(damaged)?,
-            former_reset_keys: resets::decode_former(fields.get(FORMER_RESET_KEYS)).ok_or_else(damaged)?,
-            earlier_keys: EarlierKeys::decode([fields.get(EARLIER), fields.get(ASTRAY)])
+            reset_key_id: ResetKeyId::decode(fields.bytes(RESET_KEY_ID)).ok_or_else(damaged)?,
+            former_reset_keys: resets::decode_former_reset_keys(fields.get(FORMER_RESET_KEYS))
+                .ok_or_else(damaged)?,
+            earlier_keys: EarlierKeys::decode([fields.get(EARLIER_KEY_LINKS), fields.get(UNLINKED_KEYS)])
                 .ok_or_else(damaged)?,
             reset_shares: resets::decode_shares(fields.get(RESET_SHARES)).ok_or_else(damaged)?,
             request: match fields.get(REQUEST) {
-                Some(request) => Some(Request::decode(request).ok_or_else(damaged)?),
+                Some(request) => Some(ResetRequest::decode(request).ok_or_else(damaged)?),
                 None => None,
             },
-            part: Part::of(fields.number(PART)).ok_or_else(damaged)?,
+            shareholder_status: ShareholderStatus::of(fields.number(SHAREHOLDER_STATUS))
+                .ok_or_else(damaged)?,
             failures: small(FAILURES)?,
             failure_tags: fields.bytes(FAILURE_TAGS).as_chunks().0.to_vec(),
             last_lock: fields.number(LAST_LOCK),
-            credential: number(CREDENTIAL)?,
-            given: fields.number(OWN_PASSWORD).is_none(),
+            credential_version: number(CREDENTIAL_VERSION)?,
+            has_temporary_password: fields.number(OWN_PASSWORD).is_none(),
         })
     }
 
     /// Writes the next version.
-    pub fn save(&mut self, change: &mut Change<'_>) -> Result<()> {
+    pub fn save(&mut self, change: &mut WriteTransaction<'_>) -> Result<()> {
         self.header.version += 1;
         let bytes = |bytes: &[u8]| Value::Bytes(bytes.to_vec());
         let mut fields = Object::new(vec![
             (NAME, bytes(self.name.as_bytes())),
             (ROLE, Value::Ulong(u64::from(self.role == Role::User))),
-            (SALT, bytes(&self.stretch.salt)),
-            (MEMORY_KIB, Value::Ulong(self.stretch.memory_kib.into())),
-            (PASSES, Value::Ulong(self.stretch.passes.into())),
+            (SALT, bytes(&self.kdf_params.salt)),
+            (MEMORY_KIB, Value::Ulong(self.kdf_params.memory_kib.into())),
+            (PASSES, Value::Ulong(self.kdf_params.passes.into())),
             (KEYS, bytes(&self.keys)),
             (PUBLIC, bytes(&self.public)),
-            (KEYS_FOR_RESET, bytes(&self.keys_for_reset)),
+            (ESCROWED_KEYS, bytes(&self.escrowed_keys)),
             (RESET_KEY, bytes(&self.reset_key)),
             (FAILURES, Value::Ulong(self.failures.into())),
-            (CREDENTIAL, Value::Ulong(self.credential)),
+            (CREDENTIAL_VERSION, Value::Ulong(self.credential_version)),
             (LAST_LOCK, Value::Ulong(self.last_lock.unwrap_or_default())),
         ]);
         if !self.failure_tags.is_empty() {
@@ -214,11 +218,11 @@ impl User {
         if !self.reset_shares.is_empty() {
             fields.set(RESET_SHARES, resets::encode_shares(&self.reset_shares));
         }
-        if !self.given {
+        if !self.has_temporary_password {
             fields.set(OWN_PASSWORD, Value::Ulong(1));
         }
-        if let Some(number) = self.part.number() {
-            fields.set(PART, Value::Ulong(number));
+        if let Some(number) = self.shareholder_status.number() {
+            fields.set(SHAREHOLDER_STATUS, Value::Ulong(number));
         }
         if let Some(request) = &self.request {
             fields.set(REQUEST, request.encode());
@@ -226,18 +230,18 @@ impl User {
         }
         // With policy `quorum` the keys are escrowed under a per-user reset key, so the token's reset key is
         // irrelevant.
-        if !self.keys_for_reset.is_empty() && self.reset_shares.is_empty() {
-            terms.push(self.reset_which.term());
+        if !self.escrowed_keys.is_empty() && self.reset_shares.is_empty() {
+            terms.push(self.reset_key_id.term());
         }
         if !self.earlier_keys.unlinked.is_empty() {
-            terms.push(astray_term());
+            terms.push(unlinked_keys_term());
         }
         let [earlier, unlinked] = self.earlier_keys.encode();
         let rest = [
-            (EARLIER, earlier),
-            (ASTRAY, unlinked),
-            (RESET_WHICH, self.reset_which.encode()),
-            (FORMER_RESET_KEYS, resets::encode_former(&self.former_reset_keys)),
+            (EARLIER_KEY_LINKS, earlier),
+            (UNLINKED_KEYS, unlinked),
+            (RESET_KEY_ID, self.reset_key_id.encode()),
+            (FORMER_RESET_KEYS, resets::encode_former_reset_keys(&self.former_reset_keys)),
         ];
         for (kind, value) in rest {
             value.into_iter().for_each(|value| fields.set(kind, value));
@@ -246,12 +250,12 @@ impl User {
     }
 
     /// Sets the password: encrypts the user keys under the new KEK, and unlocks the user.
-    pub fn set_password(&mut self, stretch: Stretch, kek: &Secret, keys: &UserKeys) -> Result<()> {
-        self.stretch = stretch;
+    pub fn set_password(&mut self, kdf_params: KdfParams, kek: &Secret, keys: &UserKeys) -> Result<()> {
+        self.kdf_params = kdf_params;
         self.keys = keys.wrap(kek)?;
         self.public = keys.public;
         self.unlock();
-        self.credential += 1;
+        self.credential_version += 1;
         Ok(())
     }
 
@@ -269,34 +273,36 @@ impl User {
 
     /// Raises the strictness after the user chose a password and got new keys. This version then wins a conflict
     /// against any password that an officer set concurrently on another host.
-    pub fn renew(&mut self) {
-        self.header.set_strictness(self.header.strictness() + RENEWED);
+    pub fn mark_keys_renewed(&mut self) {
+        self.header.set_strictness(self.header.strictness() + KEY_RENEWAL_STRICTNESS);
     }
 
     /// Applies an officer's lock. Unlike a lockout after wrong passwords, it also ends the user's logins.
-    pub fn bar(&mut self) {
+    pub fn lock_by_officer(&mut self) {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        self.bar_as_of(now.max(self.last_lock.unwrap_or_default() + 1));
+        self.lock_by_officer_at(now.max(self.last_lock.unwrap_or_default() + 1));
     }
 
     /// Copies an officer's lock from a conflicting version of the record, unless this version has already seen and
     /// lifted that lock. Otherwise anyone with the password could undo a lock by changing the password on another host.
     pub fn inherit_lock(&mut self, other: &User) {
         match (self.last_lock, other.last_lock) {
-            (Some(known), Some(lock)) if lock > known && other.is_barred() => self.bar_as_of(lock),
+            (Some(known), Some(lock)) if lock > known && other.is_locked_by_officer() => {
+                self.lock_by_officer_at(lock)
+            }
             (Some(known), Some(lock)) => self.last_lock = Some(known.max(lock)),
             _ => {}
         }
     }
 
-    fn bar_as_of(&mut self, time: u64) {
-        (self.failures, self.last_lock) = (BARRED, Some(time));
-        self.renew();
+    fn lock_by_officer_at(&mut self, time: u64) {
+        (self.failures, self.last_lock) = (LOCKED_BY_OFFICER, Some(time));
+        self.mark_keys_renewed();
         self.lock();
     }
 
-    pub fn is_barred(&self) -> bool {
-        self.failures == BARRED
+    pub fn is_locked_by_officer(&self) -> bool {
+        self.failures == LOCKED_BY_OFFICER
     }
 
     /// Makes the strictness odd, so that a lock wins over failures that another host counted below the limit.
@@ -308,27 +314,27 @@ impl User {
 /// Reads users from the token's file, or as a transaction sees them.
 pub(in crate::token) trait ReadUsers: ReadRecords {
     fn user(&self, id: Id) -> Result<Option<User>> {
-        self.load(Kind::User, id)?.map(|record| self.opened_user(&record)).transpose()
+        self.load(RecordKind::User, id)?.map(|record| self.decrypt_user(&record)).transpose()
     }
 
-    fn opened_user(&self, record: &Record) -> Result<User> {
-        User::decode(record.header, &self.open_body(record, BodyKey::Seal)?)
+    fn decrypt_user(&self, record: &Record) -> Result<User> {
+        User::decode(record.header, &self.decrypt_body(record, BodyKey::Seal)?)
     }
 
     /// Finds a user by name, or by id in its printed form. Partitioned hosts may have created two users with the same
     /// name; the one with the lower id is then returned.
     fn user_named(&self, name: &str) -> Result<Option<User>> {
-        for header in self.find(Kind::User, &[Id::NONE], &[name_term(name)])? {
+        for header in self.find(RecordKind::User, &[Id::NONE], &[name_term(name)])? {
             if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
                 return Ok(Some(user));
             }
         }
-        Id::named(name.as_bytes()).map_or(Ok(None), |id| self.user(id))
+        Id::parse(name.as_bytes()).map_or(Ok(None), |id| self.user(id))
     }
 
     fn officers(&self) -> Result<Vec<User>> {
         let mut officers = Vec::new();
-        for header in self.find(Kind::User, &[Id::NONE], &[officer_term()])? {
+        for header in self.find(RecordKind::User, &[Id::NONE], &[officer_term()])? {
             officers.extend(self.user(header.id)?.filter(|user| user.role == Role::Officer));
         }
         Ok(officers)
@@ -342,7 +348,7 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
 
 impl<T: ReadRecords> ReadUsers for T {}
 
-pub(in crate::token) fn nobody(name: &str) -> Error {
+pub(in crate::token) fn no_such_user(name: &str) -> Error {
     if name == host::NAME {
         return Error::ArgumentsBad.because("appliance is this host's own identity (AU), and not a person");
     }

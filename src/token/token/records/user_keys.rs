@@ -14,94 +14,99 @@ use strongroom_crypto::{Secret, argon2id, derive, hpke, random};
 use strongroom_model::Id;
 use strongroom_model::config::KdfCost;
 
-const NONCE: usize = 12;
-const TAG: usize = 16;
-const RESET: &[u8] = b"strongroom reset key";
-const RESET_SHARE: &[u8] = b"strongroom share of a reset key";
-const SHARED: &[u8] = b"strongroom shared data key";
-const FOR_RESET: &[u8] = b"strongroom user keys for reset";
-const EARLIER: &[u8] = b"strongroom earlier user keys";
+const NONCE_LENGTH: usize = 12;
+const TAG_LENGTH: usize = 16;
+const RESET_KEY_INFO: &[u8] = b"strongroom reset key";
+const RESET_SHARE_INFO: &[u8] = b"strongroom share of a reset key";
+const SHARED_DATA_KEY_INFO: &[u8] = b"strongroom shared data key";
+const ESCROW_INFO: &[u8] = b"strongroom user keys for reset";
+const EARLIER_KEYS_INFO: &[u8] = b"strongroom earlier user keys";
 /// The length of a data key wrapped under U. A longer one is an HPKE ciphertext.
-pub const OWN_DATA_KEY_LENGTH: usize = NONCE + 32 + TAG;
+pub const OWN_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + TAG_LENGTH;
 /// The length of user keys wrapped under a reset key. Longer ones are an HPKE ciphertext.
-const UNDER_RESET: usize = NONCE + 64 + TAG;
+const WRAPPED_USER_KEYS_LENGTH: usize = NONCE_LENGTH + 64 + TAG_LENGTH;
 
 /// Returns whether a data key was wrapped by the user who holds it. Otherwise someone else may have encrypted it to the
 /// user's public key, when transferring or sharing the object.
-pub fn is_own(wrapped: &[u8]) -> bool {
+pub fn is_self_wrapped(wrapped: &[u8]) -> bool {
     wrapped.len() == OWN_DATA_KEY_LENGTH
 }
 
 /// Returns whether escrowed keys were wrapped with the reset key itself. Anyone can encrypt to its public key, so that
 /// form does not authenticate the keys.
 pub fn is_under_reset_key(wrapped: &[u8]) -> bool {
-    wrapped.len() == UNDER_RESET
+    wrapped.len() == WRAPPED_USER_KEYS_LENGTH
 }
 
 /// Encrypts a key under another one, bound to `purpose`. The result is nonce, ciphertext and tag.
 pub fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
-    let mut wrapped = vec![0; NONCE + plain.len() + TAG];
-    let (nonce, sealed) = wrapped.split_at_mut(NONCE);
+    let mut wrapped = vec![0; NONCE_LENGTH + plain.len() + TAG_LENGTH];
+    let (nonce, sealed) = wrapped.split_at_mut(NONCE_LENGTH);
     random::fill(nonce)?;
-    GcmKey::new(key)?.seal(nonce, purpose, TAG, plain, sealed)?;
+    GcmKey::new(key)?.seal(nonce, purpose, TAG_LENGTH, plain, sealed)?;
     Ok(wrapped)
 }
 
 /// Decrypts the output of [`wrap`]. Fails with `EncryptedDataInvalid` if authentication fails.
 pub fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
-    let (nonce, sealed) = wrapped.split_at_checked(NONCE).ok_or(Error::EncryptedDataInvalid)?;
-    let length = sealed.len().checked_sub(TAG).ok_or(Error::EncryptedDataInvalid)?;
+    let (nonce, sealed) = wrapped.split_at_checked(NONCE_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
+    let length = sealed.len().checked_sub(TAG_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
     let mut plain = Secret::zeroed(length);
-    GcmKey::new(key)?.open(nonce, purpose, TAG, sealed, &mut plain)?;
+    GcmKey::new(key)?.open(nonce, purpose, TAG_LENGTH, sealed, &mut plain)?;
     Ok(plain)
 }
 
 /// Returns the associated data of a wrapped data key.
-fn data_key_purpose(object: Id, holder: Id) -> Vec<u8> {
-    [&b"data key"[..], &object.0, &holder.0].concat()
+fn data_key_purpose(object: Id, grantee: Id) -> Vec<u8> {
+    [&b"data key"[..], &object.0, &grantee.0].concat()
 }
 
 /// Encrypts the data key of an object for another user, who has this public key.
-pub fn give_data_key(public: &[u8; 32], object: Id, holder: Id, data_key: &Secret) -> Result<Vec<u8>> {
-    hpke::seal(public, SHARED, &data_key_purpose(object, holder), data_key)
+pub fn encrypt_data_key_for(
+    public: &[u8; 32],
+    object: Id,
+    grantee: Id,
+    data_key: &Secret,
+) -> Result<Vec<u8>> {
+    hpke::seal(public, SHARED_DATA_KEY_INFO, &data_key_purpose(object, grantee), data_key)
 }
 
 /// Encrypts a share of a user's reset key for an officer, either the shareholder or the requester of a reset. `purpose`
 /// is the associated data.
-pub fn give_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
-    hpke::seal(officer, RESET_SHARE, purpose, share)
+pub fn encrypt_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
+    hpke::seal(officer, RESET_SHARE_INFO, purpose, share)
 }
 
 /// The key pair derived from a reset key.
-fn reset_pair(reset: &Secret) -> (Secret, [u8; 32]) {
-    hpke::key_pair_of(&derive::hkdf_sha256(b"", reset, b"strongroom reset key pair", 32))
+fn reset_key_pair(reset: &Secret) -> (Secret, [u8; 32]) {
+    hpke::key_pair_from_seed(&derive::hkdf_sha256(b"", reset, b"strongroom reset key pair", 32))
 }
 
 /// Returns the public key of a reset key. Users do not have the reset key, so they escrow their keys to this public
 /// key.
-pub fn reset_public(reset: &Secret) -> [u8; 32] {
-    reset_pair(reset).1
+pub fn reset_public_key(reset: &Secret) -> [u8; 32] {
+    reset_key_pair(reset).1
 }
 
 /// The Argon2id salt and cost parameters of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stretch {
+pub struct KdfParams {
     pub salt: [u8; 16],
     pub memory_kib: u32,
     pub passes: u32,
 }
 
-impl Stretch {
-    pub fn fresh(cost: KdfCost) -> Result<Stretch> {
+impl KdfParams {
+    pub fn with_random_salt(cost: KdfCost) -> Result<KdfParams> {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
-        Ok(Stretch { salt, memory_kib: cost.memory_kib, passes: cost.passes })
+        Ok(KdfParams { salt, memory_kib: cost.memory_kib, passes: cost.passes })
     }
 
     /// Derives the user's KEK from the password. Slow by design. `pepper` is a secret of the token.
     pub fn kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
-        let stretched = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
-        Ok(derive::hkdf_sha256(pepper, &stretched, b"strongroom user key encryption", 32))
+        let derived = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
+        Ok(derive::hkdf_sha256(pepper, &derived, b"strongroom user key encryption", 32))
     }
 }
 
@@ -109,7 +114,7 @@ impl Stretch {
 #[derive(Clone)]
 pub struct UserKeys {
     /// U: encrypts the data keys of the user's own objects.
-    pub own: Secret,
+    pub wrapping_key: Secret,
     /// The X25519 private key, which decrypts what others encrypt for this user.
     pub private: Secret,
     pub public: [u8; 32],
@@ -118,105 +123,106 @@ pub struct UserKeys {
 impl UserKeys {
     pub fn random() -> Result<UserKeys> {
         let (private, public) = hpke::key_pair()?;
-        Ok(UserKeys { own: Secret::random(32)?, private, public })
+        Ok(UserKeys { wrapping_key: Secret::random(32)?, private, public })
     }
 
     /// Encrypts both secrets together under the KEK.
     pub fn wrap(&self, kek: &Secret) -> Result<Vec<u8>> {
-        wrap(kek, b"user keys", &self.both())
+        wrap(kek, b"user keys", &self.secret_bytes())
     }
 
     /// Decrypts the output of `wrap`. The public key is recomputed from the private key, because anyone who can write
     /// the file could have replaced the stored one.
     pub fn unwrap(kek: &Secret, wrapped: &[u8]) -> Result<UserKeys> {
-        Self::from_both(&unwrap(kek, b"user keys", wrapped)?)
+        Self::from_secret_bytes(&unwrap(kek, b"user keys", wrapped)?)
     }
 
     /// Returns whether `unwrap` would succeed, skipping its slowest step: computing the public key.
-    pub fn opens(kek: &Secret, wrapped: &[u8]) -> bool {
+    pub fn can_unwrap(kek: &Secret, wrapped: &[u8]) -> bool {
         unwrap(kek, b"user keys", wrapped).is_ok()
     }
 
     /// Like `unwrap`, for a ciphertext whose public key was computed earlier.
-    pub fn unwrap_again(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
+    pub fn unwrap_with_public_key(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
         Self::with_public(&unwrap(kek, b"user keys", wrapped)?, |_| Ok(public))
     }
 
-    fn both(&self) -> Secret {
-        Secret::from([&self.own[..], &self.private].concat())
+    fn secret_bytes(&self) -> Secret {
+        Secret::from([&self.wrapping_key[..], &self.private].concat())
     }
 
-    fn from_both(both: &Secret) -> Result<UserKeys> {
-        Self::with_public(both, hpke::public_of)
+    fn from_secret_bytes(secret_bytes: &Secret) -> Result<UserKeys> {
+        Self::with_public(secret_bytes, hpke::public_key)
     }
 
     /// Builds the keys from both secrets, using `public` to obtain the public key.
-    fn with_public(both: &Secret, public: impl Fn(&Secret) -> Result<[u8; 32]>) -> Result<UserKeys> {
-        let (own, private) = both.split_at_checked(32).ok_or(Error::EncryptedDataInvalid)?;
+    fn with_public(secret_bytes: &Secret, public: impl Fn(&Secret) -> Result<[u8; 32]>) -> Result<UserKeys> {
+        let (wrapping_key, private) = secret_bytes.split_at_checked(32).ok_or(Error::EncryptedDataInvalid)?;
         let private = Secret::from(private);
-        Ok(UserKeys { own: own.into(), public: public(&private)?, private })
+        Ok(UserKeys { wrapping_key: wrapping_key.into(), public: public(&private)?, private })
     }
 
     /// Returns these keys if their public key matches, and fails with `EncryptedDataInvalid` otherwise.
-    pub fn with(self, public: &[u8; 32]) -> Result<UserKeys> {
+    pub fn check_public_key(self, public: &[u8; 32]) -> Result<UserKeys> {
         if self.public == *public { Ok(self) } else { Err(Error::EncryptedDataInvalid) }
     }
 
     /// Encrypts the data key of an object for the user whose keys these are.
-    pub fn wrap_data_key(&self, object: Id, holder: Id, data_key: &Secret) -> Result<Vec<u8>> {
-        wrap(&self.own, &data_key_purpose(object, holder), data_key)
+    pub fn wrap_data_key(&self, object: Id, grantee: Id, data_key: &Secret) -> Result<Vec<u8>> {
+        wrap(&self.wrapping_key, &data_key_purpose(object, grantee), data_key)
     }
 
     /// Unwraps an object's data key, whether this user wrapped it or another user encrypted it for them.
-    pub fn open_data_key(&self, object: Id, holder: Id, wrapped: &[u8]) -> Result<Secret> {
-        let purpose = data_key_purpose(object, holder);
-        if is_own(wrapped) {
-            unwrap(&self.own, &purpose, wrapped)
+    pub fn open_data_key(&self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<Secret> {
+        let purpose = data_key_purpose(object, grantee);
+        if is_self_wrapped(wrapped) {
+            unwrap(&self.wrapping_key, &purpose, wrapped)
         } else {
-            hpke::open(&self.private, SHARED, &purpose, wrapped)
+            hpke::open(&self.private, SHARED_DATA_KEY_INFO, &purpose, wrapped)
         }
     }
 
     /// Encrypts both secrets under the reset key.
     pub fn wrap_for_reset(&self, reset: &Secret) -> Result<Vec<u8>> {
-        wrap(reset, b"user keys for reset", &self.both())
+        wrap(reset, b"user keys for reset", &self.secret_bytes())
     }
 
     /// Escrows both secrets using only the reset key's public key.
-    pub fn give_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
-        hpke::seal(reset, FOR_RESET, &self.public, &self.both())
+    pub fn encrypt_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
+        hpke::seal(reset, ESCROW_INFO, &self.public, &self.secret_bytes())
     }
 
     /// Decrypts the output of `wrap_for_reset` or `encrypt_for_reset`.
     pub fn unwrap_for_reset(reset: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
-        let both = if is_under_reset_key(wrapped) {
+        let secret_bytes = if is_under_reset_key(wrapped) {
             unwrap(reset, b"user keys for reset", wrapped)
         } else {
-            hpke::open(&reset_pair(reset).0, FOR_RESET, &public, wrapped)
+            hpke::open(&reset_key_pair(reset).0, ESCROW_INFO, &public, wrapped)
         };
-        Self::from_both(&both?)?.with(&public)
+        Self::from_secret_bytes(&secret_bytes?)?.check_public_key(&public)
     }
 
     /// Encrypts these keys for later ones of the same user.
-    pub fn give_earlier(&self, user: Id, later: &[u8; 32]) -> Result<Vec<u8>> {
-        hpke::seal(later, EARLIER, &[&user.0[..], &self.public].concat(), &self.both())
+    pub fn encrypt_for_successor(&self, user: Id, later: &[u8; 32]) -> Result<Vec<u8>> {
+        hpke::seal(later, EARLIER_KEYS_INFO, &[&user.0[..], &self.public].concat(), &self.secret_bytes())
     }
 
-    pub fn take_earlier(&self, user: Id, public: [u8; 32], sealed: &[u8]) -> Result<UserKeys> {
-        let both = hpke::open(&self.private, EARLIER, &[&user.0[..], &public].concat(), sealed)?;
-        Self::from_both(&both)?.with(&public)
+    pub fn decrypt_earlier_keys(&self, user: Id, public: [u8; 32], sealed: &[u8]) -> Result<UserKeys> {
+        let secret_bytes =
+            hpke::open(&self.private, EARLIER_KEYS_INFO, &[&user.0[..], &public].concat(), sealed)?;
+        Self::from_secret_bytes(&secret_bytes)?.check_public_key(&public)
     }
 
     /// Encrypts the reset key for an officer.
-    pub fn give_reset_key(officer: &[u8; 32], reset: &Secret) -> Result<Vec<u8>> {
-        hpke::seal(officer, RESET, b"", reset)
+    pub fn encrypt_reset_key(officer: &[u8; 32], reset: &Secret) -> Result<Vec<u8>> {
+        hpke::seal(officer, RESET_KEY_INFO, b"", reset)
     }
 
-    pub fn take_reset_share(&self, purpose: &[u8], sealed: &[u8]) -> Result<Secret> {
-        hpke::open(&self.private, RESET_SHARE, purpose, sealed)
+    pub fn decrypt_reset_share(&self, purpose: &[u8], sealed: &[u8]) -> Result<Secret> {
+        hpke::open(&self.private, RESET_SHARE_INFO, purpose, sealed)
     }
 
-    pub fn take_reset_key(&self, sealed: &[u8]) -> Result<Secret> {
-        hpke::open(&self.private, RESET, b"", sealed)
+    pub fn decrypt_reset_key(&self, sealed: &[u8]) -> Result<Secret> {
+        hpke::open(&self.private, RESET_KEY_INFO, b"", sealed)
     }
 }

@@ -7,16 +7,16 @@
 //! requester, bound to the request. An approval therefore reveals nothing about other users, and fewer shares than the
 //! threshold reveal nothing at all.
 
-use crate::audit::{Event, Note};
-use crate::store::{Change, Kind, ReadRecords};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::policy::{self, Operation};
-use crate::token::records::login::still_good;
-use crate::token::records::resets::Request;
-use crate::token::records::token::ReadOwnRecord;
-use crate::token::records::user::{ReadUsers, User, nobody, request_term};
+use crate::token::records::login::check_login_valid;
+use crate::token::records::resets::ResetRequest;
+use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::user::{ReadUsers, User, no_such_user, request_term};
 use crate::token::records::user_keys::{self, UserKeys};
 use crate::token::resets::shareholders;
-use crate::token::transaction::Durable;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -45,13 +45,18 @@ fn share_purpose(user: Id, officer: Id) -> Vec<u8> {
 }
 
 /// Returns an `ActionProhibited` error that names the user or officer, and the reason.
-pub(in crate::token) fn refused(name: &str, why: &str) -> Error {
-    Error::ActionProhibited.because(format_args!("{name}: {why}"))
+pub(in crate::token) fn prohibited(name: &str, reason: &str) -> Error {
+    Error::ActionProhibited.because(format_args!("{name}: {reason}"))
 }
 
 /// Generates a new reset key for a user, and encrypts a share of it for each shareholder. Fails with `ActionProhibited`
 /// if there are too few shareholders.
-pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold: u32) -> Result<()> {
+pub fn distribute_shares(
+    change: &mut WriteTransaction<'_>,
+    user: &mut User,
+    keys: &UserKeys,
+    threshold: u32,
+) -> Result<()> {
     let officers = change.shareholders()?;
     if officers.len() < threshold as usize {
         return Err(Error::ActionProhibited.because(format_args!(
@@ -62,11 +67,12 @@ pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold
     }
     let reset = Secret::random(32)?;
     let shares = shamir::split(&reset, threshold as usize, officers.len())?;
-    user.keys_for_reset = keys.wrap_for_reset(&reset)?;
+    user.escrowed_keys = keys.wrap_for_reset(&reset)?;
     let id = user.header.id;
     let give = |(officer, share): (&User, &Secret)| {
         let to = officer.header.id;
-        user_keys::give_reset_share(&officer.public, &share_purpose(id, to), share).map(|sealed| (to, sealed))
+        user_keys::encrypt_reset_share(&officer.public, &share_purpose(id, to), share)
+            .map(|sealed| (to, sealed))
     };
     user.reset_shares = officers.iter().zip(&shares).map(give).collect::<Result<_>>()?;
     user.request = None;
@@ -74,37 +80,37 @@ pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold
 }
 
 /// Decrypts a share with the officer's current or earlier keys.
-fn open_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secret> {
-    let open = |keys: &UserKeys| keys.take_reset_share(purpose, sealed).ok();
+fn decrypt_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secret> {
+    let open = |keys: &UserKeys| keys.decrypt_reset_share(purpose, sealed).ok();
     open(&officer.keys).or_else(|| officer.earlier().iter().find_map(open))
 }
 
 /// An officer's own share of a user's reset key, if they have one.
 fn own_share(officer: &Login, user: &User) -> Option<Secret> {
     let (_, sealed) = user.reset_shares.iter().find(|(holder, _)| *holder == officer.user)?;
-    open_share(officer, &share_purpose(user.header.id, officer.user), sealed)
+    decrypt_share(officer, &share_purpose(user.header.id, officer.user), sealed)
 }
 
 /// Recovers a user's keys from the approved shares and the requesting officer's own. Fails with `ActionProhibited` for
 /// any other officer, or if there are too few shares.
-pub fn collect(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
-    let refused = |why: &str| refused(&format!("reset of {}", user.name), why);
-    let request = user.request.as_ref().ok_or_else(|| refused("nobody has requested it"))?;
+pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
+    let prohibited = |reason: &str| prohibited(&format!("reset of {}", user.name), reason);
+    let request = user.request.as_ref().ok_or_else(|| prohibited("nobody has requested it"))?;
     if request.officer != officer.user {
-        return Err(refused("another officer requested it, and only that officer can finish it"));
+        return Err(prohibited("another officer requested it, and only that officer can finish it"));
     }
-    if request.is_void() {
-        return Err(refused("the request is more than a day old"));
+    if request.is_expired() {
+        return Err(prohibited("the request is more than a day old"));
     }
     let mut shares: Vec<Secret> = own_share(officer, user).into_iter().collect();
     for (from, sealed) in &request.approvals {
-        shares.extend(open_share(officer, &request.purpose(user.header.id, *from), sealed));
+        shares.extend(decrypt_share(officer, &request.purpose(user.header.id, *from), sealed));
     }
     if shares.len() < threshold as usize {
-        return Err(refused(&format!("{} of {threshold} officers approved it", shares.len())));
+        return Err(prohibited(&format!("{} of {threshold} officers approved it", shares.len())));
     }
     let keys = shamir::combine(&shares)
-        .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.keys_for_reset, user.public));
+        .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.escrowed_keys, user.public));
     keys.map_err(|_| Error::DeviceError.because("a user's keys cannot be decrypted for the reset"))
 }
 
@@ -112,13 +118,13 @@ impl Token {
     /// Requests approval to reset a user's password, or to make an officer a shareholder. Replaces any earlier request
     /// for that account. Fails with `ActionProhibited` unless the policy is `quorum`.
     pub fn request_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
-        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let mut nonce = [0; 16];
         random::fill(&mut nonce)?;
         self.change_request(officer, name, Event::ResetRequested, |change, user, _| {
-            let request = Request::new(officer.user, nonce);
+            let request = ResetRequest::new(officer.user, nonce);
             user.request = Some(match user.role {
-                Role::Officer => shareholders::ask(change, officer, user, request)?,
+                Role::Officer => shareholders::request_shareholder_status(change, officer, user, request)?,
                 _ => request,
             });
             Ok(())
@@ -128,25 +134,30 @@ impl Token {
     /// Approves a request, by encrypting this officer's share for the requester or by agreeing to a new shareholder.
     /// Fails with `ActionProhibited` if there is no request, if this officer made it, or if this officer has no share.
     pub fn approve_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
-        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
         self.change_request(officer, name, Event::ResetApproved, |change, user, threshold| {
             if user.role == Role::Officer {
                 return shareholders::approve(change, officer, user, threshold);
             }
-            let refused = |why| refused(&format!("reset of {name}"), why);
+            let prohibited = |reason| prohibited(&format!("reset of {name}"), reason);
             let share = own_share(officer, user);
             let id = user.header.id;
-            let request = user.request.as_mut().filter(|request| !request.is_void());
-            let request = request.ok_or_else(|| refused("nobody has requested it"))?;
+            let request = user.request.as_mut().filter(|request| !request.is_expired());
+            let request = request.ok_or_else(|| prohibited("nobody has requested it"))?;
             if request.officer == officer.user {
-                return Err(refused("the officer who requested it has already approved it"));
+                return Err(prohibited("the officer who requested it has already approved it"));
             }
-            let share =
-                share.ok_or_else(|| refused("this officer was added after the user's last password change, and holds no share"))?;
-            let asking = change.user(request.officer)?.filter(|asking| asking.role == Role::Officer);
-            let asking = asking.ok_or_else(|| refused("the user who requested it is no longer an officer"))?;
-            let sealed =
-                user_keys::give_reset_share(&asking.public, &request.purpose(id, officer.user), &share)?;
+            let share = share.ok_or_else(|| {
+                prohibited("this officer was added after the user's last password change, and holds no share")
+            })?;
+            let requester = change.user(request.officer)?.filter(|requester| requester.role == Role::Officer);
+            let requester =
+                requester.ok_or_else(|| prohibited("the user who requested it is no longer an officer"))?;
+            let sealed = user_keys::encrypt_reset_share(
+                &requester.public,
+                &request.purpose(id, officer.user),
+                &share,
+            )?;
             request.approvals.retain(|(from, _)| *from != officer.user);
             request.approvals.push((officer.user, sealed));
             Ok(())
@@ -155,7 +166,7 @@ impl Token {
 
     /// Withdraws a request, with its approvals. Any officer may.
     pub fn cancel_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
-        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
         self.change_request(officer, name, Event::ResetCanceled, |_, user, _| {
             let request = user.request.take();
             let none = || Error::ArgumentsBad.because(format_args!("no reset of {name} has been requested"));
@@ -168,18 +179,18 @@ impl Token {
         officer: &Arc<Login>,
         name: &str,
         event: Event,
-        work: impl FnOnce(&mut Change<'_>, &mut User, u32) -> Result<()>,
+        f: impl FnOnce(&mut WriteTransaction<'_>, &mut User, u32) -> Result<()>,
     ) -> Result<()> {
         let store = self.store()?;
         let ResetPolicy::Quorum { threshold } = store.reset_policy()? else {
             return Err(Error::ActionProhibited.because("the token's reset policy is not quorum"));
         };
-        self.write(&store, Durable::AsConfigured, |change| {
-            still_good(change, officer)?;
-            let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
+        self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
             // Audit the action first, so that its entry precedes those of its consequences.
-            change.audit(Some(officer), Note::of(event).user(user.person()))?;
-            work(change, &mut user, threshold)?;
+            change.audit(Some(officer), PendingAuditEntry::of(event).user(user.person()))?;
+            f(change, &mut user, threshold)?;
             user.save(change)
         })
     }
@@ -193,12 +204,12 @@ impl Token {
         };
         let name = |id| store.user(id).map(|user| user.map_or_else(String::new, |user| user.name));
         let mut pending = Vec::new();
-        for header in store.find(Kind::User, &[Id::NONE], &[request_term()])? {
+        for header in store.find(RecordKind::User, &[Id::NONE], &[request_term()])? {
             let Some(user) = store.user(header.id)? else { continue };
-            let Some(request) = user.request.filter(|request| !request.is_void()) else { continue };
+            let Some(request) = user.request.filter(|request| !request.is_expired()) else { continue };
             let own = user.reset_shares.iter().any(|(holder, _)| *holder == request.officer);
-            let asking = own.then_some(request.officer);
-            let approved = asking.into_iter().chain(request.approvals.iter().map(|(from, _)| *from));
+            let requester = own.then_some(request.officer);
+            let approved = requester.into_iter().chain(request.approvals.iter().map(|(from, _)| *from));
             pending.push(PendingReset {
                 user: user.name,
                 shareholder: user.role == Role::Officer,

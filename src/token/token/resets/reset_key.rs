@@ -8,11 +8,11 @@
 //! never encrypts to a stored reset public key, and never gives an officer a reset key: anyone who can write the file
 //! could have planted that public key or that officer.
 
-use crate::store::{Change, Kind, ReadRecords};
+use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Login;
 use crate::token::records::earlier_keys::UnlinkedKeys;
-use crate::token::records::resets::{RESET_PUBLIC, ResetKeyId};
-use crate::token::records::token::ReadOwnRecord;
+use crate::token::records::resets::{RESET_PUBLIC_KEY_FIELD, ResetKeyId};
+use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::{self, UserKeys};
 use crate::token::resets::shareholders;
@@ -23,52 +23,53 @@ use strongroom_model::object::Value;
 use strongroom_model::token::Role;
 
 /// How many earlier reset keys an officer keeps.
-const MOST: usize = 16;
+const MAX_FORMER_RESET_KEYS: usize = 16;
 
 pub struct ResetKey {
     pub secret: Secret,
-    pub which: ResetKeyId,
+    pub key_id: ResetKeyId,
 }
 
 impl ResetKey {
     /// Generates a token's first reset key.
-    pub fn first() -> Result<ResetKey> {
-        Ok(ResetKey { secret: Secret::random(32)?, which: ResetKeyId::default() })
+    pub fn generate_first() -> Result<ResetKey> {
+        Ok(ResetKey { secret: Secret::random(32)?, key_id: ResetKeyId::default() })
     }
 
-    fn after(which: ResetKeyId) -> Result<ResetKey> {
+    fn generate_next(key_id: ResetKeyId) -> Result<ResetKey> {
         let secret = Secret::random(32)?;
-        let which = which.next(user_keys::reset_public(&secret));
-        Ok(ResetKey { secret, which })
+        let key_id = key_id.next(user_keys::reset_public_key(&secret));
+        Ok(ResetKey { secret, key_id })
     }
 
     /// Stores the reset key in an officer's record, encrypted to their public key. An officer's own keys are never
     /// escrowed: a holder of the reset key could copy them, and use them to decrypt the next reset key.
-    pub fn give(&self, officer: &mut User, public: &[u8; 32]) -> Result<()> {
+    pub fn grant_to_officer(&self, officer: &mut User, public: &[u8; 32]) -> Result<()> {
         let former =
-            std::mem::replace(&mut officer.reset_key, UserKeys::give_reset_key(public, &self.secret)?);
-        let which = std::mem::replace(&mut officer.reset_which, self.which);
-        officer.keep_former_reset_key(which, former);
+            std::mem::replace(&mut officer.reset_key, UserKeys::encrypt_reset_key(public, &self.secret)?);
+        let key_id = std::mem::replace(&mut officer.reset_key_id, self.key_id);
+        officer.keep_former_reset_key(key_id, former);
         Ok(())
     }
 
     /// Escrows a user's keys under this reset key. Keys that were escrowed to a public key keep that form, because
     /// nothing proves that they are the user's.
-    pub fn keep(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
-        let is_proved = user.keys_for_reset.is_empty() || user_keys::is_under_reset_key(&user.keys_for_reset);
-        user.keys_for_reset = match is_proved {
+    pub fn escrow(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
+        let is_authenticated =
+            user.escrowed_keys.is_empty() || user_keys::is_under_reset_key(&user.escrowed_keys);
+        user.escrowed_keys = match is_authenticated {
             true => keys.wrap_for_reset(&self.secret)?,
-            false => keys.give_for_reset(&user_keys::reset_public(&self.secret))?,
+            false => keys.encrypt_for_reset(&user_keys::reset_public_key(&self.secret))?,
         };
-        user.reset_which = self.which;
+        user.reset_key_id = self.key_id;
         Ok(())
     }
 
     /// Recovers a user's escrowed keys. Fails with `ActionProhibited` if they are under another reset key, and with
     /// `DeviceError` if decryption fails.
-    pub fn keys_of(&self, user: &User) -> Result<UserKeys> {
-        UserKeys::unwrap_for_reset(&self.secret, &user.keys_for_reset, user.public).map_err(|_| {
-            if user.reset_which == self.which {
+    pub fn recover_keys(&self, user: &User) -> Result<UserKeys> {
+        UserKeys::unwrap_for_reset(&self.secret, &user.escrowed_keys, user.public).map_err(|_| {
+            if user.reset_key_id == self.key_id {
                 return Error::DeviceError.because(format_args!("{}'s keys cannot be decrypted for the reset", user.name));
             }
             Error::ActionProhibited.because(format_args!(
@@ -83,20 +84,20 @@ impl ResetKey {
 
 impl Login {
     /// Decrypts a reset key that was encrypted for this officer.
-    fn open_reset_key(&self, record: &User, sealed: &[u8]) -> Option<Secret> {
-        let take = |keys: &UserKeys| keys.take_reset_key(sealed).ok();
+    fn decrypt_stored_reset_key(&self, record: &User, sealed: &[u8]) -> Option<Secret> {
+        let take = |keys: &UserKeys| keys.decrypt_reset_key(sealed).ok();
         // A host that had not received the officer's new keys encrypted it for the old ones.
         take(&self.keys).or_else(|| record.earlier_keys.open(self.user, &self.keys).iter().find_map(take))
     }
 
     /// Decrypts the current reset key from the officer's record.
-    pub(in crate::token) fn take_reset_key(&self, record: &User) -> Option<Secret> {
-        self.open_reset_key(record, &record.reset_key)
+    pub(in crate::token) fn current_reset_key(&self, record: &User) -> Option<Secret> {
+        self.decrypt_stored_reset_key(record, &record.reset_key)
     }
 
     pub fn former_reset_keys(&self, record: &User) -> Vec<ResetKey> {
-        let open = |(which, sealed): &(ResetKeyId, Vec<u8>)| {
-            self.open_reset_key(record, sealed).map(|secret| ResetKey { secret, which: *which })
+        let open = |(key_id, sealed): &(ResetKeyId, Vec<u8>)| {
+            self.decrypt_stored_reset_key(record, sealed).map(|secret| ResetKey { secret, key_id: *key_id })
         };
         record.former_reset_keys.iter().filter_map(open).collect()
     }
@@ -104,25 +105,26 @@ impl Login {
 
 impl User {
     /// Whether one of these reset keys proves that the present keys are the user's.
-    pub(in crate::token) fn is_proved_by(&self, reset: &[ResetKey]) -> bool {
+    pub(in crate::token) fn is_authenticated_by(&self, reset: &[ResetKey]) -> bool {
         let opens = |reset: &ResetKey| {
-            UserKeys::unwrap_for_reset(&reset.secret, &self.keys_for_reset, self.public).is_ok()
+            UserKeys::unwrap_for_reset(&reset.secret, &self.escrowed_keys, self.public).is_ok()
         };
-        user_keys::is_under_reset_key(&self.keys_for_reset) && reset.iter().any(opens)
+        user_keys::is_under_reset_key(&self.escrowed_keys) && reset.iter().any(opens)
     }
 
     /// Like [`User::link_by_reset_key`], but only if a reset key authenticates the user's current keys. Otherwise
     /// linking is left to the user's next login.
-    pub(in crate::token) fn link_if_proved(&mut self, reset: &[ResetKey]) -> Result<bool> {
-        if self.is_proved_by(reset) { self.link_by_reset_key(reset) } else { Ok(false) }
+    pub(in crate::token) fn link_if_authenticated(&mut self, reset: &[ResetKey]) -> Result<bool> {
+        if self.is_authenticated_by(reset) { self.link_by_reset_key(reset) } else { Ok(false) }
     }
 
     /// Links the unlinked keys that one of these reset keys decrypts, and returns whether there were any. Use it only
     /// on an officer's explicit request: anyone who can write the file could have replaced the user's current keys.
     pub(in crate::token) fn link_by_reset_key(&mut self, reset: &[ResetKey]) -> Result<bool> {
         let open = |one: &UnlinkedKeys| {
-            let with =
-                |reset: &ResetKey| UserKeys::unwrap_for_reset(&reset.secret, &one.for_reset, one.public).ok();
+            let with = |reset: &ResetKey| {
+                UserKeys::unwrap_for_reset(&reset.secret, &one.escrowed_keys, one.public).ok()
+            };
             reset.iter().find_map(with)
         };
         let found: Vec<UserKeys> = self.earlier_keys.unlinked.iter().filter_map(open).collect();
@@ -131,62 +133,76 @@ impl User {
     }
 
     /// Keeps an earlier reset key beside an officer's present one.
-    pub fn keep_former_reset_key(&mut self, which: ResetKeyId, sealed: Vec<u8>) {
-        let known = which == self.reset_which || self.former_reset_keys.iter().any(|(one, _)| *one == which);
+    pub fn keep_former_reset_key(&mut self, key_id: ResetKeyId, sealed: Vec<u8>) {
+        let known =
+            key_id == self.reset_key_id || self.former_reset_keys.iter().any(|(one, _)| *one == key_id);
         if !known && !sealed.is_empty() {
-            self.former_reset_keys.push((which, sealed));
-            self.former_reset_keys.sort_by_key(|(which, _)| std::cmp::Reverse(*which));
-            self.former_reset_keys.truncate(MOST);
+            self.former_reset_keys.push((key_id, sealed));
+            self.former_reset_keys.sort_by_key(|(key_id, _)| std::cmp::Reverse(*key_id));
+            self.former_reset_keys.truncate(MAX_FORMER_RESET_KEYS);
         }
     }
 }
 
 /// Decrypts the reset key from the officer's record. Fails with `UserNotLoggedIn` if the officer's keys cannot decrypt
 /// it.
-pub fn reset_key(change: &mut Change<'_>, officer: &Login) -> Result<ResetKey> {
+pub fn reset_key(change: &mut WriteTransaction<'_>, officer: &Login) -> Result<ResetKey> {
     let user = change.user(officer.user)?.ok_or(Error::UserNotLoggedIn)?;
-    let secret = officer.take_reset_key(&user).ok_or(Error::UserNotLoggedIn)?;
-    Ok(ResetKey { secret, which: user.reset_which })
+    let secret = officer.current_reset_key(&user).ok_or(Error::UserNotLoggedIn)?;
+    Ok(ResetKey { secret, key_id: user.reset_key_id })
 }
 
 /// Escrows a user's keys using only the reset key's public key, from the token record.
-pub fn keep_by_public_half(change: &mut Change<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
-    let (_, fields) = change.own_record()?;
-    let public = fields.bytes(RESET_PUBLIC).try_into();
-    let public = public.map_err(|_| Error::DeviceError.because("the token's public reset key is not available"))?;
-    user.keys_for_reset = keys.give_for_reset(public)?;
-    user.reset_which = ResetKeyId::of(&fields);
+pub fn escrow_to_public_key(
+    change: &mut WriteTransaction<'_>,
+    user: &mut User,
+    keys: &UserKeys,
+) -> Result<()> {
+    let (_, fields) = change.token_record()?;
+    let public = fields.bytes(RESET_PUBLIC_KEY_FIELD).try_into();
+    let public =
+        public.map_err(|_| Error::DeviceError.because("the token's public reset key is not available"))?;
+    user.escrowed_keys = keys.encrypt_for_reset(public)?;
+    user.reset_key_id = ResetKeyId::of(&fields);
     Ok(())
 }
 
 /// Stores the public key of the first reset key in the token record.
-pub fn tell(change: &mut Change<'_>, reset: &Secret) -> Result<()> {
-    change.set_own_field(RESET_PUBLIC, Some(Value::Bytes(user_keys::reset_public(reset).to_vec())))
+pub fn store_reset_public_key(change: &mut WriteTransaction<'_>, reset: &Secret) -> Result<()> {
+    change.set_token_field(
+        RESET_PUBLIC_KEY_FIELD,
+        Some(Value::Bytes(user_keys::reset_public_key(reset).to_vec())),
+    )
 }
 
 /// Prepares the deletion of an officer, so that no secret they may have copied protects later data. With policy
 /// `keeps`, this rotates the reset key and escrows every user's keys under the new one, which takes seconds for ten
 /// thousand users.
-pub fn part_with(change: &mut Change<'_>, acting: &Login, leaving: &User, policy: ResetPolicy) -> Result<()> {
+pub fn prepare_officer_deletion(
+    change: &mut WriteTransaction<'_>,
+    acting: &Login,
+    leaving: &User,
+    policy: ResetPolicy,
+) -> Result<()> {
     match policy {
-        ResetPolicy::Quorum { threshold } => shareholders::leave(change, leaving, threshold),
+        ResetPolicy::Quorum { threshold } => shareholders::withdraw_officer(change, leaving, threshold),
         ResetPolicy::Destroys => Ok(()),
         ResetPolicy::Keeps => {
             let old = reset_key(change, acting)?;
-            let (header, mut fields) = change.own_record()?;
-            if old.which < ResetKeyId::of(&fields) {
+            let (header, mut fields) = change.token_record()?;
+            if old.key_id < ResetKeyId::of(&fields) {
                 return Err(Error::ActionProhibited.because(format_args!(
                     "{} has an older reset key than the token: another officer can pass on the current one by \
                      setting a new password",
                     acting.name
                 )));
             }
-            let new = ResetKey::after(old.which)?;
-            new.which.tell(&mut fields);
-            change.put_own_record(header, &fields)?;
-            for header in change.list(Kind::User)? {
+            let new = ResetKey::generate_next(old.key_id)?;
+            new.key_id.write_to(&mut fields);
+            change.put_token_record(header, &fields)?;
+            for header in change.list(RecordKind::User)? {
                 match change.user(header.id)?.filter(|user| user.header.id != leaving.header.id) {
-                    Some(user) => exchange(change, user, (&old, &new))?,
+                    Some(user) => move_to_new_reset_key(change, user, (&old, &new))?,
                     None => continue,
                 }
             }
@@ -195,15 +211,21 @@ pub fn part_with(change: &mut Change<'_>, acting: &Login, leaving: &User, policy
     }
 }
 
-fn exchange(change: &mut Change<'_>, mut user: User, (old, new): (&ResetKey, &ResetKey)) -> Result<()> {
+fn move_to_new_reset_key(
+    change: &mut WriteTransaction<'_>,
+    mut user: User,
+    (old, new): (&ResetKey, &ResetKey),
+) -> Result<()> {
     if user.role == Role::Officer {
         let public = user.public;
-        new.give(&mut user, &public)?;
+        new.grant_to_officer(&mut user, &public)?;
     } else {
-        user.link_if_proved(std::slice::from_ref(old))?;
-        match old.keys_of(&user) {
-            Ok(keys) => new.keep(&mut user, &keys)?,
-            Err(_) => log::warn!("{}'s keys could not be decrypted for a reset before, and still cannot", user.name),
+        user.link_if_authenticated(std::slice::from_ref(old))?;
+        match old.recover_keys(&user) {
+            Ok(keys) => new.escrow(&mut user, &keys)?,
+            Err(_) => {
+                log::warn!("{}'s keys could not be decrypted for a reset before, and still cannot", user.name)
+            }
         }
     }
     user.save(change)
@@ -214,8 +236,8 @@ fn exchange(change: &mut Change<'_>, mut user: User, (old, new): (&ResetKey, &Re
 ///
 /// An officer receives the current reset key. A user's keys are escrowed under it; if they cannot be decrypted, their
 /// escrow is removed, because a former officer may have kept the old reset key.
-pub fn rejoin(
-    change: &mut Change<'_>,
+pub fn rekey_imported_user(
+    change: &mut WriteTransaction<'_>,
     acting: &Login,
     policy: ResetPolicy,
     old: Option<&Secret>,
@@ -225,24 +247,24 @@ pub fn rejoin(
         return Ok(false);
     }
     let new = reset_key(change, acting)?;
-    let other = user.reset_which != new.which;
+    let other = user.reset_key_id != new.key_id;
     if user.role == Role::Officer {
         let other = other || old.is_none_or(|old| *old != new.secret);
         if other {
             let public = user.public;
-            new.give(user, &public)?;
+            new.grant_to_officer(user, &public)?;
         }
         return Ok(other);
     }
-    if user.keys_for_reset.is_empty() {
+    if user.escrowed_keys.is_empty() {
         return Ok(false);
     }
-    if succeeds(|| new.keys_of(user)) {
-        user.reset_which = new.which;
+    if succeeds(|| new.recover_keys(user)) {
+        user.reset_key_id = new.key_id;
         return Ok(other);
     }
-    match old.and_then(|old| UserKeys::unwrap_for_reset(old, &user.keys_for_reset, user.public).ok()) {
-        Some(keys) => new.keep(user, &keys)?,
+    match old.and_then(|old| UserKeys::unwrap_for_reset(old, &user.escrowed_keys, user.public).ok()) {
+        Some(keys) => new.escrow(user, &keys)?,
         None => {
             log::warn!(
                 "{}: {} does not have the reset key from that time, so no officer can reset this password until \
@@ -250,7 +272,7 @@ pub fn rejoin(
                 user.name,
                 acting.name
             );
-            user.keys_for_reset.clear();
+            user.escrowed_keys.clear();
         }
     }
     Ok(true)

@@ -10,10 +10,10 @@ fn session_key(token: &Token, login: &Arc<Login>) -> Handle {
 }
 
 #[test]
-fn a_deleted_user_is_out_of_every_process() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
-    let officer = here.log_in(Role::Officer, None, OFFICER).unwrap();
+fn deleted_user_is_logged_out_in_every_process() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
+    let officer = here.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     let bob = there.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
     let stored = insert(&there, access(&alice), key("hers", true)).unwrap();
@@ -28,8 +28,8 @@ fn a_deleted_user_is_out_of_every_process() {
     std::thread::sleep(std::time::Duration::from_millis(100));
     assert_eq!(there.key(access(&alice), kept).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(there.key(access(&alice), stored).err(), Some(Error::UserNotLoggedIn));
-    assert!(there.find(access(&alice), &named("hers")).unwrap().is_empty());
-    assert!(alice.ended() && !bob.ended());
+    assert!(there.find(access(&alice), &label_template("hers")).unwrap().is_empty());
+    assert!(alice.has_ended() && !bob.has_ended());
     assert_eq!(insert(&there, access(&alice), key("late", true)), Err(Error::UserNotLoggedIn));
     assert_eq!(insert(&there, access(&alice), key("late", false)), Err(Error::UserNotLoggedIn));
     let again = there.log_in(Role::User, Some("alice"), b"pw-alice");
@@ -39,27 +39,27 @@ fn a_deleted_user_is_out_of_every_process() {
     // A new user with the same name is a different account.
     here.create_user(access(&officer), "alice", Role::User, b"pw-alice").unwrap();
     let other = there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
-    assert!(there.find(access(&other), &named("hers")).unwrap().is_empty());
+    assert!(there.find(access(&other), &label_template("hers")).unwrap().is_empty());
     assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 /// The other process does not poll the file in between, so the write transaction itself must check the user.
 #[test]
-fn nothing_is_stored_for_someone_deleted_a_moment_ago() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
-    let officer = here.log_in(Role::Officer, None, OFFICER).unwrap();
+fn write_by_just_deleted_user_is_rejected() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
+    let officer = here.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     here.delete_user(access(&officer), "alice", false).unwrap();
-    assert!(!alice.ended());
+    assert!(!alice.has_ended());
     assert_eq!(insert(&there, access(&alice), key("late", true)), Err(Error::UserNotLoggedIn));
 }
 
 #[test]
-fn one_officer_always_stays() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
-    let first = here.log_in(Role::Officer, None, OFFICER).unwrap();
+fn last_officer_cannot_be_deleted() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
+    let first = here.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert_eq!(here.delete_user(access(&first), "so", true), Err(Error::ActionProhibited));
     here.create_user(access(&first), "second", Role::Officer, b"pw-second").unwrap();
     let second = there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
@@ -69,7 +69,7 @@ fn one_officer_always_stays() {
     assert_eq!(here.create_user(access(&first), "x", Role::User, b"pw-x"), Err(Error::UserNotLoggedIn));
     let user = there.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
     assert_eq!(there.delete_user(access(&user), "alice", false), Err(Error::UserNotLoggedIn));
-    assert_eq!(there.delete_user(NOBODY, "alice", false), Err(Error::UserNotLoggedIn));
+    assert_eq!(there.delete_user(ANONYMOUS, "alice", false), Err(Error::UserNotLoggedIn));
     assert_eq!(there.delete_user(access(&second), "nobody", false), Err(Error::ArgumentsBad));
     assert_eq!(there.users().unwrap().len(), 4);
 }

@@ -1,61 +1,61 @@
 //! Tests of member removal and epoch rotation. The test simulates the network by passing records between the members.
 
-use super::members::{all_sent, founded};
+use super::members::{drain_outbox, found_test_cluster};
 use super::*;
-use crate::store::{BodyKey, Change, Kind, Mark, RecordRow};
-use crate::token::Joining;
-use crate::token::cluster::epochs::{Learned, learn};
+use crate::store::{BodyKey, RecordKind, RecordRow, ReencryptCursor, WriteTransaction};
+use crate::token::PendingJoin;
+use crate::token::cluster::epochs::{EpochScan, import_epoch_secrets};
 
 /// Joins a new host to the cluster, and copies all records to it.
-fn joined(first: &Token, name: &str) -> (tempfile::TempDir, Token) {
-    let officer = first.log_in(Role::Officer, None, OFFICER).unwrap();
-    let asks = Joining::new(name).unwrap();
-    let welcome = first.welcome(access(&officer), &asks.request).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let config = SlotConfig::for_test(folder.path());
-    asks.open(&welcome.sealed).unwrap().make(&config).unwrap();
+fn join_new_host(first: &Token, name: &str) -> (tempfile::TempDir, Token) {
+    let officer = first.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let pending_join = PendingJoin::new(name).unwrap();
+    let welcome = first.approve_join(access(&officer), &pending_join.request).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let config = SlotConfig::for_test(directory.path());
+    pending_join.open(&welcome.sealed).unwrap().create_token(&config).unwrap();
     let token = Token::new(config);
-    give(&token, &all_records(first));
-    (folder, token)
+    deliver_records(&token, &all_records(first));
+    (directory, token)
 }
 
 fn all_records(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
     let ids = store.all_ids().unwrap();
-    store.write(|change| ids.iter().map(|id| Ok(change.whole(*id)?.unwrap())).collect()).unwrap()
+    store.write(|change| ids.iter().map(|id| Ok(change.full_record(*id)?.unwrap())).collect()).unwrap()
 }
 
-fn as_member<T>(token: &Token, work: impl FnOnce(&mut Change<'_>) -> Result<T>) -> T {
+fn as_member<T>(token: &Token, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> T {
     let store = token.store().unwrap();
     let member = store.member_id().unwrap().unwrap();
-    let done = token.write_from_members((&store, member), work).unwrap();
+    let result = token.write_from_members((&store, member), f).unwrap();
     store.refresh().unwrap();
-    done
+    result
 }
 
-fn give(token: &Token, rows: &[RecordRow]) {
-    as_member(token, |change| rows.iter().try_for_each(|row| change.adopt(row)));
+fn deliver_records(token: &Token, rows: &[RecordRow]) {
+    as_member(token, |change| rows.iter().try_for_each(|row| change.apply_remote(row)));
 }
 
-fn finish(token: &Token) -> Vec<u32> {
-    let mut mark = Mark::default();
-    while let Some(next) = as_member(token, |change| change.reseal(mark, 3)) {
+fn reencrypt_and_drop_old_epochs(token: &Token) -> Vec<u32> {
+    let mut mark = ReencryptCursor::default();
+    while let Some(next) = as_member(token, |change| change.reencrypt_batch(mark, 3)) {
         mark = next;
     }
-    as_member(token, |change| change.drop_epochs())
+    as_member(token, |change| change.drop_old_epochs())
 }
 
 #[test]
-fn who_is_removed_gets_no_later_epoch() {
-    let house = House::new();
-    let one = founded(&house);
-    let ((_two_folder, two), (_out_folder, out)) = (joined(&one, "two"), joined(&one, "out"));
-    let officer = one.log_in(Role::Officer, None, OFFICER).unwrap();
+fn removed_member_cannot_decrypt_later_epochs() {
+    let fixture = TokenFixture::new();
+    let one = found_test_cluster(&fixture);
+    let ((_two_folder, two), (_out_folder, out)) = (join_new_host(&one, "two"), join_new_host(&one, "out"));
+    let officer = one.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let alice = one.log_in(Role::User, None, b"alice:pw-alice").unwrap();
-    all_sent(&one);
+    drain_outbox(&one);
     let (own, other) = (one.member_id().unwrap().unwrap(), out.member_id().unwrap().unwrap());
     assert_eq!(one.remove_member(access(&alice), other), Err(Error::UserNotLoggedIn));
-    assert_eq!(one.remove_member(NOBODY, other), Err(Error::UserNotLoggedIn));
+    assert_eq!(one.remove_member(ANONYMOUS, other), Err(Error::UserNotLoggedIn));
     assert_eq!(one.remove_member(access(&officer), own), Err(Error::ActionProhibited));
     assert_eq!(one.remove_member(access(&officer), Id([1; 16])), Err(Error::ArgumentsBad));
     one.remove_member(access(&officer), other).unwrap();
@@ -63,53 +63,61 @@ fn who_is_removed_gets_no_later_epoch() {
     assert_eq!(one.members().unwrap().len(), 2);
     let new = one.new_epoch(access(&officer)).unwrap();
     assert_eq!(new.number, 2);
-    one.keep_epoch(access(&officer), &one.store().unwrap(), &new).unwrap();
-    let sent = all_sent(&one);
-    assert!(sent.iter().any(|row| row.record.header.kind == Kind::Gone && row.record.header.id == other));
+    one.store_epoch(access(&officer), &one.store().unwrap(), &new).unwrap();
+    let sent = drain_outbox(&one);
+    assert!(
+        sent.iter().any(|row| row.record.header.kind == RecordKind::Gone && row.record.header.id == other)
+    );
     // The remaining member obtains the new secret. The removed one does not, and can tell that it was removed.
     for token in [&two, &out] {
-        give(token, &sent);
-        give(token, std::slice::from_ref(&new.row));
+        deliver_records(token, &sent);
+        deliver_records(token, std::slice::from_ref(&new.row));
     }
-    assert_eq!(as_member(&two, learn), Learned { new: Some(2), missing: None });
-    assert_eq!(as_member(&two, learn), Learned::default(), "once");
-    assert_eq!(as_member(&out, learn), Learned { new: None, missing: Some(2) });
+    assert_eq!(as_member(&two, import_epoch_secrets), EpochScan { new: Some(2), missing: None });
+    assert_eq!(as_member(&two, import_epoch_secrets), EpochScan::default(), "once");
+    assert_eq!(as_member(&out, import_epoch_secrets), EpochScan { new: None, missing: Some(2) });
     assert_eq!((two.was_removed(), out.was_removed()), (Ok(false), Ok(true)));
     // The removed host may receive later writes, but cannot decrypt them.
     let handle = insert(&one, access(&alice), key("after", true)).unwrap();
-    let made = all_sent(&one);
+    let made = drain_outbox(&one);
     let alice = one.set_pin(access(&alice), b"pw-alice", b"alice-new").unwrap().unwrap_or(alice);
-    let changed = all_sent(&one);
+    let changed = drain_outbox(&one);
     let store = out.store().unwrap();
-    for row in changed.iter().filter(|row| row.record.header.kind == Kind::User) {
+    for row in changed.iter().filter(|row| row.record.header.kind == RecordKind::User) {
         assert_eq!(row.record.header.epoch, 2);
-        assert!(store.open_body(&row.record, BodyKey::Seal).is_err());
+        assert!(store.decrypt_body(&row.record, BodyKey::Seal).is_err());
     }
-    let tell = |purpose| {
+    let decrypt_with_old_epoch = |purpose| {
         store.open_for(
             (purpose, Some(1)),
             b"key",
             &one.store().unwrap().seal_for((purpose, Some(2)), b"key", b"x").unwrap(),
         )
     };
-    assert!(tell("strongroom cluster").is_none());
-    give(&two, &made);
-    give(&two, &changed);
+    assert!(decrypt_with_old_epoch("strongroom cluster").is_none());
+    deliver_records(&two, &made);
+    deliver_records(&two, &changed);
     // Each member re-encrypts its records independently, and then drops the earlier epoch.
-    assert_eq!((finish(&one), finish(&two)), (vec![1], vec![1]));
+    assert_eq!(
+        (reencrypt_and_drop_old_epochs(&one), reencrypt_and_drop_old_epochs(&two)),
+        (vec![1], vec![1])
+    );
     assert_eq!(one.epoch(), Ok((2, 0)));
-    assert_eq!(one.store().unwrap().summary().unwrap(), two.store().unwrap().summary().unwrap());
+    assert_eq!(
+        one.store().unwrap().digest_summary().unwrap(),
+        two.store().unwrap().digest_summary().unwrap()
+    );
     let there = two.log_in(Role::User, None, b"alice:alice-new").unwrap();
-    assert_eq!(two.find(access(&there), &named("after")).unwrap().len(), 1);
+    assert_eq!(two.find(access(&there), &label_template("after")).unwrap().len(), 1);
     for token in [&one, &two] {
         assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
     }
     one.destroy(access(&alice), handle).unwrap();
     // A host that joins now gets only the present epoch.
-    let (_folder, three) = joined(&one, "three");
+    let (_folder, three) = join_new_host(&one, "three");
     assert_eq!(three.store().unwrap().ring().epochs.keys().collect::<Vec<_>>(), [&2]);
-    assert_eq!(as_member(&three, learn), Learned::default());
+    assert_eq!(as_member(&three, import_epoch_secrets), EpochScan::default());
     // The removed host still serves what it had.
-    out.log_in(Role::Officer, None, OFFICER).unwrap();
+    out.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert!(!out.users().unwrap().is_empty());
 }

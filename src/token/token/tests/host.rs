@@ -1,34 +1,34 @@
 //! Tests of the host identity (AU): its permissions, its binding to one token file, and its creation.
 
 use super::*;
-use crate::store::Kind;
-use crate::token::records::host::{Appliance, NAME, load};
+use crate::store::RecordKind;
+use crate::token::records::host::{HostIdentity, NAME, load};
 
 /// Attempts each kind of operation with the appliance user's access.
 #[test]
-fn the_host_opens_uses_and_manages_nothing() {
-    let house = House::new();
-    let token = house.process();
+fn appliance_user_cannot_read_use_or_manage_anything() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let store = token.store().unwrap();
     let (alice, so) = (
         token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap(),
-        token.log_in(Role::Officer, None, OFFICER).unwrap(),
+        token.log_in(Role::Officer, None, OFFICER_PIN).unwrap(),
     );
     let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
     let open = insert(&token, access(&alice), key("open", false)).unwrap();
-    let host = Login::of_host(&store).unwrap();
+    let host = Login::for_appliance_user(&store).unwrap();
     let au = access(&host);
     assert_eq!(host.person().role, "AU");
-    assert!(token.find(au, &named("hers")).unwrap().is_empty());
+    assert!(token.find(au, &label_template("hers")).unwrap().is_empty());
     assert_eq!(token.object(au, hers).err(), Some(Error::ObjectHandleInvalid));
     assert_eq!(token.key(au, hers).err(), Some(Error::KeyHandleInvalid));
-    assert_eq!(token.find(au, &named("open")).unwrap(), [open], "as everybody");
+    assert_eq!(token.find(au, &label_template("open")).unwrap(), [open], "as everybody");
     assert_eq!(token.key(au, open).err(), Some(Error::KeyFunctionNotPermitted));
     let forbidden = Some(Error::ActionProhibited);
     assert_eq!(insert(&token, au, key("own", true)).err(), forbidden);
     assert_eq!(insert(&token, au, key("own", false)).err(), forbidden);
     assert_eq!(token.destroy(au, open).err(), forbidden);
-    assert_eq!(token.modify(au, open, named("renamed")).err(), forbidden);
+    assert_eq!(token.modify(au, open, label_template("renamed")).err(), forbidden);
     assert!(token.share(au, hers, &["bob"]).is_err());
     assert_eq!(token.create_user(au, "eve", Role::User, b"pw-eve").err(), forbidden);
     assert_eq!(token.reset_password(au, "alice", b"new-password").err(), forbidden);
@@ -37,14 +37,16 @@ fn the_host_opens_uses_and_manages_nothing() {
     assert_eq!(token.init_pin(au, b"new-password").err(), forbidden);
     assert_eq!(token.audit_lines(au, 1, |_, _| true).err(), forbidden);
     // Its keys are random for each login, so they decrypt no record.
-    for object in store.list(Kind::Object).unwrap().into_iter().filter(|header| header.owner != Id::NONE) {
+    for object in
+        store.list(RecordKind::Object).unwrap().into_iter().filter(|header| header.owner != Id::NONE)
+    {
         let wrapped = store.load_key(object.id, object.owner).unwrap().unwrap();
         assert!(host.keys.open_data_key(object.id, object.owner, &wrapped).is_err());
     }
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty(), "and this is what it may");
     // Nobody can log in as it, delete it, or take its name.
     for role in [Role::User, Role::Officer, Role::Appliance] {
-        for pin in [&b"pw-alice"[..], OFFICER, b""] {
+        for pin in [&b"pw-alice"[..], OFFICER_PIN, b""] {
             assert_eq!(token.log_in(role, Some(NAME), pin).err(), Some(Error::PinIncorrect));
         }
     }
@@ -55,32 +57,32 @@ fn the_host_opens_uses_and_manages_nothing() {
     assert_eq!(token.delete_user(access(&so), NAME, true).err(), none);
     assert_eq!(token.reset_password(access(&so), NAME, b"password").err(), none);
     assert_eq!(token.unlock(access(&so), NAME).err(), none);
-    let config = SlotConfig { default_user: NAME.into(), ..house.config.clone() };
+    let config = SlotConfig { default_user: NAME.into(), ..fixture.config.clone() };
     assert_eq!(Token::new(config).init_pin(access(&so), b"password").err(), none);
 }
 
 #[test]
-fn an_identity_stays_with_its_file_and_its_token() {
-    let house = House::new();
-    let token = house.process();
-    let here: Appliance = token.appliance().unwrap().unwrap();
-    assert_eq!(house.process().appliance().unwrap(), Some(here));
+fn host_identity_is_bound_to_its_token_file() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let here: HostIdentity = token.host_identity().unwrap().unwrap();
+    assert_eq!(fixture.open_token().host_identity().unwrap(), Some(here));
     assert_ne!(Some(here.public), token.audit_key().unwrap(), "not the log's key");
-    let made = || {
-        let so = token.log_in(Role::Officer, None, OFFICER).unwrap();
+    let identity_events = || {
+        let so = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
         let mut events = Vec::new();
-        let take = |entry: crate::audit::Entry, _: &[u8]| {
+        let take = |entry: crate::audit::AuditEntry, _: &[u8]| {
             events.extend(entry.details.get("appliance").map(|name| (entry.event.clone(), name.clone())));
             true
         };
         token.audit_lines(access(&so), 1, take).unwrap();
         events
     };
-    assert_eq!(made(), [("token-initialized".into(), here.fingerprint())]);
+    assert_eq!(identity_events(), [("token-initialized".into(), here.fingerprint())]);
     // A file that Strongroom 0.1.0 restored has no identity. The next officer's login makes one, once, and the log
     // records it.
     let store = token.store().unwrap();
-    let file = rusqlite::Connection::open(&house.config.path).unwrap();
+    let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
     let row = || {
         file.query_row("SELECT value FROM meta WHERE name = 'appliance'", [], |row| row.get::<_, Vec<u8>>(0))
     };
@@ -89,22 +91,22 @@ fn an_identity_stays_with_its_file_and_its_token() {
     assert_eq!(load(&store).unwrap(), None);
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
     token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
-    assert_eq!(token.appliance().unwrap(), None, "users bring none");
-    let first = made();
-    let now = token.appliance().unwrap().unwrap();
+    assert_eq!(token.host_identity().unwrap(), None, "users bring none");
+    let first = identity_events();
+    let now = token.host_identity().unwrap().unwrap();
     assert_ne!(now, here);
     assert_eq!(first[1], ("appliance-made".into(), now.fingerprint()));
-    assert_eq!(made().len(), 2);
+    assert_eq!(identity_events().len(), 2);
     // Both a modified and a truncated row are detected.
     let mut changed = row().unwrap();
     changed[20] ^= 1;
     for wrong in [changed, kept[..40].to_vec()] {
         file.execute("UPDATE meta SET value = ? WHERE name = 'appliance'", [wrong]).unwrap();
-        assert_eq!(token.appliance().err(), Some(Error::DeviceError));
+        assert_eq!(token.host_identity().err(), Some(Error::DeviceError));
         let faults = token.verify(&mut |_, _| {}).unwrap().faults;
         assert_eq!(faults, ["this host's identity (AU) was altered"]);
     }
-    token.initialize(OFFICER, "anew").unwrap();
-    let anew = token.appliance().unwrap().unwrap();
-    assert!(anew != here && anew != now);
+    token.initialize(OFFICER_PIN, "anew").unwrap();
+    let reinitialised = token.host_identity().unwrap().unwrap();
+    assert!(reinitialised != here && reinitialised != now);
 }

@@ -1,7 +1,7 @@
 //! Tests of failed-login counting, including concurrent logins from many processes and threads.
 
 use super::*;
-use crate::store::{BodyKey, Kind};
+use crate::store::{BodyKey, RecordKind};
 use crate::token::records::user::{ReadUsers, User};
 use strongroom_crypto::argon2id::probe::computed;
 
@@ -15,8 +15,8 @@ fn guess(number: usize) -> Vec<u8> {
 
 #[test]
 fn failures_count_across_processes() {
-    let house = House::new();
-    let tokens = [house.process(), house.process()];
+    let fixture = TokenFixture::new();
+    let tokens = [fixture.open_token(), fixture.open_token()];
     tokens[0].log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
     for attempt in 0..5 {
         let wrong = tokens[attempt % 2].log_in(Role::User, Some("bob"), &guess(attempt));
@@ -31,11 +31,11 @@ fn failures_count_across_processes() {
 }
 
 /// Logs in as bob from 12 simulated processes at once, and returns their errors.
-fn logins_at_once(house: &House, password: fn(usize) -> Vec<u8>) -> Vec<Option<Error>> {
+fn concurrent_logins(fixture: &TokenFixture, password: fn(usize) -> Vec<u8>) -> Vec<Option<Error>> {
     let start = std::sync::Barrier::new(12);
     let attempt = |number| {
-        let token = house.process();
-        token.ready().unwrap();
+        let token = fixture.open_token();
+        token.check_ready().unwrap();
         start.wait();
         token.log_in(Role::User, Some("bob"), &password(number)).err()
     };
@@ -46,27 +46,27 @@ fn logins_at_once(house: &House, password: fn(usize) -> Vec<u8>) -> Vec<Option<E
 }
 
 #[test]
-fn right_passwords_at_once_lock_nobody() {
-    let house = House::new();
-    assert_eq!(logins_at_once(&house, |_| b"pw-bob".into()), vec![None; 12]);
-    let bob = house.process().users().unwrap().into_iter().find(|user| user.name == "bob").unwrap();
+fn concurrent_correct_passwords_cause_no_lockout() {
+    let fixture = TokenFixture::new();
+    assert_eq!(concurrent_logins(&fixture, |_| b"pw-bob".into()), vec![None; 12]);
+    let bob = fixture.open_token().users().unwrap().into_iter().find(|user| user.name == "bob").unwrap();
     assert!(!bob.locked && bob.failures == 0);
 }
 
 #[test]
-fn wrong_passwords_at_once_are_tried_no_more_often_than_one_after_another() {
-    let house = House::new();
-    let answers = logins_at_once(&house, guess);
-    let count = |error| answers.iter().filter(|answer| **answer == Some(error)).count();
+fn concurrent_wrong_passwords_cannot_exceed_the_failure_limit() {
+    let fixture = TokenFixture::new();
+    let results = concurrent_logins(&fixture, guess);
+    let count = |error| results.iter().filter(|result| **result == Some(error)).count();
     assert_eq!((count(Error::PinIncorrect), count(Error::PinLocked)), (5, 7));
 }
 
 #[test]
-fn one_wrong_password_counts_once_and_is_stretched_once() {
-    let house = House::new();
-    assert_eq!(logins_at_once(&house, |_| guess(0)), vec![Some(Error::PinIncorrect); 12]);
-    let token = house.process();
-    let salt = record(&token, "bob").stretch.salt;
+fn repeated_wrong_password_is_counted_and_derived_once() {
+    let fixture = TokenFixture::new();
+    assert_eq!(concurrent_logins(&fixture, |_| guess(0)), vec![Some(Error::PinIncorrect); 12]);
+    let token = fixture.open_token();
+    let salt = record(&token, "bob").kdf_params.salt;
     let before = computed(&salt);
     for _ in 0..20 {
         assert_eq!(token.log_in(Role::User, Some("bob"), &guess(0)).err(), Some(Error::PinIncorrect));
@@ -77,9 +77,9 @@ fn one_wrong_password_counts_once_and_is_stretched_once() {
 }
 
 #[test]
-fn a_login_without_the_memory_to_try_is_no_wrong_guess() {
-    let house = House::new();
-    let token = house.process();
+fn kdf_failure_does_not_count_as_failed_login() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let store = token.store().unwrap();
     let bob = || store.user_named("bob").unwrap().unwrap();
     // Argon2id rejects this cost, as it does when memory is short, so the password is never checked.
@@ -87,7 +87,7 @@ fn a_login_without_the_memory_to_try_is_no_wrong_guess() {
     store
         .write(|change| {
             let mut bob = change.user(id)?.unwrap();
-            bob.stretch.memory_kib = 1;
+            bob.kdf_params.memory_kib = 1;
             bob.save(change)
         })
         .unwrap();
@@ -99,65 +99,65 @@ fn a_login_without_the_memory_to_try_is_no_wrong_guess() {
 }
 
 #[test]
-fn threads_that_log_in_together_stretch_the_password_once() {
-    let house = House::new();
-    let token = house.process();
-    let salt = record(&token, "bob").stretch.salt;
+fn concurrent_logins_share_one_key_derivation() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let salt = record(&token, "bob").kdf_params.salt;
     let before = computed(&salt);
     let start = std::sync::Barrier::new(100);
     let log_in = || {
         start.wait();
         token.log_in(Role::User, Some("bob"), b"pw-bob").map(drop)
     };
-    let answers: Vec<_> = std::thread::scope(|scope| {
+    let results: Vec<_> = std::thread::scope(|scope| {
         let all: Vec<_> = (0..100).map(|_| scope.spawn(log_in)).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
     });
-    assert_eq!(answers, vec![Ok(()); 100]);
+    assert_eq!(results, vec![Ok(()); 100]);
     // One derivation is enough. A thread that came a moment too late may have made another.
     let derivations = computed(&salt) - before;
     assert!((1..=4).contains(&derivations), "{derivations}");
 }
 
 #[test]
-fn each_thread_with_a_wrong_password_counts() {
-    let house = House::new();
-    let token = house.process();
+fn wrong_password_of_each_thread_is_counted() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let attempt = |number| token.log_in(Role::User, Some("bob"), &guess(number)).err();
-    let answers: Vec<_> = std::thread::scope(|scope| {
+    let results: Vec<_> = std::thread::scope(|scope| {
         let all: Vec<_> = (0..12).map(|number| scope.spawn(move || attempt(number))).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
     });
-    let count = |error| answers.iter().filter(|answer| **answer == Some(error)).count();
+    let count = |error| results.iter().filter(|result| **result == Some(error)).count();
     assert_eq!((count(Error::PinIncorrect), count(Error::PinLocked)), (5, 7));
 }
 
 #[test]
-fn a_password_that_is_changed_while_the_old_one_is_stretched_is_tried_again() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
+fn login_retries_if_password_changes_during_key_derivation() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
     let before = record(&here, "alice");
     let alice = there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     there.set_pin(access(&alice), b"pw-alice", b"her-own").unwrap();
     let store = here.store().unwrap();
-    assert!(here.prove(&store, &before, b"her-own", None).is_ok(), "it is right now");
+    assert!(here.verify_password(&store, &before, b"her-own", None).is_ok(), "it is right now");
     assert_eq!(record(&here, "alice").failures, 0);
-    assert_eq!(here.prove(&store, &before, b"pw-alice", None).err(), Some(Error::PinIncorrect));
+    assert_eq!(here.verify_password(&store, &before, b"pw-alice", None).err(), Some(Error::PinIncorrect));
     assert_eq!(record(&here, "alice").failures, 1, "it counts once");
 }
 
 /// Earlier builds counted an attempt in field 14 before checking it, and left the count behind if they were killed.
 #[test]
-fn attempts_that_an_earlier_build_left_are_nothing() {
+fn legacy_attempt_counter_is_ignored() {
     const ATTEMPTS: u64 = 14;
-    let house = House::new();
-    let token = house.process();
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let (store, id) = (token.store().unwrap(), record(&token, "bob").header.id);
-    let with_attempts = |change: &mut crate::store::Change<'_>| {
-        let record = change.load(Kind::User, id)?.unwrap();
-        let mut fields = Object::decode(&change.open_body(&record, BodyKey::Seal)?)?;
+    let with_attempts = |change: &mut crate::store::WriteTransaction<'_>| {
+        let record = change.load(RecordKind::User, id)?.unwrap();
+        let mut fields = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
         fields.set(ATTEMPTS, Value::Ulong(5));
-        let next = crate::store::Header { version: record.header.version + 1, ..record.header };
+        let next = crate::store::RecordHeader { version: record.header.version + 1, ..record.header };
         change.put(next, BodyKey::Seal, &fields.encode(), &[])
     };
     store.write(with_attempts).unwrap();
@@ -171,12 +171,13 @@ fn attempts_that_an_earlier_build_left_are_nothing() {
 
 /// Another connection holds the file, like a process that was stopped in the middle of a change.
 #[test]
-fn wrong_passwords_that_cannot_be_written_count_later() {
-    let house = House::new();
-    let token = Token::new(SlotConfig { max_failures: 2, ..house.config.clone() });
-    let file = rusqlite::Connection::open(&house.config.path).unwrap();
-    let briefly =
-        |password: &[u8]| crate::store::briefly(|| token.log_in(Role::User, Some("bob"), password).err());
+fn failures_are_counted_later_if_the_file_is_busy() {
+    let fixture = TokenFixture::new();
+    let token = Token::new(SlotConfig { max_failures: 2, ..fixture.config.clone() });
+    let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
+    let briefly = |password: &[u8]| {
+        crate::store::with_short_timeout(|| token.log_in(Role::User, Some("bob"), password).err())
+    };
     file.execute_batch("BEGIN IMMEDIATE").unwrap();
     assert_eq!(briefly(b"guess 0"), Some(Error::FunctionFailed));
     assert_eq!(briefly(b"pw-bob"), None, "a right one has nothing to write");

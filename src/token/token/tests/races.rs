@@ -6,11 +6,11 @@ use strongroom_model::config::ResetPolicy;
 
 /// The officer acts while the user's C_SetPIN is running the KDF on the new password.
 #[test]
-fn an_officers_reset_or_deletion_is_the_later_word() {
+fn reset_or_deletion_wins_over_concurrent_password_change() {
     for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
-        let house = House::of(policy, &[]);
-        let (here, there) = (house.process(), house.process());
-        let so = there.log_in(Role::Officer, None, OFFICER).unwrap();
+        let fixture = TokenFixture::with_policy(policy, &[]);
+        let (here, there) = (fixture.open_token(), fixture.open_token());
+        let so = there.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
         for deleted in [false, true] {
             let name = if deleted { "bob" } else { "alice" };
             let old = format!("pw-{name}");
@@ -18,8 +18,8 @@ fn an_officers_reset_or_deletion_is_the_later_word() {
             insert(&here, access(&alice), key(name, true)).unwrap();
             let named = [format!("{name}:{old}"), format!("{name}:her-own")];
             // In a session of the user, and in a public one.
-            for session in [access(&alice), NOBODY] {
-                let proved = here.prove_present(session, named[0].as_bytes(), named[1].as_bytes());
+            for session in [access(&alice), ANONYMOUS] {
+                let proved = here.verify_old_password(session, named[0].as_bytes(), named[1].as_bytes());
                 let Ok((login, new)) = proved else { continue };
                 assert_eq!(new, b"her-own");
                 match deleted {
@@ -27,12 +27,12 @@ fn an_officers_reset_or_deletion_is_the_later_word() {
                     false => there.reset_password(access(&so), name, b"the officer's").unwrap(),
                 }
                 assert_eq!(
-                    here.change_own(&login, new, false).err(),
+                    here.change_own_password(&login, new, false).err(),
                     Some(Error::PinIncorrect),
                     "{policy:?} {name}"
                 );
             }
-            let log_in = |password: &[u8]| house.process().log_in(Role::User, Some(name), password);
+            let log_in = |password: &[u8]| fixture.open_token().log_in(Role::User, Some(name), password);
             assert!(log_in(b"her-own").is_err() && log_in(old.as_bytes()).is_err());
             assert_eq!(log_in(b"the officer's").is_ok(), !deleted);
         }
@@ -46,47 +46,47 @@ fn an_officers_reset_or_deletion_is_the_later_word() {
 }
 
 #[test]
-fn who_is_deleted_while_he_logs_in_is_not_let_in() {
-    let house = House::of(ResetPolicy::Destroys, &["other"]);
-    let (here, there) = (house.process(), house.process());
+fn user_deleted_during_login_is_rejected() {
+    let fixture = TokenFixture::with_policy(ResetPolicy::Destroys, &["other"]);
+    let (here, there) = (fixture.open_token(), fixture.open_token());
     let so = there.log_in(Role::Officer, Some("other"), b"pw-other").unwrap();
     let store = here.store().unwrap();
     for (name, role) in [("alice", Role::User), ("bob", Role::User), ("so", Role::Officer)] {
         let user = store.user_named(name).unwrap().unwrap();
-        let password = if name == "so" { OFFICER.to_vec() } else { format!("pw-{name}").into_bytes() };
-        let keys = here.prove(&store, &user, &password, None).unwrap();
+        let password = if name == "so" { OFFICER_PIN.to_vec() } else { format!("pw-{name}").into_bytes() };
+        let keys = here.verify_password(&store, &user, &password, None).unwrap();
         match name {
             // The reset gives the user new keys, and destroys the objects that the old ones protected.
             "bob" => there.reset_password(access(&so), name, b"the officer's").unwrap(),
             _ => drop(there.delete_user(access(&so), name, true).unwrap()),
         }
         let login = Arc::new(Login::new(store.token_id(), user, keys));
-        assert_eq!(here.let_in(&store, login).err(), Some(Error::PinIncorrect), "{name}");
+        assert_eq!(here.register_login(&store, login).err(), Some(Error::PinIncorrect), "{name}");
         assert!(here.log_in(role, Some(name), &password).is_err());
     }
     let other = here.log_in(Role::Officer, Some("other"), b"pw-other").unwrap();
-    assert!(!other.ended());
+    assert!(!other.has_ended());
 }
 
 /// Two callers change a password at the same time. Exactly one new password takes effect, and the user is not locked
 /// out.
 #[test]
-fn of_two_new_passwords_at_once_one_holds() {
-    let house = House::new();
-    let news = [b"the first one", b"another one!!"];
+fn exactly_one_concurrent_password_change_succeeds() {
+    let fixture = TokenFixture::new();
+    let new_passwords = [b"the first one", b"another one!!"];
     let change = |new: &[u8]| {
-        let token = house.process();
+        let token = fixture.open_token();
         let alice = token.log_in(Role::User, Some("alice"), b"pw-alice")?;
         token.set_pin(access(&alice), b"pw-alice", new).map(drop)
     };
-    let done: Vec<_> = std::thread::scope(|scope| {
-        let both: Vec<_> = news.iter().map(|new| scope.spawn(|| change(*new))).collect();
+    let results: Vec<_> = std::thread::scope(|scope| {
+        let both: Vec<_> = new_passwords.iter().map(|new| scope.spawn(|| change(*new))).collect();
         both.into_iter().map(|one| one.join().unwrap()).collect()
     });
-    let token = house.process();
-    let opens = news.map(|new| token.log_in(Role::User, Some("alice"), new).is_ok());
-    assert_eq!(opens.iter().filter(|opens| **opens).count(), 1, "{done:?}");
+    let token = fixture.open_token();
+    let opens = new_passwords.map(|new| token.log_in(Role::User, Some("alice"), new).is_ok());
+    assert_eq!(opens.iter().filter(|opens| **opens).count(), 1, "{results:?}");
     // The caller that got a success result has the working password.
-    let believed = done.iter().zip(opens).filter(|(done, _)| done.is_ok());
-    assert!(believed.clone().count() == 1 && believed.clone().all(|(_, opens)| opens), "{done:?}");
+    let succeeded = results.iter().zip(opens).filter(|(results, _)| results.is_ok());
+    assert!(succeeded.clone().count() == 1 && succeeded.clone().all(|(_, opens)| opens), "{results:?}");
 }

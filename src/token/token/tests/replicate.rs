@@ -2,78 +2,78 @@
 
 use super::*;
 use crate::store::RecordRow;
-use crate::token::Taken;
+use crate::token::ImportOutcome;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 
 struct Clones {
-    _folder: tempfile::TempDir,
-    house: House,
+    _directory: tempfile::TempDir,
+    fixture: TokenFixture,
     here: Token,
     there: Token,
 }
 
 impl Clones {
     /// Clones the fixture's token, so that both have the same users.
-    fn of(house: House) -> Clones {
-        let here = house.process();
-        let folder = tempfile::tempdir().unwrap();
+    fn of(fixture: TokenFixture) -> Clones {
+        let here = fixture.open_token();
+        let directory = tempfile::tempdir().unwrap();
         let config =
-            SlotConfig { reset_policy: here.config.reset_policy, ..SlotConfig::for_test(folder.path()) };
+            SlotConfig { reset_policy: here.config.reset_policy, ..SlotConfig::for_test(directory.path()) };
         let there = Token::new(config);
-        there.clone_of(&here, "there").unwrap();
-        Clones { _folder: folder, house, here, there }
+        there.create_as_clone_of(&here, "there").unwrap();
+        Clones { _directory: directory, fixture, here, there }
     }
 
     fn new() -> Clones {
-        Clones::of(House::new())
+        Clones::of(TokenFixture::new())
     }
 
-    fn user(&self, name: &str) -> Result<Taken> {
+    fn copy_user(&self, name: &str) -> Result<ImportOutcome> {
         let (here, there) = (officer(&self.here), officer(&self.there));
         self.here.replicate_user(access(&here), name, &self.there, access(&there))
     }
 
     /// The owner copies the key.
-    fn key(&self, name: &str, label: &str) -> Result<Taken> {
-        let (here, there) = (person(&self.here, name), person(&self.there, name));
-        let handle = self.here.find(access(&here), &named(label)).unwrap()[0];
+    fn key(&self, name: &str, label: &str) -> Result<ImportOutcome> {
+        let (here, there) = (log_in_user(&self.here, name), log_in_user(&self.there, name));
+        let handle = self.here.find(access(&here), &label_template(label)).unwrap()[0];
         one(self.here.replicate(access(&here), &[handle], &self.there, access(&there)))
     }
 
     /// An officer copies an object.
-    fn record(&self, id: Id) -> Result<Taken> {
+    fn copy_record(&self, id: Id) -> Result<ImportOutcome> {
         let (here, there) = (officer(&self.here), officer(&self.there));
         one(self.here.replicate_records(access(&here), &[id], &self.there, access(&there)))
     }
 }
 
 /// The result of copying one object.
-fn one(results: Result<Vec<Taken>>) -> Result<Taken> {
+fn one(results: Result<Vec<ImportOutcome>>) -> Result<ImportOutcome> {
     results.map(|results| results[0])
 }
 
 fn officer(token: &Token) -> Arc<Login> {
-    token.log_in(Role::Officer, None, OFFICER).unwrap()
+    token.log_in(Role::Officer, None, OFFICER_PIN).unwrap()
 }
 
-fn person(token: &Token, name: &str) -> Arc<Login> {
+fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
 }
 
-fn make(token: &Token, name: &str, label: &str) -> (Handle, Id) {
-    let login = person(token, name);
+fn create_key(token: &Token, name: &str, label: &str) -> (Handle, Id) {
+    let login = log_in_user(token, name);
     let handle = insert(token, access(&login), key(label, true)).unwrap();
     (handle, token.resolve(access(&login), handle).unwrap().0.unwrap().header.id)
 }
 
 fn value(token: &Token, login: &Arc<Login>, label: &str) -> Option<Vec<u8>> {
-    let handle = *token.find(access(login), &named(label)).unwrap().first()?;
+    let handle = *token.find(access(login), &label_template(label)).unwrap().first()?;
     Some(token.object(access(login), handle).unwrap().object().bytes(CKA_VALUE).to_vec())
 }
 
 fn row(token: &Token, id: Id) -> Option<RecordRow> {
-    token.store().unwrap().whole(id).unwrap()
+    token.store().unwrap().full_record(id).unwrap()
 }
 
 fn events(token: &Token, wanted: &str) -> usize {
@@ -88,25 +88,29 @@ fn events(token: &Token, wanted: &str) -> usize {
 }
 
 #[test]
-fn a_key_goes_with_owner_shares_and_version() {
+fn copied_key_keeps_owner_grantees_and_version() {
     let clones = Clones::new();
-    let (handle, id) = make(&clones.here, "alice", "hers");
-    let alice = person(&clones.here, "alice");
+    let (handle, id) = create_key(&clones.here, "alice", "hers");
+    let alice = log_in_user(&clones.here, "alice");
     clones.here.share(access(&alice), handle, &["bob"]).unwrap();
-    assert_eq!(value(&clones.there, &person(&clones.there, "alice"), "hers"), None, "by itself nothing goes");
-    assert_eq!(clones.key("alice", "hers"), Ok(Taken::Done));
+    assert_eq!(
+        value(&clones.there, &log_in_user(&clones.there, "alice"), "hers"),
+        None,
+        "by itself nothing goes"
+    );
+    assert_eq!(clones.key("alice", "hers"), Ok(ImportOutcome::Imported));
     assert_eq!(row(&clones.there, id), row(&clones.here, id));
     for name in ["alice", "bob"] {
-        assert_eq!(value(&clones.there, &person(&clones.there, name), "hers"), Some(vec![7; 32]));
+        assert_eq!(value(&clones.there, &log_in_user(&clones.there, name), "hers"), Some(vec![7; 32]));
     }
-    assert_eq!(clones.key("alice", "hers"), Ok(Taken::Same));
+    assert_eq!(clones.key("alice", "hers"), Ok(ImportOutcome::Unchanged));
     // A later version replaces the copy. An older one does not replace a newer one.
-    clones.here.modify(access(&alice), handle, named("newer")).unwrap();
-    assert_eq!(clones.key("alice", "newer"), Ok(Taken::Done));
-    let her = person(&clones.there, "alice");
-    let there = clones.there.find(access(&her), &named("newer")).unwrap()[0];
-    clones.there.modify(access(&her), there, named("newest")).unwrap();
-    clones.there.modify(access(&her), there, named("newest of all")).unwrap();
+    clones.here.modify(access(&alice), handle, label_template("newer")).unwrap();
+    assert_eq!(clones.key("alice", "newer"), Ok(ImportOutcome::Imported));
+    let her = log_in_user(&clones.there, "alice");
+    let there = clones.there.find(access(&her), &label_template("newer")).unwrap()[0];
+    clones.there.modify(access(&her), there, label_template("newest")).unwrap();
+    clones.there.modify(access(&her), there, label_template("newest of all")).unwrap();
     assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
     assert!(value(&clones.there, &her, "newest of all").is_some());
     // Nor does copying restore a destroyed key.
@@ -118,29 +122,29 @@ fn a_key_goes_with_owner_shares_and_version() {
 }
 
 #[test]
-fn only_owners_and_officers_take_keys_there() {
+fn only_owners_and_officers_can_copy_keys() {
     let clones = Clones::new();
-    let (handle, id) = make(&clones.here, "alice", "hers");
-    let alice = person(&clones.here, "alice");
+    let (handle, id) = create_key(&clones.here, "alice", "hers");
+    let alice = log_in_user(&clones.here, "alice");
     clones.here.share(access(&alice), handle, &["bob"]).unwrap();
-    let (bob, his) = (person(&clones.here, "bob"), person(&clones.there, "bob"));
-    let shared = clones.here.find(access(&bob), &named("hers")).unwrap()[0];
+    let (bob, his) = (log_in_user(&clones.here, "bob"), log_in_user(&clones.there, "bob"));
+    let shared = clones.here.find(access(&bob), &label_template("hers")).unwrap()[0];
     let refused = clones.here.replicate(access(&bob), &[shared], &clones.there, access(&his));
     assert_eq!(refused, Err(Error::ActionProhibited), "a sharer");
     // The same applies to copying by id. The caller must be the owner or an officer at both tokens.
-    let hers = person(&clones.there, "alice");
+    let hers = log_in_user(&clones.there, "alice");
     let (boss, chief) = (officer(&clones.here), officer(&clones.there));
     for (login, there) in [(&bob, &his), (&bob, &hers), (&bob, &chief), (&alice, &his), (&boss, &his)] {
         let refused = clones.here.replicate_records(access(login), &[id], &clones.there, access(there));
         assert_eq!(refused, Err(Error::ObjectHandleInvalid));
     }
-    let nobody = clones.here.replicate_records(NOBODY, &[id], &clones.there, access(&chief));
+    let nobody = clones.here.replicate_records(ANONYMOUS, &[id], &clones.there, access(&chief));
     assert_eq!(nobody, Err(Error::UserNotLoggedIn));
     let reader = Access { write: false, ..access(&alice) };
     let refused = clones.here.replicate(reader, &[handle], &clones.there, access(&hers));
     assert_eq!(refused, Err(Error::SessionReadOnly));
     assert_eq!(row(&clones.there, id), None);
-    assert_eq!(clones.record(id), Ok(Taken::Done), "an officer, who never sees it");
+    assert_eq!(clones.copy_record(id), Ok(ImportOutcome::Imported), "an officer, who never sees it");
     assert!(value(&clones.there, &hers, "hers").is_some());
     for name in ["alice", "nobody"] {
         let by_user = clones.here.replicate_user(access(&alice), name, &clones.there, access(&hers));
@@ -149,76 +153,77 @@ fn only_owners_and_officers_take_keys_there() {
 }
 
 #[test]
-fn a_key_waits_for_its_people() {
+fn key_copy_requires_owner_and_grantees_at_the_clone() {
     let clones = Clones::new();
     let boss = officer(&clones.here);
     for name in ["carol", "dave"] {
         clones.here.create_user(access(&boss), name, Role::User, format!("pw-{name}").as_bytes()).unwrap();
     }
-    let (handle, id) = make(&clones.here, "carol", "hers");
-    let carol = person(&clones.here, "carol");
+    let (handle, id) = create_key(&clones.here, "carol", "hers");
+    let carol = log_in_user(&clones.here, "carol");
     clones.here.share(access(&carol), handle, &["dave"]).unwrap();
-    let take = || clones.record(id);
+    let take = || clones.copy_record(id);
     assert_eq!(take(), Err(Error::ActionProhibited), "no owner");
-    assert_eq!(clones.user("carol"), Ok(Taken::Done));
+    assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
     assert_eq!(take(), Err(Error::ActionProhibited), "no sharer");
-    assert_eq!(clones.user("dave"), Ok(Taken::Done));
-    assert_eq!(clones.user("dave"), Ok(Taken::Same));
-    assert_eq!(take(), Ok(Taken::Done));
+    assert_eq!(clones.copy_user("dave"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.copy_user("dave"), Ok(ImportOutcome::Unchanged));
+    assert_eq!(take(), Ok(ImportOutcome::Imported));
     for name in ["carol", "dave"] {
-        assert_eq!(value(&clones.there, &person(&clones.there, name), "hers"), Some(vec![7; 32]));
+        assert_eq!(value(&clones.there, &log_in_user(&clones.there, name), "hers"), Some(vec![7; 32]));
     }
     // A password reset keeps the user's keys, and the new password can be copied.
     clones.here.reset_password(access(&boss), "carol", b"pw-later").unwrap();
-    assert_eq!(clones.user("carol"), Ok(Taken::Done));
+    assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
     assert!(clones.there.log_in(Role::User, Some("carol"), b"pw-carol").is_err());
     let hers = clones.there.log_in(Role::User, Some("carol"), b"pw-later").unwrap();
     assert!(value(&clones.there, &hers, "hers").is_some());
 }
 
 /// Replaces a temporary password with the same text, which renews the user's keys.
-fn own(token: &Token, name: &str) {
-    let (login, password) = (person(token, name), format!("pw-{name}").into_bytes());
+fn choose_password(token: &Token, name: &str) {
+    let (login, password) = (log_in_user(token, name), format!("pw-{name}").into_bytes());
     token.set_pin(access(&login), &password, &password).unwrap().expect("new keys");
 }
 
 #[test]
-fn keys_reach_users_who_have_other_keys_there() {
+fn data_keys_are_rewrapped_for_users_with_different_keys() {
     for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
-        let clones = Clones::of(House::of(policy, &[]));
-        let alice = person(&clones.here, "alice");
+        let clones = Clones::of(TokenFixture::with_policy(policy, &[]));
+        let alice = log_in_user(&clones.here, "alice");
         for label in ["before", "by her", "by an officer"] {
-            let (handle, _) = make(&clones.here, "alice", label);
+            let (handle, _) = create_key(&clones.here, "alice", label);
             clones.here.share(access(&alice), handle, &["bob"]).unwrap();
         }
-        assert_eq!(clones.key("alice", "before"), Ok(Taken::Done));
-        own(&clones.here, "alice");
-        own(&clones.there, "bob");
+        assert_eq!(clones.key("alice", "before"), Ok(ImportOutcome::Imported));
+        choose_password(&clones.here, "alice");
+        choose_password(&clones.there, "bob");
         let opens = |label: &str| {
-            ["alice", "bob"].map(|name| value(&clones.there, &person(&clones.there, name), label).is_some())
+            ["alice", "bob"]
+                .map(|name| value(&clones.there, &log_in_user(&clones.there, name), label).is_some())
         };
-        assert_eq!(clones.key("alice", "by her"), Ok(Taken::Done), "{policy:?}");
-        assert_eq!(clones.key("alice", "by her"), Ok(Taken::Same), "{policy:?}");
+        assert_eq!(clones.key("alice", "by her"), Ok(ImportOutcome::Imported), "{policy:?}");
+        assert_eq!(clones.key("alice", "by her"), Ok(ImportOutcome::Unchanged), "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
         // With policy `keeps`, an officer can rewrap the data key for them.
-        let alice = person(&clones.here, "alice");
-        let handle = clones.here.find(access(&alice), &named("by an officer")).unwrap()[0];
+        let alice = log_in_user(&clones.here, "alice");
+        let handle = clones.here.find(access(&alice), &label_template("by an officer")).unwrap()[0];
         let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
         let keeps = policy == ResetPolicy::Keeps;
-        let taken = if keeps { Ok(Taken::Done) } else { Err(Error::ActionProhibited) };
-        assert_eq!((clones.record(id), opens("by an officer")), (taken, [keeps; 2]));
+        let taken = if keeps { Ok(ImportOutcome::Imported) } else { Err(Error::ActionProhibited) };
+        assert_eq!((clones.copy_record(id), opens("by an officer")), (taken, [keeps; 2]));
         // Alice's record with her new keys is copied only if they can decrypt all her objects at the clone.
-        assert_eq!(clones.user("alice"), taken, "{policy:?}");
+        assert_eq!(clones.copy_user("alice"), taken, "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
         assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
     }
 }
 
 #[test]
-fn an_officer_names_a_key_and_all_versions_go() {
+fn officer_finds_all_versions_from_any_version_id() {
     let clones = Clones::new();
-    let alice = person(&clones.here, "alice");
-    let (first, id) = make(&clones.here, "alice", "orders");
+    let alice = log_in_user(&clones.here, "alice");
+    let (first, id) = create_key(&clones.here, "alice", "orders");
     let second = clones.here.rotate(access(&alice), first).unwrap().key;
     let third = clones.here.rotate(access(&alice), second).unwrap().key;
     let ids = [first, second, third]
@@ -239,9 +244,9 @@ fn an_officer_names_a_key_and_all_versions_go() {
 }
 
 #[test]
-fn trust_that_ended_there_does_not_come_back() {
+fn copy_does_not_restore_trust_revoked_at_the_clone() {
     let clones = Clones::new();
-    let alice = person(&clones.here, "alice");
+    let alice = log_in_user(&clones.here, "alice");
     let mut wrapping = key("wrapping", true);
     for (kind, value) in
         [(CKA_WRAP, true), (CKA_LOCAL, true), (CKA_ALWAYS_SENSITIVE, true), (CKA_NEVER_EXTRACTABLE, true)]
@@ -251,10 +256,10 @@ fn trust_that_ended_there_does_not_come_back() {
     let handle = insert(&clones.here, access(&alice), wrapping).unwrap();
     let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
     clones.here.trust(access(&officer(&clones.here)), id, true).unwrap();
-    assert_eq!(clones.key("alice", "wrapping"), Ok(Taken::Done));
+    assert_eq!(clones.key("alice", "wrapping"), Ok(ImportOutcome::Imported));
     let trusted = |token: &Token| {
-        let login = person(token, "alice");
-        let found = token.find(access(&login), &named("wrapping")).unwrap()[0];
+        let login = log_in_user(token, "alice");
+        let found = token.find(access(&login), &label_template("wrapping")).unwrap()[0];
         token.object(access(&login), found).unwrap().object().flag(CKA_TRUSTED)
     };
     assert!(trusted(&clones.there));
@@ -262,12 +267,12 @@ fn trust_that_ended_there_does_not_come_back() {
     for value in [b"a", b"b", b"c"] {
         clones.here.modify(access(&alice), handle, vec![(CKA_ID, Value::Bytes(value.to_vec()))]).unwrap();
     }
-    assert_eq!(clones.key("alice", "wrapping"), Ok(Taken::Done));
+    assert_eq!(clones.key("alice", "wrapping"), Ok(ImportOutcome::Imported));
     assert_eq!((trusted(&clones.here), trusted(&clones.there)), (true, false));
 }
 
 #[test]
-fn a_user_comes_with_the_way_back_to_his_keys() {
+fn copied_user_is_escrowed_under_the_clones_reset_key() {
     let clones = Clones::new();
     // The clone has another reset key by now, because one of its officers was deleted.
     let chief = officer(&clones.there);
@@ -275,61 +280,61 @@ fn a_user_comes_with_the_way_back_to_his_keys() {
     clones.there.delete_user(access(&chief), "leaving", false).unwrap();
     let boss = officer(&clones.here);
     clones.here.create_user(access(&boss), "carol", Role::User, b"pw-carol").unwrap();
-    make(&clones.here, "carol", "hers");
-    assert_eq!(clones.user("carol"), Ok(Taken::Done));
-    assert_eq!(clones.key("carol", "hers"), Ok(Taken::Done));
+    create_key(&clones.here, "carol", "hers");
+    assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.key("carol", "hers"), Ok(ImportOutcome::Imported));
     clones.there.reset_password(access(&officer(&clones.there)), "carol", b"pw-there").unwrap();
     let carol = clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
     assert_eq!(value(&clones.there, &carol, "hers"), Some(vec![7; 32]));
     // An older password does not replace a newer one, and a user does not replace another one with the same name.
-    assert_eq!(clones.user("carol"), Err(Error::ActionProhibited));
+    assert_eq!(clones.copy_user("carol"), Err(Error::ActionProhibited));
     clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
     for token in [&clones.here, &clones.there] {
         token.create_user(access(&officer(token)), "twice", Role::User, b"pw-twice").unwrap();
     }
-    assert_eq!(clones.user("twice"), Err(Error::ActionProhibited));
-    assert_eq!(clones.user("nobody"), Err(Error::ArgumentsBad));
+    assert_eq!(clones.copy_user("twice"), Err(Error::ActionProhibited));
+    assert_eq!(clones.copy_user("nobody"), Err(Error::ArgumentsBad));
     // A user who was deleted there stays deleted.
     clones.there.delete_user(access(&officer(&clones.there)), "bob", true).unwrap();
-    assert_eq!(clones.user("bob"), Err(Error::ActionProhibited));
+    assert_eq!(clones.copy_user("bob"), Err(Error::ActionProhibited));
     // A copied officer can reset passwords at the clone immediately.
     clones.here.create_user(access(&boss), "second", Role::Officer, b"pw-second").unwrap();
-    assert_eq!(clones.user("second"), Ok(Taken::Done));
+    assert_eq!(clones.copy_user("second"), Ok(ImportOutcome::Imported));
     let second = clones.there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
     clones.there.reset_password(access(&second), "carol", b"pw-third").unwrap();
     assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
 }
 
 #[test]
-fn an_officer_of_a_quorum_comes_without_a_part() {
+fn copied_officer_is_not_a_shareholder_at_the_clone() {
     let policy = strongroom_model::config::ResetPolicy::Quorum { threshold: 2 };
-    let clones = Clones::of(House::of(policy, &["first", "second"]));
+    let clones = Clones::of(TokenFixture::with_policy(policy, &["first", "second"]));
     let boss = officer(&clones.here);
     let first = shareholders::officer(&clones.here, "first");
     clones.here.create_user(access(&boss), "third", Role::Officer, b"pw-third").unwrap();
-    shareholders::own_password(&clones.here, "third");
+    shareholders::choose_password(&clones.here, "third");
     clones.here.request_reset(access(&boss), "third").unwrap();
     clones.here.approve_reset(access(&first), "third").unwrap();
-    assert_eq!(shareholders::part(&clones.here, "third"), Some(Part::Holds));
-    assert_eq!(clones.user("third"), Ok(Taken::Done));
+    assert_eq!(shareholders::shareholder_status(&clones.here, "third"), Some(ShareholderStatus::Shareholder));
+    assert_eq!(clones.copy_user("third"), Ok(ImportOutcome::Imported));
     assert_eq!(
-        shareholders::part(&clones.there, "third"),
-        Some(Part::Given),
+        shareholders::shareholder_status(&clones.there, "third"),
+        Some(ShareholderStatus::TemporaryPassword),
         "the officers there say so, or not"
     );
 }
 
 #[test]
-fn only_clones_replicate() {
-    let (clones, other) = (Clones::new(), House::new());
-    let (_, id) = make(&clones.here, "alice", "hers");
-    let stranger = other.process();
-    let (boss, chief) = (officer(&clones.here), officer(&stranger));
-    let take = clones.here.replicate_records(access(&boss), &[id], &stranger, access(&chief));
+fn copying_requires_a_clone_as_destination() {
+    let (clones, other) = (Clones::new(), TokenFixture::new());
+    let (_, id) = create_key(&clones.here, "alice", "hers");
+    let unrelated = other.open_token();
+    let (boss, chief) = (officer(&clones.here), officer(&unrelated));
+    let take = clones.here.replicate_records(access(&boss), &[id], &unrelated, access(&chief));
     assert_eq!(take, Err(Error::ActionProhibited), "another seal key");
-    let user = clones.here.replicate_user(access(&boss), "alice", &stranger, access(&chief));
+    let user = clones.here.replicate_user(access(&boss), "alice", &unrelated, access(&chief));
     assert_eq!(user, Err(Error::ActionProhibited));
-    let same = clones.house.process();
+    let same = clones.fixture.open_token();
     let itself = officer(&same);
     let take = clones.here.replicate_records(access(&boss), &[id], &same, access(&itself));
     assert_eq!(take, Err(Error::ActionProhibited));

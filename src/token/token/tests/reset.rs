@@ -2,7 +2,7 @@
 //! passwords, and uses the store and the keys directly.
 
 use super::*;
-use crate::store::{BodyKey, Kind};
+use crate::store::{BodyKey, RecordKind};
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use strongroom_crypto::{Secret, shamir};
@@ -11,7 +11,7 @@ use strongroom_model::config::ResetPolicy;
 pub const QUORUM: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
 
 /// An offline attacker, with every key that can be derived from the known passwords.
-pub struct Thief<'a> {
+pub struct OfflineAttacker<'a> {
     store: &'a Store,
     users: Vec<User>,
     keys: Vec<UserKeys>,
@@ -20,41 +20,46 @@ pub struct Thief<'a> {
     kept_data_keys: Vec<Secret>,
 }
 
-impl<'a> Thief<'a> {
-    pub fn new(store: &'a Store, accomplices: &[&Arc<Login>]) -> Thief<'a> {
+impl<'a> OfflineAttacker<'a> {
+    pub fn new(store: &'a Store, accomplices: &[&Arc<Login>]) -> OfflineAttacker<'a> {
         let keys = accomplices.iter().map(|accomplice| accomplice.keys.clone()).collect();
-        let mut thief =
-            Thief { store, users: Vec::new(), keys, kept_secrets: Vec::new(), kept_data_keys: Vec::new() };
-        thief.look();
-        thief
+        let mut attacker = OfflineAttacker {
+            store,
+            users: Vec::new(),
+            keys,
+            kept_secrets: Vec::new(),
+            kept_data_keys: Vec::new(),
+        };
+        attacker.reload();
+        attacker
     }
 
     /// Reloads the user records, and recovers every user's keys that the known secrets decrypt.
-    pub fn look(&mut self) {
+    pub fn reload(&mut self) {
         let store = self.store;
-        let load = |header: crate::store::Header| {
-            let record = store.load(Kind::User, header.id).unwrap().unwrap();
-            User::decode(header, &store.open_body(&record, BodyKey::Seal).unwrap()).unwrap()
+        let load = |header: crate::store::RecordHeader| {
+            let record = store.load(RecordKind::User, header.id).unwrap().unwrap();
+            User::decode(header, &store.decrypt_body(&record, BodyKey::Seal).unwrap()).unwrap()
         };
-        self.users = store.list(Kind::User).unwrap().into_iter().map(load).collect();
-        while self.learn() {}
+        self.users = store.list(RecordKind::User).unwrap().into_iter().map(load).collect();
+        while self.recover_next_user() {}
     }
 
     /// Saves every secret that can be derived from the file's current state.
-    pub fn keep(&mut self) {
+    pub fn save_secrets(&mut self) {
         self.kept_secrets.extend(self.users.iter().flat_map(|user| self.secrets(user)).collect::<Vec<_>>());
-        for header in self.store.list(Kind::Object).unwrap() {
+        for header in self.store.list(RecordKind::Object).unwrap() {
             self.kept_data_keys.extend(self.data_keys(header.id));
         }
     }
 
     /// Returns the data keys of an object that the attacker can unwrap.
     fn data_keys(&self, object: Id) -> Vec<Secret> {
-        let holders = self.store.holders(object).unwrap();
-        let pairs = holders.iter().flat_map(|holder| self.keys.iter().map(move |keys| (*holder, keys)));
-        let open = |(holder, keys): (Id, &UserKeys)| {
-            let wrapped = self.store.load_key(object, holder).unwrap()?;
-            keys.open_data_key(object, holder, &wrapped).ok()
+        let grantees = self.store.grantees(object).unwrap();
+        let pairs = grantees.iter().flat_map(|grantee| self.keys.iter().map(move |keys| (*grantee, keys)));
+        let open = |(grantee, keys): (Id, &UserKeys)| {
+            let wrapped = self.store.load_key(object, grantee).unwrap()?;
+            keys.open_data_key(object, grantee, &wrapped).ok()
         };
         pairs.filter_map(open).collect()
     }
@@ -64,7 +69,7 @@ impl<'a> Thief<'a> {
         let mut secrets: Vec<Secret> = self.kept_secrets.clone();
         for (user, keys) in self.users.iter().flat_map(|user| self.keys.iter().map(move |keys| (user, keys)))
         {
-            secrets.extend(keys.take_reset_key(&user.reset_key).ok());
+            secrets.extend(keys.decrypt_reset_key(&user.reset_key).ok());
         }
         let mut shares = Vec::new();
         let requests = of.request.iter().flat_map(|request| {
@@ -77,26 +82,27 @@ impl<'a> Thief<'a> {
             .iter()
             .map(|(officer, sealed)| (sealed, [&b"share"[..], &of.header.id.0, &officer.0].concat()));
         for (sealed, purpose) in dealt.chain(requests) {
-            shares.extend(self.keys.iter().filter_map(|keys| keys.take_reset_share(&purpose, sealed).ok()));
+            shares
+                .extend(self.keys.iter().filter_map(|keys| keys.decrypt_reset_share(&purpose, sealed).ok()));
         }
-        for most in 1..=shares.len() {
-            secrets.extend(shares.windows(most).filter_map(|some| shamir::combine(some).ok()));
+        for window in 1..=shares.len() {
+            secrets.extend(shares.windows(window).filter_map(|some| shamir::combine(some).ok()));
         }
         secrets.extend(shares);
         // Also try the secrets that the attacker has anyway, and keys meant for other purposes.
-        secrets.extend(self.keys.iter().flat_map(|keys| [keys.own.clone(), keys.private.clone()]));
+        secrets.extend(self.keys.iter().flat_map(|keys| [keys.wrapping_key.clone(), keys.private.clone()]));
         secrets.extend([&b"password pepper"[..], b""].map(|purpose| self.store.derived_secret(purpose)));
         secrets
     }
 
     /// Tries to recover one more user's keys, and returns whether it succeeded.
-    fn learn(&mut self) -> bool {
+    fn recover_next_user(&mut self) -> bool {
         for user in &self.users {
             if self.keys.iter().any(|keys| keys.public == user.public) {
                 continue;
             }
             for secret in self.secrets(user) {
-                let opened = UserKeys::unwrap_for_reset(&secret, &user.keys_for_reset, user.public)
+                let opened = UserKeys::unwrap_for_reset(&secret, &user.escrowed_keys, user.public)
                     .or_else(|_| UserKeys::unwrap(&secret, &user.keys));
                 if let Ok(keys) = opened {
                     self.keys.push(keys);
@@ -108,43 +114,43 @@ impl<'a> Thief<'a> {
     }
 
     /// Returns the number of private objects that the attacker can decrypt, and the total.
-    pub fn opens(&self) -> (usize, usize) {
+    pub fn decryptable_objects(&self) -> (usize, usize) {
         let private: Vec<_> =
             objects(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
-        let opens = |header: &&crate::store::Header| {
-            let record = self.store.load(Kind::Object, header.id).unwrap().unwrap();
+        let decryptable_objects = |header: &&crate::store::RecordHeader| {
+            let record = self.store.load(RecordKind::Object, header.id).unwrap().unwrap();
             let data_keys = self.data_keys(header.id);
             let mut data_keys = data_keys.iter().chain(&self.kept_data_keys);
             let with_data_key =
-                data_keys.any(|key| self.store.open_body(&record, BodyKey::Data(key)).is_ok());
-            with_data_key || self.store.open_body(&record, BodyKey::Seal).is_ok()
+                data_keys.any(|key| self.store.decrypt_body(&record, BodyKey::Data(key)).is_ok());
+            with_data_key || self.store.decrypt_body(&record, BodyKey::Seal).is_ok()
         };
-        (private.iter().filter(opens).count(), private.len())
+        (private.iter().filter(decryptable_objects).count(), private.len())
     }
 }
 
 pub fn login(token: &Token, role: Role, name: &str) -> Arc<Login> {
-    let password = if name == "so" { OFFICER.to_vec() } else { format!("pw-{name}").into_bytes() };
+    let password = if name == "so" { OFFICER_PIN.to_vec() } else { format!("pw-{name}").into_bytes() };
     token.log_in(role, Some(name), &password).unwrap()
 }
 
 /// Alice has two private objects and shares one of them with `user`; bob has none.
-pub fn with_objects(policy: ResetPolicy, officers: &[&str]) -> House {
-    let house = House::of(policy, officers);
-    let token = house.process();
+pub fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixture {
+    let fixture = TokenFixture::with_policy(policy, officers);
+    let token = fixture.open_token();
     let alice = login(&token, Role::User, "alice");
     insert(&token, access(&alice), key("hers", true)).unwrap();
     let shared = insert(&token, access(&alice), key("shared", true)).unwrap();
     token.share(access(&alice), shared, &["user"]).unwrap();
-    house
+    fixture
 }
 
 /// Returns how many private objects an attacker with these accounts' passwords can decrypt, and the total.
-pub fn opened_by(house: &House, people: &[(Role, &str)]) -> (usize, usize) {
-    let token = house.process();
-    let accomplices: Vec<_> = people.iter().map(|(role, name)| login(&token, *role, name)).collect();
+pub fn decryptable_with_passwords_of(fixture: &TokenFixture, accounts: &[(Role, &str)]) -> (usize, usize) {
+    let token = fixture.open_token();
+    let accomplices: Vec<_> = accounts.iter().map(|(role, name)| login(&token, *role, name)).collect();
     let store = token.store().unwrap();
-    Thief::new(&store, &accomplices.iter().collect::<Vec<_>>()).opens()
+    OfflineAttacker::new(&store, &accomplices.iter().collect::<Vec<_>>()).decryptable_objects()
 }
 
 pub const SO: (Role, &str) = (Role::Officer, "so");
@@ -156,14 +162,14 @@ pub const BOB: (Role, &str) = (Role::User, "bob");
 /// Threat model, "The token's file": also a user's password
 /// Threat model, "AWS KMS": the service's account or memory
 #[test]
-fn file_seal_key_and_anothers_password_open_nothing() {
+fn file_seal_key_and_unrelated_password_decrypt_nothing() {
     for policy in [ResetPolicy::Keeps, QUORUM, ResetPolicy::Destroys] {
-        let house = with_objects(policy, &["other", "third"]);
-        assert_eq!(opened_by(&house, &[]), (0, 2), "{policy:?}");
-        assert_eq!(opened_by(&house, &[BOB]), (0, 2), "{policy:?}");
+        let fixture = fixture_with_objects(policy, &["other", "third"]);
+        assert_eq!(decryptable_with_passwords_of(&fixture, &[]), (0, 2), "{policy:?}");
+        assert_eq!(decryptable_with_passwords_of(&fixture, &[BOB]), (0, 2), "{policy:?}");
         // Positive control: with the password of a grantee or the owner, the attacker does decrypt their objects.
-        assert_eq!(opened_by(&house, &[(Role::User, "user")]), (1, 2), "{policy:?}");
-        assert_eq!(opened_by(&house, &[(Role::User, "alice")]), (2, 2), "{policy:?}");
+        assert_eq!(decryptable_with_passwords_of(&fixture, &[(Role::User, "user")]), (1, 2), "{policy:?}");
+        assert_eq!(decryptable_with_passwords_of(&fixture, &[(Role::User, "alice")]), (2, 2), "{policy:?}");
     }
 }
 
@@ -172,26 +178,26 @@ fn file_seal_key_and_anothers_password_open_nothing() {
 /// Threat model, "An officer's password": `quorum`
 /// Threat model, "An officer's password": `destroys`
 #[test]
-fn officers_with_a_program_of_their_own() {
+fn reset_policy_limits_what_officers_can_decrypt_offline() {
     // This is the limit of a software token: with `keeps`, one officer's password is enough.
-    let keeps = with_objects(ResetPolicy::Keeps, &["other", "third"]);
-    assert_eq!(opened_by(&keeps, &[OTHER]), (2, 2));
-    let quorum = with_objects(QUORUM, &["other", "third"]);
+    let keeps = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
+    assert_eq!(decryptable_with_passwords_of(&keeps, &[OTHER]), (2, 2));
+    let quorum = fixture_with_objects(QUORUM, &["other", "third"]);
     for alone in [SO, OTHER, THIRD] {
-        assert_eq!(opened_by(&quorum, &[alone, BOB]), (0, 2), "{alone:?}");
+        assert_eq!(decryptable_with_passwords_of(&quorum, &[alone, BOB]), (0, 2), "{alone:?}");
     }
-    assert_eq!(opened_by(&quorum, &[SO, THIRD]), (2, 2));
-    let three = with_objects(ResetPolicy::Quorum { threshold: 3 }, &["other", "third"]);
-    assert_eq!(opened_by(&three, &[SO, OTHER, BOB]), (0, 2));
-    assert_eq!(opened_by(&three, &[SO, OTHER, THIRD]), (2, 2));
-    let destroys = with_objects(ResetPolicy::Destroys, &["other", "third"]);
-    assert_eq!(opened_by(&destroys, &[SO, OTHER, THIRD, BOB]), (0, 2));
+    assert_eq!(decryptable_with_passwords_of(&quorum, &[SO, THIRD]), (2, 2));
+    let three = fixture_with_objects(ResetPolicy::Quorum { threshold: 3 }, &["other", "third"]);
+    assert_eq!(decryptable_with_passwords_of(&three, &[SO, OTHER, BOB]), (0, 2));
+    assert_eq!(decryptable_with_passwords_of(&three, &[SO, OTHER, THIRD]), (2, 2));
+    let destroys = fixture_with_objects(ResetPolicy::Destroys, &["other", "third"]);
+    assert_eq!(decryptable_with_passwords_of(&destroys, &[SO, OTHER, THIRD, BOB]), (0, 2));
 }
 
 #[test]
-fn a_quorum_resets_and_keeps_the_objects() {
-    let house = with_objects(QUORUM, &["other", "third"]);
-    let (here, there) = (house.process(), house.process());
+fn quorum_reset_preserves_objects() {
+    let fixture = fixture_with_objects(QUORUM, &["other", "third"]);
+    let (here, there) = (fixture.open_token(), fixture.open_token());
     let (so, other) = (login(&here, Role::Officer, "so"), login(&there, Role::Officer, "other"));
     assert_eq!(here.reset_policy().unwrap(), QUORUM);
     let refused = Some(Error::ActionProhibited);
@@ -202,9 +208,9 @@ fn a_quorum_resets_and_keeps_the_objects() {
     here.request_reset(access(&so), "alice").unwrap();
     assert_eq!(reset(&here, &so), refused, "one of two");
     assert_eq!(here.approve_reset(access(&so), "alice").err(), refused, "his own");
-    assert_eq!(opened_by(&house, &[SO]), (0, 2));
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 2));
     assert!(
-        house.process().log_in(Role::User, Some("alice"), b"pw-alice").is_ok(),
+        fixture.open_token().log_in(Role::User, Some("alice"), b"pw-alice").is_ok(),
         "until then nothing changed"
     );
     there.approve_reset(access(&other), "alice").unwrap();
@@ -213,21 +219,25 @@ fn a_quorum_resets_and_keeps_the_objects() {
     assert_eq!((pending.user.as_str(), pending.officer.as_str(), pending.needed), ("alice", "so", 2));
     assert_eq!(pending.approved, ["so", "other"]);
     assert_eq!(reset(&there, &other), refused, "it is for the one who asked");
-    assert_eq!(opened_by(&house, &[OTHER, BOB]), (0, 2), "approving gives away nothing to the approver");
+    assert_eq!(
+        decryptable_with_passwords_of(&fixture, &[OTHER, BOB]),
+        (0, 2),
+        "approving gives away nothing to the approver"
+    );
     assert_eq!(reset(&here, &so), None);
     assert_eq!(here.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     let alice = here.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert_eq!(here.find(access(&alice), &named("hers")).unwrap().len(), 1);
+    assert_eq!(here.find(access(&alice), &label_template("hers")).unwrap().len(), 1);
     assert!(here.pending_resets(access(&so)).unwrap().is_empty());
     assert_eq!(reset(&here, &so), refused, "an approval is good for one reset");
-    assert_eq!(opened_by(&house, &[SO]), (0, 2), "nothing is left of it");
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 2), "nothing is left of it");
     assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 #[test]
-fn requests_end() {
-    let house = with_objects(QUORUM, &["other"]);
-    let token = house.process();
+fn cancelled_replaced_or_expired_reset_request_is_rejected() {
+    let fixture = fixture_with_objects(QUORUM, &["other"]);
+    let token = fixture.open_token();
     let (so, other) = (login(&token, Role::Officer, "so"), login(&token, Role::Officer, "other"));
     let refused = Some(Error::ActionProhibited);
     let finish = || token.reset_password(access(&so), "alice", b"new-password").err();
@@ -239,10 +249,10 @@ fn requests_end() {
     token.request_reset(access(&so), "alice").unwrap();
     token.approve_reset(access(&other), "alice").unwrap();
     let id = token.store().unwrap().user_named("alice").unwrap().unwrap().header.id;
-    let change = |work: &dyn Fn(&mut User)| {
+    let change = |f: &dyn Fn(&mut User)| {
         let changed = token.store().unwrap().write(|change| {
             let mut user = change.user(id)?.unwrap();
-            work(&mut user);
+            f(&mut user);
             user.save(change)
         });
         changed.unwrap();
@@ -251,19 +261,19 @@ fn requests_end() {
     assert_eq!(finish(), refused);
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
     // A request is rejected if it is more than a day old, or dated in the future.
-    change(&|user| user.request.as_mut().unwrap().begun -= 24 * 60 * 60 + 1);
+    change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 + 1);
     assert_eq!(finish(), refused);
     assert!(token.pending_resets(access(&so)).unwrap().is_empty());
-    change(&|user| user.request.as_mut().unwrap().begun += 48 * 60 * 60);
+    change(&|user| user.request.as_mut().unwrap().created_at += 48 * 60 * 60);
     assert_eq!(finish(), refused);
-    change(&|user| user.request.as_mut().unwrap().begun -= 24 * 60 * 60 - 1);
+    change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 - 1);
     assert_eq!(finish(), None);
 }
 
 #[test]
-fn a_quorum_is_of_the_officers_of_the_day() {
-    let house = with_objects(QUORUM, &["other"]);
-    let token = house.process();
+fn shares_go_to_shareholders_at_the_last_password_change() {
+    let fixture = fixture_with_objects(QUORUM, &["other"]);
+    let token = fixture.open_token();
     let so = login(&token, Role::Officer, "so");
     let other = login(&token, Role::Officer, "other");
     token.create_user(access(&so), "late", Role::Officer, b"pw-late").unwrap();
@@ -282,25 +292,25 @@ fn a_quorum_is_of_the_officers_of_the_day() {
     token.reset_password(access(&so), "alice", b"pw-alice").unwrap();
     // After another officer resets an officer's password, that officer's shares can no longer be decrypted.
     token.reset_password(access(&so), "other", b"pw-other").unwrap();
-    assert_eq!(opened_by(&house, &[OTHER, BOB]), (0, 2));
-    assert_eq!(opened_by(&house, &[OTHER, SO]), (0, 2));
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, BOB]), (0, 2));
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, SO]), (0, 2));
     // With too few officers, no user can be created.
-    let small = House { config: house.config.clone(), _folder: tempfile::tempdir().unwrap() };
-    let config = SlotConfig { path: small._folder.path().join("small.db"), ..small.config };
+    let small = TokenFixture { config: fixture.config.clone(), _directory: tempfile::tempdir().unwrap() };
+    let config = SlotConfig { path: small._directory.path().join("small.db"), ..small.config };
     let token = Token::new(config);
-    token.initialize(OFFICER, "small").unwrap();
+    token.initialize(OFFICER_PIN, "small").unwrap();
     let so = login(&token, Role::Officer, "so");
     assert_eq!(token.init_pin(access(&so), b"some-pin").err(), refused);
     assert!(token.users().unwrap().len() == 1);
 }
 
 #[test]
-fn a_destroying_reset_leaves_nothing() {
-    let house = with_objects(ResetPolicy::Destroys, &[]);
-    let (here, there) = (house.process(), house.process());
+fn reset_without_escrow_destroys_the_users_objects() {
+    let fixture = fixture_with_objects(ResetPolicy::Destroys, &[]);
+    let (here, there) = (fixture.open_token(), fixture.open_token());
     let (so, alice) = (login(&here, Role::Officer, "so"), login(&there, Role::User, "alice"));
     let user = login(&there, Role::User, "user");
-    let hers = there.find(access(&alice), &named("hers")).unwrap()[0];
+    let hers = there.find(access(&alice), &label_template("hers")).unwrap()[0];
     let shared = insert(&there, access(&user), key("of user", true)).unwrap();
     there.share(access(&user), shared, &["alice"]).unwrap();
     // A lock can be ended without a reset.
@@ -317,35 +327,35 @@ fn a_destroying_reset_leaves_nothing() {
         Some(Error::UserNotLoggedIn),
         "the old login writes nothing that nobody could read"
     );
-    assert_eq!(opened_by(&house, &[SO]), (0, 1), "of alice's nothing is there");
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 1), "of alice's nothing is there");
     let alice = there.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert!(there.find(access(&alice), &named("hers")).unwrap().is_empty());
-    assert!(there.find(access(&alice), &named("of user")).unwrap().is_empty());
+    assert!(there.find(access(&alice), &label_template("hers")).unwrap().is_empty());
+    assert!(there.find(access(&alice), &label_template("of user")).unwrap().is_empty());
     let mine = insert(&there, access(&alice), key("mine", true)).unwrap();
     there.share(access(&alice), mine, &["user"]).unwrap();
     there.share(access(&user), shared, &["alice"]).unwrap();
-    assert_eq!(there.find(access(&alice), &named("of user")).unwrap(), [shared]);
+    assert_eq!(there.find(access(&alice), &label_template("of user")).unwrap(), [shared]);
     assert_eq!(here.delete_user(access(&so), "alice", true), Ok(1));
-    assert!(there.find(access(&user), &named("mine")).unwrap().is_empty());
+    assert!(there.find(access(&user), &label_template("mine")).unwrap().is_empty());
     assert!(there.log_in(Role::User, Some("alice"), b"new-password").is_err());
     // Her name is free again, and a new user with it gets nothing of hers.
     here.create_user(access(&so), "alice", Role::User, b"pw-alice").unwrap();
     let alice = login(&there, Role::User, "alice");
-    assert!(there.find(access(&alice), &named("of user")).unwrap().is_empty());
-    there.modify(access(&user), shared, named("renamed")).unwrap();
+    assert!(there.find(access(&alice), &label_template("of user")).unwrap().is_empty());
+    there.modify(access(&user), shared, label_template("renamed")).unwrap();
     assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 #[test]
-fn among_ten_thousand_users_one_is_found_as_fast() {
-    let house = House::new();
-    let token = house.process();
+fn user_lookup_scales_to_ten_thousand_users() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
     let store = token.store().unwrap();
     let fastest = |name: &str| {
         let once = |_| {
-            let begun = processor_time();
+            let started = thread_cpu_time();
             assert!(store.user_named(name).unwrap().is_some());
-            processor_time() - begun
+            thread_cpu_time() - started
         };
         (0..200).map(once).min().unwrap()
     };
@@ -355,7 +365,7 @@ fn among_ten_thousand_users_one_is_found_as_fast() {
         store.write(|change| {
             numbers.clone().try_for_each(|number| {
                 let mut user =
-                    User::new(&format!("user-{number}"), Role::User, bob.header.author, bob.stretch)?;
+                    User::new(&format!("user-{number}"), Role::User, bob.header.author, bob.kdf_params)?;
                 user.public = bob.public;
                 user.save(change)
             })
@@ -363,9 +373,9 @@ fn among_ten_thousand_users_one_is_found_as_fast() {
     };
     let list = |wanted: usize| {
         let once = |_| {
-            let begun = processor_time();
+            let started = thread_cpu_time();
             assert_eq!(token.users().unwrap().len(), wanted);
-            processor_time() - begun
+            thread_cpu_time() - started
         };
         (0..3).map(once).min().unwrap()
     };

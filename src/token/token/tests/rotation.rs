@@ -4,15 +4,15 @@
 use super::*;
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::attribute::*;
-use strongroom_model::object::template::Asker;
+use strongroom_model::object::template::CallerRole;
 use strongroom_model::object::{Template, rules, version};
 
-fn person(token: &Token, name: &str) -> Arc<Login> {
+fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
 }
 
 /// Generates a P-256 key pair as C_GenerateKeyPair does, and returns the public and private handles.
-fn pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
+fn generate_key_pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
     let curve = strongroom_crypto::Curve::P256.oid_der().to_vec();
     let row = mechanism::all().find(|row| row.keys == [CKK_EC] && row.generate_pair.is_some()).unwrap();
     let common = || {
@@ -24,13 +24,14 @@ fn pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
     };
     let public = [common(), vec![(CKA_EC_PARAMS, Value::Bytes(curve))]].concat();
     let draft = |class, template| {
-        Draft::new(Origin::Generated, Some(class), Some(CKK_EC), template, Asker::User).unwrap()
+        ObjectBuilder::new(Origin::Generated, Some(class), Some(CKK_EC), template, CallerRole::User).unwrap()
     };
     let (public, private) = (draft(CKO_PUBLIC_KEY, public), draft(CKO_PRIVATE_KEY, common()));
     let (first, second) =
         (row.generate_pair.unwrap())(Params::None, public.attributes(), private.attributes()).unwrap();
     let objects = vec![public.complete(first).unwrap(), private.complete(second).unwrap()];
-    let made = token.insert_all(access(login), objects, &|| Note::of(Event::GeneratePair)).unwrap();
+    let made =
+        token.insert_all(access(login), objects, &|| PendingAuditEntry::of(Event::GeneratePair)).unwrap();
     (made[0], made[1])
 }
 
@@ -43,23 +44,23 @@ fn set(kind: u64, value: Value) -> Template {
 }
 
 fn events(token: &Token, officer: &Arc<Login>, wanted: &[&str]) -> Vec<String> {
-    let mut told = Vec::new();
-    let take = |entry: crate::audit::Entry, _: &[u8]| {
+    let mut entries = Vec::new();
+    let take = |entry: crate::audit::AuditEntry, _: &[u8]| {
         if wanted.contains(&entry.event.as_str()) {
-            told.push(format!("{} {} {:?}", entry.event, entry.objects.len(), entry.details));
+            entries.push(format!("{} {} {:?}", entry.event, entry.objects.len(), entry.details));
         }
         true
     };
     token.audit_lines(access(officer), 1, take).unwrap();
-    told
+    entries
 }
 
 #[test]
-fn a_new_version_takes_the_place_of_the_old_one() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
-    let (alice, bob) = (person(&here, "alice"), person(&there, "bob"));
-    let (public, private) = pair(&here, &alice, "signing");
+fn rotation_replaces_the_active_version() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
+    let (alice, bob) = (log_in_user(&here, "alice"), log_in_user(&there, "bob"));
+    let (public, private) = generate_key_pair(&here, &alice, "signing");
     here.share(access(&alice), private, &["bob"]).unwrap();
     let before = object(&here, &alice, private);
     let rotated = here.rotate(access(&alice), private).unwrap();
@@ -69,13 +70,13 @@ fn a_new_version_takes_the_place_of_the_old_one() {
         there
             .find(
                 access(&bob),
-                &[named("signing"), vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]].concat()
+                &[label_template("signing"), vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]].concat()
             )
             .unwrap()
             .len(),
         1
     );
-    let found = here.find(access(&alice), &named("signing")).unwrap();
+    let found = here.find(access(&alice), &label_template("signing")).unwrap();
     assert_eq!(found.len(), 2);
     assert!(found.contains(&rotated.key) && found.contains(&rotated.public.unwrap()));
     let (old, new) = (object(&here, &alice, private), object(&here, &alice, rotated.key));
@@ -116,7 +117,7 @@ fn a_new_version_takes_the_place_of_the_old_one() {
         .iter()
         .map(|key| there.object(access(&bob), *key).unwrap())
         .filter(|key| key.class() == CKO_PRIVATE_KEY)
-        .map(|key| (key.object().bytes(CKA_LABEL).to_vec(), key.may(CKA_SIGN)))
+        .map(|key| (key.object().bytes(CKA_LABEL).to_vec(), key.has_usage(CKA_SIGN)))
         .collect();
     assert!(
         labels.contains(&(b"signing".to_vec(), true)) && labels.contains(&(b"signing.v1".to_vec(), false))
@@ -126,23 +127,23 @@ fn a_new_version_takes_the_place_of_the_old_one() {
     assert_eq!(third.version, 3);
     assert_eq!(here.versions(access(&alice), private).unwrap(), [private, rotated.key, third.key]);
     assert_eq!(here.versions(access(&alice), public).unwrap().len(), 3);
-    let officer = here.log_in(Role::Officer, None, OFFICER).unwrap();
-    let told = events(&here, &officer, &["rotate"]);
-    assert_eq!(told.len(), 2);
-    assert!(told[0].starts_with("rotate 2 ") && told[0].contains("\"version\": \"2\""), "{told:?}");
+    let officer = here.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let entries = events(&here, &officer, &["rotate"]);
+    assert_eq!(entries.len(), 2);
+    assert!(entries[0].starts_with("rotate 2 ") && entries[0].contains("\"version\": \"2\""), "{entries:?}");
     assert_eq!(events(&here, &officer, &["share"]).len(), 3, "of each version");
     assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 fn attribute_name(kind: u64) -> String {
-    strongroom_model::object::template::named(kind)
+    strongroom_model::object::template::attribute_label(kind)
 }
 
 #[test]
-fn a_replaced_version_gets_no_use_back() {
-    let house = House::new();
-    let token = house.process();
-    let alice = person(&token, "alice");
+fn retired_version_cannot_regain_usages() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     let handle = insert(&token, access(&alice), key("secret", true)).unwrap();
     let next = token.rotate(access(&alice), handle).unwrap();
     assert!(next.public.is_none());
@@ -157,7 +158,7 @@ fn a_replaced_version_gets_no_use_back() {
         assert!(token.modify(access(&alice), handle, set(kind, value)).is_err());
     }
     // A copy has no more usages than the retired version, and is not itself a version of the key.
-    let (copy, note) = token.copy(access(&alice), handle, named("copy")).unwrap();
+    let (copy, note) = token.copy(access(&alice), handle, label_template("copy")).unwrap();
     let copy = token.insert_all(access(&alice), vec![copy], &|| note.clone()).unwrap()[0];
     let stored = object(&token, &alice, copy);
     assert!(!stored.flag(CKA_ENCRYPT) && stored.flag(CKA_DECRYPT) && version::is_retired(&stored));
@@ -165,28 +166,28 @@ fn a_replaced_version_gets_no_use_back() {
     assert_eq!(token.versions(access(&alice), handle).unwrap(), [handle, next.key]);
     // The remaining usages can be removed and the label changed, but a retired version cannot be rotated again.
     token.modify(access(&alice), handle, set(CKA_DECRYPT, Value::Bool(false))).unwrap();
-    token.modify(access(&alice), handle, named("old")).unwrap();
+    token.modify(access(&alice), handle, label_template("old")).unwrap();
     assert_eq!(token.rotate(access(&alice), handle).err(), Some(Error::ActionProhibited));
-    let (template, asker) = (set(CKA_STRONGROOM_RETIRED, Value::Bool(true)), Asker::User);
-    let made = Draft::new(Origin::Created, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker);
+    let (template, asker) = (set(CKA_STRONGROOM_RETIRED, Value::Bool(true)), CallerRole::User);
+    let made = ObjectBuilder::new(Origin::Created, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker);
     assert_eq!(made.err(), Some(Error::AttributeReadOnly));
 }
 
 #[test]
-fn what_cannot_be_replaced_is_not() {
-    let house = House::new();
-    let token = house.process();
-    let (alice, bob) = (person(&token, "alice"), person(&token, "bob"));
-    let (public, private) = pair(&token, &alice, "pair");
+fn invalid_rotations_are_rejected() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
+    let (public, private) = generate_key_pair(&token, &alice, "pair");
     token.share(access(&alice), private, &["bob"]).unwrap();
     assert_eq!(token.rotate(access(&bob), private).err(), Some(Error::ActionProhibited));
     assert_eq!(token.rotate(access(&alice), public).err(), Some(Error::KeyTypeInconsistent));
     let reader = Access { write: false, ..access(&alice) };
     assert_eq!(token.rotate(reader, private).err(), Some(Error::SessionReadOnly));
-    let mut fleeting = key("session", true);
-    fleeting.set(CKA_TOKEN, Value::Bool(false));
-    let fleeting = insert(&token, access(&alice), fleeting).unwrap();
-    assert_eq!(token.rotate(access(&alice), fleeting).err(), Some(Error::ActionProhibited));
+    let mut session_key = key("session", true);
+    session_key.set(CKA_TOKEN, Value::Bool(false));
+    let session_key = insert(&token, access(&alice), session_key).unwrap();
+    assert_eq!(token.rotate(access(&alice), session_key).err(), Some(Error::ActionProhibited));
     // An unmodifiable key can still be rotated: that is the owner's decision, not the template's.
     let mut fixed = key("fixed", true);
     fixed.set(CKA_MODIFIABLE, Value::Bool(false));
@@ -195,11 +196,11 @@ fn what_cannot_be_replaced_is_not() {
 }
 
 #[test]
-fn a_private_key_without_a_public_one_gets_one() {
-    let house = House::new();
-    let token = house.process();
-    let (alice, bob) = (person(&token, "alice"), person(&token, "bob"));
-    let (public, private) = pair(&token, &alice, "pair");
+fn rotation_creates_a_missing_public_key() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
+    let (public, private) = generate_key_pair(&token, &alice, "pair");
     token.destroy(access(&alice), public).unwrap();
     let rotated = token.rotate(access(&alice), private).unwrap();
     let made = object(&token, &alice, rotated.public.unwrap());
@@ -210,48 +211,48 @@ fn a_private_key_without_a_public_one_gets_one() {
     assert!(version::is_retired(&object(&token, &alice, rotated.public.unwrap())));
     let owner = token.attributes(access(&bob), his.public.unwrap(), &[CKA_STRONGROOM_OWNER]).unwrap();
     assert_eq!(owner[0], Ok(Value::Bytes(b"bob".to_vec())));
-    for half in [his.key, his.public.unwrap()] {
-        assert_eq!(version::number(&object(&token, &bob, half)), 3, "a pair has one number");
+    for handle in [his.key, his.public.unwrap()] {
+        assert_eq!(version::number(&object(&token, &bob, handle)), 3, "a pair has one number");
     }
 }
 
 #[test]
-fn of_two_at_once_one_replaces() {
-    let house = House::new();
-    let token = house.process();
-    let alice = person(&token, "alice");
-    pair(&token, &alice, "pair");
+fn concurrent_rotations_leave_one_active_version() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
+    generate_key_pair(&token, &alice, "pair");
     let rotate = || {
-        let token = house.process();
-        let alice = person(&token, "alice");
-        let private = [named("pair"), set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))].concat();
+        let token = fixture.open_token();
+        let alice = log_in_user(&token, "alice");
+        let private = [label_template("pair"), set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))].concat();
         let found = token.find(access(&alice), &private).unwrap()[0];
         token.rotate(access(&alice), found).map(|rotated| rotated.version)
     };
     for round in 0..4 {
-        let answers: Vec<_> = std::thread::scope(|scope| {
+        let results: Vec<_> = std::thread::scope(|scope| {
             let all: Vec<_> = (0..3).map(|_| scope.spawn(rotate)).collect();
             all.into_iter().map(|one| one.join().unwrap()).collect()
         });
-        assert!(answers.iter().any(Result::is_ok), "round {round}: {answers:?}");
-        for answer in &answers {
-            assert!(matches!(answer, Ok(_) | Err(Error::ActionProhibited)), "{answer:?}");
+        assert!(results.iter().any(Result::is_ok), "round {round}: {results:?}");
+        for result in &results {
+            assert!(matches!(result, Ok(_) | Err(Error::ActionProhibited)), "{result:?}");
         }
-        assert_eq!(token.find(access(&alice), &named("pair")).unwrap().len(), 2, "round {round}");
+        assert_eq!(token.find(access(&alice), &label_template("pair")).unwrap().len(), 2, "round {round}");
     }
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 #[test]
-fn a_suspended_key_is_used_by_nobody() {
-    let house = House::new();
-    let (here, there) = (house.process(), house.process());
-    let (alice, bob) = (person(&here, "alice"), person(&there, "bob"));
+fn suspended_key_cannot_be_used() {
+    let fixture = TokenFixture::new();
+    let (here, there) = (fixture.open_token(), fixture.open_token());
+    let (alice, bob) = (log_in_user(&here, "alice"), log_in_user(&there, "bob"));
     let mut fixed = key("key", true);
     fixed.set(CKA_MODIFIABLE, Value::Bool(false));
     let handle = insert(&here, access(&alice), fixed).unwrap();
     here.share(access(&alice), handle, &["bob"]).unwrap();
-    let his = there.find(access(&bob), &named("key")).unwrap()[0];
+    let his = there.find(access(&bob), &label_template("key")).unwrap()[0];
     let (generation, used) = (there.generation(), there.key(access(&bob), his).unwrap());
     let suspended = |value| set(CKA_STRONGROOM_SUSPENDED, Value::Bool(value));
     assert_eq!(there.modify(access(&bob), his, suspended(true)), Err(Error::ActionProhibited));
@@ -259,35 +260,35 @@ fn a_suspended_key_is_used_by_nobody() {
     let refused = Some(Error::KeyFunctionNotPermitted);
     assert_eq!(here.key(access(&alice), handle).err(), refused);
     std::thread::sleep(Duration::from_millis(100));
-    assert!(!there.still_valid(&used, generation));
+    assert!(!there.is_cached_key_valid(&used, generation));
     assert_eq!(there.key(access(&bob), his).err(), refused);
-    assert_eq!(there.find(access(&bob), &named("key")).unwrap(), [his], "it is seen");
+    assert_eq!(there.find(access(&bob), &label_template("key")).unwrap(), [his], "it is seen");
     assert_eq!(here.copy(access(&alice), handle, Vec::new()).err(), Some(Error::ActionProhibited));
     here.modify(access(&alice), handle, suspended(true)).unwrap();
     here.modify(access(&alice), handle, suspended(false)).unwrap();
     assert!(here.key(access(&alice), handle).is_ok());
-    there.look(&there.store().unwrap()).unwrap();
+    there.refresh_cache(&there.store().unwrap()).unwrap();
     assert!(there.key(access(&bob), his).is_ok());
     let twice = [suspended(true), suspended(false)].concat();
     assert_eq!(here.modify(access(&alice), handle, twice), Err(Error::TemplateInconsistent));
-    let officer = here.log_in(Role::Officer, None, OFFICER).unwrap();
+    let officer = here.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert_eq!(events(&here, &officer, &["suspend", "resume"]), ["suspend 1 {}", "resume 1 {}"]);
     // A session key can be suspended too, but an object that is not a key cannot.
-    let mut fleeting = key("session", false);
-    fleeting.set(CKA_TOKEN, Value::Bool(false));
-    let fleeting = insert(&here, access(&alice), fleeting).unwrap();
-    here.modify(access(&alice), fleeting, suspended(true)).unwrap();
-    assert_eq!(here.key(access(&alice), fleeting).err(), refused);
+    let mut session_key = key("session", false);
+    session_key.set(CKA_TOKEN, Value::Bool(false));
+    let session_key = insert(&here, access(&alice), session_key).unwrap();
+    here.modify(access(&alice), session_key, suspended(true)).unwrap();
+    assert_eq!(here.key(access(&alice), session_key).err(), refused);
     let note = Object::new(vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_TOKEN, Value::Bool(true))]);
     let note = insert(&here, access(&alice), note).unwrap();
     assert_eq!(here.modify(access(&alice), note, suspended(true)), Err(Error::AttributeTypeInvalid));
 }
 
 #[test]
-fn dates_are_days_in_order_and_recorded() {
-    let house = House::new();
-    let token = house.process();
-    let alice = person(&token, "alice");
+fn validity_dates_are_validated_and_audited() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     let handle = insert(&token, access(&alice), key("key", true)).unwrap();
     let date = |kind, text: &[u8; 8]| (kind, Value::Date(Some(*text)));
     let change = |changes| token.modify(access(&alice), handle, changes);
@@ -299,50 +300,63 @@ fn dates_are_days_in_order_and_recorded() {
     let next = token.rotate(access(&alice), handle).unwrap();
     assert_eq!(object(&token, &alice, next.key).get(CKA_END_DATE), stored.get(CKA_END_DATE));
     let template = vec![date(CKA_START_DATE, b"20310101"), date(CKA_END_DATE, b"20300101")];
-    let made = Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, Asker::User);
+    let made = ObjectBuilder::new(
+        Origin::Generated,
+        Some(CKO_SECRET_KEY),
+        Some(CKK_AES),
+        template,
+        CallerRole::User,
+    );
     assert_eq!(made.err(), Some(Error::TemplateInconsistent));
-    let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
-    let told = [r#"validity 1 {"from": "20300101", "until": "20301231"}"#];
-    assert_eq!(events(&token, &officer, &["validity", "modify"]), told);
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let entries = [r#"validity 1 {"from": "20300101", "until": "20301231"}"#];
+    assert_eq!(events(&token, &officer, &["validity", "modify"]), entries);
 }
 
 #[test]
-fn what_a_deleted_sharer_kept_opens_nothing_that_comes_after() {
-    let house = House::new();
-    let token = house.process();
-    let (alice, bob) = (person(&token, "alice"), person(&token, "bob"));
-    let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+fn data_key_is_replaced_at_next_change_after_grantee_is_deleted() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let handle = insert(&token, access(&alice), key("hers", true)).unwrap();
     token.share(access(&alice), handle, &["bob", "user"]).unwrap();
     let store = token.store().unwrap();
     let id = token.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
     let kept = bob.keys.open_data_key(id, bob.user, &store.load_key(id, bob.user).unwrap().unwrap()).unwrap();
     let opens = || {
-        let record = store.load(crate::store::Kind::Object, id).unwrap().unwrap();
-        store.open_body(&record, crate::store::BodyKey::Data(&kept)).is_ok()
+        let record = store.load(crate::store::RecordKind::Object, id).unwrap().unwrap();
+        store.decrypt_body(&record, crate::store::BodyKey::Data(&kept)).is_ok()
     };
     token.delete_user(access(&officer), "bob", false).unwrap();
     assert!(opens(), "nobody but the owner can seal it anew");
-    token.modify(access(&alice), handle, named("renamed")).unwrap();
+    token.modify(access(&alice), handle, label_template("renamed")).unwrap();
     assert!(!opens());
-    let user = person(&token, "user");
-    assert_eq!(token.find(access(&user), &named("renamed")).unwrap(), [handle], "the others keep it");
+    let user = log_in_user(&token, "user");
+    assert_eq!(
+        token.find(access(&user), &label_template("renamed")).unwrap(),
+        [handle],
+        "the others keep it"
+    );
     let version = token.resolve(access(&alice), handle).unwrap().0.unwrap().header.version;
-    assert!(!store.write(|change| change.has_term(id, alice.user, &custody_lost())).unwrap(), "{version}");
+    assert!(
+        !store.write(|change| change.has_term(id, alice.user, &grantee_removed_term())).unwrap(),
+        "{version}"
+    );
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-fn custody_lost() -> crate::store::Term {
-    crate::token::objects::sharing::lost_term()
+fn grantee_removed_term() -> crate::store::IndexTerm {
+    crate::token::objects::sharing::rekey_required_term()
 }
 
 /// Races a rotation against another change to the same key, in separate processes. The two are serialised, each is
 /// atomic, and at most one key ends up with the label.
 #[test]
 fn a_rotation_races_with_other_changes() {
-    let house = House::new();
-    let token = house.process();
-    let (alice, bob) = (person(&token, "alice"), person(&token, "bob"));
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
     type Other = fn(&Token, &Arc<Login>, Handle) -> Result<()>;
     let others: [(&str, Other); 4] = [
         ("share", |token, alice, key| token.share(access(alice), key, &["bob"])),
@@ -352,18 +366,19 @@ fn a_rotation_races_with_other_changes() {
             token.modify(access(alice), key, set(CKA_STRONGROOM_SUSPENDED, Value::Bool(true)))
         }),
     ];
-    let private = |label: &str| [named(label), set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))].concat();
+    let private =
+        |label: &str| [label_template(label), set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))].concat();
     for round in 0..5 {
         for (what, other) in others {
             let label = format!("{what}-{round}");
-            pair(&token, &alice, &label);
+            generate_key_pair(&token, &alice, &label);
             let start = std::sync::Barrier::new(2);
-            let in_a_process = |work: Other| {
-                let token = house.process();
-                let alice = person(&token, "alice");
+            let in_a_process = |f: Other| {
+                let token = fixture.open_token();
+                let alice = log_in_user(&token, "alice");
                 let key = token.find(access(&alice), &private(&label)).unwrap()[0];
                 start.wait();
-                work(&token, &alice, key)
+                f(&token, &alice, key)
             };
             let (rotated, changed) = std::thread::scope(|scope| {
                 let rotating = scope

@@ -5,60 +5,66 @@ use super::*;
 use crate::token::Client;
 use std::time::Duration;
 
-fn enrolled(token: &Token, name: &str) -> Client {
+fn enroll_client(token: &Token, name: &str) -> Client {
     let mut code = [0; 16];
     strongroom_crypto::random::fill(&mut code).unwrap();
     token.invite(access(&login(token, Role::Officer, "so")), name, &[], None, &code).unwrap();
     let certificate = token.enroll(&code, |_| Ok(name.into())).unwrap();
-    token.client_with(&certificate).unwrap().unwrap()
+    token.client_by_certificate(&certificate).unwrap().unwrap()
 }
 
-fn is_refused(token: &Token, ticket: &[u8], client: &Client) -> bool {
+fn is_ticket_rejected(token: &Token, ticket: &[u8], client: &Client) -> bool {
     token.log_in_by_ticket(ticket, client, None).is_err_and(|error| error == Error::UserNotLoggedIn)
 }
 
 /// Threat model, "Clients on other machines": also a ticket, from the memory of a program there
 #[test]
-fn a_ticket_is_good_for_its_client_until_the_login_is_ended() {
-    let house = House::new();
-    let (token, other_host) = (house.process(), house.process());
-    let (web1, web2) = (enrolled(&token, "web1"), enrolled(&token, "web2"));
+fn ticket_is_valid_only_for_its_client_until_logout() {
+    let fixture = TokenFixture::new();
+    let (token, other_host) = (fixture.open_token(), fixture.open_token());
+    let (web1, web2) = (enroll_client(&token, "web1"), enroll_client(&token, "web2"));
     let user = login(&token, Role::User, "user");
     insert(&token, access(&user), key("mine", true)).unwrap();
-    let ticket = token.ticket(&user, &web1).unwrap();
+    let ticket = token.issue_ticket(&user, &web1).unwrap();
     let again = other_host.log_in_by_ticket(&ticket, &web1, None).unwrap();
-    assert_eq!(other_host.find(access(&again), &named("mine")).unwrap().len(), 1);
-    assert!(is_refused(&token, &ticket, &web2));
+    assert_eq!(other_host.find(access(&again), &label_template("mine")).unwrap().len(), 1);
+    assert!(is_ticket_rejected(&token, &ticket, &web2));
     assert!(token.log_in_by_ticket(&ticket, &web1, Some(Duration::ZERO)).is_err(), "it is too old");
-    for place in 0..ticket.len() {
+    for index in 0..ticket.len() {
         let mut altered = ticket.to_vec();
-        altered[place] ^= 1;
-        assert!(is_refused(&token, &altered, &web1) && is_refused(&token, &ticket[..place], &web1));
+        altered[index] ^= 1;
+        assert!(
+            is_ticket_rejected(&token, &altered, &web1)
+                && is_ticket_rejected(&token, &ticket[..index], &web1)
+        );
     }
 
     other_host.log_out_everywhere(user.user).unwrap();
     let later = login(&token, Role::User, "user");
-    let next = token.ticket(&later, &web1).unwrap();
-    token.look(&token.store().unwrap()).unwrap();
-    assert!(user.ended() && again.ended() && !later.ended());
-    assert!(is_refused(&token, &ticket, &web1) && !is_refused(&token, &next, &web1));
+    let next = token.issue_ticket(&later, &web1).unwrap();
+    token.refresh_cache(&token.store().unwrap()).unwrap();
+    assert!(user.has_ended() && again.has_ended() && !later.has_ended());
+    assert!(is_ticket_rejected(&token, &ticket, &web1) && !is_ticket_rejected(&token, &next, &web1));
 
     let officer = login(&token, Role::Officer, "so");
     token.lock_user(access(&officer), "user").unwrap();
     token.unlock(access(&officer), "user").unwrap();
-    assert!(is_refused(&token, &next, &web1), "a lock ends it for good");
+    assert!(is_ticket_rejected(&token, &next, &web1), "a lock ends it for good");
 
-    let next = token.ticket(&login(&token, Role::User, "user"), &web1).unwrap();
+    let next = token.issue_ticket(&login(&token, Role::User, "user"), &web1).unwrap();
     token.revoke(access(&officer), "web1").unwrap();
-    assert!(token.client_with(b"web1").unwrap().is_none());
-    assert!(is_refused(&token, &next, &enrolled(&token, "web1")), "a new client of the same name");
+    assert!(token.client_by_certificate(b"web1").unwrap().is_none());
+    assert!(
+        is_ticket_rejected(&token, &next, &enroll_client(&token, "web1")),
+        "a new client of the same name"
+    );
 }
 
 #[test]
-fn only_an_officer_invites_and_revokes() {
-    let house = House::new();
-    let token = house.process();
-    enrolled(&token, "web1");
+fn only_officers_can_invite_and_revoke_clients() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    enroll_client(&token, "web1");
     let user = login(&token, Role::User, "user");
     assert_eq!(token.invite(access(&user), "web2", &[], None, &[0; 16]), Err(Error::UserNotLoggedIn));
     assert_eq!(token.revoke(access(&user), "web1"), Err(Error::UserNotLoggedIn));

@@ -12,13 +12,13 @@ use strongroom_crypto::Secret;
 use strongroom_token::store::real_path;
 
 /// A call that did not return CKR_OK.
-pub struct Refusal {
+pub struct ModuleError {
     call: &'static str,
     pub code: CK_RV,
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Failure {
+impl From<ModuleError> for Failure {
+    fn from(refusal: ModuleError) -> Failure {
         let name = match explain::find(&refusal.code.to_string()) {
             Some(error) => error.name().to_owned(),
             None => format!("{:#x}", refusal.code),
@@ -27,7 +27,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-type Answer<T> = Result<T, Refusal>;
+type ModuleResult<T> = Result<T, ModuleError>;
 
 /// A loaded PKCS#11 library. It is finalized and unloaded when dropped.
 pub struct Module {
@@ -42,13 +42,13 @@ macro_rules! call {
             Some(function) => unsafe { function($($argument),*) },
             None => CKR_FUNCTION_NOT_SUPPORTED,
         };
-        if code == CKR_OK { Ok(()) } else { Err(Refusal { call: stringify!($name), code }) }
+        if code == CKR_OK { Ok(()) } else { Err(ModuleError { call: stringify!($name), code }) }
     }};
 }
 
 fn attribute<T: ?Sized>(kind: CK_ATTRIBUTE_TYPE, value: &T) -> CK_ATTRIBUTE {
-    let (place, length) = (from_ref(value).cast_mut().cast(), size_of_val(value) as CK_ULONG);
-    CK_ATTRIBUTE { type_: kind, pValue: place, ulValueLen: length }
+    let (pointer, length) = (from_ref(value).cast_mut().cast(), size_of_val(value) as CK_ULONG);
+    CK_ATTRIBUTE { type_: kind, pValue: pointer, ulValueLen: length }
 }
 
 /// Converts a fixed-length, space-padded string.
@@ -58,13 +58,13 @@ fn text(padded: &[u8]) -> String {
 
 impl Module {
     pub fn load(path: &Path) -> Result<Module, Failure> {
-        let said = path.display();
+        let display_path = path.display();
         let next = "name the other token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
         // The dynamic linker searches only the system directories for a bare file name.
-        let place = real_path(path).unwrap_or_else(|_| path.into());
+        let resolved_path = real_path(path).unwrap_or_else(|_| path.into());
         // SAFETY: loading runs the library's initialisers, which we cannot check. The user explicitly asked to load it.
-        let library = unsafe { Pkcs11::new(&place) }
-            .map_err(|e| Failure::new(format!("{said} cannot be loaded.")).because(e).next(next))?;
+        let library = unsafe { Pkcs11::new(&resolved_path) }
+            .map_err(|e| Failure::new(format!("{display_path} cannot be loaded.")).because(e).next(next))?;
         let mut list = null_mut();
         if let Ok(function) = &library.C_GetFunctionList {
             // SAFETY: the function has this type in every PKCS#11 library.
@@ -72,8 +72,8 @@ impl Module {
         }
         // SAFETY: NULL, or the library's table, which lives as long as the library.
         let functions = unsafe { list.as_ref() }.copied();
-        let functions =
-            functions.ok_or_else(|| Failure::new(format!("{said} is no PKCS#11 library.")).next(next))?;
+        let functions = functions
+            .ok_or_else(|| Failure::new(format!("{display_path} is no PKCS#11 library.")).next(next))?;
         let module = Module { functions, _library: library };
         call!(module, C_Initialize(null_mut())).map_err(|refusal| {
             Failure::from(refusal).next(
@@ -83,14 +83,14 @@ impl Module {
         Ok(module)
     }
 
-    pub fn manufacturer(&self) -> Answer<String> {
+    pub fn manufacturer(&self) -> ModuleResult<String> {
         let mut info = CK_INFO::default();
         call!(self, C_GetInfo(&mut info))?;
         Ok(text(&info.manufacturerID))
     }
 
     /// Slots and labels of the initialised tokens.
-    pub fn tokens(&self) -> Answer<Vec<(CK_SLOT_ID, String)>> {
+    pub fn tokens(&self) -> ModuleResult<Vec<(CK_SLOT_ID, String)>> {
         let mut count = 0;
         call!(self, C_GetSlotList(CK_TRUE, null_mut(), &mut count))?;
         let mut slots = vec![0; count as usize];
@@ -106,7 +106,7 @@ impl Module {
     }
 
     /// Opens a read-only session and logs in the user.
-    pub fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> Answer<Session<'_>> {
+    pub fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> ModuleResult<Session<'_>> {
         let mut handle = 0;
         call!(self, C_OpenSession(slot, CKF_SERIAL_SESSION, null_mut(), None, &mut handle))?;
         call!(self, C_Login(handle, CKU_USER, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG))?;
@@ -128,28 +128,32 @@ pub struct Session<'a> {
 
 impl Session<'_> {
     /// The token's objects of a class.
-    pub fn find(&self, class: CK_OBJECT_CLASS) -> Answer<Vec<CK_OBJECT_HANDLE>> {
+    pub fn find(&self, class: CK_OBJECT_CLASS) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
         let mut template = [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)];
         let length = template.len() as CK_ULONG;
         call!(self.module, C_FindObjectsInit(self.handle, template.as_mut_ptr(), length))?;
-        let (mut found, mut some, mut count) = (Vec::new(), [0; 64], 1);
+        let (mut found, mut batch, mut count) = (Vec::new(), [0; 64], 1);
         while count > 0 {
-            let room = some.len() as CK_ULONG;
-            call!(self.module, C_FindObjects(self.handle, some.as_mut_ptr(), room, &mut count))?;
-            found.extend(&some[..count as usize]);
+            let capacity = batch.len() as CK_ULONG;
+            call!(self.module, C_FindObjects(self.handle, batch.as_mut_ptr(), capacity, &mut count))?;
+            found.extend(&batch[..count as usize]);
         }
         call!(self.module, C_FindObjectsFinal(self.handle))?;
         Ok(found)
     }
 
     /// `None` if the object has no such attribute, or does not reveal it.
-    pub fn attribute(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Answer<Option<Secret>> {
+    pub fn attribute(
+        &self,
+        object: CK_OBJECT_HANDLE,
+        kind: CK_ATTRIBUTE_TYPE,
+    ) -> ModuleResult<Option<Secret>> {
         let mut wanted = CK_ATTRIBUTE { type_: kind, pValue: null_mut(), ulValueLen: 0 };
         match call!(self.module, C_GetAttributeValue(self.handle, object, &mut wanted, 1)) {
-            Err(Refusal { code: CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID, .. }) => {
+            Err(ModuleError { code: CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID, .. }) => {
                 return Ok(None);
             }
-            answer => answer?,
+            result => result?,
         }
         if wanted.ulValueLen == CK_UNAVAILABLE_INFORMATION {
             return Ok(None);
@@ -162,14 +166,14 @@ impl Session<'_> {
     }
 
     /// Selects the mechanism under which this library offers AES key wrap with padding (RFC 5649).
-    fn key_wrap(&self) -> Answer<CK_MECHANISM> {
+    fn key_wrap(&self) -> ModuleResult<CK_MECHANISM> {
         let wraps = |mechanism: &CK_MECHANISM_TYPE| {
             let mut info = CK_MECHANISM_INFO::default();
             let known = call!(self.module, C_GetMechanismInfo(self.slot, *mechanism, &mut info));
             known.is_ok() && info.flags & CKF_WRAP != 0
         };
         let found = [CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD].into_iter().find(wraps);
-        let mechanism = found.ok_or(Refusal {
+        let mechanism = found.ok_or(ModuleError {
             call: "C_GetMechanismInfo of CKM_AES_KEY_WRAP_PAD",
             code: CKR_MECHANISM_INVALID,
         })?;
@@ -177,19 +181,19 @@ impl Session<'_> {
     }
 
     /// Wraps a key under an AES key, which is a session object that is destroyed afterwards.
-    pub fn wrap(&self, key: CK_OBJECT_HANDLE, under: &Secret) -> Answer<Vec<u8>> {
+    pub fn wrap(&self, key: CK_OBJECT_HANDLE, wrapping_key: &Secret) -> ModuleResult<Vec<u8>> {
         let mut mechanism = self.key_wrap()?;
         let mut template = [
             attribute(CKA_CLASS, &CKO_SECRET_KEY),
             attribute(CKA_KEY_TYPE, &CKK_AES),
             attribute(CKA_TOKEN, &CK_FALSE),
             attribute(CKA_WRAP, &CK_TRUE),
-            attribute(CKA_VALUE, &under[..]),
+            attribute(CKA_VALUE, &wrapping_key[..]),
         ];
         let (mut wrapping, length) = (0, template.len() as CK_ULONG);
         call!(self.module, C_CreateObject(self.handle, template.as_mut_ptr(), length, &mut wrapping))?;
-        let mut wrap = |place: *mut CK_BYTE, length: &mut CK_ULONG| {
-            call!(self.module, C_WrapKey(self.handle, &mut mechanism, wrapping, key, place, length))
+        let mut wrap = |buffer: *mut CK_BYTE, length: &mut CK_ULONG| {
+            call!(self.module, C_WrapKey(self.handle, &mut mechanism, wrapping, key, buffer, length))
         };
         let mut length = 0;
         let wrapped = wrap(null_mut(), &mut length).and_then(|()| {

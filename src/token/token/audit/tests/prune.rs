@@ -5,45 +5,45 @@ use strongroom_model::token::Role;
 
 /// Threat model, "The audit log": an officer's password
 #[test]
-fn old_entries_leave_when_an_export_has_them() {
-    let house = House::new();
-    let token = house.process();
-    let officer = house.officer(&token);
+fn exported_entries_can_be_pruned() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let officer = fixture.officer(&token);
     let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     let export = |from: u64| {
         token.audit_checkpoint(access(&officer)).unwrap();
         let mut lines = Vec::new();
-        let take = |_: Entry, line: &[u8]| {
+        let visit = |_: AuditEntry, line: &[u8]| {
             lines.extend_from_slice(line);
             lines.push(b'\n');
             true
         };
-        token.audit_lines(access(&officer), from, take).unwrap();
+        token.audit_lines(access(&officer), from, visit).unwrap();
         lines
     };
     let prune =
-        |who: &Arc<Login>, before: &str, export: &[u8]| token.audit_prune(access(who), before, export);
+        |login: &Arc<Login>, before: &str, export: &[u8]| token.audit_prune(access(login), before, export);
     let (late, early) = ("2999-01-01T00:00:00Z", "2000-01-01T00:00:00Z");
     let refused = Some(Error::ActionProhibited);
-    records(&token, &officer, 20);
+    record_wrap_events(&token, &officer, 20);
     let first = export(1);
-    let tip = token.audit_verify(None).unwrap().found.tip.sequence;
-    records(&token, &officer, 10);
+    let tip = token.audit_verify(None).unwrap().chain_report.tip.sequence;
+    record_wrap_events(&token, &officer, 10);
     // Rejected: an unauthorised user, entries that are too recent, and exports that are incomplete or from another log.
     assert_eq!(prune(&alice, late, &first).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(prune(&officer, early, &first).err(), refused);
     let lines: Vec<&[u8]> = first.split_inclusive(|byte| *byte == b'\n').collect();
-    let other = House::new();
+    let other = TokenFixture::new();
     let foreign = {
-        let token = other.process();
+        let token = other.open_token();
         let officer = other.officer(&token);
         token.audit_checkpoint(access(&officer)).unwrap();
         let mut all = Vec::new();
-        let take = |_: Entry, line: &[u8]| {
+        let visit = |_: AuditEntry, line: &[u8]| {
             all.extend_from_slice(&[line, b"\n"].concat());
             true
         };
-        token.audit_lines(access(&officer), 1, take).unwrap();
+        token.audit_lines(access(&officer), 1, visit).unwrap();
         all
     };
     let mut altered = first.clone();
@@ -52,71 +52,71 @@ fn old_entries_leave_when_an_export_has_them() {
     for wrong in [&b""[..], &lines[1..].concat(), &altered, &foreign, &holed] {
         assert_eq!(prune(&officer, late, wrong).err(), refused);
     }
-    assert!(house.faults().is_empty());
-    assert_eq!(house.entries()[0].sequence, 1, "nothing went");
+    assert!(fixture.faults().is_empty());
+    assert_eq!(fixture.entries()[0].sequence, 1, "nothing went");
     // All entries before the checkpoint are removed. The checkpoint stays, and the log records the removal.
-    let done = prune(&officer, late, &first).unwrap();
-    assert_eq!(done, Pruned { removed: tip - 1, first: tip });
-    let entries = house.entries();
+    let pruned = prune(&officer, late, &first).unwrap();
+    assert_eq!(pruned, AuditPruneResult { removed: tip - 1, first: tip });
+    let entries = fixture.entries();
     assert_eq!((entries[0].sequence, entries[0].event.as_str()), (tip, "checkpoint"));
     assert!(entries.iter().any(|entry| entry.event == "audit-pruned"));
-    let found = house.process().audit_verify(None).unwrap().found;
+    let found = fixture.open_token().audit_verify(None).unwrap().chain_report;
     assert_eq!((found.first, found.faults.len()), (tip, 0));
-    assert!(house.faults().is_empty());
+    assert!(fixture.faults().is_empty());
     // The log still verifies against the export, including one that ends just before the first remaining entry.
     let key = token.audit_key().unwrap().unwrap();
     let holds = |export: &[u8]| {
         let end = crate::audit::chain::check_export(export, key).unwrap().tip;
-        token.audit_verify(Some(end)).unwrap().holds
+        token.audit_verify(Some(end)).unwrap().contains_remembered
     };
     assert_eq!((holds(&first), holds(&foreign)), (Some(true), Some(false)));
     assert_eq!(holds(&lines[..lines.len() - 1].concat()), Some(true));
     // Prune again, with an export that starts at the log's new first entry.
-    records(&token, &officer, 10);
+    record_wrap_events(&token, &officer, 10);
     assert_eq!(prune(&officer, late, &first).err(), refused, "nothing more is in it");
     let second = export(tip);
     let again = prune(&officer, late, &second).unwrap();
-    assert!(again.first > done.first && house.faults().is_empty());
+    assert!(again.first > pruned.first && fixture.faults().is_empty());
     // Deleting further entries is detected, even if the log then starts with a checkpoint.
     token.audit_checkpoint(access(&officer)).unwrap();
-    let end = token.audit_verify(None).unwrap().found.tip.sequence;
-    house.sql(&format!("DELETE FROM audit WHERE sequence < {end}"));
-    let faults = house.faults();
+    let end = token.audit_verify(None).unwrap().chain_report.tip.sequence;
+    fixture.sql(&format!("DELETE FROM audit WHERE sequence < {end}"));
+    let faults = fixture.faults();
     assert!(faults.iter().any(|fault| fault.contains("are missing")), "{faults:?}");
 }
 
 /// If a restore replaces the log after the export was verified, nothing is pruned.
 #[test]
-fn entries_of_a_log_that_was_replaced_meanwhile_stay() {
-    let house = House::new();
-    let token = house.process();
-    let (store, officer) = (token.store().unwrap(), house.officer(&token));
-    let end = || house.process().store().unwrap().log().unwrap().tip;
-    house.sql("CREATE TABLE kept AS SELECT value FROM meta WHERE name = 'state'");
-    records(&token, &officer, 2);
+fn prune_fails_if_log_was_replaced_concurrently() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (store, officer) = (token.store().unwrap(), fixture.officer(&token));
+    let end = || fixture.open_token().store().unwrap().audit_log_end().unwrap().tip;
+    fixture.sql("CREATE TABLE kept AS SELECT value FROM meta WHERE name = 'state'");
+    record_wrap_events(&token, &officer, 2);
     token.audit_checkpoint(access(&officer)).unwrap();
     let checkpoint = end();
-    records(&token, &officer, 1);
+    record_wrap_events(&token, &officer, 1);
     let exported = end();
     let remove = |first, exported| {
         token.remove_exported(access(&officer), &store, "2999-01-01T00:00:00Z", first, exported)
     };
-    let elsewhere = Tip { hash: [7; 32], ..exported };
+    let elsewhere = AuditTip { hash: [7; 32], ..exported };
     assert_eq!(remove(checkpoint, elsewhere), Err(Error::FunctionFailed), "the export is of another log");
     // Fork the history before the export, with the same number of entries.
-    house.sql(
+    fixture.sql(
         "UPDATE meta SET value = (SELECT value FROM kept) WHERE name = 'state';
          DELETE FROM audit WHERE sequence > (SELECT max(sequence) - 4 FROM audit); DROP TABLE kept",
     );
-    records(&token, &officer, 2);
+    record_wrap_events(&token, &officer, 2);
     token.audit_checkpoint(access(&officer)).unwrap();
     let other = end();
-    records(&token, &officer, 1);
+    record_wrap_events(&token, &officer, 1);
     assert_eq!((other.sequence, end().sequence), (checkpoint.sequence, exported.sequence));
     for first in [checkpoint, other] {
         assert_eq!(remove(first, exported), Err(Error::FunctionFailed));
     }
-    assert_eq!(house.entries()[0].sequence, 1, "nothing went");
+    assert_eq!(fixture.entries()[0].sequence, 1, "nothing went");
     assert_eq!(remove(other, end()).unwrap().removed, other.sequence - 1);
-    assert!(house.faults().is_empty());
+    assert!(fixture.faults().is_empty());
 }

@@ -2,10 +2,10 @@
 
 use super::*;
 
-fn refused(site: &Site, bytes: &[u8], what: &str) -> Error {
-    let file = site.folder.path().join("damaged");
+fn assert_rejected(fixture: &BackupFixture, bytes: &[u8], what: &str) -> Error {
+    let file = fixture.directory.path().join("damaged");
     std::fs::write(&file, bytes).unwrap();
-    let read = site.read(&file).err();
+    let read = fixture.read(&file).err();
     let Some(error) = read else { panic!("{what}: it was read") };
     assert!(matches!(error, Error::EncryptedDataInvalid | Error::ArgumentsBad), "{what}: {error}");
     let intact = BackupFile::open(&file).is_ok_and(BackupFile::is_intact);
@@ -15,15 +15,15 @@ fn refused(site: &Site, bytes: &[u8], what: &str) -> Error {
 
 #[test]
 #[ignore = "12 s without optimisation: ci/test"]
-fn every_byte_counts_and_every_cut_is_seen() {
-    let site = Site::new();
-    let token = site.house.process();
-    let alice = person(&token, "alice");
+fn bit_flips_and_truncation_are_detected() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     // Make the backup span several chunks.
     for number in 0..300 {
         insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
     }
-    let file = site.back_up(&token);
+    let file = fixture.back_up(&token);
     let bytes = std::fs::read(&file).unwrap();
     assert!(bytes.len() > 3 * 65_552, "{}", bytes.len());
     let header = 700;
@@ -31,49 +31,49 @@ fn every_byte_counts_and_every_cut_is_seen() {
     for at in edges {
         let mut wrong = bytes.clone();
         wrong[at] ^= 1 << (at % 8);
-        refused(&site, &wrong, &format!("byte {at} of {}", bytes.len()));
+        assert_rejected(&fixture, &wrong, &format!("byte {at} of {}", bytes.len()));
         if at % 13 == 0 || at > header {
-            refused(&site, &bytes[..at], &format!("cut at {at}"));
+            assert_rejected(&fixture, &bytes[..at], &format!("cut at {at}"));
         }
     }
-    refused(&site, &[&bytes[..], b"x"].concat(), "a byte more");
-    assert!(site.read(&file).is_ok());
+    assert_rejected(&fixture, &[&bytes[..], b"x"].concat(), "a byte more");
+    assert!(fixture.read(&file).is_ok());
 }
 
 /// The checksums here are valid, since anyone can recompute SHA-256. Only the encryption can detect these changes.
 #[test]
-fn chunks_have_their_place() {
+fn reordered_or_spliced_chunks_are_rejected() {
     use strongroom_crypto::Hash;
-    let site = Site::new();
-    let token = site.house.process();
-    let alice = person(&token, "alice");
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     for number in 0..300 {
         insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
     }
-    let one = std::fs::read(site.back_up(&token)).unwrap();
-    let other = std::fs::read(site.back_up(&token)).unwrap();
-    const CHUNK: usize = 65_552;
+    let one = std::fs::read(fixture.back_up(&token)).unwrap();
+    let other = std::fs::read(fixture.back_up(&token)).unwrap();
+    const ENCRYPTED_CHUNK_SIZE: usize = 65_552;
     let start = |bytes: &[u8]| 24 + u32::from_le_bytes(bytes[20..24].try_into().unwrap()) as usize;
     let body = |bytes: &[u8]| bytes[start(bytes)..bytes.len() - 32].to_vec();
     let summed = |bytes: Vec<u8>| [&bytes[..], &Hash::Sha256.digest(&bytes)].concat();
     let head = one[..start(&one)].to_vec();
-    let chunks: Vec<_> = body(&one).chunks(CHUNK).map(<[u8]>::to_vec).collect();
+    let chunks: Vec<_> = body(&one).chunks(ENCRYPTED_CHUNK_SIZE).map(<[u8]>::to_vec).collect();
     let with = |chunks: &[Vec<u8>]| summed([head.clone(), chunks.concat()].concat());
-    let file = site.folder.path().join("crafted");
+    let file = fixture.directory.path().join("crafted");
     let refused = |bytes: Vec<u8>, what: &str| {
         std::fs::write(&file, bytes).unwrap();
         assert!(BackupFile::open(&file).unwrap().is_intact(), "{what}");
-        assert_eq!(site.read(&file).err(), Some(Error::EncryptedDataInvalid), "{what}");
+        assert_eq!(fixture.read(&file).err(), Some(Error::EncryptedDataInvalid), "{what}");
     };
     std::fs::write(&file, with(&chunks)).unwrap();
-    assert!(site.read(&file).is_ok(), "put together again it is the backup");
+    assert!(fixture.read(&file).is_ok(), "put together again it is the backup");
     let mut swapped = chunks.clone();
     swapped.swap(0, 1);
     refused(with(&swapped), "swapped");
     refused(with(&chunks[..chunks.len() - 1]), "the last chunk cut off");
     refused(with(&chunks[1..]), "the first chunk dropped");
     refused(with(&[&chunks[..], &chunks[1..2]].concat()), "a chunk twice");
-    let foreign: Vec<_> = body(&other).chunks(CHUNK).map(<[u8]>::to_vec).collect();
+    let foreign: Vec<_> = body(&other).chunks(ENCRYPTED_CHUNK_SIZE).map(<[u8]>::to_vec).collect();
     let mut spliced = chunks.clone();
     spliced[1] = foreign[1].clone();
     refused(with(&spliced), "a chunk of another backup");
@@ -87,8 +87,8 @@ fn chunks_have_their_place() {
 }
 
 #[test]
-fn foreign_files_are_told_apart() {
-    let site = Site::new();
+fn non_backup_files_are_distinguished_from_corrupt_backups() {
+    let fixture = BackupFixture::new();
     for (text, error) in [
         (&b""[..], Error::ArgumentsBad),
         (b"SQLite format 3\0", Error::ArgumentsBad),
@@ -97,87 +97,88 @@ fn foreign_files_are_told_apart() {
         (b"strongroom backup 1\n\xff\xff\xff\xff{}", Error::EncryptedDataInvalid),
         (b"strongroom backup 1\n\x02\0\0\0{}0123456789012345678901234567890123", Error::EncryptedDataInvalid),
     ] {
-        assert_eq!(refused(&site, text, "foreign"), error, "{}", String::from_utf8_lossy(text));
+        assert_eq!(assert_rejected(&fixture, text, "foreign"), error, "{}", String::from_utf8_lossy(text));
     }
-    let nowhere = site.read(&site.folder.path().join("nowhere")).err();
+    let nowhere = fixture.read(&fixture.directory.path().join("nowhere")).err();
     assert_eq!(nowhere, Some(Error::DeviceError));
 }
 
 #[test]
-fn a_damaged_backup_changes_nothing() {
-    let site = Site::new();
-    let token = site.house.process();
-    let alice = person(&token, "alice");
+fn restoring_corrupt_backup_changes_nothing() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     for number in 0..150 {
         insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
     }
-    let file = site.back_up(&token);
+    let file = fixture.back_up(&token);
     insert(&token, access(&alice), key("later", true)).unwrap();
     let bytes = std::fs::read(&file).unwrap();
     for at in [100, 900, bytes.len() / 2, bytes.len() - 40, bytes.len() - 1] {
         let mut wrong = bytes.clone();
         wrong[at] ^= 0x40;
-        let damaged = site.folder.path().join("damaged");
+        let damaged = fixture.directory.path().join("damaged");
         std::fs::write(&damaged, wrong).unwrap();
-        for what in [What::Whole, What::User("alice")] {
-            assert!(site.restore(&token, &damaged, what, true).is_err(), "byte {at}");
-            assert_eq!(sees(&token, &alice, "later"), 1);
+        for what in [RestoreScope::Whole, RestoreScope::User("alice")] {
+            assert!(fixture.restore(&token, &damaged, what, true).is_err(), "byte {at}");
+            assert_eq!(count_by_label(&token, &alice, "later"), 1);
         }
-        let (folder, config) = elsewhere();
-        let there = Token::new(config);
-        assert!(site.restore(&there, &damaged, What::Whole, true).is_err(), "byte {at}");
+        let (folder, config) = new_host();
+        let new_token = Token::new(config);
+        assert!(fixture.restore(&new_token, &damaged, RestoreScope::Whole, true).is_err(), "byte {at}");
         let left = std::fs::read_dir(folder.path()).unwrap();
         let left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
         assert!(left.iter().all(|name| name == "token.seal"), "{left:?}");
     }
-    whole(&token);
+    assert_intact(&token);
 }
 
 /// If the officer can still log in, a restore replaces the damaged records.
 #[test]
-fn a_damaged_token_is_mended_by_its_backup() {
-    let site = Site::new();
-    let token = site.house.process();
-    let alice = person(&token, "alice");
+fn restore_repairs_corrupt_token() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     insert(&token, access(&alice), key("hers", true)).unwrap();
-    let file = site.back_up(&token);
-    let raw = rusqlite::Connection::open(&site.house.config.path).unwrap();
-    let mut mended = 0;
+    let file = fixture.back_up(&token);
+    let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
+    let mut repaired = 0;
     for damage in [
         "UPDATE records SET body = zeroblob(50) WHERE kind = 3",
         "DELETE FROM records WHERE kind = 3",
         "DELETE FROM digest WHERE bucket = (SELECT bucket FROM records WHERE kind = 3)",
     ] {
         raw.execute(damage, []).unwrap();
-        let fresh = site.house.process();
+        let fresh = fixture.token_fixture.open_token();
         assert_ne!(fresh.verify(&mut |_, _| {}).map(|report| report.faults), Ok(Vec::new()), "{damage}");
-        if fresh.log_in(Role::Officer, None, OFFICER).is_err() {
+        if fresh.log_in(Role::Officer, None, OFFICER_PIN).is_err() {
             // Without a login, the only option is to move the token's files away and restore from scratch.
-            let (_folder, config) = elsewhere();
-            site.restore(&Token::new(config), &file, What::Whole, false).unwrap();
+            let (_directory, config) = new_host();
+            fixture.restore(&Token::new(config), &file, RestoreScope::Whole, false).unwrap();
             continue;
         }
-        site.restore(&fresh, &file, What::Whole, true).unwrap();
-        whole(&fresh);
-        assert_eq!(sees(&fresh, &person(&fresh, "alice"), "hers"), 1, "{damage}");
-        mended += 1;
+        fixture.restore(&fresh, &file, RestoreScope::Whole, true).unwrap();
+        assert_intact(&fresh);
+        assert_eq!(count_by_label(&fresh, &log_in_user(&fresh, "alice"), "hers"), 1, "{damage}");
+        repaired += 1;
     }
-    assert!(mended > 0);
+    assert!(repaired > 0);
 }
 
 /// A backup must never look valid but fail to restore.
 #[test]
-fn of_a_damaged_token_there_is_no_backup() {
-    let site = Site::new();
-    let token = site.house.process();
-    let alice = person(&token, "alice");
+fn backup_of_corrupt_token_fails() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let alice = log_in_user(&token, "alice");
     insert(&token, access(&alice), key("hers", true)).unwrap();
     let officer = officer(&token);
-    let raw = rusqlite::Connection::open(&site.house.config.path).unwrap();
+    let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
     raw.execute("DELETE FROM terms WHERE object = (SELECT id FROM records WHERE kind = 3)", []).unwrap();
-    let place = Place::File(site.folder.path().join("x"));
-    let recipients = [Recipient::Recovery(site.public)];
-    let made = token.back_up(access(&officer), &place, &recipients, SystemTime::now(), &mut quiet());
+    let destination = BackupDestination::File(fixture.directory.path().join("x"));
+    let recipients = [Recipient::Recovery(fixture.public)];
+    let made =
+        token.back_up(access(&officer), &destination, &recipients, SystemTime::now(), &mut no_progress());
     assert_eq!(made.err(), Some(Error::DeviceError));
-    assert_eq!(std::fs::read_dir(site.folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
 }

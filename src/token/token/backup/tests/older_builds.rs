@@ -2,7 +2,7 @@
 //! attributes.
 
 use super::*;
-use crate::store::{BodyKey, Header, Kind, ReadRecords};
+use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind};
 use crate::token::records::login::open_data_key;
 use cryptoki_sys::{CKA_END_DATE, CKA_LABEL, CKA_START_DATE};
 use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED};
@@ -25,9 +25,9 @@ struct Owner {
 }
 
 impl Owner {
-    fn of(site: &Site) -> Owner {
-        let token = site.house.process();
-        Owner { login: person(&token, "alice"), token }
+    fn of(fixture: &BackupFixture) -> Owner {
+        let token = fixture.token_fixture.open_token();
+        Owner { login: log_in_user(&token, "alice"), token }
     }
 
     fn create(&self, label: &str) -> Handle {
@@ -43,29 +43,30 @@ impl Owner {
     }
 
     /// Returns the key's header, data key and attributes as stored in its record.
-    fn stored(&self, key: Handle) -> (Header, Secret, Object) {
+    fn stored(&self, key: Handle) -> (RecordHeader, Secret, Object) {
         let id = self.token.resolve(access(&self.login), key).unwrap().0.unwrap().header.id;
         let store = self.token.store().unwrap();
-        let record = store.load(Kind::Object, id).unwrap().unwrap();
+        let record = store.load(RecordKind::Object, id).unwrap().unwrap();
         let wrapped = store.load_key(id, self.login.user).unwrap().unwrap();
         let data_key = open_data_key(&self.login, id, &wrapped).unwrap();
-        let object = Object::decode(&store.open_body(&record, BodyKey::Data(&data_key)).unwrap()).unwrap();
+        let object = Object::decode(&store.decrypt_body(&record, BodyKey::Data(&data_key)).unwrap()).unwrap();
         (record.header, data_key, object)
     }
 
     fn set_as_older_build(&self, key: Handle, kind: AttributeType, value: &Value) {
         let (header, data_key, mut object) = self.stored(key);
         object.set(kind, value.clone());
-        let (header, terms) = (Header { version: header.version + 1, ..header }, search::terms(&object));
+        let (header, terms) =
+            (RecordHeader { version: header.version + 1, ..header }, search::terms(&object));
         let store = self.token.store().unwrap();
         store.write(|change| change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)).unwrap();
     }
 }
 
 #[test]
-fn a_stricter_value_of_an_older_build_wins_until_it_is_lifted() {
-    let site = Site::new();
-    let owner = Owner::of(&site);
+fn stricter_attribute_from_older_build_applies_until_lifted() {
+    let fixture = BackupFixture::new();
+    let owner = Owner::of(&fixture);
     for (kind, strict, lax) in restrictions() {
         let retired = owner.create("k");
         let active = owner.token.rotate(access(&owner.login), retired).unwrap().key;
@@ -88,8 +89,8 @@ fn a_stricter_value_of_an_older_build_wins_until_it_is_lifted() {
 
 #[test]
 fn restrictions_are_written_to_the_attributes_of_all_versions() {
-    let site = Site::new();
-    let owner = Owner::of(&site);
+    let fixture = BackupFixture::new();
+    let owner = Owner::of(&fixture);
     for (kind, strict, lax) in restrictions() {
         let retired = owner.create("k");
         let active = owner.token.rotate(access(&owner.login), retired).unwrap().key;
@@ -107,16 +108,16 @@ fn restrictions_are_written_to_the_attributes_of_all_versions() {
 
 #[test]
 fn a_restored_attribute_does_not_override_a_later_change() {
-    let site = Site::new();
-    let owner = Owner::of(&site);
+    let fixture = BackupFixture::new();
+    let owner = Owner::of(&fixture);
     let key = owner.create("k");
     owner.set_as_older_build(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(true));
-    let (id, file) = (owner.stored(key).0.id, site.back_up(&owner.token));
+    let (id, file) = (owner.stored(key).0.id, fixture.back_up(&owner.token));
     owner.set(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(false));
-    for what in [What::Key(id), What::User("alice"), What::Whole] {
-        site.bring_back(&owner.token, &file, what, true).unwrap();
-        let owner = Owner::of(&site);
-        let key = owner.token.find(access(&owner.login), &named("k")).unwrap()[0];
+    for what in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
+        fixture.restore_with_details(&owner.token, &file, what, true).unwrap();
+        let owner = Owner::of(&fixture);
+        let key = owner.token.find(access(&owner.login), &label_template("k")).unwrap()[0];
         assert_eq!(owner.get(key, CKA_STRONGROOM_SUSPENDED), Value::Bool(false), "{what:?}");
     }
 }

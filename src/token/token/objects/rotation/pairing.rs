@@ -1,35 +1,35 @@
 //! Finds certificates that programs would pair with the wrong key. Programs pair by CKA_ID or by label, and rarely
 //! compare the public keys. This needs no login.
 
-use super::undecrypted::{PrivateKey, series_of};
-use crate::store::{Kind, ReadRecords, Store};
+use super::undecrypted::{PrivateKeyRecord, series_of};
+use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::objects::certified_rotation::public_value;
 use crate::token::objects::restrictions::active_version;
-use crate::token::records::object::{Opened, is_version};
+use crate::token::records::object::{DecryptedObject, is_version_of};
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
-const NOBODY: Access<'static> = Access { login: None, write: false, session: 0 };
+const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: false, session: 0 };
 
 /// A certificate that shares its CKA_ID or label with a key, but certifies a different public key.
 pub struct MismatchedCertificate {
     pub id: Id,
     pub label: String,
     /// CKA_ID or CKA_LABEL.
-    pub shared: AttributeType,
+    pub shared_attribute: AttributeType,
 }
 
 impl Token {
     /// The public certificates whose CKA_ID or label belongs to keys, none of which is the certified one.
     pub fn mismatched_certificates(&self) -> Result<Vec<MismatchedCertificate>> {
-        let store = self.looked()?;
+        let store = self.refreshed_store()?;
         let mut scopes = vec![Id::NONE];
-        scopes.extend(store.list(Kind::User)?.iter().map(|user| user.id));
+        scopes.extend(store.list(RecordKind::User)?.iter().map(|user| user.id));
         let mut mismatched = Vec::new();
-        for opened in self.open_matching(NOBODY, CKO_CERTIFICATE, None)? {
+        for opened in self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
             let certificate = opened.key.object();
             if certificate.bytes(CKA_PUBLIC_KEY_INFO).is_empty() {
                 continue;
@@ -41,7 +41,11 @@ impl Token {
                     && !self.is_issuer_in_chain(certificate, &name)?
                 {
                     let label = String::from_utf8_lossy(certificate.bytes(CKA_LABEL)).into_owned();
-                    mismatched.push(MismatchedCertificate { id: opened.header.id, label, shared });
+                    mismatched.push(MismatchedCertificate {
+                        id: opened.header.id,
+                        label,
+                        shared_attribute: shared,
+                    });
                     break;
                 }
             }
@@ -55,7 +59,7 @@ impl Token {
         access: Access<'_>,
         class: u64,
         attribute: Option<&(AttributeType, Value)>,
-    ) -> Result<Vec<Opened>> {
+    ) -> Result<Vec<DecryptedObject>> {
         let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
         template.extend(attribute.cloned());
         let resolved = self.find(access, &template)?.into_iter().map(|handle| self.resolve(access, handle));
@@ -71,13 +75,13 @@ impl Token {
     ) -> Result<bool> {
         let terms = search::query(&vec![name.clone(), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]);
         let mut keys = Vec::new();
-        for id in store.ids(Kind::Object, scopes, &terms)? {
-            keys.extend(self.private_key(store, NOBODY, id)?);
+        for id in store.find_ids(RecordKind::Object, scopes, &terms)? {
+            keys.extend(self.private_key(store, ANONYMOUS_ACCESS, id)?);
         }
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || public_value(certificate).is_none() {
-            let public_keys = self.open_matching(NOBODY, CKO_PUBLIC_KEY, Some(name))?;
-            let is_certified = |key: &Opened| is_same_key(certificate, key.key.object());
+            let public_keys = self.open_matching(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
+            let is_certified = |key: &DecryptedObject| is_same_key(certificate, key.key.object());
             return Ok(!public_keys.is_empty() && !public_keys.iter().any(is_certified));
         }
         let (certified, others): (Vec<_>, Vec<_>) =
@@ -95,7 +99,7 @@ impl Token {
         let subject = certificate.bytes(CKA_SUBJECT);
         let is_issued =
             |other: &Object| other.bytes(CKA_ISSUER) == subject && other.bytes(CKA_SUBJECT) != subject;
-        let namesakes = self.open_matching(NOBODY, CKO_CERTIFICATE, Some(name))?;
+        let namesakes = self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))?;
         Ok(namesakes.iter().any(|other| is_issued(other.key.object())))
     }
 }
@@ -107,8 +111,8 @@ fn is_same_key(certificate: &Object, public_key: &Object) -> bool {
 
 /// Returns whether one of `others` is the active version of `key`. A version retired only by the restrictions record
 /// keeps its former names in the blind index.
-fn is_replaced_by_one_of(store: &Store, key: &PrivateKey, others: &[PrivateKey]) -> Result<bool> {
+fn is_replaced_by_one_of(store: &Store, key: &PrivateKeyRecord, others: &[PrivateKeyRecord]) -> Result<bool> {
     let series = series_of(store, &key.row)?.unwrap_or(key.id());
     let active = active_version(store, series)?;
-    Ok(others.iter().any(|other| Some(other.id()) == active && is_version(store, &other.row, series)))
+    Ok(others.iter().any(|other| Some(other.id()) == active && is_version_of(store, &other.row, series)))
 }

@@ -3,11 +3,13 @@
 //! It combines four sources: a record's header shows whether it is retired, the blind index gives its series, the
 //! restrictions record names the active version, and the audit log has the creation time.
 
-use super::undecrypted::{family_headers, is_retired};
-use crate::audit::{Entry, Event};
-use crate::store::{Header, Kind, ReadRecords, Store};
-use crate::token::audit::entries;
-use crate::token::objects::restrictions::{active_version, is_record, recorded_series, returned_term};
+use super::undecrypted::{is_retired, version_headers};
+use crate::audit::{AuditEntry, Event};
+use crate::store::{ReadRecords, RecordHeader, RecordKind, Store};
+use crate::token::audit::for_each_entry;
+use crate::token::objects::restrictions::{
+    active_version, is_restrictions_record, recorded_series, restored_term,
+};
 use crate::token::{Access, Token};
 use cryptoki_sys::CKA_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,24 +39,24 @@ impl Token {
     pub fn is_pending(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (found, key) = self.resolve(access, key)?;
         let Some(found) = found.filter(|_| !version::is_retired(key.object())) else { return Ok(false) };
-        let Some(series) = Id::named(&version::series(key.object())) else { return Ok(false) };
+        let Some(series) = Id::parse(&version::series(key.object())) else { return Ok(false) };
         let store = self.store()?;
         let active = active_version(&*store, series)?.unwrap_or(series);
         let is_behind_active = active != found.header.id
-            && store.load(Kind::Object, active)?.is_some_and(|record| !is_retired(&record.header));
-        Ok(is_behind_active || self.waits(access, &key)?)
+            && store.load(RecordKind::Object, active)?.is_some_and(|record| !is_retired(&record.header));
+        Ok(is_behind_active || self.has_active_predecessor(access, &key)?)
     }
 
     /// The pending versions of all users' keys. In a cluster, each host reports those that its own audit log records.
     pub fn pending_versions(&self) -> Result<Vec<PendingVersion>> {
-        let store = self.looked()?;
+        let store = self.refreshed_store()?;
         let candidates = inactive_versions(&store)?;
         if candidates.is_empty() {
             return Ok(Vec::new());
         }
         let mut history = BTreeMap::new();
-        entries(&store, 1, &mut |_, entry| {
-            note_history(entry, &candidates, &mut history);
+        for_each_entry(&store, 1, &mut |_, entry| {
+            update_history(entry, &candidates, &mut history);
             true
         })?;
         let mut pending = Vec::new();
@@ -64,7 +66,7 @@ impl Token {
                 Some(History::Activated) => continue,
                 None if self.config().cluster.is_some() => continue,
                 // A restored version may be an old one that is retired only by the restrictions record.
-                None if store.has_term(id, owner, &returned_term())? => continue,
+                None if store.has_term(id, owner, &restored_term())? => continue,
                 None => (None, None),
             };
             let public_key = public_key.map(|id| self.open_record(&store, None, id)).transpose()?.flatten();
@@ -79,16 +81,17 @@ impl Token {
 /// The private records that are neither retired nor the active version of their key, each with its owner.
 fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     // Creating the second version rewrites the first, so a record that was written only once cannot start a series.
-    let may_begin_series =
-        |header: &&Header| header.version > 1 && header.owner != Id::NONE && !is_record(header.id);
+    let may_begin_series = |header: &&RecordHeader| {
+        header.version > 1 && header.owner != Id::NONE && !is_restrictions_record(header.id)
+    };
     let mut all_series: BTreeSet<Id> =
-        store.list(Kind::Object)?.iter().filter(may_begin_series).map(|header| header.id).collect();
+        store.list(RecordKind::Object)?.iter().filter(may_begin_series).map(|header| header.id).collect();
     all_series.extend(recorded_series(store)?);
     let mut inactive = BTreeMap::new();
     for series in all_series {
         let expected = active_version(store, series)?.unwrap_or(series);
-        let Some(record) = store.load(Kind::Object, expected)? else { continue };
-        let mut live = family_headers(store, record.header.owner, series)?;
+        let Some(record) = store.load(RecordKind::Object, expected)? else { continue };
+        let mut live = version_headers(store, record.header.owner, series)?;
         live.retain(|header| !is_retired(header));
         // Older builds record no active version. It is the one that was rewritten when the pending one was created.
         let active = live.iter().max_by_key(|header| (header.id == expected, header.version));
@@ -99,8 +102,8 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     Ok(inactive)
 }
 
-fn note_history(entry: &Entry, wanted: &BTreeMap<Id, Id>, history: &mut BTreeMap<Id, History>) {
-    let object = |at: usize| entry.objects.get(at).and_then(|id| Id::named(id.as_bytes()));
+fn update_history(entry: &AuditEntry, wanted: &BTreeMap<Id, Id>, history: &mut BTreeMap<Id, History>) {
+    let object = |at: usize| entry.objects.get(at).and_then(|id| Id::parse(id.as_bytes()));
     let Some(id) = object(0).filter(|id| wanted.contains_key(id)) else { return };
     let pending = || History::Pending { since: entry.time.clone(), public_key: object(1) };
     if entry.event == Event::Rotate.name() {

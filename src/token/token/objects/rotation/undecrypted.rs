@@ -1,10 +1,10 @@
 //! Inspects private keys that the caller cannot decrypt, using only record headers and the blind index. This serves
 //! officers, and `doctor`, which does not log in.
 
-use crate::store::{Header, Kind, ReadRecords, RecordRow, Store};
+use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store};
 use crate::token::objects::certified_rotation::public_value;
 use crate::token::objects::restrictions::recorded_series;
-use crate::token::records::object::{Opened, series_term};
+use crate::token::records::object::{DecryptedObject, series_term};
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -13,21 +13,21 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
 /// The bit of a header's strictness that stands for CKA_STRONGROOM_RETIRED. It is part of the file format.
-const RETIRED: u32 = 1 << 6;
+const RETIRED_STRICTNESS_BIT: u32 = 1 << 6;
 
 /// Whether a version was stored as retired. The key's restrictions can retire further versions.
-pub(in crate::token) fn is_retired(header: &Header) -> bool {
-    header.strictness() & RETIRED != 0
+pub(in crate::token) fn is_retired(header: &RecordHeader) -> bool {
+    header.strictness() & RETIRED_STRICTNESS_BIT != 0
 }
 
 /// Returns the headers of one owner's versions of a key, unordered. `series` is the id of the first version.
-pub(in crate::token) fn family_headers(store: &Store, owner: Id, series: Id) -> Result<Vec<Header>> {
-    let mut ids = store.ids(Kind::Object, &[owner], &[series_term(series)])?;
+pub(in crate::token) fn version_headers(store: &Store, owner: Id, series: Id) -> Result<Vec<RecordHeader>> {
+    let mut ids = store.find_ids(RecordKind::Object, &[owner], &[series_term(series)])?;
     // A first version restored from a backup that predates its rotation has no series term.
     if !ids.contains(&series) {
         ids.insert(0, series);
     }
-    let records = ids.into_iter().filter_map(|id| store.load(Kind::Object, id).transpose());
+    let records = ids.into_iter().filter_map(|id| store.load(RecordKind::Object, id).transpose());
     records.map(|record| record.map(|record| record.header)).collect()
 }
 
@@ -35,15 +35,15 @@ pub(in crate::token) fn family_headers(store: &Store, owner: Id, series: Id) -> 
 /// version is gone and no restrictions record names it.
 pub(in crate::token) fn series_of(store: &Store, row: &RecordRow) -> Result<Option<Id>> {
     let owner = row.record.header.owner;
-    let candidates = store.ids(Kind::Object, &[owner], &[])?.into_iter();
+    let candidates = store.find_ids(RecordKind::Object, &[owner], &[])?.into_iter();
     let is_first = |first: &Id| store.row_has_term(row, owner, &series_term(*first));
     Ok(candidates.chain(recorded_series(store)?).find(is_first))
 }
 
 /// The record of a private key, and its attributes if the caller can decrypt them.
-pub(in crate::token) struct PrivateKey {
+pub(in crate::token) struct PrivateKeyRecord {
     pub row: RecordRow,
-    pub opened: Option<Opened>,
+    pub opened: Option<DecryptedObject>,
 }
 
 impl Token {
@@ -53,19 +53,20 @@ impl Token {
         store: &Store,
         access: Access<'_>,
         id: Id,
-    ) -> Result<Option<PrivateKey>> {
-        let Some(row) = store.whole(id)?.filter(|row| row.record.header.kind == Kind::Object) else {
+    ) -> Result<Option<PrivateKeyRecord>> {
+        let Some(row) = store.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object)
+        else {
             return Ok(None);
         };
-        let key = PrivateKey { row, opened: None };
+        let key = PrivateKeyRecord { row, opened: None };
         if !key.is_indexed_under(store, (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))) {
             return Ok(None);
         }
-        Ok(Some(PrivateKey { opened: self.open_record(store, access.login, id)?, ..key }))
+        Ok(Some(PrivateKeyRecord { opened: self.open_record(store, access.login, id)?, ..key }))
     }
 }
 
-impl PrivateKey {
+impl PrivateKeyRecord {
     pub fn id(&self) -> Id {
         self.row.record.header.id
     }
@@ -77,7 +78,7 @@ impl PrivateKey {
     /// The id of the key's first version.
     pub fn series(&self, store: &Store) -> Result<Id> {
         let series = match &self.opened {
-            Some(opened) => Id::named(&version::series(opened.key.object())),
+            Some(opened) => Id::parse(&version::series(opened.key.object())),
             None => series_of(store, &self.row)?,
         };
         Ok(series.unwrap_or(self.id()))
@@ -110,7 +111,7 @@ impl PrivateKey {
 }
 
 /// The owner of a private object, or the creator of a public one.
-pub(in crate::token) fn owner_of(opened: &Opened) -> Id {
+pub(in crate::token) fn owner_of(opened: &DecryptedObject) -> Id {
     match opened.header.owner {
         Id::NONE => opened.key.object().bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id),
         owner => owner,

@@ -3,12 +3,12 @@
 //! The retired version is never reactivated. It only serves as the prototype for a new version, which is active
 //! immediately.
 
-use super::{Begins, Step, day, follow, next_pair, next_secret, replace};
-use crate::audit::{Event, Note};
-use crate::store::{Kind, ReadRecords};
+use super::{Activation, RotationStep, next_pair, next_secret, record_succession, retire_object, utc_date};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, RecordKind};
 use crate::token::policy::{self, Operation, attacks};
-use crate::token::records::object::Opened;
-use crate::token::transaction::Durable;
+use crate::token::records::object::DecryptedObject;
+use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -16,30 +16,30 @@ use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_VERSION;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value, version};
-use strongroom_model::token::Rotated;
+use strongroom_model::token::RotatedKey;
 
 /// Pairs of a usage that retirement removes from a secret or public key, and the remaining usage from which it can be
 /// inferred.
-const COUNTERPARTS: [(u64, u64); 3] =
+const USAGE_COUNTERPARTS: [(u64, u64); 3] =
     [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_SIGN, CKA_VERIFY)];
 
 /// Builds a prototype from a retired key, by restoring its former names and clearing the end date of its grace period.
-fn pattern(retired: &Object) -> Object {
+fn prototype(retired: &Object) -> Object {
     let mut key = retired.clone();
     let suffix = format!(".v{}", version::number(retired));
-    for kind in version::NAMES {
+    for kind in version::NAME_ATTRIBUTES {
         if let Some(name) = retired.bytes(kind).strip_suffix(suffix.as_bytes()) {
             key.set(kind, Value::Bytes(name.to_vec()));
         }
     }
-    if version::is_over(retired, day(2)) {
+    if version::is_expired(retired, utc_date(2)) {
         key.set(CKA_END_DATE, Value::Date(None));
     }
     key
 }
 
 /// Strips the suffix from a pending version's label (`KEY.next` or `KEY.next-N`). Returns `None` for other labels.
-fn label_before_pending(label: &[u8]) -> Option<&[u8]> {
+fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
     let digits = label.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     let suffix: &[u8] = if digits == 0 { b".next" } else { b".next-" };
     label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
@@ -47,12 +47,12 @@ fn label_before_pending(label: &[u8]) -> Option<&[u8]> {
 
 /// If the prototype comes from a version that was retired while pending, gives it the key's real names. The CKA_ID
 /// comes from the newest version in `family` that was active.
-fn take_key_names(key: &mut Object, family: &[Opened]) {
-    let Some(label) = label_before_pending(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
+fn adopt_key_names(key: &mut Object, family: &[DecryptedObject]) {
+    let Some(label) = strip_pending_suffix(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
     key.set(CKA_LABEL, Value::Bytes(label));
-    let mut earlier = family.iter().rev().map(|one| pattern(one.key.object()));
-    if let Some(active) = earlier.find(|one| label_before_pending(one.bytes(CKA_LABEL)).is_none()) {
-        version::take_id(key, &active);
+    let mut earlier = family.iter().rev().map(|one| prototype(one.key.object()));
+    if let Some(active) = earlier.find(|one| strip_pending_suffix(one.bytes(CKA_LABEL)).is_none()) {
+        version::inherit_id(key, &active);
     }
 }
 
@@ -65,7 +65,7 @@ fn infer_uses(key: &mut Object, public: Option<&mut Object>) {
         }
     };
     if key.class() == CKO_SECRET_KEY {
-        for (lost, kept) in COUNTERPARTS {
+        for (lost, kept) in USAGE_COUNTERPARTS {
             let is_implied = key.flag(kept);
             grant(key, lost, is_implied);
         }
@@ -91,65 +91,70 @@ impl Token {
     pub(super) fn rotate_without_active(
         &self,
         access: Access<'_>,
-        newest: Opened,
+        newest: DecryptedObject,
         compromised: bool,
-    ) -> Result<Rotated> {
+    ) -> Result<RotatedKey> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let (store, from) = (self.store()?, newest.header.id);
-        let said = self.restrictions(&store, newest.key.object(), from)?.unwrap_or_default();
-        self.check_no_active_version(access, &newest, &said)?;
-        let number = 1 + said.highest_number().max(version::number(newest.key.object()));
-        let mut key = pattern(newest.key.object());
+        let key_restrictions = self.restrictions(&store, newest.key.object(), from)?.unwrap_or_default();
+        self.check_no_active_version(access, &newest, &key_restrictions)?;
+        let number = 1 + key_restrictions.highest_number().max(version::number(newest.key.object()));
+        let mut key = prototype(newest.key.object());
         let family = self.family(access, newest.key.object())?;
-        take_key_names(&mut key, &family);
-        said.apply_last_day(&mut key, from.0);
+        adopt_key_names(&mut key, &family);
+        key_restrictions.apply_end_date(&mut key, from.0);
         let (mut steps, orphans) = if key.class() == CKO_SECRET_KEY {
             infer_uses(&mut key, None);
-            (vec![Step::new(Some(newest), next_secret(self.allowed(), &key, login)?)?], Vec::new())
+            (vec![RotationStep::new(Some(newest), next_secret(self.allowed(), &key, login)?)?], Vec::new())
         } else {
-            let halves = self.all_public_halves(access, &newest.key)?;
-            let mut public = halves.first().map(|half| pattern(half.key.object()));
-            public.iter_mut().for_each(|public| take_key_names(public, &family));
+            let public_keys = self.all_public_keys(access, &newest.key)?;
+            let mut public = public_keys.first().map(|object| prototype(object.key.object()));
+            public.iter_mut().for_each(|public| adopt_key_names(public, &family));
             infer_uses(&mut key, public.as_mut());
-            let orphans = self.orphans(access, &key, public.as_ref())?;
+            let orphans = self.orphaned_objects(access, &key, public.as_ref())?;
             let (mut public, mut private) = next_pair(self.allowed(), (public.as_ref(), &key), login)?;
-            [&mut public, &mut private].into_iter().for_each(|half| version::take_id(half, &key));
-            (vec![Step::new(Some(newest), private)?, Step::new(None, public)?], orphans)
+            [&mut public, &mut private].into_iter().for_each(|object| version::inherit_id(object, &key));
+            (vec![RotationStep::new(Some(newest), private)?, RotationStep::new(None, public)?], orphans)
         };
         for step in &mut steps {
             step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
-            attacks::may_exist(self.allowed(), &step.new)?;
+            attacks::check_new_object(self.allowed(), &step.new)?;
         }
-        let note = Note::of(Event::Rotate).detail("from", from).detail("version", number);
+        let note = PendingAuditEntry::of(Event::Rotate).detail("from", from).detail("version", number);
         let note = steps.iter().fold(note, |note, step| note.object(step.id));
-        let note = note.public_keys(steps.iter().map(|step| &step.new));
-        let [Step { old: Some(old), id, new }, ..] = &steps[..] else { return Err(Error::GeneralError) };
-        let begins = Begins::InPlace { compromised };
-        self.write(&store, Durable::AsConfigured, |change| {
+        let note = note.with_public_key_hashes(steps.iter().map(|step| &step.new));
+        let [RotationStep { old: Some(old), id, new }, ..] = &steps[..] else {
+            return Err(Error::GeneralError);
+        };
+        let activation = Activation::Immediate { compromised };
+        self.write(&store, WriteDurability::AsConfigured, |change| {
             change.audit(access.login, note)?;
-            follow(change, old, (new, *id), Some(begins))?;
-            let deleted = said.active().map_or(number - 1, |active| active.number);
-            orphans.iter().try_for_each(|orphan| replace(change, login, orphan, deleted))?;
-            steps.iter().try_for_each(|step| step.store(change, login, begins))
+            record_succession(change, old, (new, *id), Some(activation))?;
+            let deleted = key_restrictions.active().map_or(number - 1, |active| active.number);
+            orphans.iter().try_for_each(|orphan| retire_object(change, login, orphan, deleted))?;
+            steps.iter().try_for_each(|step| step.store(change, login, activation))
         })?;
         let mut index = self.index_for_change();
-        index.forget_restrictions();
-        orphans.iter().chain([old]).for_each(|old| index.forget(old.header.id));
+        index.invalidate_restrictions();
+        orphans.iter().chain([old]).for_each(|old| index.evict(old.header.id));
         let public = steps.get(1).map(|step| index.handle(step.id));
-        Ok(Rotated { key: index.handle(*id), public, version: number })
+        Ok(RotatedKey { key: index.handle(*id), public, version: number })
     }
 
     fn check_no_active_version(
         &self,
         access: Access<'_>,
-        newest: &Opened,
-        said: &Restrictions,
+        newest: &DecryptedObject,
+        key_restrictions: &Restrictions,
     ) -> Result<()> {
         let family = self.family(access, newest.key.object())?;
         // The active version may belong to a user who does not share it with the caller.
-        let unseen = said.in_place().map(Id).filter(|id| family.iter().all(|one| one.header.id != *id));
+        let unseen = key_restrictions
+            .active_version_id()
+            .map(Id)
+            .filter(|id| family.iter().all(|one| one.header.id != *id));
         let is_hidden =
-            unseen.map(|id| self.store()?.load(Kind::Object, id)).transpose()?.flatten().is_some();
+            unseen.map(|id| self.store()?.load(RecordKind::Object, id)).transpose()?.flatten().is_some();
         let is_newest = family.last().is_some_and(|last| last.header.id == newest.header.id);
         if is_hidden || !is_newest || !family.iter().all(|one| version::is_retired(one.key.object())) {
             return Err(Error::ActionProhibited.because("a newer version has replaced this one"));
@@ -159,8 +164,13 @@ impl Token {
 
     /// Returns the public keys and certificates that deleted versions left behind under the key's names. `key` and
     /// `public` are the prototypes.
-    fn orphans(&self, access: Access<'_>, key: &Object, public: Option<&Object>) -> Result<Vec<Opened>> {
-        let with_id = |class| -> Result<Vec<Opened>> {
+    fn orphaned_objects(
+        &self,
+        access: Access<'_>,
+        key: &Object,
+        public: Option<&Object>,
+    ) -> Result<Vec<DecryptedObject>> {
+        let with_id = |class| -> Result<Vec<DecryptedObject>> {
             let id = key.bytes(CKA_ID);
             let wanted = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_ID, Value::Bytes(id.to_vec()))];
             let handles = if id.is_empty() { Vec::new() } else { self.find(access, &wanted)? };
@@ -169,24 +179,25 @@ impl Token {
                 .filter_map(|one| self.resolve(access, one).map(|(found, _)| found).transpose())
                 .collect()
         };
-        let mut orphans = public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
+        let mut orphaned_objects =
+            public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
         // Objects with this CKA_ID may belong to an unrelated key.
         let is_id_free = with_id(CKO_PRIVATE_KEY)?.is_empty();
         if is_id_free {
-            orphans.extend(with_id(CKO_PUBLIC_KEY)?);
+            orphaned_objects.extend(with_id(CKO_PUBLIC_KEY)?);
         }
-        orphans.retain(|one| {
+        orphaned_objects.retain(|one| {
             !version::is_retired(one.key.object())
                 && policy::may(access, Operation::Rotate, &one.key, Some(one)).is_ok()
         });
-        for orphan in orphans.clone() {
-            orphans.extend(self.certificates(access, &orphan.key)?);
+        for orphan in orphaned_objects.clone() {
+            orphaned_objects.extend(self.certificates(access, &orphan.key)?);
         }
         if is_id_free {
-            orphans.extend(with_id(CKO_CERTIFICATE)?);
+            orphaned_objects.extend(with_id(CKO_CERTIFICATE)?);
         }
-        orphans.sort_by_key(|one| one.header.id);
-        orphans.dedup_by_key(|one| one.header.id);
-        Ok(orphans)
+        orphaned_objects.sort_by_key(|one| one.header.id);
+        orphaned_objects.dedup_by_key(|one| one.header.id);
+        Ok(orphaned_objects)
     }
 }

@@ -1,14 +1,14 @@
 //! Decides whether a key rule applies. The attack search can disable one rule at a time.
 
-use strongroom_model::config::Allowed;
+use strongroom_model::config::AllowedSwitches;
 pub use strongroom_model::key_rule::Rule;
 
 /// Returns whether a token with these switches enforces `rule`.
-pub(super) fn holds(allowed: Allowed, rule: Rule) -> bool {
+pub(super) fn is_enforced(allowed: AllowedSwitches, rule: Rule) -> bool {
     #[cfg(test)]
-    ASKED.set(ASKED.get() | bit(rule));
+    CONSULTED_RULES.set(CONSULTED_RULES.get() | rule_bit(rule));
     #[cfg(test)]
-    if LEFT_OUT.get() == Some(rule) {
+    if DISABLED_RULE.get() == Some(rule) {
         return false;
     }
     !allowed.has(rule.switch())
@@ -17,12 +17,12 @@ pub(super) fn holds(allowed: Allowed, rule: Rule) -> bool {
 #[cfg(test)]
 thread_local! {
     /// The rule that the attack search has disabled.
-    pub static LEFT_OUT: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
+    pub static DISABLED_RULE: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
     /// A bit for each rule that was consulted.
-    pub static ASKED: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+    pub static CONSULTED_RULES: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
 }
 
 #[cfg(test)]
-pub const fn bit(rule: Rule) -> u32 {
+pub const fn rule_bit(rule: Rule) -> u32 {
     1 << rule as u32
 }

@@ -23,47 +23,51 @@
 //!   it includes a mechanism that reveals derived values.
 //! * Derived key lengths other than one that violates each length rule.
 
-mod answers;
 mod facts;
-mod faults;
 mod keys;
 mod kinds;
+mod leaks;
 mod login;
+mod memo;
 mod page;
-mod places;
-mod story;
+mod shape_set;
+mod trace;
 
-use super::rule::{LEFT_OUT, Rule};
-use facts::{Search, Trusted};
-use keys::Shapes;
-use kinds::Grid;
-use strongroom_model::config::{Allowed, Switch};
+use super::rule::{DISABLED_RULE, Rule};
+use facts::{AttackSearch, TrustedKeyUsage};
+use keys::ShapeTable;
+use kinds::SearchGrid;
+use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::{self, Mechanism};
 
 /// The key sizes in bits that the attacker is assumed to brute-force: none, or up to 128.
-const POWERS: [u64; 2] = [0, 128];
+const BRUTE_FORCE_BITS: [u64; 2] = [0, 128];
 
 /// Searches until a key is compromised or a fixed point is reached. Also returns the shortest attack, if any.
-fn search(shapes: Shapes, power: u64, trusted: Trusted) -> (Search, Option<String>) {
-    let mut search = Search::new(shapes, power, trusted);
+fn search(
+    shapes: ShapeTable,
+    brute_force_bits: u64,
+    trusted: TrustedKeyUsage,
+) -> (AttackSearch, Option<String>) {
+    let mut search = AttackSearch::new(shapes, brute_force_bits, trusted);
     loop {
-        let more = search.round();
-        let lost = search.lost();
-        if !lost.is_empty() || !more {
-            let story = story::shortest(&search, &lost);
-            return (search, story);
+        let more = search.run_round();
+        let compromised = search.compromised_values();
+        if !compromised.is_empty() || !more {
+            let attack_trace = trace::shortest_attack(&search, &compromised);
+            return (search, attack_trace);
         }
     }
 }
 
-fn keeps_all(grid: Grid, powers: &[u64]) {
-    let mut shapes = Shapes::new(Allowed::default(), grid);
-    for power in powers {
-        let (search, story) = search(shapes, *power, Trusted::Wraps);
-        if let Some(story) = story {
-            panic!("a program with a good password learns a key:\n{story}");
+fn assert_no_attack(grid: SearchGrid, attacker_strengths: &[u64]) {
+    let mut shapes = ShapeTable::new(AllowedSwitches::default(), grid);
+    for brute_force_bits in attacker_strengths {
+        let (search, attack_trace) = search(shapes, *brute_force_bits, TrustedKeyUsage::Wraps);
+        if let Some(attack_trace) = attack_trace {
+            panic!("a program with a good password learns a key:\n{attack_trace}");
         }
-        for (step, times) in search.successes() {
+        for (step, times) in search.step_counts() {
             assert!(times > 0, "no key could {step}: the search is blind there");
         }
         shapes = search.shapes;
@@ -71,73 +75,80 @@ fn keeps_all(grid: Grid, powers: &[u64]) {
 }
 
 /// Returns the shortest attack on a key that must stay secret, if there is one.
-fn attack(mut shapes: Shapes) -> (Shapes, Option<String>) {
-    let mut story = login::around(shapes.allowed);
-    for power in POWERS {
-        if story.is_none() {
-            let (search, found) = search(shapes, power, Trusted::Wraps);
-            (shapes, story) = (search.shapes, found);
+fn find_attack(mut shapes: ShapeTable) -> (ShapeTable, Option<String>) {
+    let mut attack_trace = login::find_login_bypass(shapes.allowed);
+    for brute_force_bits in BRUTE_FORCE_BITS {
+        if attack_trace.is_none() {
+            let (search, found) = search(shapes, brute_force_bits, TrustedKeyUsage::Wraps);
+            (shapes, attack_trace) = (search.shapes, found);
         }
     }
-    (shapes, story)
+    (shapes, attack_trace)
 }
 
 #[test]
-fn nobody_learns_a_key() {
-    keeps_all(Grid::Coarse, &[0]);
-    assert_eq!(login::around(Allowed::default()), None, "a private key is used without a login");
+fn default_rules_leak_no_key() {
+    assert_no_attack(SearchGrid::Coarse, &[0]);
+    assert_eq!(
+        login::find_login_bypass(AllowedSwitches::default()),
+        None,
+        "a private key is used without a login"
+    );
 }
 
 #[test]
 #[ignore = "45 s without optimisation: ci/test"]
-fn nobody_learns_a_key_by_any_single_use() {
-    keeps_all(Grid::Fine, &POWERS);
+fn default_rules_leak_no_key_with_individual_usages() {
+    assert_no_attack(SearchGrid::Fine, &BRUTE_FORCE_BITS);
 }
 
 /// Two switches are exempt: weak RSA keys and triple DES are broken by offline computation, which the search does not
 /// model.
 #[test]
 #[ignore = "15 s without optimisation: ci/test"]
-fn each_switch_lets_in_an_attack() {
-    for switch in Switch::ALL {
-        let outside = matches!(switch, Switch::WeakRsaKeys | Switch::TripleDes);
-        let story = attack(Shapes::new(Allowed::default().and(*switch), Grid::Coarse)).1;
-        assert_eq!(story.is_none(), outside, "{}: {story:?}", switch.name());
+fn each_switch_enables_an_attack() {
+    for switch in AllowSwitch::ALL {
+        let outside = matches!(switch, AllowSwitch::WeakRsaKeys | AllowSwitch::TripleDes);
+        let attack_trace =
+            find_attack(ShapeTable::new(AllowedSwitches::default().and(*switch), SearchGrid::Coarse)).1;
+        assert_eq!(attack_trace.is_none(), outside, "{}: {attack_trace:?}", switch.name());
     }
 }
 
 /// Simulates a new mechanism whose table row omits the switch that it requires.
 #[test]
 #[ignore = "2 s without optimisation: ci/test"]
-fn a_row_that_forgets_its_needs_lets_in_an_attack() {
-    let mut shapes = Shapes::new(Allowed::default(), Grid::Coarse);
+fn mechanism_without_its_switch_enables_an_attack() {
+    let mut shapes = ShapeTable::new(AllowedSwitches::default(), SearchGrid::Coarse);
     let needs = |row: &&Mechanism| [row.needs, row.wrap_needs, row.unwrap_needs].iter().any(Option::is_some);
-    let rows = mechanism::all().filter(needs).filter(|row| row.needs != Some(Switch::TripleDes));
+    let rows = mechanism::all().filter(needs).filter(|row| row.needs != Some(AllowSwitch::TripleDes));
     for row in rows {
-        let forgetful = Mechanism { needs: None, wrap_needs: None, unwrap_needs: None, ..*row };
-        let forgetful: &Mechanism = Box::leak(Box::new(forgetful));
-        shapes.rows = mechanism::all().map(|one| if one.id == row.id { forgetful } else { one }).collect();
-        let (search, story) = search(shapes, 0, Trusted::Wraps);
-        let names_it = story.as_ref().is_some_and(|story| story.contains(row.name));
-        assert!(names_it, "{} needs nothing, or the search is blind: {story:?}", row.name);
+        let ungated = Mechanism { needs: None, wrap_needs: None, unwrap_needs: None, ..*row };
+        let ungated: &Mechanism = Box::leak(Box::new(ungated));
+        shapes.rows = mechanism::all().map(|one| if one.id == row.id { ungated } else { one }).collect();
+        let (search, attack_trace) = search(shapes, 0, TrustedKeyUsage::Wraps);
+        let names_it = attack_trace.as_ref().is_some_and(|attack_trace| attack_trace.contains(row.name));
+        assert!(names_it, "{} needs nothing, or the search is blind: {attack_trace:?}", row.name);
         shapes = search.shapes;
     }
 }
 
 #[test]
 #[ignore = "10 s without optimisation: ci/test"]
-fn the_page_says_what_each_rule_is_for() {
-    let shapes = Shapes::new(Allowed::default(), Grid::Coarse);
-    let (search, open) = search(shapes, 0, Trusted::WrapsAndUnwraps);
+fn rules_reference_matches_search_results() {
+    let shapes = ShapeTable::new(AllowedSwitches::default(), SearchGrid::Coarse);
+    let (search, open) = search(shapes, 0, TrustedKeyUsage::WrapsAndUnwraps);
     let mut shapes = search.shapes;
     let mut attacks = vec![];
     for rule in Rule::ALL {
-        let story;
-        LEFT_OUT.set(Some(*rule));
-        (shapes, story) = attack(shapes);
-        LEFT_OUT.set(None);
-        attacks.push((*rule, story));
+        let attack_trace;
+        DISABLED_RULE.set(Some(*rule));
+        (shapes, attack_trace) = find_attack(shapes);
+        DISABLED_RULE.set(None);
+        attacks.push((*rule, attack_trace));
     }
     let open = open.expect("an officer answers for what unwraps");
-    crate::token::policy::page::check_file("docs/reference/rules.txt", |_| page::rules(&attacks, &open));
+    crate::token::policy::page::check_file("docs/reference/rules.txt", |_| {
+        page::render_rules_page(&attacks, &open)
+    });
 }

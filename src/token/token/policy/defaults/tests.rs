@@ -4,9 +4,9 @@
 use super::*;
 use crate::token::policy::page;
 use strongroom_model::config::SlotConfig;
-use strongroom_model::object::template::{Asker, Draft};
+use strongroom_model::object::template::{CallerRole, ObjectBuilder};
 
-const KINDS: &[(&str, u64, Option<u64>)] = &[
+const OBJECT_KINDS: &[(&str, u64, Option<u64>)] = &[
     ("AES key", CKO_SECRET_KEY, Some(CKK_AES)),
     ("generic secret", CKO_SECRET_KEY, Some(CKK_GENERIC_SECRET)),
     ("RSA private key", CKO_PRIVATE_KEY, Some(CKK_RSA)),
@@ -20,27 +20,27 @@ const KINDS: &[(&str, u64, Option<u64>)] = &[
     ("data object", CKO_DATA, None),
 ];
 
-fn draft(class: u64, key_type: Option<u64>, template: Template) -> Result<Draft> {
-    Draft::new(Origin::Unwrapped, Some(class), key_type, template, Asker::User)
+fn draft(class: u64, key_type: Option<u64>, template: Template) -> Result<ObjectBuilder> {
+    ObjectBuilder::new(Origin::Unwrapped, Some(class), key_type, template, CallerRole::User)
 }
 
 /// Returns the emulated token's defaults for this kind of object that differ from Strongroom's.
-fn differing(
+fn differing_defaults(
     token: Defaults,
     (class, key_type): (u64, Option<u64>),
     generated: bool,
 ) -> Vec<(AttributeType, bool)> {
     let own = draft(class, key_type, vec![]).unwrap();
     let differs = |(kind, value): &(AttributeType, bool)| own.attributes().flag(*kind) != *value;
-    defaults::of(token, class, key_type, generated).filter(differs).collect()
+    defaults::for_object(token, class, key_type, generated).filter(differs).collect()
 }
 
 /// Builds the table's rows as (object kinds, attributes, the emulated token's value). Attributes and object kinds with
 /// the same value share a row.
 fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
     let mut rows: Vec<(Vec<String>, String, bool)> = Vec::new();
-    for (name, class, key_type) in KINDS {
-        let of = |generated| differing(token, (*class, *key_type), generated);
+    for (name, class, key_type) in OBJECT_KINDS {
+        let of = |generated| differing_defaults(token, (*class, *key_type), generated);
         let (generated, otherwise) = (of(true), of(false));
         let always: Vec<_> = generated.iter().filter(|one| otherwise.contains(one)).copied().collect();
         let only = |all: &[(AttributeType, bool)]| -> Vec<_> {
@@ -53,10 +53,12 @@ fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
         ];
         for (name, differing) in parts {
             for value in [true, false] {
-                let kinds = differing.iter().filter(|(_, there)| *there == value);
-                let kinds =
-                    kinds.map(|(kind, _)| format!("`{}`", named(*kind))).collect::<Vec<_>>().join(", ");
-                match rows.iter_mut().find(|(_, same, there)| *same == kinds && *there == value) {
+                let kinds = differing.iter().filter(|(_, emulated)| *emulated == value);
+                let kinds = kinds
+                    .map(|(kind, _)| format!("`{}`", attribute_label(*kind)))
+                    .collect::<Vec<_>>()
+                    .join(", ");
+                match rows.iter_mut().find(|(_, same, emulated)| *same == kinds && *emulated == value) {
                     _ if kinds.is_empty() => {}
                     Some((names, ..)) => names.push(name.clone()),
                     None => rows.push((vec![name.clone()], kinds, value)),
@@ -68,77 +70,86 @@ fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
 }
 
 fn defaults_table(token: Defaults) -> String {
-    let head = format!("| what is made | attribute | {} | Strongroom |\n|---|---|---|---|\n", token.token());
-    let row = |(names, kinds, there): &(Vec<String>, String, bool)| {
-        format!("| {} | {kinds} | {there} | {} |\n", names.join(", "), !there)
+    let head =
+        format!("| what is made | attribute | {} | Strongroom |\n|---|---|---|---|\n", token.product_name());
+    let row = |(names, kinds, emulated): &(Vec<String>, String, bool)| {
+        format!("| {} | {kinds} | {emulated} | {} |\n", names.join(", "), !emulated)
     };
     head + &rows(token).iter().map(row).collect::<String>()
 }
 
 #[test]
-fn the_pages_have_the_tables() {
+fn documented_default_tables_match_code() {
     for (token, name) in [
         (Defaults::CloudHsm, "examples/cloudhsm/README.md"),
         (Defaults::SoftHsm2, "examples/softhsm2/README.md"),
     ] {
-        page::check(name, &[("defaults", defaults_table(token))]);
+        page::check_sections(name, &[("defaults", defaults_table(token))]);
     }
 }
 
 /// Tries all templates of up to two flags, each true or false.
 #[test]
-fn what_is_taken_without_defaults_is_taken_with_them() {
+fn defaults_do_not_change_whether_template_is_accepted() {
     let flags: Vec<(AttributeType, Value)> = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE, CKA_TOKEN]
         .iter()
-        .chain(&DATA_USES)
-        .chain(&KEY_USES)
+        .chain(&DATA_USAGES)
+        .chain(&KEY_MANAGEMENT_USAGES)
         .chain(&[CKA_DERIVE, CKA_WRAP_WITH_TRUSTED, CKA_ALWAYS_AUTHENTICATE])
         .flat_map(|kind| [true, false].map(|value| (*kind, Value::Bool(value))))
         .collect();
-    let mut taken = 0;
-    for (name, class, key_type) in KINDS {
+    let mut accepted = 0;
+    for (name, class, key_type) in OBJECT_KINDS {
         for (first, second) in flags.iter().flat_map(|first| flags.iter().map(move |second| (first, second)))
         {
-            let asked = vec![first.clone(), second.clone()];
-            let without = draft(*class, *key_type, asked.clone());
+            let requested = vec![first.clone(), second.clone()];
+            let without = draft(*class, *key_type, requested.clone());
             for (token, origin) in Defaults::ALL
                 .iter()
                 .flat_map(|token| [Origin::Generated, Origin::Unwrapped].map(|origin| (*token, origin)))
             {
-                let made = (Some(*class), *key_type);
-                let given = complete((token, Allowed::default()), origin, made, asked.clone(), |template| {
-                    draft(*class, *key_type, template)
-                });
-                assert_eq!(given[..2], asked[..], "{name}");
-                let with = draft(*class, *key_type, given);
-                assert_eq!(with.is_ok(), without.is_ok(), "{token:?}: {name} {asked:?}");
-                taken += usize::from(with.is_ok());
+                let class_and_type = (Some(*class), *key_type);
+                let completed = apply_defaults(
+                    (token, AllowedSwitches::default()),
+                    origin,
+                    class_and_type,
+                    requested.clone(),
+                    |template| draft(*class, *key_type, template),
+                );
+                assert_eq!(completed[..2], requested[..], "{name}");
+                let with = draft(*class, *key_type, completed);
+                assert_eq!(with.is_ok(), without.is_ok(), "{token:?}: {name} {requested:?}");
+                accepted += usize::from(with.is_ok());
             }
         }
     }
-    assert!(taken > 5000, "only {taken} templates were taken");
+    assert!(accepted > 5000, "only {accepted} templates were taken");
 }
 
 /// If one default is rejected, the others still apply.
 #[test]
-fn only_what_is_refused_is_left_out() {
-    let at = (Defaults::SoftHsm2, Allowed::default());
-    let made = (Some(CKO_SECRET_KEY), Some(CKK_AES));
+fn only_rejected_defaults_are_skipped() {
+    let at = (Defaults::SoftHsm2, AllowedSwitches::default());
+    let class_and_type = (Some(CKO_SECRET_KEY), Some(CKK_AES));
     let hidden = |template: Template| match template.contains(&(CKA_SENSITIVE, Value::Bool(false))) {
         true => Err(strongroom_base::error::Error::TemplateInconsistent.because("a test")),
         false => Ok(()),
     };
-    let given = complete(at, Origin::Unwrapped, made, vec![], hidden);
-    assert!(!says(&given, CKA_SENSITIVE) && has_any(&given, &[CKA_ENCRYPT]) && has_any(&given, &[CKA_WRAP]));
+    let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, vec![], hidden);
+    assert!(
+        !has_attribute(&completed, CKA_SENSITIVE)
+            && has_any(&completed, &[CKA_ENCRYPT])
+            && has_any(&completed, &[CKA_WRAP])
+    );
     let leaving = vec![(CKA_EXTRACTABLE, Value::Bool(true))];
-    let given = complete(at, Origin::Unwrapped, made, leaving, hidden);
-    assert!(!says(&given, CKA_WRAP), "a sensitive key that wraps could not leave");
+    let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, leaving, hidden);
+    assert!(!has_attribute(&completed, CKA_WRAP), "a sensitive key that wraps could not leave");
 }
 
 /// The option is part of the policy summary, so that `cluster status` reports hosts on which a program would get
 /// different keys.
 #[test]
-fn other_hosts_are_told() {
+fn defaults_option_appears_in_policy_summary() {
     let own = SlotConfig::for_test(std::path::Path::new("/nowhere"));
     let softhsm2 = SlotConfig { defaults: Some(Defaults::SoftHsm2), ..own.clone() };
     assert_eq!(Token::new(own).policy(), "max_failures=5 min_pin_length=4");

@@ -5,300 +5,305 @@
 
 mod wrapping;
 
-use super::faults::{Fault, Faults};
-use super::keys::{Shapes, Way};
-use super::kinds::Kind;
-use super::places::Places;
+use super::keys::{Derivation, ShapeTable};
+use super::kinds::KeyKind;
+use super::leaks::{MechanismLeak, MechanismLeaks};
+use super::shape_set::ShapeSet;
 use cryptoki_sys::*;
 use std::collections::HashMap;
 use std::rc::Rc;
 use strongroom_model::mechanism::strength;
 use strongroom_model::object::Value;
-use strongroom_model::object::template::{self, Asker, Origin};
+use strongroom_model::object::template::{self, CallerRole, Origin};
 
 /// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum ValueOrigin {
     /// Generated in the token, with a first handle of this shape.
-    Born(usize),
+    Generated(usize),
     /// Chosen by the attacker.
     Own,
     /// Sent by a partner, wrapped under another value.
     Sent,
-    Derived(usize, Way),
+    Derived(usize, Derivation),
 }
 
 /// How a value was wrapped: the shapes of the wrapping handle and of the wrapped one. `None` if a partner wrapped it.
-pub type Wrapped = Option<(usize, usize)>;
+pub type WrapShapes = Option<(usize, usize)>;
 
 /// How the attacker obtained a handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Got {
+pub enum HandleOrigin {
     Generate,
     Create,
     /// By modifying or copying an existing handle.
     Change,
     /// By unwrapping under this value, using its handle of this shape.
-    Unwrap(usize, usize, Wrapped),
+    Unwrap(usize, usize, WrapShapes),
     /// By deriving from this value, using its handle of this shape.
-    Derive(usize, usize, Way),
+    Derive(usize, usize, Derivation),
 }
 
 /// How the attacker learns a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Learnt {
+pub enum Disclosure {
     Own,
     /// By brute force, because the key is short enough.
-    Guess,
+    BruteForce,
     /// By C_GetAttributeValue, with the handle of this shape.
     Read(usize),
     /// It was wrapped under this value, which the attacker knows, or can decrypt with.
-    Open(usize, Wrapped),
+    Open(usize, WrapShapes),
     /// Another usage of its base key is an oracle for it. The fields are the base key's value and shape.
-    Told(usize, usize),
-    Follows(usize),
+    Oracle(usize, usize),
+    DerivedOffline(usize),
     /// A mechanism leaks it, using a handle of this value and shape.
-    Fault(Fault, usize, usize),
+    Leak(MechanismLeak, usize, usize),
     /// A mechanism leaks it after it was wrapped under this value.
-    FaultOfWrap(Fault, usize, Wrapped),
+    WrapLeak(MechanismLeak, usize, WrapShapes),
 }
 
-pub struct Secret {
-    pub kind: Kind,
-    pub source: Source,
-    pub learnt: Option<Learnt>,
-    pub handles: Places,
+pub struct KeyValue {
+    pub kind: KeyKind,
+    pub source: ValueOrigin,
+    pub disclosure: Option<Disclosure>,
+    pub handles: ShapeSet,
     /// How the handles were obtained, in order.
-    pub got: Vec<(Places, Got)>,
+    pub origins: Vec<(ShapeSet, HandleOrigin)>,
     /// The handles that the last round added.
-    fresh: Places,
-    derived: Vec<(Way, usize)>,
-    wrapping: Places,
-    unwrapping: Places,
+    fresh: ShapeSet,
+    derived: Vec<(Derivation, usize)>,
+    wrapping: ShapeSet,
+    unwrapping: ShapeSet,
     /// The shape of a handle that can decrypt what was wrapped under this value.
-    pub opens: Option<usize>,
+    pub decrypting_shape: Option<usize>,
 }
 
 /// What the attacker can do with handles of a set of shapes. Cached, because many values have the same set.
 #[derive(Default)]
-struct Uses {
-    becomes: Places,
-    opens: Option<usize>,
-    wrapping: Places,
-    unwrapping: Places,
+struct Capabilities {
+    reachable_shapes: ShapeSet,
+    decrypting_shape: Option<usize>,
+    wrapping: ShapeSet,
+    unwrapping: ShapeSet,
     reads: Option<usize>,
     signs: Option<usize>,
     enciphers: Option<usize>,
-    deriving: Places,
+    deriving: ShapeSet,
     /// The shapes derivable from the handles in `deriving`, for each kind of derivation.
-    derives: Vec<(Way, Places)>,
-    faults: Vec<(Way, Fault, usize)>,
+    derives: Vec<(Derivation, ShapeSet)>,
+    faults: Vec<(Derivation, MechanismLeak, usize)>,
 }
 
 /// The usages of the trusted key that is available to every user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trusted {
+pub enum TrustedKeyUsage {
     Wraps,
     WrapsAndUnwraps,
 }
 
-pub struct Search {
-    pub shapes: Shapes,
-    pub secrets: Vec<Secret>,
+pub struct AttackSearch {
+    pub shapes: ShapeTable,
+    pub secrets: Vec<KeyValue>,
     /// Pairs of values that partners sent: the second one is wrapped under the first.
     sent: Vec<(usize, usize)>,
-    faults: Faults,
+    faults: MechanismLeaks,
     /// The largest key size in bits that the attacker can brute-force.
-    power: u64,
-    uses: HashMap<Places, Rc<Uses>>,
+    brute_force_bits: u64,
+    uses: HashMap<ShapeSet, Rc<Capabilities>>,
     /// For each wrapping shape: how many shapes have been tested against it, and which of them it can wrap.
-    leaves: HashMap<usize, (usize, Places)>,
+    wrappable_by: HashMap<usize, (usize, ShapeSet)>,
 }
 
-impl Search {
-    pub fn new(shapes: Shapes, power: u64, trusted: Trusted) -> Search {
-        let mut search = Search {
-            faults: Faults::of(shapes.allowed, &shapes.rows),
+impl AttackSearch {
+    pub fn new(shapes: ShapeTable, brute_force_bits: u64, trusted: TrustedKeyUsage) -> AttackSearch {
+        let mut search = AttackSearch {
+            faults: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
             shapes,
             secrets: vec![],
             sent: vec![],
-            power,
+            brute_force_bits,
             uses: HashMap::new(),
-            leaves: HashMap::new(),
+            wrappable_by: HashMap::new(),
         };
-        for kind in Kind::SECRET {
-            let born = search.shapes.makes(kind, Origin::Generated);
-            assert!(!born.is_empty(), "the search generates no {kind:?}: it would be blind");
-            for shape in born.iter() {
-                search.born(kind, shape);
+        for kind in KeyKind::SECRET {
+            let generated = search.shapes.creatable_shapes(kind, Origin::Generated);
+            assert!(!generated.is_empty(), "the search generates no {kind:?}: it would be blind");
+            for shape in generated.iter() {
+                search.generated(kind, shape);
             }
-            let own = search.secret(kind, Source::Own);
-            search.secrets[own].learnt = Some(Learnt::Own);
-            let created = search.shapes.makes(kind, Origin::Created);
-            search.get(own, &created, Got::Create);
+            let own = search.add_value(kind, ValueOrigin::Own);
+            search.secrets[own].disclosure = Some(Disclosure::Own);
+            let created = search.shapes.creatable_shapes(kind, Origin::Created);
+            search.add_handles(own, &created, HandleOrigin::Create);
         }
-        search.trusted_key(trusted);
-        search.halves_and_guesses();
-        search.partners();
-        search.derivations();
+        search.add_trusted_key(trusted);
+        search.add_public_and_weak_keys();
+        search.add_partner_keys();
+        search.add_derived_values();
         search
     }
 
-    fn secret(&mut self, kind: Kind, source: Source) -> usize {
-        self.secrets.push(Secret {
+    fn add_value(&mut self, kind: KeyKind, source: ValueOrigin) -> usize {
+        self.secrets.push(KeyValue {
             kind,
             source,
-            learnt: None,
-            handles: Places::default(),
-            got: vec![],
-            fresh: Places::default(),
+            disclosure: None,
+            handles: ShapeSet::default(),
+            origins: vec![],
+            fresh: ShapeSet::default(),
             derived: vec![],
-            wrapping: Places::default(),
-            unwrapping: Places::default(),
-            opens: None,
+            wrapping: ShapeSet::default(),
+            unwrapping: ShapeSet::default(),
+            decrypting_shape: None,
         });
         self.secrets.len() - 1
     }
 
-    fn born(&mut self, kind: Kind, shape: usize) -> usize {
-        let value = self.secret(kind, Source::Born(shape));
-        self.get(value, &[shape].into_iter().collect(), Got::Generate);
+    fn generated(&mut self, kind: KeyKind, shape: usize) -> usize {
+        let value = self.add_value(kind, ValueOrigin::Generated(shape));
+        self.add_handles(value, &[shape].into_iter().collect(), HandleOrigin::Generate);
         value
     }
 
-    fn trusted_key(&mut self, which: Trusted) {
+    fn add_trusted_key(&mut self, which: TrustedKeyUsage) {
         let yes = |kind| (kind, Value::Bool(true));
         let mut uses = vec![yes(CKA_WRAP)];
-        if which == Trusted::WrapsAndUnwraps {
+        if which == TrustedKeyUsage::WrapsAndUnwraps {
             uses.push(yes(CKA_UNWRAP));
         }
-        let key = self.shapes.make(Kind::Aes256, Origin::Generated, uses).expect("an officer's key");
+        let key =
+            self.shapes.create_shape(KeyKind::Aes256, Origin::Generated, uses).expect("an officer's key");
         let trusted = vec![(CKA_TRUSTED, Value::Bool(true))];
         let object =
-            template::modify(self.shapes.all[key].key.object(), trusted, Asker::Officer).expect("trust");
-        let shape = self.shapes.place(Kind::Aes256, object);
-        self.born(Kind::Aes256, shape);
+            template::modify(self.shapes.all[key].key.object(), trusted, CallerRole::Officer).expect("trust");
+        let shape = self.shapes.intern(KeyKind::Aes256, object);
+        self.generated(KeyKind::Aes256, shape);
     }
 
     /// Adds each pair's public key, both generated and imported, and marks brute-forceable keys as known.
-    fn halves_and_guesses(&mut self) {
+    fn add_public_and_weak_keys(&mut self) {
         for value in 0..self.secrets.len() {
-            if let Some(half) = self.secrets[value].kind.public_half() {
-                for (origin, got) in [(Origin::Generated, Got::Generate), (Origin::Created, Got::Create)] {
-                    let halves = self.shapes.makes(half, origin);
-                    self.get(value, &halves, got);
+            if let Some(half) = self.secrets[value].kind.public_kind() {
+                for (origin, origins) in
+                    [(Origin::Generated, HandleOrigin::Generate), (Origin::Created, HandleOrigin::Create)]
+                {
+                    let halves = self.shapes.creatable_shapes(half, origin);
+                    self.add_handles(value, &halves, origins);
                 }
             }
-            if let Source::Born(shape) = self.secrets[value].source
-                && strength::bits(&self.shapes.all[shape].key) <= self.power
+            if let ValueOrigin::Generated(shape) = self.secrets[value].source
+                && strength::bits(&self.shapes.all[shape].key) <= self.brute_force_bits
             {
-                self.learn(value, Learnt::Guess);
+                self.learn(value, Disclosure::BruteForce);
             }
         }
     }
 
     /// A partner sends a secret under each key that only unwraps, and another one under that secret.
-    fn partners(&mut self) {
-        for above in 0..self.secrets.len() {
-            let Source::Born(shape) = self.secrets[above].source else { continue };
+    fn add_partner_keys(&mut self) {
+        for parent in 0..self.secrets.len() {
+            let ValueOrigin::Generated(shape) = self.secrets[parent].source else { continue };
             let shape = &self.shapes.all[shape];
-            let only_unwraps = shape.unwraps && !shape.opens() && shape.key.object().is_hidden();
-            let ours = only_unwraps && self.secrets[above].learnt.is_none() && !shape.is(CKA_TRUSTED);
-            if !ours || shape.kind == Kind::Ec {
+            let only_unwraps =
+                shape.unwraps && !shape.can_decrypt_wrapped() && shape.key.object().is_hidden();
+            let ours =
+                only_unwraps && self.secrets[parent].disclosure.is_none() && !shape.has_flag(CKA_TRUSTED);
+            if !ours || shape.kind == KeyKind::Ec {
                 continue;
             }
-            let sent = self.secret(Kind::Aes256, Source::Sent);
-            self.sent.push((above, sent));
-            let below = self.secret(Kind::Aes256, Source::Sent);
-            self.sent.push((sent, below));
+            let sent = self.add_value(KeyKind::Aes256, ValueOrigin::Sent);
+            self.sent.push((parent, sent));
+            let child = self.add_value(KeyKind::Aes256, ValueOrigin::Sent);
+            self.sent.push((sent, child));
         }
     }
 
     /// Adds the values derivable from each value in one call, or by HKDF-Extract followed by HKDF-Expand.
-    fn derivations(&mut self) {
-        let is_own = |one: &Secret| one.kind == Kind::Aes256 && one.source == Source::Own;
+    fn add_derived_values(&mut self) {
+        let is_own = |one: &KeyValue| one.kind == KeyKind::Aes256 && one.source == ValueOrigin::Own;
         let own = self.secrets.iter().position(is_own).expect("a key of the attacker's own");
         for base in 0..self.secrets.len() {
             match self.secrets[base].kind {
-                Kind::Aes256 | Kind::Generic => {
-                    self.derived(base, Way::Expand);
-                    self.derived(base, Way::Cipher);
-                    let half = self.derived(base, Way::Extract);
-                    self.derived(half, Way::Expand);
+                KeyKind::Aes256 | KeyKind::Generic => {
+                    self.derived(base, Derivation::Expand);
+                    self.derived(base, Derivation::Cipher);
+                    let half = self.derived(base, Derivation::Extract);
+                    self.derived(half, Derivation::Expand);
                 }
-                Kind::LongGeneric => {
+                KeyKind::LongGeneric => {
                     let (digest, expanded) =
-                        (self.derived(base, Way::Digest), self.derived(base, Way::Expand));
-                    self.secrets[digest].derived.push((Way::Expand, expanded));
+                        (self.derived(base, Derivation::Digest), self.derived(base, Derivation::Expand));
+                    self.secrets[digest].derived.push((Derivation::Expand, expanded));
                 }
-                Kind::Ec => self.secrets[base].derived.push((Way::Agree, own)),
+                KeyKind::Ec => self.secrets[base].derived.push((Derivation::Agree, own)),
                 _ => {}
             }
         }
     }
 
-    fn derived(&mut self, base: usize, way: Way) -> usize {
-        let value = self.secret(Kind::Generic, Source::Derived(base, way));
-        self.secrets[base].derived.push((way, value));
+    fn derived(&mut self, base: usize, derivation: Derivation) -> usize {
+        let value = self.add_value(KeyKind::Generic, ValueOrigin::Derived(base, derivation));
+        self.secrets[base].derived.push((derivation, value));
         value
     }
 
     /// Adds handles to a value. Returns false if none is new.
-    fn get(&mut self, value: usize, more: &Places, got: Got) -> bool {
+    fn add_handles(&mut self, value: usize, more: &ShapeSet, origins: HandleOrigin) -> bool {
         let secret = &mut self.secrets[value];
-        if more.is_within(&secret.handles) {
+        if more.is_subset(&secret.handles) {
             return false;
         }
-        let new = more.but(&secret.handles);
-        secret.handles.join(&new);
-        secret.fresh.join(&new);
-        secret.got.push((new, got));
+        let new = more.difference(&secret.handles);
+        secret.handles.union_with(&new);
+        secret.fresh.union_with(&new);
+        secret.origins.push((new, origins));
         true
     }
 
-    fn learn(&mut self, value: usize, how: Learnt) -> bool {
-        let new = self.secrets[value].learnt.is_none();
+    fn learn(&mut self, value: usize, how: Disclosure) -> bool {
+        let new = self.secrets[value].disclosure.is_none();
         if new {
-            self.secrets[value].learnt = Some(how);
+            self.secrets[value].disclosure = Some(how);
         }
         new
     }
 
     /// Adds everything reachable with one more call. Returns false if nothing is new.
-    pub fn round(&mut self) -> bool {
+    pub fn run_round(&mut self) -> bool {
         let fresh: Vec<_> = self.secrets.iter_mut().map(|one| std::mem::take(&mut one.fresh)).collect();
-        let known: Vec<_> = self.secrets.iter().map(|one| one.learnt.is_some()).collect();
-        let wrapped = self.wrapped(&known);
+        let known: Vec<_> = self.secrets.iter().map(|one| one.disclosure.is_some()).collect();
+        let wrapped = self.wrappable_values(&known);
         let mut new = false;
         for (value, fresh) in fresh.iter().enumerate() {
             if !fresh.is_empty() {
-                let uses = self.uses_of(fresh);
+                let uses = self.capabilities_of(fresh);
                 new |= self.use_handles(value, &uses);
             }
             if known[value] {
                 for (_, derived) in self.secrets[value].derived.clone() {
-                    new |= self.learn(derived, Learnt::Follows(value));
+                    new |= self.learn(derived, Disclosure::DerivedOffline(value));
                 }
             }
         }
         new | self.wrap_and_unwrap(&wrapped, &known)
     }
 
-    fn uses_of(&mut self, fresh: &Places) -> Rc<Uses> {
+    fn capabilities_of(&mut self, fresh: &ShapeSet) -> Rc<Capabilities> {
         if let Some(found) = self.uses.get(fresh) {
             return Rc::clone(found);
         }
-        let mut uses = Uses::default();
+        let mut uses = Capabilities::default();
         for shape in fresh.iter() {
-            uses.becomes.join(&self.shapes.becomes(shape));
-            self.uses_of_one(shape, &mut uses);
+            uses.reachable_shapes.union_with(&self.shapes.shapes_after_change(shape));
+            self.add_shape_capabilities(shape, &mut uses);
         }
         let uses = Rc::new(uses);
         self.uses.insert(fresh.clone(), Rc::clone(&uses));
         uses
     }
 
-    fn uses_of_one(&mut self, shape: usize, uses: &mut Uses) {
+    fn add_shape_capabilities(&mut self, shape: usize, uses: &mut Capabilities) {
         let seen = &self.shapes.all[shape];
         let is_public = seen.key.class() == CKO_PUBLIC_KEY;
         let first = |which: &mut Option<usize>, is: bool| {
@@ -306,67 +311,68 @@ impl Search {
                 which.get_or_insert(shape);
             }
         };
-        first(&mut uses.opens, seen.opens());
+        first(&mut uses.decrypting_shape, seen.can_decrypt_wrapped());
         first(&mut uses.reads, !is_public && !seen.key.object().is_hidden());
         first(&mut uses.signs, [CKA_SIGN, CKA_VERIFY].iter().any(|usage| seen.may(CKM_SHA256_HMAC, *usage)));
-        let enciphers = seen.kind == Kind::Aes256 && (seen.opens() || seen.wraps || seen.unwraps);
+        let enciphers =
+            seen.kind == KeyKind::Aes256 && (seen.can_decrypt_wrapped() || seen.wraps || seen.unwraps);
         first(&mut uses.enciphers, enciphers);
         if seen.wraps {
-            uses.wrapping.add(shape);
+            uses.wrapping.insert(shape);
         }
         if seen.unwraps {
-            uses.unwrapping.add(shape);
+            uses.unwrapping.insert(shape);
         }
-        if seen.is(CKA_DERIVE) {
-            uses.deriving.add(shape);
-            self.derivations_of(shape, uses);
+        if seen.has_flag(CKA_DERIVE) {
+            uses.deriving.insert(shape);
+            self.add_shape_derivations(shape, uses);
         }
     }
 
-    fn derivations_of(&mut self, shape: usize, uses: &mut Uses) {
+    fn add_shape_derivations(&mut self, shape: usize, uses: &mut Capabilities) {
         let (kind, faults) = (self.shapes.all[shape].kind, self.faults);
-        let told = self.shapes.derives_pieces(shape).or(faults.vectors);
-        for (way, fault) in [(Way::Copy, faults.copies), (Way::Expand, told)] {
-            let is_new = kind != Kind::Ec && uses.faults.iter().all(|(known, ..)| *known != way);
-            uses.faults.extend(fault.filter(|_| is_new).map(|fault| (way, fault, shape)));
+        let revealed_by = self.shapes.piecewise_leak(shape).or(faults.exposes_ivs);
+        for (derivation, fault) in [(Derivation::Copy, faults.copies), (Derivation::Expand, revealed_by)] {
+            let is_new = kind != KeyKind::Ec && uses.faults.iter().all(|(known, ..)| *known != derivation);
+            uses.faults.extend(fault.filter(|_| is_new).map(|fault| (derivation, fault, shape)));
         }
-        for way in Way::of(kind) {
-            let more = self.shapes.derives(shape, *way);
-            match uses.derives.iter_mut().find(|(known, _)| known == way) {
-                Some((_, all)) => all.join(&more),
-                None => uses.derives.push((*way, more)),
+        for derivation in Derivation::of(kind) {
+            let more = self.shapes.derives(shape, *derivation);
+            match uses.derives.iter_mut().find(|(known, _)| known == derivation) {
+                Some((_, all)) => all.union_with(&more),
+                None => uses.derives.push((*derivation, more)),
             }
         }
     }
 
     /// Adds everything that a value's handles allow, except wrapping and unwrapping.
-    fn use_handles(&mut self, value: usize, uses: &Uses) -> bool {
-        let mut new = self.get(value, &uses.becomes, Got::Change);
+    fn use_handles(&mut self, value: usize, uses: &Capabilities) -> bool {
+        let mut new = self.add_handles(value, &uses.reachable_shapes, HandleOrigin::Change);
         let secret = &mut self.secrets[value];
-        secret.opens = secret.opens.or(uses.opens);
-        secret.wrapping.join(&uses.wrapping);
-        secret.unwrapping.join(&uses.unwrapping);
-        let ways: Vec<_> = secret.derived.iter().copied().chain([(Way::Copy, value)]).collect();
+        secret.decrypting_shape = secret.decrypting_shape.or(uses.decrypting_shape);
+        secret.wrapping.union_with(&uses.wrapping);
+        secret.unwrapping.union_with(&uses.unwrapping);
+        let ways: Vec<_> = secret.derived.iter().copied().chain([(Derivation::Copy, value)]).collect();
         if let Some(shape) = uses.reads {
-            new |= self.learn(value, Learnt::Read(shape));
+            new |= self.learn(value, Disclosure::Read(shape));
         }
-        for (way, derived) in ways {
-            let told = match way {
-                Way::Expand => uses.signs,
-                Way::Cipher => uses.enciphers,
+        for (derivation, derived) in ways {
+            let revealed_by = match derivation {
+                Derivation::Expand => uses.signs,
+                Derivation::Cipher => uses.enciphers,
                 _ => None,
             };
-            if let Some(shape) = told {
-                new |= self.learn(derived, Learnt::Told(value, shape));
+            if let Some(shape) = revealed_by {
+                new |= self.learn(derived, Disclosure::Oracle(value, shape));
             }
-            for (_, fault, shape) in uses.faults.iter().filter(|(of, ..)| *of == way) {
-                new |= self.learn(derived, Learnt::Fault(*fault, value, *shape));
+            for (_, fault, shape) in uses.faults.iter().filter(|(of, ..)| *of == derivation) {
+                new |= self.learn(derived, Disclosure::Leak(*fault, value, *shape));
             }
-            let all = uses.derives.iter().find(|(by, _)| *by == way);
-            if all.is_some_and(|(_, all)| !all.is_within(&self.secrets[derived].handles)) {
+            let all = uses.derives.iter().find(|(by, _)| *by == derivation);
+            if all.is_some_and(|(_, all)| !all.is_subset(&self.secrets[derived].handles)) {
                 for shape in uses.deriving.iter() {
-                    let more = self.shapes.derives(shape, way);
-                    new |= self.get(derived, &more, Got::Derive(value, shape, way));
+                    let more = self.shapes.derives(shape, derivation);
+                    new |= self.add_handles(derived, &more, HandleOrigin::Derive(value, shape, derivation));
                 }
             }
         }
@@ -374,43 +380,49 @@ impl Search {
     }
 
     /// Returns the values that must stay secret but that the attacker knows.
-    pub fn lost(&self) -> Vec<usize> {
+    pub fn compromised_values(&self) -> Vec<usize> {
         (0..self.secrets.len())
-            .filter(|value| self.secrets[*value].learnt.is_some() && self.is_promised(*value))
+            .filter(|value| self.secrets[*value].disclosure.is_some() && self.must_stay_secret(*value))
             .collect()
     }
 
     /// Returns whether the rules must keep a value secret. This covers hidden keys, keys from a partner once unwrapped,
     /// and keys derived from a hidden key that the attacker does not know.
-    fn is_promised(&self, value: usize) -> bool {
+    fn must_stay_secret(&self, value: usize) -> bool {
         let (mut root, mut direct) = (value, None);
-        while let Source::Derived(base, way) = self.secrets[root].source {
-            (root, direct) = (base, Some(way));
+        while let ValueOrigin::Derived(base, derivation) = self.secrets[root].source {
+            (root, direct) = (base, Some(derivation));
         }
         let secret = &self.secrets[root];
-        if direct.is_some() && (secret.learnt.is_some() || self.secrets[value].handles.is_empty()) {
+        if direct.is_some() && (secret.disclosure.is_some() || self.secrets[value].handles.is_empty()) {
             return false;
         }
         match secret.source {
-            Source::Born(shape) => {
+            ValueOrigin::Generated(shape) => {
                 let key = &self.shapes.all[shape].key;
-                key.object().is_hidden() && strength::bits(key) > self.power
+                key.object().is_hidden() && strength::bits(key) > self.brute_force_bits
             }
-            Source::Sent => !secret.handles.is_empty(),
+            ValueOrigin::Sent => !secret.handles.is_empty(),
             _ => false,
         }
     }
 
     /// Counts how often each kind of step succeeded. A count of 0 means that the search does not exercise that step.
-    pub fn successes(&self) -> [(&'static str, usize); 5] {
-        let got = || self.secrets.iter().flat_map(|one| &one.got).map(|(_, got)| got);
-        let count = |which: fn(&Got) -> bool| got().filter(|got| which(got)).count();
+    pub fn step_counts(&self) -> [(&'static str, usize); 5] {
+        let origins = || self.secrets.iter().flat_map(|one| &one.origins).map(|(_, origins)| origins);
+        let count = |which: fn(&HandleOrigin) -> bool| origins().filter(|origins| which(origins)).count();
         [
-            ("change or copy", count(|got| matches!(got, Got::Change))),
-            ("wrap and unwrap", count(|got| matches!(got, Got::Unwrap(_, _, Some(_))))),
-            ("unwrap what a partner sent", count(|got| matches!(got, Got::Unwrap(_, _, None)))),
-            ("derive", count(|got| matches!(got, Got::Derive(..)))),
-            ("read", self.secrets.iter().filter(|one| matches!(one.learnt, Some(Learnt::Read(_)))).count()),
+            ("change or copy", count(|origins| matches!(origins, HandleOrigin::Change))),
+            ("wrap and unwrap", count(|origins| matches!(origins, HandleOrigin::Unwrap(_, _, Some(_))))),
+            (
+                "unwrap what a partner sent",
+                count(|origins| matches!(origins, HandleOrigin::Unwrap(_, _, None))),
+            ),
+            ("derive", count(|origins| matches!(origins, HandleOrigin::Derive(..)))),
+            (
+                "read",
+                self.secrets.iter().filter(|one| matches!(one.disclosure, Some(Disclosure::Read(_)))).count(),
+            ),
         ]
     }
 }

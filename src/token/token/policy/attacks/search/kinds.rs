@@ -5,11 +5,11 @@
 //! to [`material`].
 
 use cryptoki_sys::*;
-use strongroom_model::mechanism::Material;
+use strongroom_model::mechanism::KeyMaterial;
 use strongroom_model::object::{Template, Value};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
+pub enum KeyKind {
     Aes256,
     Aes128,
     Generic,
@@ -23,11 +23,11 @@ pub enum Kind {
     EcPublic,
 }
 
-use Kind::*;
+use KeyKind::*;
 
 /// How finely the search enumerates templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grid {
+pub enum SearchGrid {
     /// Only whole groups of related usages.
     Coarse,
     /// Each usage, each pair, one usage from each group, and whole groups. Also covers retired keys, keys passed as
@@ -35,9 +35,9 @@ pub enum Grid {
     Fine,
 }
 
-impl Kind {
+impl KeyKind {
     /// The kinds whose values are secret.
-    pub const SECRET: [Kind; 7] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, Ec];
+    pub const SECRET: [KeyKind; 7] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, Ec];
 
     pub fn class_and_type(self) -> (u64, u64) {
         match self {
@@ -52,7 +52,7 @@ impl Kind {
     }
 
     /// The kinds as which the same bytes can be unwrapped or derived.
-    pub fn twins(self) -> &'static [Kind] {
+    pub fn compatible_kinds(self) -> &'static [KeyKind] {
         match self {
             Aes256 | Generic | Xts => &[Aes256, Generic, Xts],
             Aes128 => &[Aes128],
@@ -63,7 +63,7 @@ impl Kind {
         }
     }
 
-    pub fn public_half(self) -> Option<Kind> {
+    pub fn public_kind(self) -> Option<KeyKind> {
         match self {
             Rsa => Some(RsaPublic),
             Ec => Some(EcPublic),
@@ -76,7 +76,7 @@ impl Kind {
     }
 
     /// Returns the usages that a caller can choose, in groups of related ones.
-    fn groups(self) -> &'static [&'static [u64]] {
+    fn usage_groups(self) -> &'static [&'static [u64]] {
         const DATA: &[u64] = &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
         const KEYS: &[u64] = &[CKA_WRAP, CKA_UNWRAP];
         match self {
@@ -91,16 +91,16 @@ impl Kind {
     }
 
     /// The sets of uses that the search tries, among all uses of the kind.
-    fn choices(self, grid: Grid) -> Vec<Vec<(u64, bool)>> {
-        let groups = self.groups();
+    fn usage_combinations(self, grid: SearchGrid) -> Vec<Vec<(u64, bool)>> {
+        let groups = self.usage_groups();
         let all = groups.concat();
         let has = |chosen: u32, usage: &u64| {
-            all.iter().position(|one| one == usage).is_some_and(|place| chosen >> place & 1 == 1)
+            all.iter().position(|one| one == usage).is_some_and(|position| chosen >> position & 1 == 1)
         };
         let is_tried = |chosen: &u32| {
             let of = |group: &&[u64]| group.iter().filter(|usage| has(*chosen, usage)).count();
             let whole = groups.iter().all(|group| of(group) == 0 || of(group) == group.len());
-            let single = grid == Grid::Fine && matches!(self, Aes256 | Generic);
+            let single = grid == SearchGrid::Fine && matches!(self, Aes256 | Generic);
             whole || single && (chosen.count_ones() <= 2 || groups.iter().all(|group| of(group) <= 1))
         };
         let choice = |chosen| all.iter().map(|usage| (*usage, has(chosen, usage))).collect();
@@ -110,7 +110,7 @@ impl Kind {
 
 /// The combinations of CKA_SENSITIVE, CKA_EXTRACTABLE and CKA_WRAP_WITH_TRUSTED to try. Only the fine grid uses the
 /// last two rows.
-const PROTECTION: [[bool; 3]; 6] = [
+const PROTECTION_COMBINATIONS: [[bool; 3]; 6] = [
     [true, false, false],
     [true, true, false],
     [true, true, true],
@@ -119,22 +119,22 @@ const PROTECTION: [[bool; 3]; 6] = [
     [false, true, true],
 ];
 
-fn protections(kind: Kind, grid: Grid) -> Vec<Template> {
-    let said = |values: &[bool; 3]| {
+fn protection_templates(kind: KeyKind, grid: SearchGrid) -> Vec<Template> {
+    let to_template = |values: &[bool; 3]| {
         let kinds = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_WRAP_WITH_TRUSTED];
         kinds.into_iter().zip(values.map(Value::Bool)).collect()
     };
     match grid {
         _ if kind.is_public() => vec![vec![]],
-        Grid::Coarse => PROTECTION[..4].iter().map(said).collect(),
-        Grid::Fine => PROTECTION.iter().map(said).chain([vec![]]).collect(),
+        SearchGrid::Coarse => PROTECTION_COMBINATIONS[..4].iter().map(to_template).collect(),
+        SearchGrid::Fine => PROTECTION_COMBINATIONS.iter().map(to_template).chain([vec![]]).collect(),
     }
 }
 
 /// Returns the extra constraints to try: an unwrap template that makes keys derive-only and non-extractable, or
 /// readable; a derive template that makes keys readable; and a mechanism list with only HKDF.
-fn owners_words(kind: Kind, uses: &[u64], grid: Grid) -> Vec<Template> {
-    let mut words = vec![vec![]];
+fn constraint_templates(kind: KeyKind, uses: &[u64], grid: SearchGrid) -> Vec<Template> {
+    let mut constraints = vec![vec![]];
     let flags = |flags: &[(u64, bool)]| {
         Value::Template(flags.iter().map(|(kind, flag)| (*kind, Value::Bool(*flag))).collect())
     };
@@ -142,30 +142,32 @@ fn owners_words(kind: Kind, uses: &[u64], grid: Grid) -> Vec<Template> {
     if kind == Aes256 && uses == [CKA_WRAP, CKA_UNWRAP] {
         let ruled_out =
             [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_EXTRACTABLE];
-        words.push(vec![(CKA_UNWRAP_TEMPLATE, flags(&ruled_out.map(|usage| (usage, false))))]);
-        if grid == Grid::Fine {
-            words.push(vec![(CKA_UNWRAP_TEMPLATE, open())]);
+        constraints.push(vec![(CKA_UNWRAP_TEMPLATE, flags(&ruled_out.map(|usage| (usage, false))))]);
+        if grid == SearchGrid::Fine {
+            constraints.push(vec![(CKA_UNWRAP_TEMPLATE, open())]);
         }
     }
-    if kind == Aes256 && uses == [CKA_DERIVE] && grid == Grid::Fine {
-        words.push(vec![(CKA_DERIVE_TEMPLATE, open())]);
+    if kind == Aes256 && uses == [CKA_DERIVE] && grid == SearchGrid::Fine {
+        constraints.push(vec![(CKA_DERIVE_TEMPLATE, open())]);
     }
     if uses == [CKA_SIGN, CKA_VERIFY, CKA_DERIVE] {
-        words.push(vec![(CKA_ALLOWED_MECHANISMS, Value::Mechanisms(vec![CKM_HKDF_DERIVE]))]);
+        constraints.push(vec![(CKA_ALLOWED_MECHANISMS, Value::Mechanisms(vec![CKM_HKDF_DERIVE]))]);
     }
-    words
+    constraints
 }
 
 /// All templates that a caller can use for a key of this kind.
-pub fn templates(kind: Kind, grid: Grid) -> Vec<Template> {
+pub fn templates(kind: KeyKind, grid: SearchGrid) -> Vec<Template> {
     let mut all = Vec::new();
-    for protection in protections(kind, grid) {
-        for choice in kind.choices(grid) {
+    for protection in protection_templates(kind, grid) {
+        for choice in kind.usage_combinations(grid) {
             let uses: Vec<_> = choice.iter().filter(|(_, has)| *has).map(|(usage, _)| *usage).collect();
             let flags = choice.iter().map(|(usage, has)| (*usage, Value::Bool(*has)));
             let one: Template = protection.iter().cloned().chain(flags).collect();
             all.extend(
-                owners_words(kind, &uses, grid).into_iter().map(|words| [one.clone(), words].concat()),
+                constraint_templates(kind, &uses, grid)
+                    .into_iter()
+                    .map(|constraints| [one.clone(), constraints].concat()),
             );
         }
     }
@@ -173,7 +175,7 @@ pub fn templates(kind: Kind, grid: Grid) -> Vec<Template> {
 }
 
 /// The attributes that a mechanism adds to a key of this kind.
-pub fn material(kind: Kind) -> Material {
+pub fn material(kind: KeyKind) -> KeyMaterial {
     let secret = |length: usize| {
         vec![(CKA_VALUE, Value::Secret(vec![7; length].into())), (CKA_VALUE_LEN, Value::Ulong(length as u64))]
     };

@@ -3,34 +3,37 @@
 //!
 //! Part of a test (`#[cfg(test)]`).
 
-use super::keys::Shapes;
-use super::kinds::{Grid, Kind};
+use super::keys::ShapeTable;
+use super::kinds::{KeyKind, SearchGrid};
 use crate::token::policy::attacks;
 use cryptoki_sys::*;
-use strongroom_model::config::Allowed;
+use strongroom_model::config::AllowedSwitches;
 use strongroom_model::object::Value;
-use strongroom_model::object::template::{Asker, Origin};
+use strongroom_model::object::template::{CallerRole, Origin};
 
 /// Returns an attack that reaches a private key through a public wrapping key, if there is one.
-pub fn around(allowed: Allowed) -> Option<String> {
-    let mut shapes = Shapes::new(allowed, Grid::Coarse);
+pub fn find_login_bypass(allowed: AllowedSwitches) -> Option<String> {
+    let mut shapes = ShapeTable::new(allowed, SearchGrid::Coarse);
     let uses = [CKA_WRAP, CKA_UNWRAP].map(|usage| (usage, Value::Bool(true)));
     let public = (CKA_PRIVATE, Value::Bool(false));
-    let above =
-        shapes.make(Kind::Aes256, Origin::Generated, [&uses[..], std::slice::from_ref(&public)].concat())?;
-    let leaves = shapes.makes(Kind::Aes256, Origin::Generated).iter().find(|place| {
-        let key = &shapes.all[*place].key;
-        key.is_private() && key.object().is_hidden() && shapes.wraps(above, *place)
+    let wrapping_key = shapes.create_shape(
+        KeyKind::Aes256,
+        Origin::Generated,
+        [&uses[..], std::slice::from_ref(&public)].concat(),
+    )?;
+    let exported = shapes.creatable_shapes(KeyKind::Aes256, Origin::Generated).iter().find(|shape| {
+        let key = &shapes.all[*shape].key;
+        key.is_private() && key.object().is_hidden() && shapes.wraps(wrapping_key, *shape)
     })?;
-    let (above, private) = (&shapes.all[above], &shapes.all[leaves]);
+    let (wrapping_key, private) = (&shapes.all[wrapping_key], &shapes.all[exported]);
     let kinds = [(CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, CKK_AES)];
     let template = kinds.map(|(kind, number)| (kind, Value::Ulong(number)));
     let template = [&template[..], &[public]].concat();
-    attacks::unwrapped(allowed, &above.key, template, Asker::Public).ok()?;
+    attacks::unwrapped_key_template(allowed, &wrapping_key.key, template, CallerRole::Public).ok()?;
     Some(format!(
         "1. C_GenerateKey: K1, {} with CKA_PRIVATE false\n2. C_GenerateKey: K2, {}\n3. C_WrapKey: K2 under K1\n\
          4. Without a login, C_UnwrapKey under K1: K2 with CKA_PRIVATE false\n",
-        above.says(),
-        private.says(),
+        wrapping_key.describe(),
+        private.describe(),
     ))
 }

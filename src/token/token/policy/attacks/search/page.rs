@@ -5,7 +5,7 @@
 
 use super::Rule;
 
-const BEGINNING: &str = "\
+const INTRODUCTION: &str = "\
 Each rule of the token, its switch, and the shortest attack without it. A test searches for the attacks and writes this file.
 
 `Aes256 [SENSITIVE WRAP]` is an AES key of 32 bytes with CKA_SENSITIVE and CKA_WRAP; what is not named is false. `K1` is the same
@@ -13,15 +13,16 @@ key in all calls. `LongGeneric` is a secret of 96 bytes, which HMAC replaces by 
 ";
 
 /// The text for a rule without which the search still finds no attack.
-const KEEPS: &str = "No value is revealed. The first key's owner wants it to leave under trusted keys only.";
+const NO_ATTACK_TEXT: &str =
+    "No value is revealed. The first key's owner wants it to leave under trusted keys only.";
 
 /// Renders the page. `trusted_unwrap_attack` is the attack that becomes possible if an officer trusts a key that can
 /// also unwrap.
-pub fn rules(attacks: &[(Rule, Option<String>)], of_trusted: &str) -> String {
-    let mut text = BEGINNING.to_owned();
-    for (rule, story) in attacks {
-        let story = story.as_deref().unwrap_or(KEEPS).trim_end();
-        text += &format!("\n{} ({})\n{story}\n", rule.says(), rule.switch().name());
+pub fn render_rules_page(attacks: &[(Rule, Option<String>)], trusted_unwrap_attack: &str) -> String {
+    let mut text = INTRODUCTION.to_owned();
+    for (rule, attack_trace) in attacks {
+        let attack_trace = attack_trace.as_deref().unwrap_or(NO_ATTACK_TEXT).trim_end();
+        text += &format!("\n{} ({})\n{attack_trace}\n", rule.description(), rule.switch().name());
     }
-    text + "\nWith all rules, if an officer trusts a wrapping key that also unwraps\n" + of_trusted
+    text + "\nWith all rules, if an officer trusts a wrapping key that also unwraps\n" + trusted_unwrap_attack
 }

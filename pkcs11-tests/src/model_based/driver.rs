@@ -1,0 +1,263 @@
+//! Drives real tokens for the model-based test, with one process for each user. Owners' commands run through the CLI,
+//! and each user's resulting access is probed through the module.
+
+use super::commands::{ArgumentNames, Step};
+use super::environment::{self, SECRETS, TestEnvironment};
+use super::model::{AccessFact, Day, KeyUse, Model, Slot, USERS, User, VersionId};
+use super::rules::Rule;
+use crate::role::Role;
+use crate::tool_path;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The manual guarantees that a change takes effect in all processes within 50 ms.
+pub const PROPAGATION_DELAY: Duration = Duration::from_millis(55);
+
+/// Where a token and the model do not agree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ModelMismatch {
+    /// A user can do something that the model forbids.
+    UnexpectedAccess(Slot, AccessFact),
+    /// A user cannot do something that the model allows.
+    MissingAccess(Slot, AccessFact),
+    /// A command that should succeed failed with this message.
+    CommandFailed(String),
+    /// A user found a key with this label that was never created.
+    UnknownKey(User, String),
+}
+
+impl std::fmt::Display for ModelMismatch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let at = |slot: &Slot| if *slot == 0 { String::new() } else { format!(" (slot {slot})") };
+        match self {
+            ModelMismatch::UnexpectedAccess(slot, fact) => write!(f, "{fact}, and must not{}", at(slot)),
+            ModelMismatch::MissingAccess(slot, fact) => {
+                write!(f, "it must be so, and is not: {fact}{}", at(slot))
+            }
+            ModelMismatch::CommandFailed(words) => write!(f, "the last command is refused: {words}"),
+            ModelMismatch::UnknownKey(user, label) => {
+                write!(f, "{user} finds a key {label} that nobody made")
+            }
+        }
+    }
+}
+
+/// What users could do with a token after a command, and what failed.
+#[derive(Default)]
+struct Observed {
+    can: BTreeSet<AccessFact>,
+    cannot: BTreeSet<AccessFact>,
+}
+
+pub struct ModelDriver<S> {
+    pub site: S,
+    users: Vec<Role>,
+    known: ObservedKeys,
+}
+
+/// One ciphertext for each key version.
+type Ciphertexts = BTreeMap<VersionId, String>;
+
+/// The ids, labels and ciphertexts observed in the current tokens.
+#[derive(Default)]
+struct ObservedKeys {
+    ids: BTreeMap<String, VersionId>,
+    labels: BTreeMap<(Slot, VersionId), String>,
+    data: Ciphertexts,
+    /// The commands so far, as a shell script.
+    script: Vec<String>,
+}
+
+impl<S: TestEnvironment> ModelDriver<S> {
+    /// `role`: the ignored test that calls [`super::user::play`].
+    pub fn new(mut site: S, role: &str) -> ModelDriver<S> {
+        let (config, environment) = (site.begin(), site.users_environment());
+        let users = USERS.map(|_| Role::start_with(&config, role, &environment)).into();
+        ModelDriver { site, users, known: ObservedKeys::default() }
+    }
+
+    /// Resets the test to fresh tokens.
+    pub fn begin(&mut self) {
+        let config = self.site.begin();
+        self.known = ObservedKeys::default();
+        for (user, role) in USERS.iter().zip(&mut self.users) {
+            let password = SECRETS[1].1;
+            role.send(&format!("begin {}|{user}:{password}|{}", config.display(), self.site.tokens()));
+        }
+        self.users.iter_mut().for_each(|role| assert_eq!(role.read_response(), "ready"));
+    }
+
+    /// Applies a command to both the tokens and the model, then checks every user's access against the model.
+    pub fn step(&mut self, step: Step, model: &mut Model) -> Result<(), ModelMismatch> {
+        let (slot, command) = step;
+        match self.run(step, model) {
+            Ok(()) => model.apply(slot, &command),
+            Err(_) if command.may_be_rejected(&model.tokens[slot]) => {}
+            Err(words) => return Err(ModelMismatch::CommandFailed(words)),
+        }
+        self.site.settle(model.relation);
+        std::thread::sleep(PROPAGATION_DELAY);
+        let data = self.known.data.clone();
+        (0..self.site.tokens())
+            .try_for_each(|slot| self.observe(slot, &data, model)?.compare(slot, model))?;
+        model.settle();
+        Ok(())
+    }
+
+    /// Runs a command on the real tokens. The error is its standard error output.
+    fn run(&mut self, (slot, command): Step, model: &Model) -> Result<(), String> {
+        let token = &model.tokens[slot];
+        let words = |for_script| {
+            let names = CommandNames { known: &self.known, site: &self.site, slot, for_script };
+            command.args(token, &names)
+        };
+        let (words, script) = (words(false), words(true));
+        if words.is_empty() {
+            self.known.script.push(self.site.perform_event(&command, model.today));
+            return Ok(());
+        }
+        let by =
+            command.acting_user(token).map_or(Vec::new(), |user| vec!["--user".to_owned(), user.to_owned()]);
+        let options = [environment::slot_options(slot), by].concat();
+        let script = [&["strongroom".to_owned()], &options[..], &script].concat();
+        let mut shell = std::process::Command::new(tool_path());
+        shell.current_dir(self.site.directory()).envs(SECRETS).envs(self.site.environment(model.today));
+        shell.env("STRONGROOM_CONFIG", "config.toml");
+        self.known.script.push(script.join(" "));
+        let done = shell.args(options).args(words).output().expect("strongroom");
+        if done.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&done.stderr).trim().to_owned())
+        }
+    }
+
+    /// Probes what each user can do. `data` holds the ciphertexts from before the last command.
+    fn observe(&mut self, slot: Slot, data: &Ciphertexts, model: &Model) -> Result<Observed, ModelMismatch> {
+        let ciphertexts: String = data.values().map(|data| format!("|{data}")).collect();
+        self.users.iter_mut().for_each(|role| role.send(&format!("try {slot}{ciphertexts}")));
+        let answers: Vec<Value> = self
+            .users
+            .iter_mut()
+            .map(|role| serde_json::from_str(&role.read_response()).expect("JSON"))
+            .collect();
+        for (user, answer) in USERS.iter().zip(&answers) {
+            for one in list(&answer["found"]) {
+                self.known.record_version(slot, user, (word(&one[0]), word(&one[1])), model)?;
+            }
+        }
+        let mut observed = Observed::default();
+        for (user, answer) in USERS.iter().zip(&answers) {
+            self.known.read(user, answer, data, &mut observed);
+        }
+        let made = answers.iter().flat_map(|answer| list(&answer["makes"]));
+        for one in made.filter(|one| one[1] != "") {
+            self.known.data.entry(self.known.ids[word(&one[0])]).or_insert_with(|| word(&one[1]).to_owned());
+        }
+        Ok(observed)
+    }
+
+    /// Returns a shell script that reproduces the commands since the last reset.
+    pub fn script(&self) -> String {
+        let is_dated = |line: &String| line.contains("FAKETIME") || line.contains("--until");
+        let setup = self.site.setup(self.known.script.iter().any(is_dated));
+        [setup, self.known.script.clone()].concat().join("\n")
+    }
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn word(value: &Value) -> &str {
+    value.as_str().expect("a text")
+}
+
+impl ObservedKeys {
+    /// Records the id and label of a version that a user found.
+    fn record_version(
+        &mut self,
+        slot: Slot,
+        user: User,
+        (id, label): (&str, &str),
+        model: &Model,
+    ) -> Result<(), ModelMismatch> {
+        let known = self.ids.get(id).copied().or_else(|| {
+            let is_named = |version: &VersionId| label.split('.').next() == Some(version.0);
+            let is_new = |version: &VersionId| !self.ids.values().any(|known| known == version);
+            model.tokens[slot].versions.keys().copied().find(|version| is_named(version) && is_new(version))
+        });
+        let version = known.ok_or_else(|| ModelMismatch::UnknownKey(user, label.to_owned()))?;
+        if self.ids.insert(id.to_owned(), version).is_none() {
+            self.script.push(format!("{}=$(id {label})", variable(version)));
+        }
+        self.labels.insert((slot, version), label.to_owned());
+        Ok(())
+    }
+
+    fn read(&self, user: User, answer: &Value, data: &Ciphertexts, observed: &mut Observed) {
+        let version = |one: &Value| self.ids[word(&one[0])];
+        for one in list(&answer["found"]).iter().filter(|one| word(&one[1]) == version(one).0) {
+            observed.can.insert(AccessFact::Finds(user, version(one)));
+        }
+        for one in list(&answer["makes"]) {
+            observed.can.insert(AccessFact::CanUse(user, KeyUse::EncryptOrSign, version(one)));
+        }
+        for (id, does) in data.keys().zip(list(&answer["opens"])) {
+            observed.add(does == true, AccessFact::CanUse(user, KeyUse::Decrypt, *id));
+        }
+        for one in list(&answer["went_on"]) {
+            let what = if one[1] == true { KeyUse::EncryptOrSign } else { KeyUse::Decrypt };
+            observed.add(one[2] == true, AccessFact::CanContinue(user, what, version(one)));
+        }
+    }
+}
+
+impl Observed {
+    fn add(&mut self, can: bool, fact: AccessFact) {
+        if can { &mut self.can } else { &mut self.cannot }.insert(fact);
+    }
+
+    /// Compares the observed access with the model's prediction.
+    fn compare(&self, slot: Slot, model: &Model) -> Result<(), ModelMismatch> {
+        let right = model.facts(slot);
+        let counts = |fact: &&AccessFact| {
+            model.is_enabled(Rule::OperationsEnd) || !matches!(fact, AccessFact::CanContinue(..))
+        };
+        if let Some(wrong) = self.can.difference(&right).find(counts) {
+            return Err(ModelMismatch::UnexpectedAccess(slot, *wrong));
+        }
+        let mut right = right.iter().filter(counts);
+        let missing = right.find(|fact| !self.can.contains(fact) || self.cannot.contains(fact));
+        missing.map_or(Ok(()), |fact| Err(ModelMismatch::MissingAccess(slot, *fact)))
+    }
+}
+
+/// Supplies the names of versions in commands. In a printed script, ids are shell variables.
+struct CommandNames<'a, S> {
+    known: &'a ObservedKeys,
+    site: &'a S,
+    slot: Slot,
+    for_script: bool,
+}
+
+impl<S: TestEnvironment> ArgumentNames for CommandNames<'_, S> {
+    fn label(&self, version: VersionId) -> String {
+        let label = self.known.labels.get(&(self.slot, version));
+        label.cloned().unwrap_or_else(|| version.0.to_owned())
+    }
+
+    fn id(&self, version: VersionId) -> String {
+        let found = self.known.ids.iter().find(|(_, known)| **known == version).expect("an id");
+        if self.for_script { format!("${}", variable(version)) } else { found.0.clone() }
+    }
+
+    fn date(&self, day: Day) -> String {
+        self.site.date(day)
+    }
+}
+
+fn variable((key, number): VersionId) -> String {
+    format!("{key}_{number}")
+}

@@ -1,0 +1,233 @@
+//! Test environments for the model-based test: where the tokens are stored, and which clock they use.
+
+use super::commands::Command;
+use super::model::{Day, Slot, TokenRelation, USERS};
+use crate::service::Service;
+use crate::{cheap_config, clock, tool_path};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime};
+
+/// The passwords that every command receives in its environment.
+pub const SECRETS: [(&str, &str); 5] = [
+    ("STRONGROOM_OFFICER_PASSWORD", "87654321"),
+    ("STRONGROOM_PASSWORD", "12345678"),
+    ("STRONGROOM_DESTINATION_PIN", "12345678"),
+    ("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase"),
+    ("STRONGROOM_NEW_PASSWORD", "12345678"),
+];
+
+/// Environment variables.
+pub type Variables = Vec<(String, String)>;
+
+pub trait TestEnvironment {
+    /// Resets to tokens without keys. Returns the configuration for the users' processes.
+    fn begin(&mut self) -> PathBuf;
+    /// The working directory for commands.
+    fn directory(&self) -> PathBuf;
+    fn tokens(&self) -> usize;
+    /// Performs an event that is not a CLI command, and returns the shell line that represents it.
+    fn perform_event(&mut self, command: &Command, today: Day) -> String;
+    /// Formats a day as a date, such as 2030-01-02.
+    fn date(&self, day: Day) -> String;
+    /// Returns the environment for a command that runs on this day.
+    fn environment(&self, today: Day) -> Variables;
+    /// Returns the environment for the users' processes, which run across several days.
+    fn users_environment(&self) -> Variables;
+    /// Waits until changes have replicated to all reachable tokens.
+    fn settle(&mut self, _relation: TokenRelation) {}
+    /// Returns the preamble of the reproduction script.
+    fn setup(&self, has_dates: bool) -> Vec<String>;
+}
+
+/// Template tokens with the users alice, bob and eve, copied for each sequence. The second token is a clone of the
+/// first.
+pub struct TemplateTokens {
+    directory: tempfile::TempDir,
+    tokens: usize,
+    /// The arguments of the commands that made them.
+    commands: Vec<String>,
+}
+
+/// Copies of the template tokens in a directory, with a simulated clock.
+pub struct TokenCopies<'a> {
+    fresh: &'a TemplateTokens,
+    directory: tempfile::TempDir,
+    count: u32,
+    /// Users reach the token through this service, which a new sequence replaces.
+    service: Option<Service>,
+    is_at_service: bool,
+}
+
+/// Each sequence starts at noon, so that real elapsed time never crosses midnight.
+const FIRST_NOON: &str = "2030-01-01T12:00:00Z";
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn noon(day: Day) -> SystemTime {
+    let first = humantime::parse_rfc3339(FIRST_NOON).expect("a time");
+    let distance = DAY * day.unsigned_abs();
+    if day < 0 { first - distance } else { first + distance }
+}
+
+/// Returns the simulated clock's offset from the real one, in seconds.
+fn clock_offset(day: Day) -> String {
+    static STARTED: OnceLock<SystemTime> = OnceLock::new();
+    let started = *STARTED.get_or_init(SystemTime::now);
+    format!("+{}", noon(day).duration_since(started).expect("a time before 2030").as_secs())
+}
+
+/// Formats a time as a date, such as 2030-01-02.
+pub fn format_date(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned()
+}
+
+const SLOTS: [&str; 2] = ["[[slot]]\\npath = \"token.db\"", "[[slot]]\\nid = 1\\npath = \"clone.db\""];
+const KDF: &str = "\\n[slot.kdf]\\nmemory_kib = 8192\\npasses = 1\\n";
+
+impl TemplateTokens {
+    pub fn new(tokens: usize) -> TemplateTokens {
+        TemplateTokens::prepared(tokens, &[])
+    }
+
+    /// `extra`: the arguments of commands that run before the clone is made, separated by spaces.
+    pub fn prepared(tokens: usize, extra: &[String]) -> TemplateTokens {
+        let (directory, config) = cheap_config();
+        let text: String =
+            SLOTS[..tokens].iter().map(|slot| format!("{slot}{KDF}").replace("\\n", "\n")).collect();
+        std::fs::write(&config, text).expect("configuration");
+        let mut commands = vec!["cluster activate".to_owned()];
+        commands.extend(USERS.map(|user| format!("user create {user}")));
+        commands.extend_from_slice(extra);
+        if tokens > 1 {
+            commands
+                .extend(["backup create --out first", "--slot 1 backup restore first"].map(str::to_owned));
+        }
+        for arguments in &commands {
+            let mut command = std::process::Command::new(tool_path());
+            command.current_dir(directory.path()).args(arguments.split(' ')).envs(SECRETS);
+            let done = command.env("STRONGROOM_CONFIG", &config).output().expect("strongroom");
+            assert!(done.status.success(), "{arguments}: {}", String::from_utf8_lossy(&done.stderr));
+        }
+        TemplateTokens { directory, tokens, commands }
+    }
+
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Copies the tokens and their configuration into an existing folder.
+    pub fn copy_to(&self, directory: &Path) {
+        for file in std::fs::read_dir(self.directory()).expect("fresh tokens").flatten() {
+            std::fs::copy(file.path(), directory.join(file.file_name())).expect("a copy");
+        }
+    }
+
+    /// The lines of a shell script that makes the same tokens.
+    pub fn script(&self) -> Vec<String> {
+        let mut lines = vec!["cd $(mktemp -d); export STRONGROOM_CONFIG=$PWD/config.toml".to_owned()];
+        lines.push(format!("export {}", SECRETS.map(|(name, value)| format!("{name}={value}")).join(" ")));
+        lines.extend(SLOTS[..self.tokens].iter().map(|slot| format!("printf '{slot}{KDF}' >>config.toml")));
+        lines.extend(self.commands.iter().map(|arguments| format!("strongroom {arguments}")));
+        lines
+    }
+
+    pub fn copies(&self) -> TokenCopies<'_> {
+        let directory = tempfile::tempdir().expect("folder");
+        TokenCopies { fresh: self, directory, count: 0, service: None, is_at_service: false }
+    }
+
+    /// Like `copies`, but users reach the token through `strongroom serve` instead of opening it in-process.
+    pub fn copies_at_service(&self) -> TokenCopies<'_> {
+        TokenCopies { is_at_service: true, ..self.copies() }
+    }
+}
+
+impl TokenCopies<'_> {
+    /// The file from which the users' processes read the clock offset.
+    fn clock(&self) -> PathBuf {
+        self.directory.path().join("clock")
+    }
+
+    fn set_clock(&self, day: Day) {
+        std::fs::write(self.clock(), clock_offset(day)).expect("clock");
+    }
+}
+
+impl TestEnvironment for TokenCopies<'_> {
+    fn begin(&mut self) -> PathBuf {
+        let _ = std::fs::remove_dir_all(self.directory());
+        self.count += 1;
+        std::fs::create_dir(self.directory()).expect("folder");
+        self.fresh.copy_to(&self.directory());
+        self.set_clock(0);
+        let config = self.directory().join("config.toml");
+        if !self.is_at_service {
+            return config;
+        }
+        let service = Service::start_with(&config, &self.users_environment());
+        let client = service.client.clone();
+        self.service = Some(service);
+        client
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.directory.path().join(self.count.to_string())
+    }
+
+    fn tokens(&self) -> usize {
+        self.fresh.tokens
+    }
+
+    fn perform_event(&mut self, command: &Command, today: Day) -> String {
+        assert_eq!(*command, Command::NextDay);
+        self.set_clock(today + 1);
+        clock_line(today + 1)
+    }
+
+    fn date(&self, day: Day) -> String {
+        format_date(noon(day))
+    }
+
+    fn environment(&self, today: Day) -> Variables {
+        clock::shifted_clock_env(&clock_offset(today))
+    }
+
+    fn users_environment(&self) -> Variables {
+        self.set_clock(0);
+        let mut variables = clock::shifted_clock_env("");
+        variables.retain(|(name, _)| name != "FAKETIME");
+        let path = path_text(&self.clock());
+        variables
+            .extend([("FAKETIME_TIMESTAMP_FILE".into(), path), ("FAKETIME_NO_CACHE".into(), "1".into())]);
+        variables
+    }
+
+    fn setup(&self, has_dates: bool) -> Vec<String> {
+        let mut lines = self.fresh.script();
+        lines.push(
+            r#"id() { strongroom --json --user alice key info "$1" | grep -o '"id":"[^"]*' | cut -c7-; }"#
+                .into(),
+        );
+        if self.is_at_service {
+            lines.push("# Here users reach the token through `strongroom serve`.".into());
+        }
+        if has_dates {
+            lines.extend([format!("export LD_PRELOAD={}", clock::faketime_library()), clock_line(0)]);
+        }
+        lines
+    }
+}
+
+fn clock_line(day: Day) -> String {
+    format!("export FAKETIME='@{} 12:00:00'", format_date(noon(day)))
+}
+
+fn path_text(path: &Path) -> String {
+    path.to_str().expect("path").to_owned()
+}
+
+/// Returns the command-line options that select a slot.
+pub fn slot_options(slot: Slot) -> Vec<String> {
+    if slot == 0 { Vec::new() } else { vec!["--slot".into(), slot.to_string()] }
+}

@@ -1,0 +1,47 @@
+//! Randomised invariant test: runs rotations, certificate imports, restores and account locks on a real token, and
+//! checks invariants after every step.
+//!
+//! The model in the parent module predicts which user may use which version. This test predicts as little as possible,
+//! because a restore has several correct results. It reads the token's state, and tracks only the undeleted versions,
+//! the ciphertexts and the locks. [`Invariant`] lists what must hold.
+
+mod action;
+mod checks;
+mod kms;
+pub mod program;
+mod runner;
+pub mod scenarios;
+mod state;
+
+pub use action::{Action, Backup, Restore, TestKey};
+pub use checks::{Invariant, Violation};
+pub use runner::{Runner, Template};
+
+use super::search::{shrink, try_seeds};
+use crate::seeded_rng::SeededRng;
+
+/// The number of actions in a random sequence, excluding [`Action::RECOVERY`].
+const SEQUENCE_LENGTH: usize = 10;
+
+/// Runs a random sequence. On a violation, shrinks it and prints the shortest sequence that violates the same
+/// invariant.
+fn seed_passes(runner: &mut Runner<'_>, seed: u64) -> bool {
+    let mut chance = SeededRng(seed);
+    let key = TestKey::ALL[seed as usize % TestKey::ALL.len()];
+    let random = std::iter::repeat_with(|| Action::random(&mut chance)).flatten();
+    let Err(mut shortest) = runner.play(key, random, SEQUENCE_LENGTH) else { return true };
+    shrink(shortest.actions.clone(), |fewer| match runner.play(key, fewer.iter().copied(), fewer.len()) {
+        Err(failure) if failure.violation.invariant == shortest.violation.invariant => {
+            shortest = failure;
+            true
+        }
+        _ => false,
+    });
+    println!("\nSeed {seed}: {shortest}");
+    false
+}
+
+/// Runs `count` random sequences, on several runners in parallel. Panics if one of them violates an invariant.
+pub fn search(runners: Vec<Runner<'_>>, count: u64) {
+    try_seeds(runners, count, seed_passes);
+}

@@ -1,0 +1,151 @@
+//! A PKCS#11 application that runs in a separate process. It either reports a key's state, or logs in and stays idle.
+
+use super::state::KeyState;
+use crate::keys::{number, sign, yes};
+use crate::model_based::environment::SECRETS;
+use crate::model_based::model::{KeyUse, Slot};
+use crate::model_based::user::{cipher, hex, open, text};
+use crate::role::{self, Role};
+use crate::{Module, call};
+use cryptoki_sys::*;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::ptr::null_mut;
+
+const CKA_STRONGROOM_SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
+const CKA_STRONGROOM_VERSION: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0011;
+const CKA_STRONGROOM_RETIRED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0013;
+
+/// The test's handle to the application process.
+pub struct Program(Role);
+
+impl Program {
+    /// `role`: the ignored test that calls [`play`].
+    pub fn start(config: &Path, role: &str) -> Program {
+        Program(Role::start(config, role))
+    }
+
+    /// Reinitialises the module, logs in, and finds the versions of the key with this label.
+    pub fn log_in(&mut self, config: &Path, slot: Slot, user: &str, label: &str) -> crate::Result<()> {
+        crate::check(self.0.request_number(&format!("login {}|{slot}|{user}|{label}", config.display())))
+    }
+
+    /// The state of the key that [`Program::log_in`] named.
+    pub fn key_state(&mut self, label: &'static str) -> KeyState {
+        KeyState::parse(label, &serde_json::from_str(&self.0.request("report now")).expect("JSON"))
+    }
+
+    /// Returns whether a key from before still works, or the session is still in the logged-in state.
+    pub fn is_logged_in(&mut self) -> bool {
+        self.0.request("probe now") == "true"
+    }
+
+    /// Closes the token.
+    pub fn finalize(&mut self) {
+        self.0.request("finalize now");
+    }
+}
+
+/// The state inside the application process.
+struct Client {
+    module: Module,
+    session: CK_SESSION_HANDLE,
+    label: String,
+    keys: Vec<(CK_OBJECT_CLASS, CK_OBJECT_HANDLE)>,
+    /// A private session key, so that there is a key to use also when the one under test is deleted.
+    session_key: CK_OBJECT_HANDLE,
+}
+
+impl Client {
+    fn log_in(&mut self, config: &str, slot: CK_SLOT_ID, user: &str) -> crate::Result<()> {
+        call!(self.module, C_Finalize, null_mut());
+        self.module.initialize(Path::new(config))?;
+        self.session = open(&self.module, slot);
+        self.module.login(self.session, CKU_USER, format!("{user}:{}", SECRETS[1].1).as_bytes())?;
+        self.keys = self.find([CKO_PRIVATE_KEY, CKO_SECRET_KEY]);
+        let private = [number(CKA_VALUE_LEN, 32), yes(CKA_PRIVATE), yes(CKA_ENCRYPT)];
+        self.session_key = self.module.generate(self.session, CKM_AES_KEY_GEN, &private)?;
+        Ok(())
+    }
+
+    /// The objects of these classes that have the key's label, with or without a suffix.
+    fn find(&self, classes: [CK_OBJECT_CLASS; 2]) -> Vec<(CK_OBJECT_CLASS, CK_OBJECT_HANDLE)> {
+        let of_class = |class| {
+            let found = self.module.find(self.session, &[number(CKA_CLASS, class), yes(CKA_TOKEN)]);
+            found.expect("C_FindObjects").into_iter().map(move |object| (class, object))
+        };
+        let all = classes.into_iter().flat_map(of_class);
+        all.filter(|(_, object)| self.text(*object, CKA_LABEL).starts_with(&self.label)).collect()
+    }
+
+    fn text(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> String {
+        text(&self.module, self.session, object, kind)
+    }
+
+    fn bytes(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
+        self.module.attribute(self.session, object, kind).unwrap_or_default()
+    }
+
+    fn works(&self, (class, key): (CK_OBJECT_CLASS, CK_OBJECT_HANDLE)) -> bool {
+        match class {
+            CKO_PRIVATE_KEY => sign(&self.module, self.session, key) == CKR_OK,
+            _ => cipher(&self.module, self.session, key, KeyUse::EncryptOrSign, &[0; 16]).is_some(),
+        }
+    }
+
+    fn is_logged_in(&self) -> bool {
+        // The keys come first: the very first call after the idle time must fail.
+        if self.keys.iter().chain([&(CKO_SECRET_KEY, self.session_key)]).any(|key| self.works(*key)) {
+            return true;
+        }
+        let mut info = CK_SESSION_INFO::default();
+        call!(self.module, C_GetSessionInfo, self.session, &mut info) == CKR_OK
+            && info.state == CKS_RW_USER_FUNCTIONS
+    }
+
+    fn report(&self) -> Value {
+        let version = |&(class, key): &(CK_OBJECT_CLASS, CK_OBJECT_HANDLE)| {
+            let number = self.bytes(key, CKA_STRONGROOM_VERSION).try_into().expect("a version number");
+            json!({
+                "id": self.text(key, CKA_UNIQUE_ID),
+                "label": self.text(key, CKA_LABEL),
+                "number": CK_ULONG::from_ne_bytes(number),
+                "retired": self.bytes(key, CKA_STRONGROOM_RETIRED) == [CK_TRUE],
+                "suspended": self.bytes(key, CKA_STRONGROOM_SUSPENDED) == [CK_TRUE],
+                "works": self.works((class, key)),
+                "key_id": hex(&self.bytes(key, CKA_ID)),
+                "point": hex(self.bytes(key, CKA_EC_POINT).get(2..).unwrap_or_default()),
+            })
+        };
+        let public = |(class, object)| {
+            let encoded = if class == CKO_CERTIFICATE { CKA_VALUE } else { CKA_EC_POINT };
+            json!({
+                "label": self.text(object, CKA_LABEL),
+                "is_certificate": class == CKO_CERTIFICATE,
+                "key_id": hex(&self.bytes(object, CKA_ID)),
+                "encoded": hex(&self.bytes(object, encoded)),
+            })
+        };
+        let public: Vec<_> = self.find([CKO_PUBLIC_KEY, CKO_CERTIFICATE]).into_iter().map(public).collect();
+        json!({ "versions": self.keys.iter().map(version).collect::<Vec<_>>(), "public": public })
+    }
+}
+
+/// The main loop of a [`Program`]'s process.
+pub fn play() {
+    let mut client =
+        Client { module: Module::load(), session: 0, label: String::new(), keys: Vec::new(), session_key: 0 };
+    role::serve_requests(|request, rest| match request {
+        "login" => {
+            let [config, slot, user, label] = rest.split('|').collect::<Vec<_>>()[..] else {
+                panic!("{rest}")
+            };
+            client.label = label.to_owned();
+            client.log_in(config, slot.parse().expect("a slot"), user).err().unwrap_or(CKR_OK).to_string()
+        }
+        "report" => client.report().to_string(),
+        "probe" => client.is_logged_in().to_string(),
+        "finalize" => call!(client.module, C_Finalize, null_mut()).to_string(),
+        other => panic!("{other}"),
+    });
+}

@@ -1,0 +1,215 @@
+//! Runs sequences of actions on copies of a prepared token. `perform` executes the actions, and `observe` checks the
+//! state after each.
+
+mod observe;
+mod perform;
+
+use super::action::{Action, KMS_USER, TestKey};
+use super::checks::{Checked, History, Invariant, Violation};
+use super::program::Program;
+use super::state::KeyState;
+use crate::kms::{Certificates, ExternalKeyStore};
+use crate::model_based::environment::{SECRETS, TemplateTokens};
+use crate::service::Service;
+use crate::tool_path;
+use observe::Ciphertext;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Command;
+
+const REGION: &str = "eu-central-1";
+
+/// The backup from which the clone was made.
+const FIRST_BACKUP: &str = "first";
+
+/// A token with all test keys and a key store, its clone in slot 1, and [`FIRST_BACKUP`].
+pub struct Template {
+    tokens: TemplateTokens,
+    store: ExternalKeyStore,
+}
+
+impl Default for Template {
+    fn default() -> Template {
+        let tokens = TemplateTokens::prepared(2, &Template::commands());
+        Template { store: ExternalKeyStore::read(&tokens.directory().join("pay.json"), REGION), tokens }
+    }
+}
+
+impl Template {
+    fn commands() -> Vec<String> {
+        vec![
+            "--user alice key create web".to_owned(),
+            "--user alice certificate self-sign web --subject CN=web --days 30 --out web.pem".to_owned(),
+            "--user alice certificate import web.pem".to_owned(),
+            format!("--user alice key create orders --type AES-256 --share-with {KMS_USER}"),
+            format!("--user {KMS_USER} kms create-store pay --region {REGION}"),
+            format!("--user {KMS_USER} kms add-key pay orders --key orders"),
+            format!("--user {KMS_USER} kms add-key pay invoices"),
+        ]
+    }
+}
+
+/// A sequence that violates an invariant.
+pub struct Failure {
+    pub violation: Violation,
+    pub key: TestKey,
+    /// The actions that were played, up to the violation.
+    pub actions: Vec<Action>,
+    /// The commands for a shell, with their output as comments.
+    script: Vec<String>,
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Failure { violation: Violation { invariant, detail }, key, actions, script } = self;
+        write!(f, "{invariant:?}: {detail}\n{key:?}: {actions:?}\n{}", script.join("\n"))
+    }
+}
+
+/// The processes and files that all sequences of one thread use.
+pub struct Runner<'a> {
+    template: &'a Template,
+    folder: tempfile::TempDir,
+    certificates: Certificates,
+    inspector: Program,
+    /// Two idle applications: one opens the token in-process, the other uses the service's socket.
+    idle: [Program; 2],
+}
+
+impl<'a> Runner<'a> {
+    /// `role`: the ignored test that calls [`super::program::play`].
+    pub fn new(template: &'a Template, role: &str) -> Runner<'a> {
+        let folder = tempfile::tempdir().expect("a folder");
+        let start = || Program::start(&template.tokens.directory().join("config.toml"), role);
+        let certificates = Certificates::new(folder.path());
+        Runner { template, folder, certificates, inspector: start(), idle: [start(), start()] }
+    }
+
+    /// Runs the first `limit` applicable actions, and then [`Action::RECOVERY`].
+    pub fn play(
+        &mut self,
+        key: TestKey,
+        actions: impl Iterator<Item = Action>,
+        limit: usize,
+    ) -> Result<Vec<Action>, Box<Failure>> {
+        let mut sequence = Sequence::new(self, key);
+        let result = sequence.play(actions, limit);
+        let Sequence { runner, played: actions, script, .. } = sequence;
+        runner.idle.iter_mut().for_each(Program::finalize);
+        let Err(violation) = result else { return Ok(actions) };
+        let script = [runner.template.tokens.script(), script].concat();
+        Err(Box::new(Failure { violation, key, actions, script }))
+    }
+}
+
+/// The state of the owner's account, as seen by logging in.
+#[derive(Clone)]
+enum Owner {
+    Present(KeyState),
+    Locked,
+    Deleted,
+}
+
+struct BackupFile {
+    name: String,
+    /// The key's versions in it.
+    versions: BTreeSet<String>,
+    /// The id by which `--only-key` names the key.
+    key_id: Option<String>,
+    newest_id: Option<String>,
+    lacks_active: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Programs {
+    Stopped,
+    Idle,
+    /// Their user was locked since they logged in.
+    IdleSinceLock,
+}
+
+/// The state of one sequence.
+struct Sequence<'r, 'a> {
+    runner: &'r mut Runner<'a>,
+    key: TestKey,
+    owner: Owner,
+    /// An officer locked the owner, and has not lifted the lock.
+    must_be_locked: bool,
+    history: History,
+    backups: Vec<BackupFile>,
+    ciphertexts: Vec<Ciphertext>,
+    programs: Programs,
+    played: Vec<Action>,
+    script: Vec<String>,
+    service: Option<Service>,
+    folder: tempfile::TempDir,
+}
+
+impl<'r, 'a> Sequence<'r, 'a> {
+    fn new(runner: &'r mut Runner<'a>, key: TestKey) -> Self {
+        let folder = tempfile::tempdir_in(runner.folder.path()).expect("a folder");
+        runner.template.tokens.copy_to(folder.path());
+        Sequence {
+            runner,
+            key,
+            owner: Owner::Deleted,
+            must_be_locked: false,
+            history: History::default(),
+            backups: Vec::new(),
+            ciphertexts: Vec::new(),
+            programs: Programs::Stopped,
+            played: Vec::new(),
+            script: Vec::new(),
+            service: None,
+            folder,
+        }
+    }
+
+    fn play(&mut self, mut actions: impl Iterator<Item = Action>, limit: usize) -> Checked {
+        self.observe()?;
+        self.record_backup(FIRST_BACKUP.to_owned());
+        while self.played.len() < limit
+            && let Some(action) = actions.next()
+        {
+            self.step(action)?;
+        }
+        Action::RECOVERY.into_iter().try_for_each(|action| self.step(action))
+    }
+
+    fn step(&mut self, action: Action) -> Checked {
+        let Some(result) = self.perform(action) else { return Ok(()) };
+        self.played.push(action);
+        result.and_then(|()| self.observe())
+    }
+
+    fn config(&self) -> PathBuf {
+        self.folder.path().join("config.toml")
+    }
+
+    /// The command `strongroom` with these arguments, which are separated by spaces.
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(tool_path());
+        command.current_dir(self.folder.path()).args(arguments.split(' ')).envs(SECRETS);
+        command.env("STRONGROOM_CONFIG", self.config());
+        command
+    }
+
+    /// Runs a command that is part of the sequence. Returns whether it succeeded.
+    fn try_run(&mut self, arguments: &str) -> bool {
+        let done = self.command(arguments).output().expect("strongroom");
+        let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        self.script.push(format!("strongroom {arguments}"));
+        self.script.extend(output.lines().map(|line| format!("#   {line}")));
+        self.history.output += &output;
+        done.status.success()
+    }
+
+    fn run(&mut self, arguments: &str) -> Checked {
+        let succeeded = self.try_run(arguments);
+        Invariant::CommandSucceeds.require(succeeded, || format!("`strongroom {arguments}` fails"))
+    }
+
+    fn run_as_owner(&mut self, arguments: &str) -> Checked {
+        self.run(&format!("--user {} {arguments}", self.key.owner()))
+    }
+}

@@ -1,0 +1,191 @@
+//! Performs actions, and records what they mean for the invariants. A result of `None` means that the action does not
+//! apply to the token's state, and that nothing was done.
+
+use super::{BackupFile, Owner, Programs, Sequence};
+use crate::model_based::driver::PROPAGATION_DELAY;
+use crate::model_based::invariants::action::{Action, Backup, Restore, TestKey};
+use crate::model_based::invariants::checks::{Checked, Invariant, check_clone};
+use crate::model_based::invariants::state::{KeyState, Version};
+use crate::service::Service;
+
+impl Sequence<'_, '_> {
+    pub(super) fn perform(&mut self, action: Action) -> Option<Checked> {
+        let owner = self.key.owner();
+        match (action, self.owner.clone()) {
+            (Action::Restore(kind, backup), _) => self.restore(kind, backup),
+            (Action::Unlock | Action::SetPassword, Owner::Locked) => {
+                self.must_be_locked = false;
+                let verb = if action == Action::Unlock { "unlock" } else { "set-password" };
+                Some(self.run(&format!("user {verb} {owner}")))
+            }
+            (Action::BackUp, Owner::Present(_) | Owner::Locked) => {
+                let name = format!("backup-{}", self.backups.len());
+                self.record_backup(name.clone());
+                Some(self.run(&format!("backup create --out {name}")))
+            }
+            (Action::DeleteOwner, Owner::Present(_)) => {
+                self.history.live.clear();
+                Some(self.run(&format!("user delete {owner} --destroy-objects")))
+            }
+            (Action::StartPrograms, Owner::Present(_)) => self.start_programs().map(Ok),
+            (Action::Lock, Owner::Present(_)) => {
+                self.start_programs();
+                (self.programs, self.must_be_locked) = (Programs::IdleSinceLock, true);
+                Some(self.run(&format!("user lock {owner}")))
+            }
+            (Action::WakePrograms, Owner::Present(_)) => self.wake_programs(),
+            (_, Owner::Present(state)) => self.perform_on_key(action, &state),
+            (_, Owner::Locked | Owner::Deleted) => None,
+        }
+    }
+
+    fn perform_on_key(&mut self, action: Action, state: &KeyState) -> Option<Checked> {
+        let label = self.key.label();
+        Some(match (action, state.active(), state.pending()) {
+            (Action::BeginRotation, Some(_), None) => self.run_as_owner(&format!("key rotate {label}")),
+            (Action::FinishRotation, Some(_), Some(pending)) => self
+                .run_as_owner(&format!("key rotate {label} --finish"))
+                .and_then(|()| self.require_active(pending)),
+            (Action::AbortRotation, Some(_), Some(pending)) => self.delete_version(state, pending),
+            (Action::RetireNow, Some(active), _) => self.retire_now(state, active),
+            (Action::RotateSurvivor, None, None) => self.retire_now(state, state.versions.last()?),
+            (Action::ImportCertificate, Some(active), pending) if self.key == TestKey::Pair => {
+                self.import_certificate(state, pending.unwrap_or(active))?
+            }
+            // A pending version whose predecessor was deleted keeps its label, and is active under it.
+            (Action::DeleteActive, Some(active), _) => {
+                self.history.may_lack_active = true;
+                self.delete_version(state, active)
+            }
+            (Action::DeleteOldestRetired, ..) => {
+                self.delete_version(state, state.versions.iter().find(|version| version.retired)?)
+            }
+            (Action::DeleteKey, Some(_), _) => {
+                self.history.live.clear();
+                self.run_as_owner(&format!("key delete {label} --with-public --yes"))
+            }
+            (Action::Resume, ..) => self.resume(state)?,
+            (Action::Replicate, Some(_), _) => self.replicate(state),
+            _ => return None,
+        })
+    }
+
+    fn require_active(&mut self, version: &Version) -> Checked {
+        let state = self.key_state(0).expect("the owner's login");
+        let is_active = state.active().is_some_and(|active| active.id == version.id);
+        Invariant::RotationFinishes.require(is_active, || format!("{} is not active: {state}", version.label))
+    }
+
+    fn delete_version(&mut self, state: &KeyState, version: &Version) -> Checked {
+        self.history.live.remove(&version.id);
+        self.run_as_owner(&format!("key delete {} --only --with-public --yes", state.name(version)))
+    }
+
+    fn retire_now(&mut self, state: &KeyState, version: &Version) -> Checked {
+        self.history.compromised.extend(state.versions.iter().map(|version| version.id.clone()));
+        self.history.may_lack_active = false;
+        self.run_as_owner(&format!("key rotate {} --retire-now", state.name(version)))
+    }
+
+    fn import_certificate(&mut self, state: &KeyState, version: &Version) -> Option<Checked> {
+        if !version.works {
+            return None;
+        }
+        // Each certificate ends later than those before it, as a renewal does.
+        let (name, days) = (state.name(version), 40 + self.played.len());
+        let sign = format!("certificate self-sign {name} --subject CN=web --days {days} --out {days}.pem");
+        let commands = [sign, format!("certificate import {days}.pem")];
+        let imported = commands.iter().try_for_each(|command| self.run_as_owner(command));
+        Some(imported.and_then(|()| self.require_active(version)))
+    }
+
+    fn resume(&mut self, state: &KeyState) -> Option<Checked> {
+        let suspended: Vec<_> = state.versions.iter().filter(|version| version.suspended).collect();
+        suspended.first()?;
+        Some(suspended.into_iter().try_for_each(|version| {
+            self.history.compromised.remove(&version.id);
+            self.run_as_owner(&format!("key resume {} --only", state.name(version)))
+        }))
+    }
+
+    /// Replicates the key to the clone, which may reject it, for example if its own copy is newer.
+    fn replicate(&mut self, source: &KeyState) -> Checked {
+        let (owner, label) = (self.key.owner(), self.key.label());
+        if !self.try_run(&format!("--user {owner} key replicate {label} --to-slot 1")) {
+            return Ok(());
+        }
+        let clone = self.key_state(1).expect("the owner's login in the clone");
+        check_clone(&clone, source)?;
+        let missing = source.versions.iter().find(|version| clone.version(&version.id).is_none());
+        Invariant::NoVersionIsLost
+            .require(missing.is_none(), || format!("the clone has {clone} of {source}"))?;
+        self.decrypt_files(1, &clone)
+    }
+
+    pub(super) fn record_backup(&mut self, name: String) {
+        let versions = self.history.live.clone();
+        // Ids are random, so the choice goes by the order in which the versions appeared.
+        let key_id = self.history.order.iter().find(|id| versions.contains(*id)).cloned();
+        let newest_id = self.history.order.iter().rfind(|id| versions.contains(*id)).cloned();
+        self.backups.push(BackupFile {
+            name,
+            versions,
+            key_id,
+            newest_id,
+            lacks_active: self.history.may_lack_active,
+        });
+    }
+
+    fn restore(&mut self, kind: Restore, backup: Backup) -> Option<Checked> {
+        let backup = if backup == Backup::First { self.backups.first() } else { self.backups.last() }?;
+        let has_owner = !matches!(self.owner, Owner::Deleted);
+        let is_complete = backup.versions.is_subset(&self.history.live);
+        let options = match kind {
+            Restore::Token => "--force".to_owned(),
+            Restore::User if has_owner => format!("--only-user {} --force", self.key.owner()),
+            Restore::User => format!("--only-user {}", self.key.owner()),
+            Restore::Key if has_owner && !is_complete => format!("--only-key {}", backup.key_id.as_ref()?),
+            Restore::KeyForced if has_owner => format!("--only-key {} --force", backup.key_id.as_ref()?),
+            Restore::NewestForced if has_owner => {
+                format!("--only-key {} --force", backup.newest_id.as_ref()?)
+            }
+            Restore::Key | Restore::KeyForced | Restore::NewestForced => return None,
+        };
+        // These two discard the versions that were made after the backup.
+        if matches!(kind, Restore::Token | Restore::User) {
+            self.history.live.clear();
+        }
+        self.history.live.extend(backup.versions.iter().cloned());
+        self.history.may_lack_active |= backup.lacks_active;
+        Some(self.run(&format!("backup restore {} {options}", backup.name)))
+    }
+
+    fn start_programs(&mut self) -> Option<()> {
+        if self.programs != Programs::Stopped {
+            return None;
+        }
+        let config = self.config();
+        let client = self.service.get_or_insert_with(|| Service::start(&config)).client.clone();
+        for (program, config) in self.runner.idle.iter_mut().zip([config, client]) {
+            program.log_in(&config, 0, self.key.owner(), self.key.label()).expect("an idle program's login");
+            assert!(program.is_logged_in(), "the probe does not see a login");
+        }
+        self.programs = Programs::Idle;
+        self.script.push(format!("# Programs log in as {}, and make no further call.", self.key.owner()));
+        Some(())
+    }
+
+    fn wake_programs(&mut self) -> Option<Checked> {
+        if self.programs != Programs::IdleSinceLock {
+            return None;
+        }
+        self.programs = Programs::Stopped;
+        self.script.push("# The programs make their next call.".to_owned());
+        std::thread::sleep(PROPAGATION_DELAY);
+        let mut programs = self.runner.idle.iter_mut().zip(["with its own token", "at the service's socket"]);
+        Some(programs.try_for_each(|(program, place)| {
+            Invariant::LockEndsLogins
+                .require(!program.is_logged_in(), || format!("the program {place} is still logged in"))
+        }))
+    }
+}

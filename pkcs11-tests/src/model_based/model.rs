@@ -1,0 +1,471 @@
+//! The reference model of key access: which user may use which version of which key, for what, and until when, given
+//! the owners' commands. It encodes the manual's guarantees and is independent of the implementation.
+//!
+//! Start at [`Model::may`], which makes the access decision, and [`Model::apply`], which defines each command's effect.
+//! Tests can disable a [`Rule`] to show that a violation of it would be detected.
+
+use super::commands::{Command, VersionSelector};
+use super::rules::Rule;
+use super::statements::{Restriction, Scope, Statements};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub type User = &'static str;
+pub const USERS: [User; 3] = ["alice", "bob", "eve"];
+
+/// A key's name, which resolves to its active version.
+pub type Key = &'static str;
+/// An AES key. A new version becomes active immediately.
+pub const SECRET_KEY_NAME: Key = "orders";
+/// A signing key pair. A new version is pending at first, because the public key must be distributed.
+pub const SIGNING_KEY_NAME: Key = "web";
+
+/// A version of a key, by its number.
+pub type VersionId = (Key, u32);
+
+/// A day, counted from the first one of the test.
+pub type Day = i32;
+
+/// A slot index. Each slot has a separate token: another host of a cluster, or a clone.
+pub type Slot = usize;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyUse {
+    /// Decrypt existing data.
+    Decrypt,
+    /// Encrypt or sign.
+    EncryptOrSign,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VersionState {
+    /// The key's name resolves to this version.
+    Active,
+    /// The version is named `KEY.next`, and is not active yet.
+    Pending,
+    /// Superseded by a newer version. A key pair still signs until the end of the day `signs_until`, if set.
+    Retired { signs_until: Option<Day> },
+}
+
+/// One token's record of a key version.
+#[derive(Clone, Debug)]
+pub struct Version {
+    pub owner: User,
+    /// The number of ownership transfers.
+    transfers: u32,
+    /// Everybody with whom the owner ever shared it.
+    pub users: BTreeSet<User>,
+    pub state: VersionState,
+    pub deleted: bool,
+}
+
+type Versions = BTreeMap<VersionId, Version>;
+
+#[derive(Clone)]
+pub struct Token {
+    pub versions: Versions,
+    /// The keys as each backup has them.
+    pub backups: Vec<Versions>,
+    pub statements: Statements,
+    /// Operations that were in progress before the last command.
+    in_progress: BTreeSet<(User, KeyUse, VersionId)>,
+}
+
+/// An observable statement about what a user can do or find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AccessFact {
+    /// The key's name resolves to this version.
+    Finds(User, VersionId),
+    CanUse(User, KeyUse, VersionId),
+    /// An operation that the user started before the last command can continue.
+    CanContinue(User, KeyUse, VersionId),
+}
+
+impl std::fmt::Display for AccessFact {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let does = |what: &KeyUse, (key, number): &VersionId| match (what, *key) {
+            (KeyUse::Decrypt, _) => format!("decrypts with version {number} of {key}"),
+            (KeyUse::EncryptOrSign, SIGNING_KEY_NAME) => format!("signs with version {number} of {key}"),
+            (KeyUse::EncryptOrSign, _) => format!("encrypts with version {number} of {key}"),
+        };
+        match self {
+            AccessFact::Finds(user, (key, number)) => {
+                write!(f, "{user} finds version {number} by the name {key}")
+            }
+            AccessFact::CanUse(user, what, id) => write!(f, "{user} {}", does(what, id)),
+            AccessFact::CanContinue(user, what, id) => {
+                write!(f, "{user} {}, in an operation that began before", does(what, id))
+            }
+        }
+    }
+}
+
+/// How the model's tokens are related.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenRelation {
+    /// The second token is a clone of the first. Only `key replicate` copies anything to it.
+    Clones,
+    /// The tokens are connected hosts of a cluster.
+    Connected,
+    /// The tokens are hosts of a cluster, separated by a network partition.
+    Partitioned,
+}
+
+#[derive(Clone)]
+pub struct Model {
+    pub today: Day,
+    pub tokens: Vec<Token>,
+    pub relation: TokenRelation,
+    /// The versions that have encrypted data.
+    pub data: BTreeSet<VersionId>,
+    disabled_rules: Vec<Rule>,
+}
+
+impl Model {
+    /// Creates a model with the given rules disabled.
+    pub fn new(tokens: usize, relation: TokenRelation, disabled_rules: &[Rule]) -> Model {
+        let tokens = (0..tokens).map(Token::new).collect();
+        Model { today: 0, tokens, relation, data: BTreeSet::new(), disabled_rules: disabled_rules.to_vec() }
+    }
+
+    /// Whether a user may use a version today.
+    pub fn may(&self, slot: Slot, user: User, what: KeyUse, id: VersionId) -> bool {
+        let token = &self.tokens[slot];
+        let begins = token.statements.first_day(id).is_none_or(|first| first <= self.today);
+        let is_over = token.statements.last_day(id).is_some_and(|last| last < self.today);
+        let is_replaced = match token.versions[&id].state {
+            VersionState::Retired { signs_until } => signs_until.is_none_or(|last| last < self.today),
+            VersionState::Active | VersionState::Pending => false,
+        };
+        token.has(user, id)
+            && !token.statements.is_suspended(id)
+            && begins
+            && match what {
+                KeyUse::Decrypt => id.0 == SECRET_KEY_NAME,
+                KeyUse::EncryptOrSign => !is_over && !is_replaced,
+            }
+    }
+
+    /// Applies a command's effect to the model.
+    pub fn apply(&mut self, slot: Slot, command: &Command) {
+        match *command {
+            Command::Create(key) => {
+                let (owner, users) = (USERS[0], BTreeSet::new());
+                let version =
+                    Version { owner, transfers: 0, users, state: VersionState::Active, deleted: false };
+                self.tokens[slot].versions.insert((key, 1), version);
+            }
+            Command::Share(key, user) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreShared);
+                let token = &mut self.tokens[slot];
+                token.statements.record(key.key, scope, Restriction::Shared(user, true));
+                token.each(key.key, scope, |version| version.users.extend([user]));
+            }
+            Command::Unshare(key, user) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreUnshared);
+                self.tokens[slot].statements.record(key.key, scope, Restriction::Shared(user, false));
+            }
+            Command::Suspend(key) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreSuspended);
+                self.tokens[slot].statements.record(key.key, scope, Restriction::Suspended(true));
+            }
+            Command::Resume(key) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreResumed);
+                self.tokens[slot].statements.record(key.key, scope, Restriction::Suspended(false));
+            }
+            Command::SetValidity(key, first, last) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreDated);
+                let ends = self.is_enabled(Rule::ReplacedPairEnds);
+                let token = &mut self.tokens[slot];
+                token.statements.record(key.key, scope, Restriction::FirstDay(first));
+                token.statements.record(key.key, scope, Restriction::LastDay(last));
+                token.each(key.key, scope, |version| match &mut version.state {
+                    VersionState::Retired { signs_until: Some(day) } if !ends => {
+                        *day = last.unwrap_or(Day::MAX)
+                    }
+                    _ => {}
+                });
+            }
+            // The key stays shared with the same users.
+            Command::Transfer(key, to) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreTransferred);
+                self.tokens[slot].each(key.key, scope, |version| {
+                    version.users.remove(to);
+                    version.owner = to;
+                    version.transfers += 1;
+                });
+            }
+            Command::Delete(key) => {
+                let scope = self.scope(slot, key.key, key.which, Rule::AllAreDeleted);
+                self.tokens[slot].each(key.key, scope, |version| version.deleted = true);
+            }
+            Command::Rotate(key) => drop(self.new_version(slot, key, VersionState::Pending)),
+            Command::Finish(key) => self.finish(slot, key),
+            Command::RetireNow(key) => {
+                self.replace(slot, key);
+                self.end_signatures(slot, key);
+            }
+            Command::BackUp => {
+                let there = self.tokens[slot].versions.iter().filter(|(_, version)| !version.deleted);
+                let there = there.map(|(id, version)| (*id, version.clone())).collect();
+                self.tokens[slot].backups.push(there);
+            }
+            Command::Restore((key, _)) => self.restore(slot, key),
+            Command::Replicate(key) => self.replicate(key),
+            Command::NextDay => self.today += 1,
+            Command::Partition => self.relation = TokenRelation::Partitioned,
+            Command::Heal => self.relation = TokenRelation::Connected,
+        }
+        if self.relation == TokenRelation::Connected {
+            self.merge();
+        }
+    }
+
+    /// Returns the versions that a command applies to: all versions of the key, or one.
+    fn scope(&self, slot: Slot, key: Key, which: VersionSelector, all: Rule) -> Scope {
+        let at = |state| self.tokens[slot].version_in_state(key, state);
+        match (which, at(VersionState::Pending)) {
+            (VersionSelector::One(number), _) => Scope::One(number),
+            (VersionSelector::All, _) if !self.is_enabled(all) => {
+                Scope::One(at(VersionState::Active).expect("a version in place"))
+            }
+            (VersionSelector::All, Some(waits)) if !self.is_enabled(Rule::WaitingVersionFollows) => {
+                Scope::AllBut(waits)
+            }
+            (VersionSelector::All, _) => Scope::All,
+        }
+    }
+
+    /// Creates a version with the same users and restrictions as the active one.
+    fn new_version(&mut self, slot: Slot, key: Key, state: VersionState) -> u32 {
+        let newest = self.tokens.iter().flat_map(|token| token.versions.keys()).filter(|id| id.0 == key);
+        let new = newest.map(|id| id.1).max().unwrap_or(0) + 1;
+        let lifted = |rule, about| if self.is_enabled(rule) { None } else { Some(about) };
+        let lifted = [
+            lifted(Rule::RotationKeepsSuspension, Restriction::Suspended(false)),
+            lifted(Rule::RotationKeepsFirstDay, Restriction::FirstDay(None)),
+            lifted(Rule::RotationKeepsLastDay, Restriction::LastDay(None)),
+        ];
+        let token = &mut self.tokens[slot];
+        let old = (key, token.version_in_state(key, VersionState::Active).expect("a version in place"));
+        token.versions.insert((key, new), Version { state, ..token.versions[&old].clone() });
+        token.statements.inherit(key, old.1, new, self.today);
+        lifted.into_iter().flatten().for_each(|about| token.statements.record(key, Scope::One(new), about));
+        new
+    }
+
+    /// Creates a new active version, and retires the active and pending ones.
+    fn replace(&mut self, slot: Slot, key: Key) {
+        let new = self.new_version(slot, key, VersionState::Active);
+        for (id, version) in &mut self.tokens[slot].versions {
+            if id.0 == key && id.1 != new && !matches!(version.state, VersionState::Retired { .. }) {
+                version.state = VersionState::Retired { signs_until: None };
+            }
+        }
+    }
+
+    /// Activates the pending version for all users of the old one. Applications that still use the old certificate can
+    /// sign until the end of the next day.
+    fn finish(&mut self, slot: Slot, key: Key) {
+        let (tomorrow, token) = (self.today + 1, &mut self.tokens[slot]);
+        let [old, new] = [VersionState::Active, VersionState::Pending]
+            .map(|state| token.version_in_state(key, state).expect("a version"));
+        token.statements.replace(key, old, new, tomorrow - 1);
+        let mut put = |number, state| token.each(key, Scope::One(number), |version| version.state = state);
+        put(old, VersionState::Retired { signs_until: Some(tomorrow) });
+        put(new, VersionState::Active);
+        let users = token.versions[&(key, old)].users.clone();
+        token.each(key, Scope::One(new), |version| {
+            let others = users.iter().filter(|user| **user != version.owner);
+            version.users.extend(others.copied());
+        });
+    }
+
+    /// Stops all versions of a compromised key from signing, because an attacker who has one could have the others too.
+    fn end_signatures(&mut self, slot: Slot, key: Key) {
+        let all = self.is_enabled(Rule::StolenKeysSignNoMore);
+        self.tokens[slot].each(key, Scope::All, |version| {
+            if let VersionState::Retired { signs_until } = &mut version.state
+                && all
+            {
+                *signs_until = None;
+            }
+        });
+    }
+
+    /// Restores a key's deleted versions from the last backup. Restrictions set since the backup still apply.
+    fn restore(&mut self, slot: Slot, key: Key) {
+        let earlier = self.is_enabled(Rule::RestoredVersionIsEarlier);
+        let unshared = self.is_enabled(Rule::RestoreKeepsUnshared);
+        let suspended = self.is_enabled(Rule::RestoreKeepsSuspension);
+        let token = &mut self.tokens[slot];
+        let then = token.backups.last().expect("a backup").clone();
+        for (id, then) in then.into_iter().filter(|(id, _)| id.0 == key) {
+            let now = token.versions.get_mut(&id).expect("a version");
+            if !now.deleted {
+                continue;
+            }
+            if !unshared {
+                let again = then.users.iter().map(|user| Restriction::Shared(user, true));
+                again.for_each(|about| token.statements.record(key, Scope::One(id.1), about));
+            }
+            if !suspended {
+                token.statements.record(key, Scope::One(id.1), Restriction::Suspended(false));
+            }
+            let state = match (now.state, then.state) {
+                (VersionState::Retired { signs_until }, VersionState::Retired { signs_until: then })
+                    if earlier =>
+                {
+                    VersionState::Retired { signs_until: signs_until.and(then) }
+                }
+                // A key pair that was not yet retired in the backup can only verify.
+                (VersionState::Retired { .. }, _) if earlier => VersionState::Retired { signs_until: None },
+                _ if earlier => now.state,
+                (_, then) => then,
+            };
+            *now = Version { state, ..then };
+        }
+    }
+
+    /// Copies all versions of a key from the first token to its clone, including those deleted in the clone.
+    /// Restrictions set in the clone still apply.
+    fn replicate(&mut self, key: Key) {
+        let only = if self.is_enabled(Rule::ClonesGetAllVersions) {
+            None
+        } else {
+            self.tokens[0].version_in_state(key, VersionState::Active)
+        };
+        let forgets = !self.is_enabled(Rule::ClonesKeepRestrictions);
+        let [here, there] = &mut self.tokens[..] else { return };
+        if forgets {
+            there.statements = Statements::new(1);
+        }
+        there.statements.merge(&here.statements, |about| about == key);
+        for (id, version) in here.versions.iter().filter(|(id, version)| id.0 == key && !version.deleted) {
+            if only.is_none_or(|only| only == id.1) {
+                there
+                    .versions
+                    .entry(*id)
+                    .and_modify(|known| known.apply_replicated(version))
+                    .or_insert_with(|| version.clone());
+            }
+        }
+    }
+
+    /// Replicates changes between the hosts of a cluster, in both directions.
+    fn merge(&mut self) {
+        let forgets = !self.is_enabled(Rule::HostsKeepRestrictions);
+        for (from, to) in [(0, 1), (1, 0)] {
+            let from = self.tokens[from].clone();
+            let to = &mut self.tokens[to];
+            if !forgets {
+                to.statements.merge(&from.statements, |_| true);
+            }
+            for (id, version) in &from.versions {
+                to.versions
+                    .entry(*id)
+                    .and_modify(|known| known.merge(version))
+                    .or_insert_with(|| version.clone());
+            }
+        }
+    }
+
+    /// Ends a step: every permitted user encrypts data and starts operations.
+    pub fn settle(&mut self) {
+        for slot in 0..self.tokens.len() {
+            let ids = self.tokens[slot].versions.keys();
+            let all = ids.flat_map(|id| {
+                USERS.map(|user| [(user, KeyUse::Decrypt, *id), (user, KeyUse::EncryptOrSign, *id)])
+            });
+            let may = |(user, what, id): &(User, KeyUse, VersionId)| self.may(slot, user, *what, *id);
+            let in_progress: BTreeSet<_> = all.flatten().filter(may).collect();
+            self.data.extend(
+                in_progress.iter().filter(|(_, what, _)| *what == KeyUse::EncryptOrSign).map(|(.., id)| *id),
+            );
+            self.tokens[slot].in_progress = in_progress;
+        }
+    }
+
+    /// Returns everything that users can currently do with a token.
+    pub fn facts(&self, slot: Slot) -> BTreeSet<AccessFact> {
+        let (mut facts, token) = (BTreeSet::new(), &self.tokens[slot]);
+        for (id, user) in token.versions.keys().flat_map(|id| USERS.map(|user| (*id, user))) {
+            let mut add = |holds: bool, fact| holds.then(|| facts.insert(fact));
+            add(
+                token.has(user, id) && token.versions[&id].state == VersionState::Active,
+                AccessFact::Finds(user, id),
+            );
+            add(
+                self.may(slot, user, KeyUse::EncryptOrSign, id),
+                AccessFact::CanUse(user, KeyUse::EncryptOrSign, id),
+            );
+            let opens = self.may(slot, user, KeyUse::Decrypt, id) && self.data.contains(&id);
+            add(opens, AccessFact::CanUse(user, KeyUse::Decrypt, id));
+        }
+        let for_ever = !self.is_enabled(Rule::OperationsEnd);
+        let goes_on =
+            token.in_progress.iter().filter(|(user, what, id)| for_ever || self.may(slot, user, *what, *id));
+        facts.extend(goes_on.map(|(user, what, id)| AccessFact::CanContinue(user, *what, *id)));
+        facts
+    }
+
+    pub fn is_enabled(&self, rule: Rule) -> bool {
+        !self.disabled_rules.contains(&rule)
+    }
+}
+
+impl Version {
+    /// Applies a version copied by `key replicate`, which also replaces a deleted one.
+    fn apply_replicated(&mut self, other: &Version) {
+        if self.deleted {
+            *self = other.clone();
+        } else {
+            self.merge(other);
+        }
+    }
+
+    /// Merges another host's copy of this version into this one.
+    fn merge(&mut self, other: &Version) {
+        self.deleted |= other.deleted;
+        if other.transfers > self.transfers {
+            (self.owner, self.transfers, self.users) = (other.owner, other.transfers, other.users.clone());
+        } else if other.transfers == self.transfers {
+            self.users.extend(&other.users);
+        }
+        self.state = match (self.state, other.state) {
+            (VersionState::Retired { signs_until: one }, VersionState::Retired { signs_until: other }) => {
+                VersionState::Retired { signs_until: one.min(other) }
+            }
+            (replaced @ VersionState::Retired { .. }, _) | (_, replaced @ VersionState::Retired { .. }) => {
+                replaced
+            }
+            (VersionState::Pending, VersionState::Pending) => VersionState::Pending,
+            _ => VersionState::Active,
+        };
+    }
+}
+
+impl Token {
+    fn new(slot: Slot) -> Token {
+        let statements = Statements::new(slot);
+        Token { versions: BTreeMap::new(), backups: Vec::new(), statements, in_progress: BTreeSet::new() }
+    }
+
+    /// Returns whether the version exists and the user owns it or has been granted access.
+    pub fn has(&self, user: User, id: VersionId) -> bool {
+        let version = &self.versions[&id];
+        let is_shared = version.users.contains(user) && !self.statements.is_unshared(user, id);
+        !version.deleted && (version.owner == user || is_shared)
+    }
+
+    /// Returns the number of the key's active or pending version.
+    pub fn version_in_state(&self, key: Key, state: VersionState) -> Option<u32> {
+        let found = self.versions.iter().find(|(id, one)| id.0 == key && one.state == state && !one.deleted);
+        found.map(|(id, _)| id.1)
+    }
+
+    /// Applies `change` to the undeleted versions in `scope`.
+    fn each(&mut self, key: Key, scope: Scope, change: impl Fn(&mut Version)) {
+        let there = self.versions.iter_mut().filter(|(_, version)| !version.deleted);
+        there.filter(|(id, _)| id.0 == key && scope.has(id.1)).for_each(|(_, version)| change(version));
+    }
+}

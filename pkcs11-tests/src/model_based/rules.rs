@@ -1,0 +1,197 @@
+//! The model's rules that a test can disable, one for each kind of bug. Each is listed with the shortest sequence after
+//! which a token that breaks the rule disagrees with the model.
+
+use super::commands::{Command, Command::*, KeyTarget, Step, VersionSelector};
+use super::model::{Key, SECRET_KEY_NAME, SIGNING_KEY_NAME};
+
+/// A rule that the token must follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// An operation in progress fails once its user is no longer allowed to start it.
+    OperationsEnd,
+    /// A command that names a key applies to all of its versions.
+    AllAreShared,
+    AllAreUnshared,
+    AllAreSuspended,
+    AllAreResumed,
+    AllAreDated,
+    AllAreTransferred,
+    AllAreDeleted,
+    /// That includes the pending version.
+    WaitingVersionFollows,
+    /// A new version inherits the old one's restrictions.
+    RotationKeepsSuspension,
+    RotationKeepsFirstDay,
+    RotationKeepsLastDay,
+    /// A retired key pair signs until the end of the next day, regardless of later validity dates.
+    ReplacedPairEnds,
+    /// After `--retire-now`, no earlier version signs.
+    StolenKeysSignNoMore,
+    /// A retired version that is restored from a backup stays retired.
+    RestoredVersionIsEarlier,
+    /// A restored version keeps its latest restrictions.
+    RestoreKeepsUnshared,
+    RestoreKeepsSuspension,
+    /// `key replicate` takes all versions of a key to a clone.
+    ClonesGetAllVersions,
+    /// Restrictions set in the clone survive `key replicate`.
+    ClonesKeepRestrictions,
+    /// After a partition heals, both hosts keep the restrictions set on either side.
+    HostsKeepRestrictions,
+}
+
+const fn all(key: Key) -> KeyTarget {
+    KeyTarget { key, which: VersionSelector::All }
+}
+
+const fn one(key: Key, number: u32) -> KeyTarget {
+    KeyTarget { key, which: VersionSelector::One(number) }
+}
+
+const ORDERS: KeyTarget = all(SECRET_KEY_NAME);
+const WEB: KeyTarget = all(SIGNING_KEY_NAME);
+const FIRST: KeyTarget = one(SECRET_KEY_NAME, 1);
+
+impl Rule {
+    /// The rules for a single token, each with a sequence whose last step exposes a violation.
+    pub const TOKEN_RULES: [(Rule, &[Command]); 17] = [
+        (Rule::OperationsEnd, &[Create(SECRET_KEY_NAME), Share(ORDERS, "bob"), Unshare(ORDERS, "bob")]),
+        (Rule::AllAreShared, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Share(ORDERS, "bob")]),
+        (
+            Rule::AllAreUnshared,
+            &[
+                Create(SECRET_KEY_NAME),
+                Share(ORDERS, "bob"),
+                RetireNow(SECRET_KEY_NAME),
+                Unshare(ORDERS, "bob"),
+            ],
+        ),
+        (Rule::AllAreSuspended, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Suspend(ORDERS)]),
+        (
+            Rule::AllAreResumed,
+            &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Suspend(FIRST), Resume(ORDERS)],
+        ),
+        (
+            Rule::AllAreDated,
+            &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), SetValidity(ORDERS, Some(1), None)],
+        ),
+        (
+            Rule::AllAreTransferred,
+            &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Transfer(ORDERS, "bob")],
+        ),
+        (Rule::AllAreDeleted, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Delete(ORDERS)]),
+        (
+            Rule::WaitingVersionFollows,
+            &[Create(SIGNING_KEY_NAME), Share(WEB, "bob"), Rotate(SIGNING_KEY_NAME), Unshare(WEB, "bob")],
+        ),
+        (
+            Rule::RotationKeepsSuspension,
+            &[Create(SECRET_KEY_NAME), Suspend(ORDERS), RetireNow(SECRET_KEY_NAME)],
+        ),
+        (
+            Rule::RotationKeepsFirstDay,
+            &[Create(SECRET_KEY_NAME), SetValidity(ORDERS, Some(1), None), RetireNow(SECRET_KEY_NAME)],
+        ),
+        (
+            Rule::RotationKeepsLastDay,
+            &[
+                Create(SECRET_KEY_NAME),
+                SetValidity(ORDERS, None, Some(0)),
+                RetireNow(SECRET_KEY_NAME),
+                NextDay,
+            ],
+        ),
+        (
+            Rule::ReplacedPairEnds,
+            &[
+                Create(SIGNING_KEY_NAME),
+                Rotate(SIGNING_KEY_NAME),
+                Finish(SIGNING_KEY_NAME),
+                SetValidity(one(SIGNING_KEY_NAME, 1), None, Some(9)),
+                NextDay,
+                NextDay,
+            ],
+        ),
+        (
+            Rule::StolenKeysSignNoMore,
+            &[
+                Create(SIGNING_KEY_NAME),
+                Rotate(SIGNING_KEY_NAME),
+                Finish(SIGNING_KEY_NAME),
+                RetireNow(SIGNING_KEY_NAME),
+            ],
+        ),
+        (
+            Rule::RestoredVersionIsEarlier,
+            &[
+                Create(SECRET_KEY_NAME),
+                BackUp,
+                RetireNow(SECRET_KEY_NAME),
+                Delete(FIRST),
+                Restore((SECRET_KEY_NAME, 1)),
+            ],
+        ),
+        (
+            Rule::RestoreKeepsUnshared,
+            &[
+                Create(SECRET_KEY_NAME),
+                Share(ORDERS, "bob"),
+                BackUp,
+                Unshare(ORDERS, "bob"),
+                Delete(ORDERS),
+                Restore((SECRET_KEY_NAME, 1)),
+            ],
+        ),
+        (
+            Rule::RestoreKeepsSuspension,
+            &[
+                Create(SECRET_KEY_NAME),
+                BackUp,
+                Suspend(ORDERS),
+                Delete(ORDERS),
+                Restore((SECRET_KEY_NAME, 1)),
+            ],
+        ),
+    ];
+
+    /// The rules for a token and its clone, in slot 1.
+    pub const CLONE_RULES: [(Rule, &[Step]); 2] = [
+        (
+            Rule::ClonesGetAllVersions,
+            &[(0, Create(SECRET_KEY_NAME)), (0, RetireNow(SECRET_KEY_NAME)), (0, Replicate(SECRET_KEY_NAME))],
+        ),
+        (
+            Rule::ClonesKeepRestrictions,
+            &[
+                (0, Create(SECRET_KEY_NAME)),
+                (0, Replicate(SECRET_KEY_NAME)),
+                (1, Suspend(ORDERS)),
+                (0, RetireNow(SECRET_KEY_NAME)),
+                (0, Replicate(SECRET_KEY_NAME)),
+            ],
+        ),
+    ];
+
+    /// The rules for two hosts of a cluster.
+    pub const CLUSTER_RULES: [(Rule, &[Step]); 1] = [(
+        Rule::HostsKeepRestrictions,
+        &[
+            (0, Create(SECRET_KEY_NAME)),
+            (0, Partition),
+            (0, Suspend(ORDERS)),
+            (1, SetValidity(ORDERS, None, Some(9))),
+            (1, SetValidity(ORDERS, None, Some(0))),
+            (0, Heal),
+        ],
+    )];
+
+    /// Parses a comma-separated list of rule names.
+    pub fn named(names: &str) -> Vec<Rule> {
+        let of_tokens = Rule::TOKEN_RULES.iter().map(|row| row.0);
+        let of_others = Rule::CLONE_RULES.iter().chain(&Rule::CLUSTER_RULES).map(|row| row.0);
+        let all: Vec<_> = of_tokens.chain(of_others).collect();
+        let find = |name: &str| all.iter().copied().find(|rule| format!("{rule:?}") == name);
+        let names = names.split(',').filter(|name| !name.is_empty());
+        names.map(|name| find(name).unwrap_or_else(|| panic!("no rule {name}"))).collect()
+    }
+}

@@ -1,0 +1,137 @@
+//! Models a key's restrictions as statements with causal history. A new statement supersedes those known on the host
+//! where it was made. If partitioned hosts make conflicting statements, both remain and the stricter one wins, until a
+//! host that knows both makes a new one.
+
+use super::model::{Day, Key, Slot, USERS, User, VersionId};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restriction {
+    Shared(User, bool),
+    Suspended(bool),
+    FirstDay(Option<Day>),
+    LastDay(Option<Day>),
+}
+
+/// The versions that a statement applies to, including those created or restored later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    All,
+    One(u32),
+    AllBut(u32),
+}
+
+/// Identifies a statement by its slot and the number of statements known there at the time.
+type StatementId = (Slot, usize);
+
+#[derive(Clone, Debug)]
+struct Statement {
+    key: Key,
+    scope: Scope,
+    about: Restriction,
+    /// All statements that the token knew when this one was made.
+    predecessors: BTreeSet<StatementId>,
+}
+
+/// The statements that a token knows.
+#[derive(Clone, Debug)]
+pub struct Statements {
+    slot: Slot,
+    known: BTreeMap<StatementId, Statement>,
+}
+
+impl Scope {
+    pub fn has(self, number: u32) -> bool {
+        match self {
+            Scope::All => true,
+            Scope::One(one) => one == number,
+            Scope::AllBut(one) => one != number,
+        }
+    }
+}
+
+impl Statements {
+    pub fn new(slot: Slot) -> Statements {
+        Statements { slot, known: BTreeMap::new() }
+    }
+
+    pub fn record(&mut self, key: Key, scope: Scope, about: Restriction) {
+        let predecessors: BTreeSet<_> = self.known.keys().copied().collect();
+        self.known.insert((self.slot, predecessors.len()), Statement { key, scope, about, predecessors });
+    }
+
+    /// Returns the statements about a version that have not been superseded.
+    fn of(&self, id: VersionId, is_about: impl Fn(&Restriction) -> bool) -> Vec<Restriction> {
+        let is_meant = |(_, one): &(&StatementId, &Statement)| {
+            one.key == id.0 && one.scope.has(id.1) && is_about(&one.about)
+        };
+        let meant: Vec<_> = self.known.iter().filter(is_meant).collect();
+        let is_replaced =
+            |name: &StatementId| meant.iter().any(|(_, later)| later.predecessors.contains(name));
+        meant.iter().filter(|(name, _)| !is_replaced(name)).map(|(_, one)| one.about).collect()
+    }
+
+    pub fn is_unshared(&self, user: User, id: VersionId) -> bool {
+        let said = self.of(id, |about| matches!(about, Restriction::Shared(with, _) if *with == user));
+        said.contains(&Restriction::Shared(user, false))
+    }
+
+    pub fn is_suspended(&self, id: VersionId) -> bool {
+        self.of(id, |about| matches!(about, Restriction::Suspended(_)))
+            .contains(&Restriction::Suspended(true))
+    }
+
+    pub fn first_day(&self, id: VersionId) -> Option<Day> {
+        let day = |about: &Restriction| if let Restriction::FirstDay(day) = about { *day } else { None };
+        self.of(id, |about| matches!(about, Restriction::FirstDay(_))).iter().filter_map(day).max()
+    }
+
+    pub fn last_day(&self, id: VersionId) -> Option<Day> {
+        let day = |about: &Restriction| if let Restriction::LastDay(day) = about { *day } else { None };
+        self.of(id, |about| matches!(about, Restriction::LastDay(_))).iter().filter_map(day).min()
+    }
+
+    /// Gives a new version its predecessor's restrictions. An end date that has already passed is not inherited, so
+    /// that the successor of an expired key is usable.
+    pub fn inherit(&mut self, key: Key, old: u32, new: u32, today: Day) {
+        let old = (key, old);
+        let last = self.last_day(old).filter(|last| *last >= today);
+        let said = [
+            Restriction::Suspended(self.is_suspended(old)),
+            Restriction::FirstDay(self.first_day(old)),
+            Restriction::LastDay(last),
+        ];
+        let shares = USERS.map(|user| Restriction::Shared(user, !self.is_unshared(user, old)));
+        said.into_iter().chain(shares).for_each(|about| self.record(key, Scope::One(new), about));
+    }
+
+    /// Gives a newly activated version the stricter of its own and the old version's restrictions, including those set
+    /// on the old version alone.
+    pub fn replace(&mut self, key: Key, old: u32, new: u32, today: Day) {
+        let (old, new) = ((key, old), (key, new));
+        let suspended = self.is_suspended(old) && !self.is_suspended(new);
+        let first = self.first_day(old).filter(|day| Some(*day) > self.first_day(new));
+        let last = self.last_day(old).filter(|last| *last >= today);
+        let last = last.filter(|day| self.last_day(new).is_none_or(|last| last > *day));
+        let unshared = |user: &User| self.is_unshared(user, old) && !self.is_unshared(user, new);
+        let unshared: Vec<_> = USERS.into_iter().filter(unshared).collect();
+        unshared
+            .iter()
+            .for_each(|user| self.record(key, Scope::One(new.1), Restriction::Shared(user, false)));
+        let said = [
+            suspended.then_some(Restriction::Suspended(true)),
+            first.map(|day| Restriction::FirstDay(Some(day))),
+            last.map(|day| Restriction::LastDay(Some(day))),
+        ];
+        said.into_iter().flatten().for_each(|about| self.record(key, Scope::One(new.1), about));
+        if self.last_day(new).is_some_and(|last| last < today) {
+            self.record(key, Scope::One(new.1), Restriction::LastDay(None));
+        }
+    }
+
+    /// Merges another token's statements about the selected keys.
+    pub fn merge(&mut self, other: &Statements, is_about: impl Fn(Key) -> bool) {
+        let heard = other.known.iter().filter(|(_, one)| is_about(one.key));
+        self.known.extend(heard.map(|(name, one)| (*name, one.clone())));
+    }
+}

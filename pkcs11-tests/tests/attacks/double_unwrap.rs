@@ -1,0 +1,137 @@
+//! Attacks that unwrap the same wrapped key twice, giving the second copy a usage that reveals what the first one
+//! protects.
+
+use crate::key_separation::{HKDF, expand};
+use crate::{AttackSession, FIRST_OFFICER_SLOT, fails_unless};
+use cryptoki_sys::*;
+use pkcs11_tests::Result;
+use pkcs11_tests::keys::{Attribute, nested, no, number, template, yes};
+use pkcs11_tests::params::{mechanism, with};
+
+/// Usages that leak what a key protects: the first four leak the keys that it unwraps, and all six leak the keys that
+/// it derives.
+const REVEALING_USAGES: [CK_ATTRIBUTE_TYPE; 6] =
+    [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP];
+
+fn kwp() -> CK_MECHANISM {
+    mechanism(CKM_AES_KEY_WRAP_KWP)
+}
+
+impl AttackSession {
+    /// A key wrapped outside the token, by a partner who knows both values.
+    fn wrap_externally(&self, under: &[u8], key: &[u8]) -> Result<Vec<u8>> {
+        self.encrypt(kwp(), self.import_aes(under, &[yes(CKA_ENCRYPT)])?, key)
+    }
+}
+
+#[test]
+fn double_unwrap_of_unwrapping_key_is_blocked() {
+    let (first, second, third) = ([1; 32], [2; 32], [3; 32]);
+    fails_unless("unwrap_wrapping_keys", CKR_TEMPLATE_INCONSISTENT, |at| {
+        let (outer, inner) = (at.wrap_externally(&first, &second)?, at.wrap_externally(&second, &third)?);
+        let shared = at.import_aes(&first, &[yes(CKA_UNWRAP)])?;
+        let unwrapping = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_UNWRAP)])?;
+        let target = at.unwrap_aes(kwp(), unwrapping, &inner, &[yes(CKA_ENCRYPT)])?;
+        let duplicate = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_DECRYPT)])?;
+        at.assert_key_recovered(target, &at.decrypt(kwp(), duplicate, &inner)?);
+        Ok(())
+    });
+    // The first key's owner rules out these uses with CKA_UNWRAP_TEMPLATE. Then the second key may unwrap.
+    let (at, ruled_out) = (
+        AttackSession::strict(),
+        REVEALING_USAGES[..4].iter().copied().chain([CKA_EXTRACTABLE]).map(no).collect::<Vec<_>>(),
+    );
+    let imposed = template(&ruled_out);
+    let own = [yes(CKA_UNWRAP), nested(CKA_UNWRAP_TEMPLATE, &imposed)];
+    let shared = at.import_aes(&first, &own).expect("a key");
+    let outer = at.wrap_externally(&first, &second).expect("wrapped");
+    let unwrapping = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_UNWRAP)]).expect("it comes in");
+    let inner = at.wrap_externally(&second, &third).expect("wrapped");
+    at.unwrap_aes(kwp(), unwrapping, &inner, &[yes(CKA_ENCRYPT)]).expect("it unwraps");
+    let duplicate = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_DECRYPT)]);
+    assert_eq!(duplicate, Err(CKR_TEMPLATE_INCONSISTENT));
+}
+
+/// A wrapped root key is unwrapped once to derive, and once to sign.
+#[test]
+fn double_unwrap_of_derivation_key_is_blocked() {
+    let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
+    let as_one_that = |usage| [&generic[..], &[yes(usage)]].concat();
+    let stored = |at: &AttackSession, under| {
+        at.wrap(kwp(), under, at.secret_for(&[CKA_SIGN], &[yes(CKA_EXTRACTABLE)]))
+    };
+    fails_unless("unwrap_wrapping_keys", CKR_TEMPLATE_INCONSISTENT, |at| {
+        let under = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+        let wrapped = stored(at, under)?;
+        let root = at.unwrap(kwp(), under, &wrapped, &as_one_that(CKA_DERIVE))?;
+        let target = at.derive_aes(expand(b"text"), root, 32)?;
+        let duplicate = at.unwrap(kwp(), under, &wrapped, &as_one_that(CKA_SIGN))?;
+        at.assert_key_recovered(target, &at.sign(mechanism(CKM_SHA256_HMAC), duplicate, b"text\x01")?);
+        Ok(())
+    });
+    // A key shared with a partner may have an unwrap template that restricts unwrapped keys to derivation.
+    let at = AttackSession::strict();
+    let ruled_out: Vec<Attribute> = REVEALING_USAGES.into_iter().chain([CKA_EXTRACTABLE]).map(no).collect();
+    let imposed = template(&ruled_out);
+    let own = [yes(CKA_WRAP), yes(CKA_UNWRAP), nested(CKA_UNWRAP_TEMPLATE, &imposed)];
+    let shared = at.import_aes(&[1; 32], &own).expect("a key");
+    let sent = at.wrap_externally(&[1; 32], &[2; 32]).expect("wrapped");
+    let root = at.unwrap(kwp(), shared, &sent, &as_one_that(CKA_DERIVE)).expect("it comes in");
+    at.derive_aes(expand(b"text"), root, 32).expect("and derives");
+    // That is not enough for a wrapping key generated in the token, because it can also wrap local keys that have other
+    // usages.
+    let under = at.aes(32, &own).expect("a key");
+    let root = at.unwrap(kwp(), under, &stored(&at, under).expect("wrapped"), &as_one_that(CKA_DERIVE));
+    assert_eq!(root, Err(CKR_TEMPLATE_INCONSISTENT));
+}
+
+/// A key that explicitly requests all these usages is unwrapped as usual. It can process data, but derives only keys
+/// that these usages cannot reveal.
+#[test]
+fn unwrapped_key_with_all_usages_works() {
+    let at = AttackSession::strict();
+    let under = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
+    let wrapped = at.wrap(kwp(), under, at.target(32)).expect("wrapped");
+    let all: Vec<Attribute> = REVEALING_USAGES.into_iter().chain([CKA_DERIVE]).map(yes).collect();
+    let key = at.unwrap_aes(kwp(), under, &wrapped, &all).expect("a key of all uses");
+    at.encrypt(kwp(), key, &[7; 32]).expect("it encrypts");
+    let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
+    let own = [&generic[..], &[yes(CKA_DERIVE), yes(CKA_SIGN)]].concat();
+    let root = at.unwrap(kwp(), under, &wrapped, &own).expect("a root key that signs");
+    at.derive_aes(with(CKM_HKDF_DERIVE, HKDF), root, 32).expect("both halves of HKDF");
+    assert_eq!(at.derive_aes(expand(b"text"), root, 32), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
+}
+
+/// 32 bytes can be an AES-256 key, or the two halves of an AES-XTS key of 128 bits.
+#[test]
+fn downgrading_aes_256_to_xts_is_blocked() {
+    fails_unless("wrap_stronger", CKR_WRAPPING_KEY_SIZE_RANGE, |at| {
+        let (strong, weak) =
+            (at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?, [yes(CKA_WRAP), yes(CKA_UNWRAP)]);
+        let (weak, target) = (at.aes(16, &weak)?, at.target(32));
+        let halves = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES_XTS)];
+        let halves = [&halves[..], &[yes(CKA_EXTRACTABLE)]].concat();
+        let duplicate = at.unwrap(kwp(), strong, &at.wrap(kwp(), strong, target)?, &halves)?;
+        at.wrap(kwp(), weak, duplicate).map(drop)
+    });
+    // A key generated as AES-XTS is only as strong as one of its halves.
+    let at = AttackSession::strict();
+    let xts = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
+    let xts = at.module.generate(at.session, CKM_AES_XTS_KEY_GEN, &xts).expect("a key");
+    let weak = at.aes(16, &[yes(CKA_WRAP)]).expect("a key");
+    at.wrap(kwp(), weak, xts).expect("AES-128 wraps it");
+}
+
+/// An officer vouches for a trusted key, so root keys can be restored under it.
+#[test]
+fn trusted_key_can_unwrap_derivation_keys() {
+    let at = AttackSession::slot(FIRST_OFFICER_SLOT + 1);
+    let own = [yes(CKA_WRAP), yes(CKA_UNWRAP), yes(CKA_TOKEN), no(CKA_PRIVATE)];
+    let trusted = at.aes(32, &own).expect("a key");
+    at.mark_trusted_as_officer(trusted);
+    let root = at.secret_for(&[CKA_DERIVE], &[yes(CKA_EXTRACTABLE)]);
+    let wrapped = at.wrap(kwp(), trusted, root).expect("wrapped");
+    let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
+    let back = at.unwrap(kwp(), trusted, &wrapped, &[&generic[..], &[yes(CKA_DERIVE)]].concat());
+    at.derive_aes(expand(b"text"), back.expect("restored"), 32).expect("it derives");
+}

@@ -1,0 +1,322 @@
+//! Tests of cluster observability: the agent's metrics and log, `cluster status` with `--check` and `--watch`,
+//! record-by-record comparison with `cluster verify`, and the detection of a diverged host.
+
+use super::hosts::{A, B, C, TestCluster, poll_until_some};
+use super::shared::hosts;
+use cryptoki_sys::{CKA_LABEL, CKR_OK};
+use pkcs11_tests::keys::bytes;
+use pkcs11_tests::tool_path;
+use serde_json::Value;
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+
+/// A child process whose output is captured line by line.
+struct CapturedProcess {
+    child: Child,
+    lines: Arc<Mutex<Vec<String>>>,
+    new: Receiver<()>,
+}
+
+impl CapturedProcess {
+    /// Captures standard error if `standard_error` is set, and otherwise standard output.
+    fn start(mut command: Command, standard_error: bool) -> CapturedProcess {
+        let mut child = match standard_error {
+            true => command.stderr(Stdio::piped()).spawn(),
+            false => command.stdout(Stdio::piped()).spawn(),
+        }
+        .expect("strongroom");
+        let output: Box<dyn std::io::Read + Send> = match standard_error {
+            true => Box::new(child.stderr.take().expect("stderr")),
+            false => Box::new(child.stdout.take().expect("stdout")),
+        };
+        let lines = Arc::new(Mutex::new(Vec::new()));
+        let (ring, new) = channel();
+        let kept = Arc::clone(&lines);
+        std::thread::spawn(move || {
+            for line in BufReader::new(output).lines().map_while(|line| line.ok()) {
+                kept.lock().expect("lines").push(line);
+                let _ = ring.send(());
+            }
+        });
+        CapturedProcess { child, lines, new }
+    }
+
+    fn text(&self) -> String {
+        self.lines.lock().expect("lines").join("\n")
+    }
+
+    fn wait_for_output(&self, wanted: &str) {
+        poll_until_some(wanted, || self.text().contains(wanted).then_some(()));
+    }
+
+    fn next(&self) -> Value {
+        self.new.recv_timeout(super::WAIT_TIMEOUT).expect("a line");
+        let line = self.lines.lock().expect("lines").remove(0);
+        serde_json::from_str(&line).expect("JSON")
+    }
+}
+
+impl Drop for CapturedProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("it said:\n{}", self.text());
+        }
+    }
+}
+
+/// Runs a command, and returns its exit code and its JSON.
+fn run_json(hosts: &TestCluster, host: usize, words: &[&str]) -> (i32, Value) {
+    let words = [words, &["--json"]].concat();
+    let output = hosts.command(host, &words).output().expect("strongroom");
+    let said = serde_json::from_slice(&output.stdout).expect("JSON");
+    (output.status.code().expect("an exit code"), said)
+}
+
+fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
+    let rows = status["members"].as_array().expect("members");
+    rows.iter().find(|row| row["name"] == name).expect("the member")
+}
+
+/// The findings of `cluster verify`, without users: a login may have been counted in their records, or not.
+fn findings(said: &Value) -> Vec<Value> {
+    let all = said["shown"]["findings"].as_array().expect("findings");
+    all.iter().filter(|one| one["kind"] != "user").cloned().collect()
+}
+
+/// Reads the metrics with the parser of Prometheus' own client, which accepts only valid OpenMetrics.
+const METRICS_PARSER_SCRIPT: &str = r#"
+import json, sys, urllib.error, urllib.request
+from prometheus_client.openmetrics.parser import text_string_to_metric_families
+url = sys.argv[1]
+answer = urllib.request.urlopen(url + "/metrics")
+assert answer.headers["Content-Type"].startswith("application/openmetrics-text; version=1.0.0"), answer.headers
+families = list(text_string_to_metric_families(answer.read().decode()))
+assert all(family.documentation for family in families)
+def code(path, data=None):
+    try:
+        return urllib.request.urlopen(url + path, data).status
+    except urllib.error.HTTPError as refused:
+        return refused.code
+assert (code("/"), code("/metrics", b"x")) == (404, 405)
+print(json.dumps({
+    " ".join([sample.name, *sample.labels.values()]): sample.value for family in families for sample in family.samples
+}))
+"#;
+
+fn metrics(port: u16) -> Value {
+    // Debian's own Python, which finds Debian's package.
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", METRICS_PARSER_SCRIPT, &format!("http://127.0.0.1:{port}")]);
+    let output = python.output().expect("python3");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "ci/install python3-prometheus-client: {said}");
+    serde_json::from_slice(&output.stdout).expect("JSON")
+}
+
+#[test]
+fn agent_reports_its_state_in_logs_and_metrics() {
+    let hosts = &mut *hosts();
+    hosts.stop_agent(B);
+    let (code, said) = run_json(hosts, B, &["cluster", "status", "--check"]);
+    let said = said["data"].as_str().expect("a line");
+    assert!(code == 2 && said.starts_with("CRITICAL - nobody keeps this host in step"), "{code}: {said}");
+    let public = hosts.command(B, &["agent", "--metrics", "0.0.0.0:9464"]).output().expect("strongroom");
+    assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
+    let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").port();
+    let mut agent = hosts.command(B, &["agent", "--metrics", &format!("127.0.0.1:{port}")]);
+    let manager = hosts.directory().join("manager");
+    let heard = UnixDatagram::bind(&manager).expect("a socket");
+    heard.set_read_timeout(Some(super::WAIT_TIMEOUT)).expect("a limit");
+    agent.env("NOTIFY_SOCKET", manager);
+    let agent = CapturedProcess::start(agent, true);
+    let mut word = [0; 1024];
+    let length = heard.recv(&mut word).expect("the service manager's line");
+    assert!(String::from_utf8_lossy(&word[..length]).contains("READY=1"));
+    for line in
+        ["connected to https://", "caught up: ", "a appeared, and is in step", "c appeared, and is in step"]
+    {
+        agent.wait_for_output(&format!("strongroom: cluster: {line}"));
+    }
+    hosts.generate_pair(hosts.user(A), "counted");
+    hosts.generate_pair(hosts.user(B), "counted-too");
+    let now = poll_until_some("all numbers are right", || {
+        let now = metrics(port);
+        let (_, status) = run_json(hosts, B, &["cluster", "status"]);
+        let here = member(&status["data"], "b");
+        let number = |name: &str| now[format!("strongroom_cluster_{name}")].as_f64();
+        let right = number("records") == here["records"].as_f64()
+            && number("applied_revision") == here["revision"].as_f64()
+            && number("lag_revisions") == Some(0.0)
+            && [number("peer_in_step a"), number("peer_in_step c")] == [Some(1.0); 2]
+            && number("taken_records_total") >= Some(2.0);
+        right.then_some(now)
+    });
+    let number = |name: &str| now[format!("strongroom_cluster_{name}")].as_f64().expect(name);
+    assert_eq!(
+        (number("connected"), number("outbox_records"), number("disconnections_total")),
+        (1.0, 0.0, 0.0)
+    );
+    assert!(number("sent_records_total") >= 2.0 && number("etcd_revision") >= number("applied_revision"));
+    let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
+    assert!((clock.as_secs_f64() - number("last_contact_timestamp_seconds")).abs() < 30.0);
+    assert_eq!(number("peer_digest_differs c"), 0.0);
+    assert_eq!(now[format!("strongroom_build_info {}", env!("CARGO_PKG_VERSION"))], 1.0, "{now}");
+
+    // While B is partitioned, the log reports that only once, however often the agent retries. Metrics are still
+    // served.
+    hosts.proxies[B].cut();
+    agent.wait_for_output("cluster: cut off after");
+    poll_until_some("it tried often", || {
+        (metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(())
+    });
+    std::thread::sleep(std::time::Duration::from_millis(1_500));
+    assert_eq!(agent.text().matches("cut off").count(), 1, "{}", agent.text());
+    hosts.proxies[B].heal();
+    poll_until_some("it is back", || {
+        (metrics(port)["strongroom_cluster_disconnections_total"] == 1.0).then_some(())
+    });
+    agent.wait_for_output(", after ");
+    let (code, said) = run_json(hosts, A, &["cluster", "status", "--check"]);
+    assert_eq!((code, &said["data"]["state"]), (0, &"ok".into()), "{said}");
+    drop(agent);
+    hosts.start_agent(B);
+}
+
+/// One host has a setting that the others do not have.
+#[test]
+fn status_reports_hosts_with_different_settings() {
+    let hosts = &*hosts();
+    let text = std::fs::read_to_string(&hosts.config).expect("the configuration");
+    let other = hosts.directory().join("other.toml");
+    std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n")).expect("another one");
+    let mut status = Command::new(tool_path());
+    status.args(["cluster", "status", "--slot", "1", "--config"]).arg(other);
+    let said = status.output().expect("strongroom").stdout;
+    let said = String::from_utf8_lossy(&said);
+    let line = |name: &str| {
+        format!(
+            "{name}: its rules (max_failures=5 min_pin_length=4) differ from this host's (max_failures=7 min_pin_length=4)\n"
+        )
+    };
+    assert!(said.contains(&line("a")) && said.contains(&line("c")), "{said}");
+}
+
+#[test]
+fn records_missing_from_etcd_are_reported_and_resent() {
+    let hosts = &mut *hosts();
+    let user = hosts.user(A);
+    ["to-alter", "to-delete"].iter().for_each(|label| hosts.generate_pair(user, label));
+    hosts.assert_all_converged();
+    let (code, said) = run_json(hosts, A, &["cluster", "verify"]);
+    assert_eq!((code, &said["data"]["findings"]), (0, &Value::Array(Vec::new())), "{said}");
+    assert_eq!(
+        said["data"]["records"],
+        member(&run_json(hosts, A, &["cluster", "status"]).1["data"], "a")["records"]
+    );
+    // With no agent running to repair them, alter one record in etcd, delete one, forge one, and create a key pair on C
+    // only.
+    let place = |label: &str| {
+        let key = hosts.find(user, label)[0];
+        (hosts.unique_id(key), format!("{}r/{}", hosts.prefix(), hosts.unique_id(key)))
+    };
+    let ((altered, place_1), (deleted, place_2)) = (place("to-alter"), place("to-delete"));
+    let foreign = format!("{}r/foreign", hosts.prefix());
+    let watch = hosts.command(C, &["cluster", "status", "--watch", "1", "--json"]);
+    let watch = CapturedProcess::start(watch, false);
+    assert_eq!(member(&watch.next(), "c")["state"], "in step");
+    for host in [A, B, C] {
+        hosts.stop_agent(host);
+    }
+    assert_eq!(
+        member(&watch.next(), "c")["state"],
+        "not kept in step",
+        "a line for a change, and for nothing else"
+    );
+    let mut value = hosts.etcd.get(&place_1);
+    *value.last_mut().expect("bytes") ^= 1;
+    hosts.etcd.put(&place_1, &value);
+    hosts.etcd.etcdctl(&["del", &place_2]);
+    hosts.etcd.put(&foreign, b"junk");
+    let alone = hosts.user(C);
+    hosts.generate_pair(alone, "on-c-alone");
+    let (code, said) = run_json(hosts, C, &["cluster", "verify"]);
+    assert_eq!(code, 1);
+    let found = findings(&said);
+    let about = |record: &str| found.iter().find(|one| one["record"] == record).expect("a finding");
+    assert_eq!((found.len(), &about(&altered)["difference"]), (5, &"refused".into()), "{said}");
+    assert_eq!(about(&deleted)["difference"], "missing in etcd");
+    assert_eq!((&about(&foreign)["difference"], &about(&foreign)["kind"]), (&"refused".into(), &"".into()));
+    let pending = found.iter().filter(|one| one["pending"] == true);
+    assert_eq!(pending.count(), 2, "both halves of a pair that waits in the outbox");
+    assert!(
+        said["shown"]["members"].as_array().expect("members").iter().all(|row| row["same_digest"] != false)
+    );
+    // Without an agent, the command itself reads everything, and sends all that etcd lacks.
+    let (code, said) = run_json(hosts, C, &["cluster", "resync"]);
+    assert_eq!((code, &said["data"]["by_agent"]), (0, &false.into()), "{said}");
+    assert!(said["data"]["sent"].as_u64() >= Some(4), "{said}");
+    hosts.etcd.etcdctl(&["del", &foreign]);
+    assert_eq!(run_json(hosts, C, &["cluster", "verify"]).0, 0);
+    let (code, said) = run_json(hosts, A, &["cluster", "verify"]);
+    let differences: Vec<Value> = findings(&said).iter().map(|one| one["difference"].clone()).collect();
+    assert_eq!((code, differences), (1, vec!["missing here".into(); 2]), "{said}");
+    [A, B, C].iter().for_each(|host| hosts.start_agent(*host));
+    let (code, said) = run_json(hosts, A, &["cluster", "resync"]);
+    assert_eq!((code, &said["data"]["by_agent"]), (0, &true.into()), "{said}");
+    hosts.assert_all_converged();
+    assert_eq!(run_json(hosts, A, &["cluster", "verify"]).0, 0);
+}
+
+/// A change was never replicated, as after the loss of an outbox: nothing is pending, yet the host has diverged.
+#[test]
+fn divergence_is_detected_and_repaired() {
+    let hosts = &mut *hosts();
+    hosts.generate_pair(hosts.user(C), "of-c");
+    hosts.assert_all_converged();
+    hosts.stop_agent(A);
+    let agent = CapturedProcess::start(hosts.command(A, &["agent"]), true);
+    agent.wait_for_output("c appeared, and is in step");
+    hosts.stop_agent(C);
+    let alone = hosts.user(C);
+    let renamed = hosts.set(alone, hosts.find(alone, "of-c")[0], &[bytes(CKA_LABEL, b"never-sent")]);
+    assert_eq!(renamed, CKR_OK);
+    let (_, described) = run_json(hosts, C, &["status"]);
+    let file = described["data"]["file"].as_str().expect("a file").to_owned();
+    // Use a subprocess: opening and closing the file in this process would release the module's locks.
+    let lose = "import sqlite3, sys\ndb = sqlite3.connect(sys.argv[1])\ndb.execute('DELETE FROM outbox')\ndb.commit()";
+    let lost = Command::new("python3").args(["-c", lose, &file]).status().expect("python3");
+    assert!(lost.success());
+    hosts.start_agent(C);
+    agent.wait_for_output("c says that it has everything, and its digest");
+    let (code, said) = run_json(hosts, A, &["cluster", "status"]);
+    let row = member(&said["data"], "c");
+    assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{said}");
+    // `cluster status --check` reports it immediately too, and C reports that it is the host that differs.
+    let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
+    let line = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
+    assert!(line.contains("c differs") || line.contains("the digest of c differs"), "{line}");
+    poll_until_some("C is named", || {
+        let said = hosts.strongroom(C, &["cluster", "status"], "");
+        said.contains("this host's digest differs from that of a and b, which hold the same").then_some(())
+    });
+    let (code, said) = run_json(hosts, C, &["cluster", "verify"]);
+    let findings = findings(&said);
+    assert!(code == 1 && findings.len() == 1, "{said}");
+    assert_eq!((&findings[0]["difference"], &findings[0]["pending"]), (&"newer here".into(), &false.into()));
+    let digests = said["shown"]["members"].as_array().expect("members");
+    assert_eq!(digests.iter().filter(|row| row["same_digest"] == false).count(), 2, "{said}");
+    assert_eq!(run_json(hosts, C, &["cluster", "resync"]).0, 0);
+    agent.wait_for_output("c is in step again");
+    let there = hosts.user(B);
+    poll_until_some("it was sent", || hosts.find(there, "never-sent").first().copied());
+    assert_eq!(agent.text().matches("its digest").count(), 1, "told once");
+    drop(agent);
+    hosts.start_agent(A);
+    hosts.assert_all_converged();
+}

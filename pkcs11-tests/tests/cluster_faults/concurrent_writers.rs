@@ -1,0 +1,84 @@
+//! Runs writers in the background while a fault is injected into the cluster.
+
+use crate::hosts::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
+use cryptoki_sys::*;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// The errors that writers may get during a fault: the write is pending, was rejected, or lost a race with another
+/// writer.
+const ALLOWED_ERRORS: [CK_RV; 3] = [CKR_PENDING, CKR_TOKEN_WRITE_PROTECTED, CKR_FUNCTION_FAILED];
+
+/// Stops the writers on drop, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Release);
+    }
+}
+
+/// The labels of the keys whose creation has been acknowledged so far.
+pub struct AcknowledgedKeys<'a>(&'a Mutex<Vec<String>>);
+
+impl AcknowledgedKeys<'_> {
+    /// Waits until each of these hosts has acknowledged a write that started after this call.
+    pub fn wait_for_new_write(&self, on: &[usize]) {
+        let of = |host: usize| {
+            let begins = format!("-{host}-");
+            self.0.lock().expect("list").iter().filter(|label| label.contains(&begins)).count()
+        };
+        let before: Vec<usize> = on.iter().map(|host| of(*host)).collect();
+        // Waits for two keys, because the writing of the first may have begun before.
+        poll_until_some("keys are confirmed again", || {
+            on.iter().zip(&before).all(|(host, before)| of(*host) > before + 1).then_some(())
+        });
+    }
+}
+
+/// Generates keys continuously on these hosts while `meanwhile` injects a fault. Then checks that the hosts converge
+/// and that no acknowledged key is lost.
+pub fn with_concurrent_writers(
+    hosts: &mut TestCluster,
+    name: &str,
+    on: &[usize],
+    meanwhile: impl FnOnce(&mut TestCluster, &AcknowledgedKeys<'_>),
+) {
+    let (stop, made) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    let sessions: Vec<_> = on.iter().map(|host| (*host, hosts.user(*host))).collect();
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for (host, session) in sessions {
+            let (stop, made) = (&stop, &made);
+            scope.spawn(move || write(name, (host, session), stop, made));
+        }
+        meanwhile(hosts, &AcknowledgedKeys(&made));
+    });
+    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+    hosts.assert_all_converged();
+    let (there, made) = (hosts.user(C), made.into_inner().expect("list"));
+    println!("  {name}: {} keys were confirmed meanwhile", made.len());
+    let lost: Vec<_> = made.iter().filter(|label| hosts.find(there, label).len() != 1).collect();
+    assert!(lost.is_empty(), "confirmed and lost: {lost:?}");
+}
+
+fn write(
+    name: &str,
+    (host, session): (usize, CK_SESSION_HANDLE),
+    stop: &AtomicBool,
+    made: &Mutex<Vec<String>>,
+) {
+    let programs = Pkcs11Client::load();
+    for round in 0.. {
+        if stop.load(Ordering::Acquire) {
+            return;
+        }
+        let label = format!("{name}-{host}-{round}");
+        match programs.try_generate_pair(session, &label) {
+            Ok(()) => made.lock().expect("list").push(label),
+            Err(code) => assert!(ALLOWED_ERRORS.contains(&code), "{label}: {code:#x}"),
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}

@@ -1,0 +1,108 @@
+//! Invalid configuration and input: wrong certificates, passwords, prefixes, clusters, epochs and join requests. Each
+//! is rejected with its reason, and the token keeps working.
+
+use crate::hosts::{A, B, C, TestCluster, poll_until_some};
+use crate::partitions::assert_keys_on_all_hosts;
+use cryptoki_sys::*;
+use std::path::Path;
+use std::process::Command;
+
+pub fn bad_input(hosts: &mut TestCluster) {
+    invalid_etcd_settings(hosts);
+    tampered_epoch_key(hosts);
+    replayed_join_request(hosts);
+}
+
+/// Creates an unrelated CA, and a certificate issued by it.
+fn foreign_certificates(folder: &Path) {
+    let openssl = |words: &str| {
+        let done = Command::new("openssl").current_dir(folder).args(words.split(' ')).output();
+        assert!(done.expect("openssl; ci/install openssl").status.success(), "{words}");
+    };
+    let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+    openssl(&format!(
+        "req -x509 {key} -keyout foreign-ca.key -out foreign-ca.pem -days 2 -subj /CN=foreign-ca"
+    ));
+    openssl(&format!("req -new {key} -keyout foreign.key -out foreign.csr -subj /CN=foreign"));
+    openssl(
+        "x509 -req -in foreign.csr -CA foreign-ca.pem -CAkey foreign-ca.key -CAcreateserial -out foreign.pem -days 2",
+    );
+}
+
+fn invalid_etcd_settings(hosts: &mut TestCluster) {
+    foreign_certificates(hosts.directory());
+    std::fs::write(hosts.directory().join("wrong.pw"), "wrong").expect("password");
+    hosts.stop_agent(C);
+    let right = std::fs::read_to_string(&hosts.config).expect("configuration");
+    let wrong: [(&[(&str, &str)], &str); 7] = [
+        (
+            &[
+                ("certificate = \"host.pem\"", "certificate = \"foreign.pem\""),
+                ("\"host.key\"", "\"foreign.key\""),
+            ],
+            "certificate",
+        ),
+        (&[("ca = \"ca.pem\"", "ca = \"foreign-ca.pem\"")], "certificate"),
+        (&[("ca = \"ca.pem\"", "ca = \"not-there.pem\"")], "not-there.pem"),
+        (&[("\"engine.pw\"", "\"wrong.pw\"")], "authentication failed"),
+        (&[("durability", "prefix = \"elsewhere/\"\ndurability")], "permission denied"),
+        (&[("durability", "prefix = \"strongroom/of-others/\"\ndurability")], "wrong cluster"),
+        (&[("https://127.0.0.1:", "https://127.0.0.1:1")], "127.0.0.1"),
+    ];
+    let other = hosts.directory().join("wrong.toml");
+    for (changes, why) in wrong {
+        let text = changes.iter().fold(right.clone(), |text, (old, new)| text.replace(old, new));
+        std::fs::write(&other, text).expect("configuration");
+        let own = std::mem::replace(&mut hosts.config, other.clone());
+        hosts.spawn_agent(C);
+        let said = hosts.wait_until_disconnected(C);
+        assert!(said.contains(why), "{changes:?}: {said}");
+        let user = hosts.user(C);
+        assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK, "{changes:?}");
+        hosts.kill_agent(C);
+        hosts.config = own;
+    }
+    hosts.start_agent(C);
+}
+
+/// A new epoch begins while C is offline. Its key is then altered in etcd, with no agent running to repair it.
+fn tampered_epoch_key(hosts: &mut TestCluster) {
+    hosts.stop_agent(C);
+    hosts.strongroom(A, &["cluster", "rotate"], "");
+    let user = hosts.user(A);
+    hosts.generate_pair(user, "of-the-new-epoch");
+    let there = hosts.user(B);
+    poll_until_some("B has it", || hosts.find(there, "of-the-new-epoch").first().copied());
+    for host in [A, B] {
+        hosts.stop_agent(host);
+    }
+    for epoch in hosts.etcd.keys(&format!("{}e/", hosts.prefix())) {
+        hosts.etcd.put(&epoch, b"altered");
+    }
+    hosts.spawn_agent(C);
+    let said = hosts.wait_until_disconnected(C);
+    assert!(said.contains("wrong epoch"), "{said}");
+    let user = hosts.user(C);
+    assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK);
+    hosts.generate_pair(user, "of-the-old-epoch");
+    [A, B].iter().for_each(|host| hosts.start_agent(*host));
+    hosts.wait_until_connected(C);
+    assert_keys_on_all_hosts(hosts, &["of-the-new-epoch", "of-the-old-epoch"]);
+}
+
+/// A captured join request is replayed into etcd after its host has joined.
+fn replayed_join_request(hosts: &mut TestCluster) {
+    let (fingerprint, request) = hosts.requests[0].clone();
+    hosts.etcd.put(&format!("strongroom/join/{fingerprint}"), &request);
+    let refused = hosts.try_strongroom(A, &["cluster", "approve", &fingerprint], "");
+    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && said.contains("is already a member"), "{said}");
+    // A request under another fingerprint belongs to no host.
+    hosts.etcd.put("strongroom/join/0000", &request);
+    assert!(!hosts.try_strongroom(A, &["cluster", "approve", "0000"], "").status.success());
+    let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");
+    assert!(list.contains("asks again") && !list.contains("asks to join"), "{list}");
+    hosts.etcd.etcdctl(&["del", "--prefix", "strongroom/join/"]);
+    let welcome = hosts.etcd.keys("strongroom/welcome/");
+    assert!(welcome.is_empty(), "{welcome:?}");
+}

@@ -1,0 +1,228 @@
+//! Out-of-band changes to etcd and to token files: records are compacted, rolled back or deleted, or etcd runs out of
+//! space.
+
+use crate::hosts::{A, B, C, TestCluster, poll_until_some};
+use crate::partitions::assert_keys_on_all_hosts;
+use cryptoki_sys::*;
+use pkcs11_tests::keys::bytes;
+use std::path::Path;
+
+fn copy_files(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).expect("folder");
+    for entry in std::fs::read_dir(from).expect("folder") {
+        let path = entry.expect("entry").path();
+        std::fs::copy(&path, to.join(path.file_name().expect("name"))).expect("copy");
+    }
+}
+
+/// Rolls C's files back to an old copy. C recovers its later writes from the other hosts, and destroyed keys stay
+/// destroyed.
+pub fn token_file_rollback(hosts: &mut TestCluster) {
+    let user = hosts.user(C);
+    for label in ["old-kept", "old-destroyed", "old-changed"] {
+        hosts.generate_pair(user, label);
+    }
+    hosts.assert_all_converged();
+    let (folder, copy) = (hosts.file(C).parent().expect("folder").to_owned(), hosts.directory().join("old"));
+    hosts.stop_agent(C);
+    hosts.without_module(|| copy_files(&folder, &copy));
+    hosts.start_agent(C);
+    let user = hosts.user(C);
+    hosts.generate_pair(user, "younger-than-the-copy");
+    let of = |session, label: &str| hosts.find(session, label)[0];
+    assert_eq!(hosts.destroy(user, of(user, "old-destroyed")), CKR_OK);
+    assert_eq!(hosts.set(user, of(user, "old-changed"), &[bytes(CKA_ID, b"changed")]), CKR_OK);
+    hosts.assert_all_converged();
+    hosts.stop_agent(C);
+    hosts.without_module(|| {
+        std::fs::remove_dir_all(&folder).expect("folder");
+        copy_files(&copy, &folder);
+    });
+    // Before C catches up, it modifies a key that has since been destroyed, and an attribute that has since been
+    // changed.
+    let user = hosts.user(C);
+    for label in ["old-destroyed", "old-changed"] {
+        assert_eq!(hosts.set(user, hosts.find(user, label)[0], &[bytes(CKA_ID, b"by the copy")]), CKR_OK);
+    }
+    // The status blames this host, and no other.
+    let said = hosts.strongroom(C, &["cluster", "status"], "");
+    assert!(said.contains("this host's file is an older copy") && !said.contains("differs"), "{said}");
+    hosts.start_agent(C);
+    assert!(
+        hosts.log(C).contains("but the log does not contain it: its file was rolled back"),
+        "{}",
+        hosts.log(C)
+    );
+    assert_keys_on_all_hosts(hosts, &["old-kept", "old-changed", "younger-than-the-copy"]);
+    for host in [A, B, C] {
+        let user = hosts.user(host);
+        poll_until_some("it stays destroyed", || hosts.find(user, "old-destroyed").is_empty().then_some(()));
+    }
+}
+
+fn partition_all(hosts: &TestCluster) {
+    hosts.proxies.iter().for_each(|wires| wires.cut());
+    [A, B, C].iter().for_each(|host| drop(hosts.wait_until_disconnected(*host)));
+}
+
+fn heal_all(hosts: &TestCluster) {
+    [A, B, C].iter().for_each(|host| hosts.heal(*host));
+}
+
+/// Returns the etcd key of the record of the private key with this label on A.
+fn etcd_key_of(hosts: &TestCluster, label: &str) -> String {
+    let key = hosts.find(hosts.user(A), label)[0];
+    format!("{}r/{}", hosts.prefix(), hosts.unique_id(key))
+}
+
+pub fn operator_interventions(hosts: &mut TestCluster) {
+    compaction_during_partition(hosts);
+    replayed_and_reordered_values(hosts);
+    deletion_during_partition(hosts);
+    whole_token_deleted_from_etcd(hosts);
+    snapshot_restore(hosts);
+}
+
+/// etcd compacts its history beyond what C has read.
+fn compaction_during_partition(hosts: &mut TestCluster) {
+    let user = hosts.user(A);
+    hosts.generate_pair(user, "compacted-destroyed");
+    let there = hosts.user(C);
+    poll_until_some("C has it", || hosts.find(there, "compacted-destroyed").first().copied());
+    hosts.partition(C);
+    hosts.generate_pair(user, "compacted-made");
+    assert_eq!(hosts.destroy(user, hosts.find(user, "compacted-destroyed")[0]), CKR_OK);
+    hosts.etcd.compact();
+    hosts.heal(C);
+    poll_until_some("C hears of it", || hosts.find(there, "compacted-destroyed").is_empty().then_some(()));
+    assert_keys_on_all_hosts(hosts, &["compacted-made"]);
+}
+
+fn replayed_and_reordered_values(hosts: &mut TestCluster) {
+    let user = hosts.user(A);
+    hosts.generate_pair(user, "replayed");
+    hosts.generate_pair(user, "dead");
+    let (replayed, dead) = (etcd_key_of(hosts, "replayed"), etcd_key_of(hosts, "dead"));
+    let mut values = vec![(dead.clone(), hosts.etcd.get(&dead))];
+    for round in 0..3 {
+        values.push((replayed.clone(), hosts.etcd.get(&replayed)));
+        let key = hosts.find(user, "replayed")[0];
+        assert_eq!(hosts.set(user, key, &[bytes(CKA_ID, &[round])]), CKR_OK);
+    }
+    assert_eq!(hosts.destroy(user, hosts.find(user, "dead")[0]), CKR_OK);
+    for (place, value) in values.iter().rev() {
+        hosts.etcd.put(place, value);
+        poll_until_some("the newest is back", || (hosts.etcd.get(place) != *value).then_some(()));
+    }
+    hosts.assert_all_converged();
+    for host in [A, B, C] {
+        let user = hosts.user(host);
+        assert!(hosts.find(user, "dead").is_empty(), "{host}");
+        assert_eq!(hosts.id_of(user, hosts.find(user, "replayed")[0]), [2], "{host}");
+    }
+}
+
+/// No agent sees the deletion. Each host finds out that etcd lacks a record that it has.
+fn deletion_during_partition(hosts: &mut TestCluster) {
+    let user = hosts.user(A);
+    hosts.generate_pair(user, "deleted");
+    hosts.generate_pair(user, "the-newest");
+    let (deleted, members) = (etcd_key_of(hosts, "deleted"), format!("{}m/", hosts.prefix()));
+    let member = hosts.etcd.keys(&members)[0].clone();
+    hosts.assert_all_converged();
+    partition_all(hosts);
+    hosts.etcd.etcdctl(&["del", &deleted]);
+    hosts.etcd.etcdctl(&["del", &member]);
+    heal_all(hosts);
+    poll_until_some("it is back", || hosts.etcd.keys(&deleted).first().cloned());
+    poll_until_some("the member is back", || hosts.etcd.keys(&member).first().cloned());
+}
+
+/// The whole token is deleted from etcd while all hosts are partitioned. A host that was in sync must not treat the
+/// empty etcd as its cluster until an operator confirms that with `cluster resync`.
+fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
+    hosts.assert_all_converged();
+    let prefix = hosts.prefix();
+    partition_all(hosts);
+    hosts.etcd.etcdctl(&["del", "--prefix", &prefix]);
+    hosts.proxies.iter().for_each(|wires| wires.heal());
+    for host in [A, B, C] {
+        poll_until_some("it says so", || {
+            hosts.wait_until_disconnected(host).contains("wrong cluster").then_some(())
+        });
+    }
+    let user = hosts.user(A);
+    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
+    assert!(hosts.etcd.keys(&prefix).is_empty());
+    // The hosts connect at once, or when their agents try again.
+    hosts.try_strongroom(A, &["cluster", "resync"], "");
+    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+}
+
+/// etcd is restored from a snapshot and then receives new writes, so its revision passes the last one that the hosts
+/// have read.
+fn snapshot_restore(hosts: &mut TestCluster) {
+    let user = hosts.user(A);
+    hosts.generate_pair(user, "destroyed-after-the-snapshot");
+    hosts.etcd.save_snapshot("snapshot");
+    hosts.generate_pair(user, "made-after-the-snapshot");
+    assert_eq!(hosts.destroy(user, hosts.find(user, "destroyed-after-the-snapshot")[0]), CKR_OK);
+    hosts.assert_all_converged();
+    let made = etcd_key_of(hosts, "made-after-the-snapshot");
+    partition_all(hosts);
+    let before = hosts.etcd.revision();
+    hosts.etcd.restore_snapshot("snapshot");
+    assert!(hosts.etcd.keys(&made).is_empty(), "it was put back");
+    while hosts.etcd.revision() <= before + 3 {
+        hosts.etcd.put("elsewhere", b"going on");
+    }
+    heal_all(hosts);
+    poll_until_some("it is there again", || hosts.etcd.keys(&made).first().cloned());
+    assert_keys_on_all_hosts(hosts, &["made-after-the-snapshot"]);
+    for host in [A, B, C] {
+        let user = hosts.user(host);
+        assert!(hosts.find(user, "destroyed-after-the-snapshot").is_empty(), "{host}");
+    }
+}
+
+/// etcd holds tens of thousands of keys that no member wrote, and then runs out of space.
+pub fn junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
+    let prefix = hosts.prefix();
+    let junk = format!("{prefix}r/x");
+    for thousands in 0..2 {
+        let names = (0..10_000).map(|number| format!("{junk}{thousands}-{number}"));
+        hosts.etcd.put_many(names);
+    }
+    hosts.etcd.put_many((0..2_000).map(|number| format!("strongroom/join/{number}")));
+    let user = hosts.user(A);
+    hosts.generate_pair(user, "among-foreign-keys");
+    assert_keys_on_all_hosts(hosts, &["among-foreign-keys"]);
+    let said = hosts.replicator_status(B).expect("a keeper")["last_error"].to_string();
+    assert!(said.contains("refused: not a Strongroom key name"), "{said}");
+    let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");
+    assert!(list.contains("\"c\"") && list.len() < 10_000, "{list}");
+    // An agent that starts now has to read them all.
+    hosts.kill_agent(B);
+    hosts.start_agent(B);
+    hosts.etcd.exhaust_quota("filler/");
+    let user = hosts.user(A);
+    let made = hosts.try_generate_pair(user, "no-room-in-etcd");
+    assert!(matches!(made, Err(CKR_PENDING | CKR_TOKEN_WRITE_PROTECTED)), "{made:x?}");
+    let why = hosts.wait_until_disconnected(A);
+    assert!(why.contains("space exceeded"), "{why}");
+    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
+    let alone = hosts.user(C);
+    hosts.generate_pair(alone, "local-without-room");
+    for words in [
+        &["del", "--prefix", "filler/"][..],
+        &["del", "--prefix", &junk],
+        &["del", "--prefix", "strongroom/join/"],
+    ] {
+        hosts.etcd.etcdctl(words);
+    }
+    hosts.etcd.compact();
+    hosts.etcd.etcdctl(&["defrag", "--command-timeout=60s"]);
+    hosts.etcd.etcdctl(&["alarm", "disarm"]);
+    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
+    assert_keys_on_all_hosts(hosts, &["local-without-room"]);
+}

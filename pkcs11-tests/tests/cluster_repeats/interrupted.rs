@@ -1,0 +1,133 @@
+//! Kills cluster commands at their file operations with SIGKILL, and then reruns them.
+
+use crate::hosts::{A, B, C, PendingJoin, TestCluster, approval_code, poll_until_some};
+use pkcs11_tests::steps::{self, first_step_and_stride};
+use pkcs11_tests::tool_path;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+/// Only every n-th step is tested, because each needs a host to join and leave.
+const STEP_STRIDE: usize = 20;
+const PASSPHRASE: &str = "correct horse battery";
+
+/// Runs one round for each step: a host is approved, joins and is removed, an epoch begins, and a backup is merged.
+/// Each of these commands is killed at that step. `STEPS=all` tests every step, until all commands finish before it
+/// (except `join`, whose new file takes more steps).
+pub fn kill_commands_at_each_step(hosts: &mut TestCluster) {
+    let library = steps::build(hosts.directory());
+    let (mut step, stride) = first_step_and_stride(STEP_STRIDE);
+    hosts.stop_agent(C);
+    loop {
+        let round = Round { hosts, library: &library, step };
+        let survived = [round.join_and_remove_host(), round.rotate_epoch(), round.merge_backup()];
+        if survived == [true; 3] {
+            break;
+        }
+        step += stride;
+    }
+    println!("  up to step {step}");
+    hosts.start_agent(C);
+}
+
+struct Round<'a> {
+    hosts: &'a TestCluster,
+    library: &'a Path,
+    step: usize,
+}
+
+impl Round<'_> {
+    /// Runs a command that is killed at this round's step in a directory. Returns whether it finished first, and its
+    /// output.
+    fn run_with_kill(&self, mut command: Command, folder: &Path) -> (bool, Output) {
+        let strike = steps::environment(self.library, folder, "kill", self.step);
+        let output = command.envs(strike).output().expect("strongroom");
+        (output.status.code().is_some(), output)
+    }
+
+    /// Runs a command on A with fault injection, and then reruns it. Returns whether the first run finished.
+    fn kill_and_rerun(&self, words: &[&str]) -> bool {
+        let folder = self.hosts.file(A).parent().expect("a folder").to_owned();
+        let (survived, _) = self.run_with_kill(self.command(words), &folder);
+        let again = self.command(words).output().expect("strongroom");
+        assert!(again.status.success(), "{words:?}: {}", String::from_utf8_lossy(&again.stderr));
+        survived
+    }
+
+    fn command(&self, words: &[&str]) -> Command {
+        let mut command = self.hosts.command(A, words);
+        command.env("STRONGROOM_BACKUP_PASSPHRASE", PASSPHRASE);
+        command
+    }
+
+    /// A configuration for one more host, which has no token yet.
+    fn guest_config(&self, name: &str) -> PathBuf {
+        let text = std::fs::read_to_string(self.hosts.single_host_config(B, "")).expect("configuration");
+        let path = self.hosts.directory().join(format!("{name}.toml"));
+        std::fs::write(&path, text.replace("host-1/", &format!("{name}/"))).expect("configuration");
+        path
+    }
+
+    fn join_and_remove_host(&self) -> bool {
+        let name = format!("guest-{}", self.step);
+        let (config, folder) = (self.guest_config(&name), self.hosts.directory().join(&name));
+        std::fs::create_dir_all(&folder).expect("a folder");
+        let join = |more: &[&str]| {
+            let mut join = Command::new(tool_path());
+            join.args(["cluster", "join", "--name", &name]).args(more).arg("--config").arg(&config);
+            join
+        };
+        let mut struck = join(&[]);
+        struck.envs(steps::environment(self.library, &folder, "kill", self.step));
+        let asking = PendingJoin::new(self.hosts, struck);
+        let approve = ["cluster", "approve", &asking.fingerprint, "--json"];
+        let home = self.hosts.file(A).parent().expect("a folder").to_owned();
+        let (survived, first) = self.run_with_kill(self.command(&approve), &home);
+        let code = self.hosts.approve(&asking.fingerprint).expect("a code");
+        assert!(approval_code(&first).is_none_or(|first| first == code));
+        let (joined, said) = asking.enter_code(&code);
+        if !joined {
+            // The rerun continues if the token was created. Otherwise it sends a new join request, which nobody
+            // approves.
+            let again = join(&["--wait", "1"]).output().expect("strongroom");
+            let said = said + &String::from_utf8_lossy(&again.stderr);
+            let made = folder.join("token.db").exists();
+            assert!(again.status.success() || !made || said.contains("There is a token already"), "{said}");
+        }
+        let survived = self.kill_and_rerun(&["cluster", "remove", &name]) && survived;
+        poll_until_some("B knows that it left", || {
+            let list = self.hosts.strongroom(B, &["cluster", "list"], "");
+            (!list.contains(&format!("{name} "))).then_some(())
+        });
+        survived
+    }
+
+    fn rotate_epoch(&self) -> bool {
+        let epoch = || self.hosts.status(A)["epoch"].as_u64().expect("a number");
+        let before = epoch();
+        let survived = self.kill_and_rerun(&["cluster", "rotate"]);
+        poll_until_some("an epoch began", || (epoch() > before).then_some(()));
+        survived
+    }
+
+    /// Merges a backup of host C, which is disconnected and has a key that no other host has.
+    fn merge_backup(&self) -> bool {
+        let (hosts, label) = (self.hosts, format!("merged-{}", self.step));
+        hosts.generate_pair(hosts.user(C), &label);
+        let file = hosts.directory().join(&label);
+        let file = file.to_str().expect("text");
+        let mut backup = hosts.command(C, &["backup", "create", "--out", file]);
+        backup.env("STRONGROOM_BACKUP_PASSPHRASE", PASSPHRASE);
+        assert!(backup.output().expect("strongroom").status.success());
+        let survived = self.kill_and_rerun(&["backup", "restore", file, "--merge", "--json"]);
+        poll_until_some("etcd has all of it", || {
+            let again = self.command(&["backup", "restore", file, "--merge", "--json"]).output();
+            let said: Value = serde_json::from_slice(&again.expect("strongroom").stdout).expect("JSON");
+            assert_eq!(said["data"]["objects"], 0, "{said}");
+            (said["data"]["merged"]["pending"] == false).then_some(())
+        });
+        let there = hosts.user(B);
+        poll_until_some("B has it", || (hosts.find(there, &label).len() == 1).then_some(()));
+        survived
+    }
+}

@@ -1,0 +1,11 @@
+//! Prints warnings to standard error, for users who have no log configured.
+
+use crate::text::printable_lines;
+use std::fmt::Display;
+use std::io::Write;
+
+/// Prints a warning to standard error. Write errors, such as a full disk or a closed pipe, are ignored; `eprintln!`
+/// would panic.
+pub fn print_warning(text: impl Display) {
+    let _ = writeln!(std::io::stderr(), "strongroom: {}", printable_lines(&text.to_string()));
+}

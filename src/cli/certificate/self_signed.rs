@@ -1,0 +1,178 @@
+//! `certificate request` and `certificate self-sign`: creates CSRs and certificates that are signed by their own
+//! subject key.
+
+use super::file::Destination;
+use super::lookup::{self, StoredCertificate};
+use super::names::{MAX_COMMON_NAME_LENGTH, common_name, format_name, host, host_subject, subject};
+use super::request::list_names;
+use super::signer::{
+    Signer, alternative_names, critical_without_subject, encoding_failure, extension, key_identifier,
+};
+use super::{Context, bytes};
+use crate::key::names;
+use crate::output::{CommandResult, Failure, notice};
+use cryptoki_sys::CKA_LABEL;
+use der::asn1::SetOfVec;
+use serde_json::json;
+use std::time::Duration;
+use strongroom_keyfile::pem;
+use strongroom_keyfile::x509::CertificateFields;
+use strongroom_model::object::certificate::is_ca;
+use x509_cert::attr::Attribute;
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, KeyUsages, SubjectKeyIdentifier};
+use x509_cert::name::Name;
+use x509_cert::request::{self, CertReqInfo, ExtensionReq};
+use x509_cert::time::Validity;
+
+/// The subject key and its names.
+#[derive(clap::Args)]
+pub struct SubjectOptions {
+    /// The key's label or its id.
+    key: String,
+    /// The subject, such as "CN=www.example.org,O=Example" [default: that of the key's certificate in the token, else
+    /// CN=LABEL with the key's label; in a request with --host, CN=HOST,OU=LABEL].
+    #[arg(long, value_name = "NAME", value_parser = subject)]
+    subject: Option<Name>,
+    /// Host names and addresses that the certificate is for [default: those of the key's certificate in the token].
+    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = host)]
+    hosts: Vec<String>,
+    /// The signing mechanism, such as ecdsa-sha384 or sha256-rsa-pkcs-pss [default: depends on the key].
+    #[arg(long, short, value_name = "NAME")]
+    mechanism: Option<String>,
+    #[command(flatten)]
+    out: Destination,
+}
+
+/// The names in a new request or certificate.
+struct Names {
+    subject: Name,
+    alternative: Option<Extension>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Document {
+    Request,
+    Certificate,
+}
+
+impl SubjectOptions {
+    fn signer(&self, context: &mut Context) -> Result<Signer, Failure> {
+        self.out.check(context)?;
+        Signer::new(context, &self.key, self.mechanism.as_deref())
+    }
+
+    /// Returns the names from the options, with defaults from `current`, the certificate being renewed.
+    fn names(
+        &self,
+        signer: &Signer,
+        current: Option<&StoredCertificate>,
+        document: Document,
+    ) -> Result<Names, Failure> {
+        // CAs treat a request's common name as a requested host name, so with `--host` it must be one of the hosts.
+        let first_host = self.hosts.first().filter(|_| document == Document::Request);
+        let is_host = |name: String| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(&name));
+        let renewed = current.filter(|current| match &self.subject {
+            Some(subject) => format_name(subject) == format_name(current.subject()),
+            None => first_host.is_none() || common_name(current.subject()).is_none_or(is_host),
+        });
+        let subject = match (renewed, &self.subject, first_host) {
+            // Reuse the old encoding even if `--subject` is equal: some programs compare names byte by byte, including
+            // string types.
+            (Some(renewed), ..) => renewed.subject().clone(),
+            (None, Some(subject), _) => subject.clone(),
+            (None, None, Some(host)) => {
+                let label = self.subject_from_label(signer).ok().as_ref().and_then(common_name);
+                host_subject(host, label.as_deref()).map_err(Failure::usage)?
+            }
+            (None, None, None) => self.subject_from_label(signer)?,
+        };
+        let inherited =
+            renewed.filter(|_| self.hosts.is_empty()).and_then(StoredCertificate::alternative_names);
+        match (renewed, current) {
+            (Some(renewed), _) => self.report_inherited(renewed, inherited.as_ref()),
+            (None, Some(current)) => notice(format!(
+                "The subject differs from that of the key's certificate {}, which is {}.",
+                current.label,
+                format_name(current.subject())
+            )),
+            (None, None) => {}
+        }
+        let alternative = alternative_names(&self.hosts)?.or(inherited);
+        Ok(Names { alternative: alternative.map(|names| critical_without_subject(names, &subject)), subject })
+    }
+
+    fn report_inherited(&self, renewed: &StoredCertificate, alternative: Option<&Extension>) {
+        let subject =
+            self.subject.is_none().then(|| format!("the subject {}", format_name(renewed.subject())));
+        let alternative = alternative.map(|names| format!("the names {}", list_names(names).join(", ")));
+        let taken: Vec<_> = [subject, alternative].into_iter().flatten().collect();
+        if !taken.is_empty() {
+            notice(format!("Taken from the certificate {}: {}.", renewed.label, taken.join(", and ")));
+        }
+    }
+
+    fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
+        // A pending key version uses the label of the version that it will replace.
+        let named = session.predecessor(*key)?.unwrap_or(*key);
+        let mut label = String::from_utf8_lossy(&bytes(session, named, CKA_LABEL)?).into_owned();
+        if label.is_empty() {
+            label = names::display_name(session, named)?;
+        }
+        let name = if label.is_empty() { &self.key } else { &label };
+        subject(&name.chars().take(MAX_COMMON_NAME_LENGTH).collect::<String>()).map_err(Failure::usage)
+    }
+
+    fn write_pem(&self, context: &mut Context, tag: &str, der: Vec<u8>) -> CommandResult {
+        let text = pem::encode(tag, der);
+        self.out.write(context, &tag.to_lowercase(), &text, json!({ "key": self.key, "pem": text }))
+    }
+}
+
+pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult {
+    let signer = options.signer(context)?;
+    let current = lookup::current(&signer.session, signer.key)?;
+    let Names { subject, alternative } = options.names(&signer, current.as_ref(), Document::Request)?;
+    let wanted = alternative.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
+    let wanted: Vec<_> = wanted.transpose().map_err(encoding_failure)?.into_iter().collect();
+    let what = CertReqInfo {
+        version: request::Version::V1,
+        subject,
+        public_key: signer.info.clone(),
+        attributes: SetOfVec::try_from(wanted).map_err(encoding_failure)?,
+    };
+    let der = signer.sign_der(context, &what)?;
+    options.write_pem(context, "CERTIFICATE REQUEST", der)
+}
+
+pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca: bool) -> CommandResult {
+    let signer = options.signer(context)?;
+    let current = lookup::current(&signer.session, signer.key)?;
+    let Names { subject, alternative } = options.names(&signer, current.as_ref(), Document::Certificate)?;
+    if let Some(current) = current.as_ref().filter(|current| !ca && is_ca(&current.der)) {
+        notice(format!(
+            "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",
+            current.label
+        ));
+    }
+    let mut extensions = vec![extension(true, &BasicConstraints { ca, path_len_constraint: None })?];
+    if ca {
+        extensions.push(extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
+    }
+    // Keep the existing key identifier: issued certificates refer to it, and another program may have computed it
+    // differently.
+    let kept =
+        current.filter(|current| current.is_for(&signer.info)).and_then(|current| current.key_identifier());
+    let identifier = kept.map_or_else(|| key_identifier(&signer.info), Ok)?;
+    extensions.push(extension(false, &SubjectKeyIdentifier(identifier))?);
+    extensions.extend(alternative);
+    let content = CertificateFields {
+        issuer: subject.clone(),
+        subject,
+        key: signer.info.clone(),
+        validity: Validity::from_now(Duration::from_secs(days * 24 * 3600)).map_err(encoding_failure)?,
+        extensions,
+    };
+    let der = signer.certificate(context, content)?;
+    options.write_pem(context, "CERTIFICATE", der)
+}

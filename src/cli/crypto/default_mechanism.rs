@@ -1,0 +1,169 @@
+//! Chooses a key's default mechanism for commands without `--mechanism`, and the hash that the command computes first
+//! if the mechanism does not hash.
+
+use super::data::InputSource;
+use crate::mechanism::find_mechanism;
+use crate::output::Failure;
+use crate::parameters::hash_of;
+use cryptoki_sys::*;
+use strongroom_client::admin::Session;
+use strongroom_crypto::hash::Context;
+use strongroom_crypto::{Curve, Hash};
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
+use strongroom_model::object::Value;
+
+/// A mechanism, with the hash that the command applies to its input first, if any.
+#[derive(Clone, Copy)]
+pub struct MechanismChoice {
+    pub mechanism: &'static Mechanism,
+    /// The hash that the command computes, for a mechanism that signs a digest.
+    pub hash: Option<Hash>,
+}
+
+impl MechanismChoice {
+    /// A mechanism that takes the data as it is.
+    pub fn without_prehash(mechanism: &'static Mechanism) -> MechanismChoice {
+        MechanismChoice { mechanism, hash: None }
+    }
+
+    /// Returns the mechanism's input: the data itself, or its digest.
+    pub fn input(&self, mut data: InputSource) -> Result<InputSource, Failure> {
+        let Some(hash) = self.hash else { return Ok(data) };
+        let mut context = Context::new(hash);
+        data.for_each_chunk(1 << 20, u64::MAX, |part| {
+            context.update(part);
+            Ok::<_, Failure>(())
+        })?;
+        let mut digest = vec![0; hash.length()];
+        context.finish(&mut digest);
+        // PKCS#1 v1.5 signs a DigestInfo, which identifies the hash (RFC 8017 §9.2).
+        let name = if self.mechanism.id == CKM_RSA_PKCS { hash.digest_info_prefix() } else { &[] };
+        Ok(InputSource::from([name, &digest].concat()))
+    }
+
+    /// The hash that is signed: the mechanism's own, or the one that the command computes.
+    pub fn signed_hash(&self) -> Option<Hash> {
+        self.hash.or_else(|| hash_of(self.mechanism))
+    }
+
+    /// Returns the default signature parameters.
+    pub fn params(&self) -> Params {
+        match (self.mechanism.params, self.signed_hash()) {
+            (ParamShape::Pss, Some(hash)) => Params::Pss { hash, mgf: hash, salt_length: hash.length() },
+            _ => Params::None,
+        }
+    }
+}
+
+/// The hash that is about as strong as the curve.
+fn hash_for(curve: Curve) -> Hash {
+    match curve.bits() {
+        ..384 => Hash::Sha256,
+        384..512 => Hash::Sha384,
+        _ => Hash::Sha512,
+    }
+}
+
+/// Returns the candidate mechanisms for a key type, in order of preference.
+fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static [&'static str] {
+    let signs = matches!(purpose, Purpose::Sign | Purpose::Verify);
+    match key_type {
+        CKK_RSA if signs => &[
+            "sha256-rsa-pkcs",
+            "sha256-rsa-pkcs-pss",
+            "sha384-rsa-pkcs",
+            "sha512-rsa-pkcs",
+            "sha384-rsa-pkcs-pss",
+            "sha512-rsa-pkcs-pss",
+        ],
+        CKK_RSA => &["rsa-pkcs-oaep", "rsa-pkcs"],
+        CKK_EC if signs => match curve.map(hash_for) {
+            Some(Hash::Sha384) => &["ecdsa-sha384", "ecdsa-sha512", "ecdsa-sha256"],
+            Some(Hash::Sha512) => &["ecdsa-sha512", "ecdsa-sha384", "ecdsa-sha256"],
+            _ => &["ecdsa-sha256", "ecdsa-sha384", "ecdsa-sha512"],
+        },
+        CKK_EC_EDWARDS if signs => &["eddsa"],
+        CKK_ML_DSA if signs => &["ml-dsa"],
+        CKK_SLH_DSA if signs => &["slh-dsa"],
+        CKK_GENERIC_SECRET | CKK_SHA256_HMAC if signs => &["sha256-hmac", "sha384-hmac", "sha512-hmac"],
+        CKK_AES if signs => &["aes-cmac"],
+        CKK_AES => &["aes-gcm", "aes-ccm", "aes-cbc-pad", "aes-ctr"],
+        _ => &[],
+    }
+}
+
+/// Mechanisms that sign a hash, for keys that allow none of the others.
+fn candidates_for_hashes(key_type: u64, curve: Option<Curve>) -> &'static [(&'static str, Hash)] {
+    match key_type {
+        CKK_RSA => &[("rsa-pkcs", Hash::Sha256), ("rsa-pkcs-pss", Hash::Sha256)],
+        CKK_EC => match curve.map(hash_for) {
+            Some(Hash::Sha384) => &[("ecdsa", Hash::Sha384)],
+            Some(Hash::Sha512) => &[("ecdsa", Hash::Sha512)],
+            _ => &[("ecdsa", Hash::Sha256)],
+        },
+        _ => &[],
+    }
+}
+
+/// The key attributes that determine the default mechanism.
+struct KeyProfile {
+    key_type: u64,
+    curve: Option<Curve>,
+    /// `CKA_ALLOWED_MECHANISMS`. Empty allows all.
+    allowed: Vec<u64>,
+}
+
+fn key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
+    let kinds = [CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_ALLOWED_MECHANISMS];
+    let mut values = session.attributes(key, kinds)?.into_iter().map(Result::ok);
+    let mut next = || values.next().flatten();
+    Ok(KeyProfile {
+        key_type: match next() {
+            Some(Value::Ulong(number)) => number,
+            _ => CKK_VENDOR_DEFINED,
+        },
+        curve: next().and_then(|params| Curve::from_params(params.bytes()?)),
+        allowed: match next() {
+            Some(Value::Mechanisms(list)) => list,
+            _ => Vec::new(),
+        },
+    })
+}
+
+/// Returns the preferred mechanism among those that the key allows.
+pub fn for_key(session: &Session, key: u64, purpose: Purpose) -> Result<MechanismChoice, Failure> {
+    let KeyProfile { key_type, curve, mut allowed } = key_profile(session, key)?;
+    if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
+        // An unrestricted public key follows its private key's allowed mechanisms.
+        let private = super::choice::paired_key(session, key, CKO_PRIVATE_KEY)?;
+        allowed = private
+            .map(|private| key_profile(session, private))
+            .transpose()?
+            .map_or(allowed, |for_key| for_key.allowed);
+    }
+    let without_prehash = candidates(key_type, curve, purpose).iter().map(|name| (*name, None));
+    let of_hashes = match purpose {
+        Purpose::Sign | Purpose::Verify => candidates_for_hashes(key_type, curve),
+        _ => &[],
+    };
+    let of_hashes = of_hashes.iter().map(|(name, hash)| (*name, Some(*hash)));
+    let usage = |(name, hash)| Some(MechanismChoice { mechanism: find_mechanism(name).ok()?, hash });
+    let fits = |usage: &MechanismChoice| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
+    without_prehash.chain(of_hashes).filter_map(usage).find(fits).ok_or_else(|| {
+        Failure::usage("This key has no default mechanism for this operation.")
+            .next("name one with --mechanism; `strongroom mechanism list` shows all.")
+    })
+}
+
+/// Pairs an explicit mechanism with the hash that the command must compute first, if any.
+pub fn with_mechanism(
+    session: &Session,
+    key: u64,
+    mechanism: &'static Mechanism,
+) -> Result<MechanismChoice, Failure> {
+    let KeyProfile { key_type, curve, .. } = key_profile(session, key)?;
+    let mut of_hashes = candidates_for_hashes(key_type, curve).iter();
+    let hash = of_hashes.find(|(name, _)| find_mechanism(name).is_ok_and(|row| row.id == mechanism.id));
+    Ok(MechanismChoice { mechanism, hash: hash.map(|(_, hash)| *hash) })
+}

@@ -1,0 +1,352 @@
+//! Certificate renewal on import: how a new certificate affects the key's other certificates and a pending rotation.
+//!
+//! A certificate for the same key and subject is a renewal, and replaces the old one. An expired or not yet valid
+//! certificate never replaces a valid one. It is stored under a separate label, so that searches by label, and Java's
+//! alias, still find the valid one. Importing it again once it is valid activates it.
+
+use super::{find_stored, label_of};
+use crate::certificate::expiry::can_replace;
+use crate::certificate::names::{MAX_COMMON_NAME_LENGTH, label_in};
+use crate::key::describe::AttributeReader;
+use crate::key::state;
+use crate::output::{Failure, format_timestamp};
+use cryptoki_sys::*;
+use std::time::SystemTime;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::certificate::{CertificateStatus, is_ca, without_period_suffix};
+use strongroom_model::object::{Value, text};
+use strongroom_model::token::Handle;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::parse_x509_certificate;
+
+const IMPORT_AGAIN: &str = " Import it again when it is valid.";
+
+/// A rotation whose pending version is the certificate's key.
+struct Rotation {
+    active: Handle,
+    pending: Handle,
+}
+
+/// A rotation that an import finished.
+#[derive(serde::Serialize)]
+pub struct FinishedRotation {
+    key: String,
+    old: String,
+    /// The last day on which the old version signs, as YYYY-MM-DD in UTC.
+    old_until: String,
+}
+
+/// The plan for one certificate. It is made before anything is stored, and carried out afterwards.
+pub struct Renewal {
+    period: CertificateStatus,
+    /// The beginning and the end of the certificate's validity, as RFC 3339.
+    pub dates: [String; 2],
+    /// The certificate itself, if the token has it already.
+    present: Option<Handle>,
+    /// The certificates that it replaces.
+    replaced: Vec<Handle>,
+    /// The other certificates of its key, which stay.
+    kept: Vec<Handle>,
+    /// The label of a certificate with the same key and subject, without the suffix of one that is not valid.
+    pub inherited_label: Option<String>,
+    /// The label of its key, if the certificate has a default subject, which contains that label.
+    pub key_label: Option<String>,
+    /// Whether this is a non-CA certificate whose key has a CA certificate with the same subject. That one is kept.
+    is_beside_ca: bool,
+    /// A valid certificate with the same key and subject is imported with it.
+    has_valid_in_file: bool,
+    rotation: Option<Rotation>,
+    /// The label under which it is stored.
+    label: String,
+}
+
+impl Renewal {
+    /// `file`: all certificates that are imported with this one. `beside`: nothing is to be replaced.
+    pub fn plan(
+        session: &Session,
+        (der, new): (&[u8], &X509Certificate<'_>),
+        file: &[&[u8]],
+        beside: bool,
+    ) -> Result<Renewal, Failure> {
+        let validity = new.validity();
+        let of_key = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key().raw.to_vec()))];
+        let mut plan = Renewal {
+            period: period_of(der),
+            dates: [validity.not_before, validity.not_after]
+                .map(|time| format_timestamp(time.timestamp().try_into().unwrap_or_default())),
+            present: None,
+            replaced: Vec::new(),
+            kept: Vec::new(),
+            inherited_label: None,
+            key_label: key_label_in_subject(session, new)?,
+            is_beside_ca: false,
+            has_valid_in_file: file.iter().any(|other| is_valid_for(other, (der, new))),
+            rotation: rotation_of(session, new)?,
+            label: String::new(),
+        };
+        let mut labels = Vec::new();
+        for found in find_stored(session, CKO_CERTIFICATE, &of_key)? {
+            let value = AttributeReader { session, key: found }.bytes(CKA_VALUE);
+            if value == der {
+                plan.present = Some(found);
+                continue;
+            }
+            let old = parse_x509_certificate(&value).ok().map(|(_, old)| old);
+            // A default subject identifies the key, whichever host name it contains.
+            let has_same_label = |old: &X509Certificate<'_>| {
+                plan.key_label.is_some()
+                    && !is_ca(&value)
+                    && label_in(old.subject().as_raw()) == plan.key_label
+            };
+            let old = old.filter(|old| !beside && (has_same_subject(old, new) || has_same_label(old)));
+            plan.is_beside_ca |= old.is_some() && is_ca(&value) && !is_ca(der);
+            let old = old.filter(|_| can_replace(&value, der));
+            let is_replaced = old.as_ref().is_some_and(|old| {
+                let ends_earlier = old.validity().not_after < validity.not_after;
+                match (plan.period, period_of(&value)) {
+                    (CertificateStatus::Valid, CertificateStatus::Valid) => {
+                        ends_earlier || !file.contains(&&value[..])
+                    }
+                    (_, CertificateStatus::Expired) => ends_earlier,
+                    _ => false,
+                }
+            });
+            labels.extend(old.map(|_| label_of(session, found)));
+            if is_replaced { &mut plan.replaced } else { &mut plan.kept }.push(found);
+        }
+        plan.inherited_label = labels.first().map(|label| without_period_suffix(label).to_owned());
+        if plan.present.is_some() && !plan.has_become_valid(session) {
+            plan.replaced.clear();
+        }
+        plan.check_service(session)?;
+        Ok(plan)
+    }
+
+    /// Whether the certificate was stored before it became valid, and is valid now.
+    fn has_become_valid(&self, session: &Session) -> bool {
+        let has_suffix =
+            |present| label_of(session, present).ends_with(CertificateStatus::NotYetValid.label_suffix());
+        self.period == CertificateStatus::Valid && self.present.is_some_and(has_suffix)
+    }
+
+    /// Fails if the service is too old to check certificate dates. It would finish the rotation with an invalid
+    /// certificate, which cannot be undone.
+    fn check_service(&self, session: &Session) -> Result<(), Failure> {
+        if self.period == CertificateStatus::Valid || self.rotation.is_none() || self.present.is_some() {
+            return Ok(());
+        }
+        match session.checks_certificate_dates() {
+            Err(Error::FunctionNotSupported) => Err(Failure::new(format!(
+                "The certificate {}, but this service would finish its key's rotation; nothing was imported.",
+                self.invalid_reason()
+            ))
+            .next("import a certificate that is valid today, or update the service.")),
+            result => Ok(result?),
+        }
+    }
+
+    fn invalid_reason(&self) -> String {
+        match self.period {
+            CertificateStatus::NotYetValid => format!("is not valid before {}", self.dates[0]),
+            _ => format!("expired at {}", self.dates[1]),
+        }
+    }
+
+    /// Chooses the label: the requested one, unless programs would then find this certificate instead of a valid one.
+    pub fn choose_label(&mut self, session: &Session, wanted: String) -> String {
+        let is_valid_with_same_label = |other: &Handle| {
+            label_of(session, *other) == wanted
+                && period_of(&AttributeReader { session, key: *other }.bytes(CKA_VALUE))
+                    == CertificateStatus::Valid
+        };
+        let pending_label = self.rotation.as_ref().map(|rotation| label_of(session, rotation.pending));
+        self.label = match pending_label.filter(|label| !label.is_empty()) {
+            _ if self.period == CertificateStatus::Valid => wanted,
+            Some(label) => label + self.period.label_suffix(),
+            None if self.rotation.is_some()
+                || self.has_valid_in_file
+                || self.kept.iter().any(is_valid_with_same_label) =>
+            {
+                wanted + self.period.label_suffix()
+            }
+            None => wanted,
+        };
+        self.label.clone()
+    }
+
+    /// Whether the certificate is already stored, and importing it again activates it.
+    pub fn activates_stored(&self, session: &Session) -> bool {
+        let finishes =
+            self.present.is_some() && self.period == CertificateStatus::Valid && self.rotation.is_some();
+        finishes || self.has_become_valid(session)
+    }
+
+    /// Applies the plan after the certificate is stored, and appends notices for the user to `notes`.
+    pub fn apply(
+        &self,
+        session: &Session,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<FinishedRotation>, Failure> {
+        let mut label = self.label.clone();
+        if let Some(present) = self.present {
+            if !self.activates_stored(session) {
+                return Ok(None);
+            }
+            // Finishing the rotation gives the certificate its label. That also works for one of another user.
+            match &self.rotation {
+                Some(rotation) if !is_retired(session, rotation.active)? => {
+                    session.finish_rotation(rotation.active)?;
+                }
+                Some(_) => {}
+                None => {
+                    let own = label_of(session, present);
+                    label = self.inherited_label.as_deref().unwrap_or(without_period_suffix(&own)).to_owned();
+                    session.modify(present, [text(CKA_LABEL, &label)])?;
+                    notes.push(format!("The stored certificate {own} is valid now, and is called {label}."));
+                }
+            }
+        }
+        if let Some(first) = self.replaced.first() {
+            let label = label_of(session, *first);
+            notes.push(match session.destroy(&*self.replaced) {
+                Ok(()) => format!("It replaces the certificate {label} (--beside keeps both)."),
+                Err(_) => {
+                    format!("The old certificate {label} stays: its importer or an officer can delete it.")
+                }
+            });
+        }
+        if self.period == CertificateStatus::Valid && self.rotation.is_none() {
+            self.relabel_invalid(session, &label, notes);
+        }
+        if self.period != CertificateStatus::Valid {
+            notes.push(self.invalid_note());
+        } else if self.is_beside_ca {
+            notes.push(
+                "It is not a CA certificate, so it does not replace the key's CA certificate: both are kept. To renew a \
+                 CA, sign with --ca."
+                    .into(),
+            );
+        } else if let Some(other) = self.kept.iter().find(|other| is_in_service(session, **other)) {
+            notes.push(format!(
+                "Its key has another certificate, too, so Java may show the key under another alias. `strongroom \
+                 certificate delete {}` deletes that one.",
+                state::text(session, *other, CKA_UNIQUE_ID)?
+            ));
+        }
+        self.finished_rotation(session, notes)
+    }
+
+    /// Appends a suffix to the labels of the key's invalid certificates that have `label`, which is the valid one's now.
+    fn relabel_invalid(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
+        for &other in self.kept.iter().filter(|other| label_of(session, **other) == label) {
+            let period = period_of(&AttributeReader { session, key: other }.bytes(CKA_VALUE));
+            let state = match period {
+                CertificateStatus::Valid => continue,
+                CertificateStatus::NotYetValid => "is not yet valid",
+                CertificateStatus::Expired => "has expired",
+            };
+            let renamed = format!("{label}{}", period.label_suffix());
+            // Another user's certificate cannot be changed; `apply` then warns that the key has two.
+            if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
+                let advice = if period == CertificateStatus::NotYetValid { IMPORT_AGAIN } else { "" };
+                notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
+            }
+        }
+    }
+
+    fn invalid_note(&self) -> String {
+        let has_other = self.has_valid_in_file || !self.kept.is_empty();
+        let mut note = format!("The certificate {} {}.", self.label, self.invalid_reason());
+        if self.rotation.is_some() {
+            note += " It is stored, but does not finish the rotation: the old key stays active.";
+        } else if has_other {
+            note += " It is stored beside the key's other certificate, and does not replace it.";
+        }
+        if self.period == CertificateStatus::NotYetValid && (self.rotation.is_some() || has_other) {
+            note += IMPORT_AGAIN;
+        }
+        note
+    }
+
+    fn finished_rotation(
+        &self,
+        session: &Session,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<FinishedRotation>, Failure> {
+        let Some(Rotation { active, pending }) = self.rotation else { return Ok(None) };
+        if !is_retired(session, active)? {
+            return Ok(None);
+        }
+        let name = |key| crate::key::list::describe_key(session, key).map(|row| row.label);
+        let (key, old) = (name(pending)?, name(active)?);
+        let old_until = match state::read(session, active, CKA_END_DATE)? {
+            Value::Date(Some(day)) => state::format_date(&day),
+            _ => state::format_date(&state::date_in_days(0)),
+        };
+        notes.push(format!(
+            "This finished the rotation: {key} is the new version now. The last day of the old key, {old}, is \
+             {old_until} (UTC): restart the programs that still use it."
+        ));
+        Ok(Some(FinishedRotation { key, old, old_until }))
+    }
+}
+
+/// A certificate whose dates cannot be read counts as valid, as it does in the token.
+fn period_of(der: &[u8]) -> CertificateStatus {
+    CertificateStatus::of(der, SystemTime::now()).unwrap_or(CertificateStatus::Valid)
+}
+
+/// The label in a default subject, if the certificate's key is in the token and has that label.
+fn key_label_in_subject(
+    session: &Session,
+    certificate: &X509Certificate<'_>,
+) -> Result<Option<String>, Failure> {
+    let Some(label) = label_in(certificate.subject().as_raw()) else { return Ok(None) };
+    let Ok(half) = super::public_key(certificate.public_key().raw) else { return Ok(None) };
+    for key in find_stored(session, CKO_PRIVATE_KEY, &[half.search_attribute])? {
+        let named = session.predecessor(key)?.unwrap_or(key);
+        if label_of(session, named).chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
+            return Ok(Some(label));
+        }
+    }
+    Ok(None)
+}
+
+fn has_same_subject(old: &X509Certificate<'_>, new: &X509Certificate<'_>) -> bool {
+    // As text: programs encode the same name in different ways.
+    old.subject().to_string() == new.subject().to_string()
+}
+
+/// Whether `der` is a valid certificate with the key and the identity of `new`.
+fn is_valid_for(der: &[u8], (new_der, new): (&[u8], &X509Certificate<'_>)) -> bool {
+    let Ok((_, other)) = parse_x509_certificate(der) else { return false };
+    other.public_key().raw == new.public_key().raw
+        && period_of(der) == CertificateStatus::Valid
+        && has_same_subject(&other, new)
+        && can_replace(der, new_der)
+}
+
+/// Whether a certificate has its regular label, without a suffix for being expired or not yet valid.
+fn is_in_service(session: &Session, certificate: Handle) -> bool {
+    let label = label_of(session, certificate);
+    without_period_suffix(&label) == label
+}
+
+fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
+    Ok(state::read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true))
+}
+
+/// Finds the user's pending rotation that this certificate would finish.
+fn rotation_of(session: &Session, certificate: &X509Certificate<'_>) -> Result<Option<Rotation>, Failure> {
+    let info = certificate.public_key().raw;
+    let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
+    let term = super::public_key(info).map_or_else(|_| unindexed(), |half| half.search_attribute);
+    for pending in find_stored(session, CKO_PRIVATE_KEY, &[term])? {
+        if let Some(active) = session.predecessor(pending)? {
+            return Ok(Some(Rotation { active, pending }));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,75 @@
+//! Plans the import of a secret key. The token does not reveal its keys, so they are compared by their check values.
+
+use super::{ImportPlanner, find_stored, label_of, search_template};
+use crate::key::describe::AttributeReader;
+use crate::key::generate::template;
+use crate::output::Failure;
+use crate::parameters::Bytes;
+use cryptoki_sys::*;
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_model::mechanism::import;
+use strongroom_model::object::{Object, Value, check_value, text};
+
+impl ImportPlanner<'_> {
+    pub(super) fn secret(&mut self, kind: u64, value: &Secret, name: Option<&String>) -> Result<(), Failure> {
+        let material = import::from_bytes(CKO_SECRET_KEY, kind, value).map_err(|_| {
+            Failure::new(format!("{} bytes is not a valid length for that key type.", value.len()))
+                .next("an AES key has 16, 24 or 32; a file of hex digits needs --encoding hex.")
+        })?;
+        let label = self.label(name);
+        let id = self.placing.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
+        let attributes = [Self::base(CKO_SECRET_KEY, kind, &label, &id), material].concat();
+        let check_value = check_value::default_for(&Object::new(attributes.clone()));
+        match self.existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
+            Some(existing) => self.present.push(existing),
+            None => {
+                self.new.push(template(attributes, &self.placing.attributes, &self.placing.share_with));
+                self.created.push(format!("secret {} bits", value.len() * 8));
+                self.report(&label, &id, None);
+            }
+        }
+        self.first.get_or_insert((label, id));
+        Ok(())
+    }
+
+    /// Returns the label of this key if the token already has it. Fails if a different key of the same length has the
+    /// label, unless the new key has a CKA_ID that distinguishes them.
+    fn existing_secret(
+        &mut self,
+        label: &str,
+        id: &[u8],
+        length: usize,
+        check_value: &[u8],
+    ) -> Result<Option<String>, Failure> {
+        let session = self.session;
+        let check_value_of = |key| AttributeReader { session, key }.bytes(CKA_CHECK_VALUE);
+        let mut terms = vec![(CKA_VALUE_LEN, Value::Ulong(length as u64)), text(CKA_LABEL, label)];
+        for key in find_stored(session, CKO_SECRET_KEY, &terms)? {
+            // After a rotation, the imported key is an earlier version of the key that has its label.
+            let versions = session.versions(key).unwrap_or_default();
+            let mut candidates = std::iter::once(key).chain(versions);
+            if let Some(same) = candidates.find(|key| check_value_of(*key) == check_value) {
+                return Ok(Some(label_of(session, same)));
+            }
+        }
+        if !id.is_empty() {
+            terms.push((CKA_ID, Value::Bytes(id.to_vec())));
+        }
+        let Some(other) = find_stored(session, CKO_SECRET_KEY, &terms)?.pop().map(check_value_of) else {
+            self.absent.push(search_template(CKO_SECRET_KEY, &terms));
+            return Ok(None);
+        };
+        if other.is_empty() {
+            self.notes
+                .push(format!("{label} has no check value, so only its label and length were compared."));
+            return Ok(Some(label.into()));
+        } else if other == check_value {
+            // A concurrent import created it between the two searches.
+            return Ok(Some(label.into()));
+        }
+        Err(Failure::new(format!("A different key is called {label}; nothing was imported."))
+            .because(format!("its check value is {}, and this key's is {}", hex(&other), hex(check_value)))
+            .next("check the file, its encoding and its key type; or import it with another --label."))
+    }
+}

@@ -1,0 +1,193 @@
+//! Safe writing of output files. [`create_new`] never overwrites. A [`PendingFile`] replaces a file atomically, so the
+//! previous contents survive a full disk.
+
+use crate::context::Context;
+use crate::output::Failure;
+use crate::system::{self, real_path};
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use strongroom_base::path::parent_directory;
+use strongroom_model::config::Config;
+use tempfile::{Builder, NamedTempFile};
+
+/// What a file holds, which decides the permissions of a new one.
+#[derive(Clone, Copy)]
+pub enum Contents {
+    /// Public keys, certificates, requests, signatures and ciphertexts: the umask decides.
+    Public,
+    /// Only the owner may read the file.
+    Secret,
+}
+
+impl Contents {
+    fn options(self) -> OpenOptions {
+        match self {
+            Contents::Public => OpenOptions::new().write(true).clone(),
+            Contents::Secret => system::private_file(),
+        }
+    }
+}
+
+/// Creates a file that must not exist yet.
+pub fn create_new(path: &Path, contents: Contents) -> Result<File, Failure> {
+    contents.options().create_new(true).open(path).map_err(|error| write_failure(path, &error))
+}
+
+/// Writes a file that must not exist yet. After an error no partial file stays, so the command can be repeated.
+pub fn write_new(path: &Path, contents: Contents, bytes: &[u8]) -> Result<(), Failure> {
+    let mut file = create_new(path, contents)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    drop(file);
+    written.map_err(|error| {
+        let _ = std::fs::remove_file(path);
+        write_failure(path, &error)
+    })
+}
+
+/// Explains why an output file could not be written.
+pub fn write_failure(path: &Path, error: &io::Error) -> Failure {
+    let name = path.display();
+    if path.is_dir() {
+        return Failure::new(format!("{name} is a folder.")).next("name a file in it.");
+    }
+    match error.kind() {
+        ErrorKind::AlreadyExists => Failure::new(format!("{name} exists already, and was not overwritten."))
+            .next("name another file with --out, or remove that one first."),
+        ErrorKind::NotFound => {
+            Failure::new(format!("{name} cannot be written: its directory does not exist."))
+                .next("create the directory, or name another file.")
+        }
+        _ => Failure::new(format!("{name}: {error}.")).next("name a file you can write."),
+    }
+}
+
+/// Refuses an output file that the configuration depends on: overwriting it would lose keys, or the access to them.
+pub fn check_output(context: &mut Context, path: &Path) -> Result<(), Failure> {
+    match protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
+        Some((_, what)) => {
+            Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
+                .next("name another file with --out."))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The configuration and the files of all its slots, each with a description.
+fn protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
+    let mut files = Vec::new();
+    let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
+    add(context.options.config.clone().or_else(Config::default_path).as_deref(), "the configuration".into());
+    let config = context.config()?;
+    for slot in &config.slots {
+        let id = slot.id;
+        // SQLite keeps its files beside the target of a symbolic link.
+        let token = real_path(&slot.path).unwrap_or_else(|_| slot.path.clone());
+        for suffix in ["", "-wal", "-shm"] {
+            let mut name = token.clone().into_os_string();
+            name.push(suffix);
+            add(Some(Path::new(&name)), format!("a file of the token in slot {id}"));
+        }
+        add(slot.seal.file(), format!("the seal key or passphrase file of slot {id}"));
+        let cluster_key = slot.cluster.as_ref().map(|cluster| cluster.key.as_path());
+        add(cluster_key, format!("the etcd client key of slot {id}"));
+    }
+    for slot in &config.remote {
+        add(slot.identity.as_deref(), format!("this client's identity file for slot {}", slot.id));
+    }
+    Ok(files)
+}
+
+/// Returns whether two paths refer to the same file, following links. The file need not exist, since SQLite's side
+/// files are transient.
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    #[cfg(unix)]
+    if let (Ok(one), Ok(other)) = (one.metadata(), other.metadata()) {
+        use std::os::unix::fs::MetadataExt;
+        return one.is_file() && (one.dev(), one.ino()) == (other.dev(), other.ino());
+    }
+    #[cfg(unix)]
+    let canonical = real_path;
+    #[cfg(windows)]
+    #[allow(clippy::disallowed_methods, reason = "on Windows, `real_path` does not resolve links")]
+    let canonical = Path::canonicalize;
+    let resolved = |path: &Path| {
+        canonical(path).ok().or_else(|| Some(canonical(parent_directory(path)).ok()?.join(path.file_name()?)))
+    };
+    resolved(one).is_some_and(|one| Some(one) == resolved(other))
+}
+
+pub enum PendingFile {
+    /// A temporary file in the target's directory, renamed over the target on commit.
+    Temporary(NamedTempFile, PathBuf),
+    /// The target itself, written in place: a device, a pipe, or a file that cannot be replaced by a temporary file.
+    InPlace(File),
+}
+
+impl PendingFile {
+    /// Starts writing a file with [`Contents::Secret`].
+    pub fn new(path: &Path) -> io::Result<PendingFile> {
+        PendingFile::with_contents(path, Contents::Secret)
+    }
+
+    /// Starts writing the `--out` file, unless [`check_output`] rejects it.
+    pub fn for_output(
+        context: &mut Context,
+        path: &Path,
+        contents: Contents,
+    ) -> Result<PendingFile, Failure> {
+        check_output(context, path)?;
+        PendingFile::with_contents(path, contents).map_err(|error| write_failure(path, &error))
+    }
+
+    /// A file that exists keeps its owner and its permissions, whatever the new contents are.
+    fn with_contents(path: &Path, contents: Contents) -> io::Result<PendingFile> {
+        let path = real_path(path).unwrap_or_else(|_| path.to_owned());
+        let before = std::fs::metadata(&path).ok();
+        let open_in_place = || contents.options().create(true).truncate(true).open(&path);
+        if before.as_ref().is_some_and(|before| !before.is_file()) {
+            return open_in_place().map(PendingFile::InPlace);
+        }
+        // Renaming needs only write access to the directory. Require write access to the file too.
+        if before.is_some() {
+            OpenOptions::new().write(true).open(&path)?;
+        }
+        // Keep the temporary file private until it has the existing file's permissions.
+        let initially = if before.is_some() { Contents::Secret } else { contents };
+        let create = |path: &Path| initially.options().create_new(true).open(path);
+        let Ok(temporary) = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)
+        else {
+            return open_in_place().map(PendingFile::InPlace);
+        };
+        if let Some(before) = before
+            && !system::inherit(temporary.as_file(), &before)?
+        {
+            return open_in_place().map(PendingFile::InPlace);
+        }
+        Ok(PendingFile::Temporary(temporary, path))
+    }
+
+    /// Syncs the temporary file and renames it over the target.
+    pub fn commit(self) -> io::Result<()> {
+        match self {
+            PendingFile::Temporary(temporary, path) => {
+                temporary.as_file().sync_all()?;
+                system::replace(temporary, &path)
+            }
+            PendingFile::InPlace(_) => Ok(()),
+        }
+    }
+}
+
+impl Write for PendingFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            PendingFile::Temporary(temporary, _) => temporary.write(bytes),
+            PendingFile::InPlace(file) => file.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

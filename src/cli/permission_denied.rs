@@ -1,0 +1,25 @@
+//! Diagnoses a token file that this account cannot read, typically a shared token named in the system-wide
+//! configuration.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+use strongroom_model::config::Config;
+
+/// Returns the problem and its remedy if opening the token's file is denied.
+pub fn diagnose(token: &Path) -> Option<(String, String)> {
+    if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
+        return None;
+    }
+    let found = format!("This account may not read the token {}", token.display());
+    let mut next = "its owner can grant access to a group: `strongroom slot share GROUP`.".to_owned();
+    let own = Config::default_token_path();
+    if own != token && own.exists() {
+        next += &format!(
+            " Your own token is intact, in {}. To use it again: `mkdir -p ~/.config/strongroom; touch \
+             ~/.config/strongroom/config.toml`.",
+            own.display()
+        );
+    }
+    Some((found, next))
+}

@@ -1,0 +1,159 @@
+//! Suggests the right command for words that users guess or know from other tools.
+
+use crate::Arguments;
+use clap::CommandFactory;
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+
+/// Pairs of an unknown subcommand and the command to suggest. An entry that starts with a group applies only in that
+/// group.
+const SUGGESTIONS: &[(&str, &str)] = &[
+    ("activate", "init"),
+    ("add", "key create"),
+    ("approve", "cluster approve"),
+    ("ca", "certificate self-sign"),
+    ("change-password", "user change-password"),
+    ("change-pin", "user change-password"),
+    ("create", "key create"),
+    ("csr", "certificate request"),
+    ("decrypt", "crypto decrypt"),
+    ("destroy", "key delete"),
+    ("digest", "crypto hash"),
+    ("delete", "key delete"),
+    ("encrypt", "crypto encrypt"),
+    ("export", "key export"),
+    ("generate", "key create"),
+    ("genkey", "key create"),
+    ("hash", "crypto hash"),
+    ("import", "key import"),
+    ("info", "status"),
+    ("initialize", "init"),
+    ("join", "cluster join"),
+    ("keygen", "key create"),
+    ("keys", "key list"),
+    ("list", "key list"),
+    ("lock", "user lock"),
+    ("log", "audit list"),
+    ("ls", "key list"),
+    ("new", "key create"),
+    ("passwd", "user change-password"),
+    ("password", "user change-password"),
+    ("pin", "user change-password"),
+    ("remove", "key delete"),
+    ("replicate", "key replicate"),
+    ("request", "certificate request"),
+    ("restore", "backup restore"),
+    ("rm", "key delete"),
+    ("rotate", "key rotate"),
+    ("self-sign", "certificate self-sign"),
+    ("share", "key share"),
+    ("show", "key info"),
+    ("sign", "crypto sign"),
+    ("start", "serve"),
+    ("test", "doctor"),
+    ("token", "status"),
+    ("unlock", "user unlock"),
+    ("unwrap", "key unwrap"),
+    ("useradd", "user create"),
+    ("users", "user list"),
+    ("version", "--version"),
+    ("wrap", "key wrap"),
+    ("backup make", "backup create"),
+    ("backup take", "backup create"),
+    ("certificate add", "certificate import"),
+    ("certificate create", "certificate self-sign"),
+    ("certificate remove", "certificate delete"),
+    ("certificate renew", "certificate request"),
+    ("certificate info", "certificate show"),
+    ("certificate issue", "certificate sign"),
+    ("key add", "key create"),
+    ("key decrypt", "crypto decrypt"),
+    ("key encrypt", "crypto encrypt"),
+    ("key new", "key create"),
+    ("key remove", "key delete"),
+    ("key rm", "key delete"),
+    ("key show", "key info"),
+    ("key sign", "crypto sign"),
+    ("key verify", "crypto verify"),
+    ("user add", "user create"),
+    ("user new", "user create"),
+    ("user passwd", "user change-password"),
+    ("user password", "user change-password"),
+    ("user remove", "user delete"),
+    ("user reset-password", "user set-password"),
+    ("user rm", "user delete"),
+];
+
+/// Replaces clap's spelling-based suggestion with the intended command, keeping the other arguments.
+pub fn add_suggestion(error: &mut Error, line: &[String]) {
+    // The group is taken from clap's usage line: `Usage: strongroom key [OPTIONS] <COMMAND>`.
+    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let group = usage.split_whitespace().skip_while(|word| *word != "strongroom").nth(1);
+    let group = group.filter(|word| word.chars().all(|c| c.is_ascii_lowercase()));
+    let (typed, command) = match error.get(ContextKind::InvalidSubcommand) {
+        Some(ContextValue::String(typed)) => {
+            let whole = group.map_or_else(|| typed.clone(), |group| format!("{group} {typed}"));
+            let Some((_, command)) = SUGGESTIONS.iter().find(|(word, _)| *word == whole) else { return };
+            (typed.clone(), *command)
+        }
+        // `strongroom verify` checks the token file and takes no arguments, so `crypto verify` was probably intended.
+        _ if error.kind() == ErrorKind::UnknownArgument && group == Some("verify") => {
+            ("verify".to_owned(), "crypto verify")
+        }
+        _ => return,
+    };
+    // Windows lacks some commands.
+    let description = Arguments::command();
+    if !command
+        .split(' ')
+        .take(1)
+        .all(|word| word.starts_with('-') || description.find_subcommand(word).is_some())
+    {
+        return;
+    }
+    let at = line.iter().position(|word| *word == typed).unwrap_or(line.len());
+    let before = line[..at].iter().map(String::as_str).filter(|word| Some(*word) != group);
+    let after = line.iter().skip(at + 1).map(String::as_str);
+    let words = before.chain(command.split(' ')).chain(after);
+    let Ok(whole) = shlex::try_join(words) else { return };
+    error.remove(ContextKind::SuggestedSubcommand);
+    let tip = format!("perhaps `strongroom {whole}`");
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    fn error_message(line: &str) -> String {
+        let line: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        let words = ["strongroom".to_owned()].into_iter().chain(line.clone());
+        let mut error = Arguments::try_parse_from(words).map(drop).expect_err(&line.join(" "));
+        add_suggestion(&mut error, &line);
+        error.to_string()
+    }
+
+    #[test]
+    fn suggestions_map_unknown_commands_to_existing_ones() {
+        for (typed, suggested) in SUGGESTIONS {
+            let message = error_message(typed);
+            assert!(message.contains(&format!("perhaps `strongroom {suggested}`")), "{typed}: {message}");
+            let mut command = Arguments::command();
+            for word in suggested.split(' ').filter(|word| !word.starts_with('-')) {
+                command = command.find_subcommand(word).unwrap_or_else(|| panic!("{suggested}")).clone();
+            }
+        }
+    }
+
+    #[test]
+    fn suggestion_keeps_other_arguments() {
+        for (typed, suggested) in [
+            ("sign web contract.pdf", "crypto sign web contract.pdf"),
+            ("--slot 1 key sign web --out s", "--slot 1 crypto sign web --out s"),
+            ("verify web contract.pdf s", "crypto verify web contract.pdf s"),
+        ] {
+            let message = error_message(typed);
+            assert!(message.contains(&format!("perhaps `strongroom {suggested}`")), "{typed}: {message}");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Code shared by the long-running services: building blocks for their systemd units, which run this program with the
+//! current configuration, and their metrics options.
+
+pub mod metrics;
+mod unit_command;
+
+pub use unit_command::{TypedOptions, UnitCommand};
+
+use crate::context::Context;
+use crate::output::{Failure, notice};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use strongroom_base::text::{needs_escape, printable};
+use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
+use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_supervised};
+
+/// A path or another word in a unit file: in quotes if it needs them (systemd.syntax(7)), and with `%` doubled, which begins
+/// a specifier (systemd.unit(5)).
+pub fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%$".contains(c);
+    let text = word.replace('%', "%%");
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text,
+        false => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
+    }
+}
+
+/// The command line for `ExecStart=`, where `$` begins a variable, but not in the program's path (systemd.service(5)).
+pub fn exec_start(words: &[String]) -> String {
+    let word = |(index, word): (usize, &String)| match index {
+        0 => quoted(word),
+        _ => quoted(&word.replace('$', "$$")),
+    };
+    words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// Rejects a path that a unit file or a crontab cannot hold. A line break would end the setting and begin another.
+pub fn check_path(path: &str) -> Result<(), Failure> {
+    if !path.contains(needs_escape) {
+        return Ok(());
+    }
+    let what = format!(
+        "The path \"{}\" has a line break or another control character, which a unit file cannot hold.",
+        printable(path)
+    );
+    Err(Failure::new(what).next("rename the file or directory, or use a symbolic link to it."))
+}
+
+/// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
+pub fn token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
+    let directory = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
+    let mut token_directories: Vec<PathBuf> = context.config()?.slots.iter().filter_map(directory).collect();
+    token_directories.dedup();
+    token_directories.iter().try_for_each(|directory| check_path(&directory.to_string_lossy()))?;
+    let token_directories =
+        token_directories.iter().map(|directory| quoted(&format!("{prefix}{}", directory.display())));
+    Ok(token_directories.collect::<Vec<_>>().join(" "))
+}
+
+/// Returns the `[Unit]` lines common to all services. Dependencies may become available late: accounts, the disks with
+/// tokens and configuration, and things that systemd does not track. So restarts are unlimited.
+pub fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
+    let mut mounts = format!("RequiresMountsFor={}\n", token_directories(context, "")?);
+    let config = context.options.config.clone().or_else(Config::default_path);
+    if let Some(config) = config.and_then(|config| std::path::absolute(config).ok()) {
+        mounts += &format!("RequiresMountsFor={}\n", quoted(&config.to_string_lossy()));
+    }
+    Ok(format!("After=nss-user-lookup.target\n{mounts}StartLimitIntervalSec=0\n"))
+}
+
+/// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
+pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
+
+/// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
+pub fn restart_exceptions() -> String {
+    format!("Environment={SUPERVISED_VARIABLE}=1\nRestartPreventExitStatus={EXIT_NO_RESTART} 2\n")
+}
+
+/// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
+pub fn misconfigured(failure: Failure) -> Failure {
+    if is_supervised() { failure.code(EXIT_NO_RESTART) } else { failure }
+}
+
+/// Whether binding one of these addresses needs CAP_NET_BIND_SERVICE.
+pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
+    addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
+}
+
+/// The lines that load the seal keys which are systemd credentials. Warns of a passphrase that the service will not have.
+pub fn seal_credentials(slots: &[SlotConfig]) -> String {
+    let mut lines = BTreeSet::new();
+    for slot in slots {
+        match &slot.seal {
+            SealConfig::Credential { name, .. } => {
+                lines.insert(format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%")));
+            }
+            SealConfig::Passphrase(PassphraseSource::Environment) => notice(
+                "STRONGROOM_SEAL_PASSPHRASE is not copied into the unit, which everybody can read. Name a passphrase_file \
+                 in [slot.seal], or the service cannot open the token."
+                    .into(),
+            ),
+            _ => {}
+        }
+    }
+    lines.into_iter().collect()
+}
+
+/// The hardening settings common to all services. Each unit adds its own.
+///
+/// `ProtectProc=` and `PrivateUsers=` are omitted, because a service identifies the programs that connect or hold the
+/// token file. `@chown` is allowed, because a service that runs as root must give a token's files to the token's owner.
+pub const HARDENING: &str = "LimitCORE=0
+LimitMEMLOCK=infinity
+NoNewPrivileges=yes
+LockPersonality=yes
+MemoryDenyWriteExecute=yes
+PrivateDevices=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+RestrictNamespaces=yes
+RestrictRealtime=yes
+SystemCallArchitectures=native
+SystemCallErrorNumber=EPERM
+SystemCallFilter=@system-service
+SystemCallFilter=~@privileged @resources
+SystemCallFilter=@chown
+";
+
+/// Returns the lines that hide the home and temporary directories from a service. Each is omitted if the command line
+/// or the configuration refers to a file there.
+pub fn hidden_directories(context: &mut Context, command: &UnitCommand) -> Result<String, Failure> {
+    let names = format!("{:?} {:?}", command.words(), context.config()?);
+    let settings: [(&str, &[&str]); 2] =
+        [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
+    let unused = settings.into_iter().filter(|(_, token_directories)| {
+        !token_directories.iter().any(|directory| names.contains(directory))
+    });
+    Ok(unused.map(|(line, _)| line).collect())
+}
+
+/// Returns the `User=` line for the owner of the token file. If the service ran as root, nobody else could open the
+/// files that it creates next to the token. Empty if the service runs as root, with a warning unless root owns the
+/// token.
+pub fn user_line(file: &Path) -> Result<String, Failure> {
+    let owner = match std::fs::metadata(file) {
+        Ok(metadata) => metadata.uid(),
+        Err(error) => likely_owner(file, &error)?,
+    };
+    Ok(if owner == 0 { String::new() } else { format!("User={owner}\n") })
+}
+
+/// Guesses the owner of a token that is missing or inaccessible: the owner of the nearest visible directory.
+fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
+    let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    let directory = file.ancestors().find_map(|directory| std::fs::metadata(directory).ok());
+    let folder_owner = directory.map(|directory| directory.uid()).filter(|owner| *owner != 0);
+    let file = file.display();
+    if error.kind() != ErrorKind::NotFound {
+        let cause = format!("The owner of the token {file} is unknown: {error}");
+        let owner = folder_owner.ok_or_else(|| {
+            Failure::new(format!("{cause}. Without User=, the service would run as root."))
+                .next("run this command as the token's owner, or as root.")
+        })?;
+        notice(format!("{cause}. The unit has User={owner}, the owner of its directory."));
+        return Ok(owner);
+    }
+    let owner = folder_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
+    notice(match owner {
+        0 => format!(
+            "There is no token yet at {file}, so the unit has no User=: this service would run as root. Create the token \
+             as the service's account, and print the unit again."
+        ),
+        _ => format!(
+            "There is no token yet at {file}. The unit has User={owner}: create the token as that account."
+        ),
+    });
+    Ok(owner)
+}
+
+/// As [`user_line`], for a service that others connect to: also warns if root owns the token.
+pub fn server_user_line(file: &Path) -> Result<String, Failure> {
+    let line = user_line(file)?;
+    if line.is_empty() && file.exists() {
+        notice(
+            "The token belongs to root, so the unit has no User=: this service would run as root, and others can \
+             connect to it. Give the token's directory to a dedicated account, and print the unit again."
+                .into(),
+        );
+    }
+    Ok(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exec_start_escapes_special_characters() {
+        let words = ["/opt/a$b/run", "--config", "/srv/my keys/50% \"new\"\\$HOME"].map(str::to_owned);
+        let line = r#"/opt/a$b/run --config "/srv/my keys/50%% \"new\"\\$$HOME""#;
+        assert_eq!(exec_start(&words), line);
+    }
+}

@@ -1,0 +1,38 @@
+//! The options that make a service export metrics.
+
+use crate::output::Failure;
+use std::net::SocketAddr;
+use strongroom_model::config::parse_listen_address;
+use strongroom_server::metrics_endpoint::{self, MetricsSource};
+
+#[derive(clap::Args)]
+pub struct Options {
+    /// Serve metrics (OpenMetrics) at http://ADDRESS/metrics [default: `metrics` of the configuration].
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
+    metrics: Option<SocketAddr>,
+    /// Allow a metrics address that other machines can reach.
+    #[arg(long, requires = "metrics")]
+    metrics_from_network: bool,
+}
+
+impl Options {
+    /// The address that the option or the configuration gives, if any.
+    pub fn address(&self, configured: Option<SocketAddr>) -> Result<Option<SocketAddr>, Failure> {
+        let Some(address) = self.metrics else { return Ok(configured) };
+        if !address.ip().is_loopback() && !self.metrics_from_network {
+            let port = address.port();
+            return Err(Failure::usage(format!("{address} can be reached from other machines.")).next(
+                format!(
+                    "choose a loopback address, such as 127.0.0.1:{port}, or add --metrics-from-network."
+                ),
+            ));
+        }
+        Ok(Some(address))
+    }
+
+    /// Serves the metrics until the process exits, if an option or the configuration gives an address.
+    pub fn serve(&self, configured: Option<SocketAddr>, source: impl MetricsSource) -> Result<(), Failure> {
+        let Some(address) = self.address(configured)? else { return Ok(()) };
+        Ok(metrics_endpoint::serve(address, source)?)
+    }
+}

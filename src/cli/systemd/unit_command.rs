@@ -1,0 +1,177 @@
+//! The command line that a unit file or a crontab runs. It repeats the options of the command that printed it.
+//!
+//! A command's own options are copied from what clap parsed, so a new one needs no code here. The global options are
+//! destructured without `..`, so a new one does not compile until it is handled here.
+
+use super::check_path;
+use crate::Arguments;
+use crate::context::{Context, Options};
+use crate::identity::IdentityOptions;
+use crate::output::Failure;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, CommandFactory, ValueEnum};
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use strongroom_model::config::Config;
+
+/// Captures the raw options of a command. It must be the first field of the command's arguments, because clap removes
+/// each value from the matches when it fills that value's field.
+pub struct TypedOptions(ArgMatches);
+
+impl clap::FromArgMatches for TypedOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<TypedOptions, clap::Error> {
+        Ok(TypedOptions(matches.clone()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.clone_from(matches);
+        Ok(())
+    }
+}
+
+impl clap::Args for TypedOptions {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
+/// A command line that depends on neither the working directory nor the current environment.
+pub struct UnitCommand(Vec<String>);
+
+impl UnitCommand {
+    /// The present command, such as `kms serve`, with all its options except `--print-unit`.
+    pub fn repeat(context: &mut Context, command: &[&str], typed: &TypedOptions) -> Result<Self, Failure> {
+        let mut line = UnitCommand::for_token(context)?;
+        line.add_identity(&context.options.identity)?;
+        line.add_words(command);
+        line.add_typed(command, &typed.0)?;
+        Ok(line)
+    }
+
+    /// Another command for the same token. It does not log in, so it gets no user and no password.
+    pub fn without_login(context: &mut Context, command: &[&str]) -> Result<Self, Failure> {
+        let mut line = UnitCommand::for_token(context)?;
+        line.add_words(command);
+        Ok(line)
+    }
+
+    pub fn words(&self) -> &[String] {
+        &self.0
+    }
+
+    /// The program, and the options that select the token.
+    fn for_token(context: &mut Context) -> Result<Self, Failure> {
+        // --json is the format in which the unit is printed.
+        let Options { config, slot, durability, json: _, identity: _ } = context.options.clone();
+        let mut line = UnitCommand(Vec::new());
+        if let Some(directory) = data_home(context) {
+            check_path(&directory)?;
+            line.add_words(&["/usr/bin/env", &format!("XDG_DATA_HOME={directory}")]);
+        }
+        let program = std::env::current_exe().unwrap_or_else(|_| "strongroom".into());
+        let program = program.to_string_lossy();
+        check_path(&program)?;
+        line.add_words(&[&program]);
+        config.or_else(Config::default_path).iter().try_for_each(|path| line.add_path("config", path))?;
+        slot.iter().try_for_each(|slot| line.add_value("slot", slot.to_string()))?;
+        durability.iter().try_for_each(|durability| line.add_value("durability", durability))?;
+        Ok(line)
+    }
+
+    fn add_identity(&mut self, identity: &IdentityOptions) -> Result<(), Failure> {
+        let IdentityOptions {
+            user,
+            role,
+            password_file,
+            password_fd,
+            officer_password_file,
+            officer_password_fd,
+        } = identity;
+        for (descriptor, name) in [(password_fd, "password"), (officer_password_fd, "officer-password")] {
+            if descriptor.is_some() {
+                let what = format!(
+                    "--{name}-fd cannot be used in a unit: the service will not have that descriptor."
+                );
+                return Err(Failure::usage(what).next(format!("use --{name}-file.")));
+            }
+        }
+        user.iter().try_for_each(|user| self.add_value("user", user))?;
+        let role = role.and_then(|role| role.to_possible_value());
+        role.iter().try_for_each(|role| self.add_value("role", role.get_name()))?;
+        password_file.iter().try_for_each(|path| self.add_path("password-file", path))?;
+        officer_password_file.iter().try_for_each(|path| self.add_path("officer-password-file", path))
+    }
+
+    fn add_typed(&mut self, command: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
+        // `build` has not been called on the clap command, so each subcommand lists only its own options.
+        let root = Arguments::command();
+        let description = command.iter().try_fold(&root, |parent, name| parent.find_subcommand(name));
+        for option in description.into_iter().flat_map(clap::Command::get_arguments) {
+            let id = option.get_id().as_str();
+            let Some(name) = option.get_long().filter(|name| *name != "print-unit") else { continue };
+            if matches.value_source(id) != Some(ValueSource::CommandLine) {
+                continue;
+            }
+            if !option.get_action().takes_values() {
+                self.0.push(format!("--{name}"));
+            } else if let Ok(Some(mut paths)) = matches.try_get_many::<PathBuf>(id) {
+                paths.try_for_each(|path| self.add_path(name, path))?;
+            } else {
+                matches
+                    .get_raw(id)
+                    .into_iter()
+                    .flatten()
+                    .try_for_each(|value| self.add_value(name, value))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_words(&mut self, words: &[&str]) {
+        self.0.extend(words.iter().map(|word| (*word).to_owned()));
+    }
+
+    fn add_path(&mut self, option: &str, path: &Path) -> Result<(), Failure> {
+        let path =
+            std::path::absolute(path).map_err(|error| Failure::new(format!("--{option}: {error}.")))?;
+        if ["/dev/fd", "/dev/stdin", "/proc/self"].iter().any(|own| path.starts_with(own)) {
+            let path = path.display();
+            let what = format!(
+                "--{option} {path} cannot be used in a unit: the service will not have that descriptor."
+            );
+            return Err(Failure::usage(what).next("name a regular file."));
+        }
+        self.add_value(option, path)
+    }
+
+    fn add_value(&mut self, option: &str, value: impl AsRef<OsStr>) -> Result<(), Failure> {
+        let option = format!("--{option}");
+        let value = value.as_ref().to_str().ok_or_else(|| {
+            Failure::new(format!("The value of {option} is not UTF-8, which a unit file cannot hold."))
+                .next("rename the file or directory, or use a symbolic link to it.")
+        })?;
+        check_path(value).map_err(|failure| failure.about(&option))?;
+        match value.starts_with('-') {
+            true => self.0.push(format!("{option}={value}")),
+            false => self.add_words(&[&option, value]),
+        }
+        Ok(())
+    }
+}
+
+/// The value of XDG_DATA_HOME, if a token is below it.
+///
+/// A slot without `path` has its token below XDG_DATA_HOME or HOME, which services and cron do not set. The
+/// configuration that packages install has no slot at all, so that is the usual case.
+fn data_home(context: &mut Context) -> Option<String> {
+    let directory =
+        std::path::absolute(strongroom_model::config::base_directory("XDG_DATA_HOME", ".local/share")?)
+            .ok()?;
+    let mut tokens =
+        context.config().ok()?.slots.iter().filter_map(|slot| std::path::absolute(&slot.path).ok());
+    tokens.any(|token| token.starts_with(&directory)).then(|| directory.display().to_string())
+}

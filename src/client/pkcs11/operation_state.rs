@@ -1,0 +1,122 @@
+//! C_GetOperationState and C_SetOperationState, which pkcs11-provider calls for each signature.
+//!
+//! A saved state can be restored only in the application that saved it. The client therefore keeps the journals of the
+//! most recent states, so that another application can replay them and save the state again.
+
+use crate::pkcs11::connection::host_of;
+use crate::pkcs11::function::Function;
+use crate::pkcs11::operations::Operations;
+use crate::pkcs11::recovery::{SCRATCH_ADDRESS, request, request_with_input};
+use crate::pkcs11::slot::{Call, OutputCallback, Slot};
+use crate::protocol::MemoryRegion;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+
+const MAX_SAVED_STATES: usize = 16;
+
+/// The buffer size for a saved state, in bytes. It is larger than any state.
+const STATE_BUFFER_SIZE: u64 = 8192;
+
+pub(crate) struct SavedState {
+    bytes: Vec<u8>,
+    /// The application that saved the state. `None` if that was in the parent process.
+    application: Option<u64>,
+    operations: Operations,
+}
+
+impl SavedState {
+    pub fn for_child(&self) -> SavedState {
+        SavedState { bytes: self.bytes.clone(), application: None, operations: self.operations.clone() }
+    }
+}
+
+impl Slot {
+    /// C_GetOperationState.
+    pub(crate) fn save_state(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
+        let number = call.session.ok_or(Error::SessionHandleInvalid)?;
+        let (address, mut bytes) = (call.request.words.get(1).copied().unwrap_or_default(), None);
+        let code = self.call(call, &mut |response| {
+            bytes = response.output_at(address).map(<[u8]>::to_vec);
+            deliver(response)
+        })?;
+        if let Some(bytes) = bytes.filter(|_| code == CKR_OK) {
+            let mut state = locked(&self.state);
+            let operations = state.session(number)?.operations.snapshot();
+            if state.saved.len() >= MAX_SAVED_STATES {
+                state.saved.pop_front();
+            }
+            state.saved.push_back(Arc::new(SavedState {
+                bytes,
+                application: Some(call.application),
+                operations,
+            }));
+        }
+        Ok(code)
+    }
+
+    /// C_SetOperationState.
+    pub(crate) fn restore_state(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
+        let number = call.session.ok_or(Error::SessionHandleInvalid)?;
+        let input = call.request.first_input();
+        let saved = locked(&self.state).saved.iter().find(|saved| Some(&*saved.bytes) == input).cloned();
+        let Some(saved) = saved else { return self.restore_at_any_host(call, deliver) };
+        call.host = saved.application.filter(|id| self.hosts.has_application(*id)).map(host_of);
+        let mut code = self.call(call, deliver)?;
+        if code == CKR_SAVED_STATE_INVALID {
+            let (host, bytes) = self.save_again(number, &saved)?;
+            let mut words = call.request.words.clone();
+            words.splice(1..3, [SCRATCH_ADDRESS, bytes.len() as u64]);
+            let mut again =
+                Call::new(call.function, request_with_input(call.function, words, &bytes), call.session);
+            (again.host, again.uses_session_object) = (Some(host), call.uses_session_object);
+            code = self.call(&mut again, deliver)?;
+        }
+        if code == CKR_OK {
+            locked(&self.state).session(number)?.operations.restore(&saved.operations);
+        }
+        Ok(code)
+    }
+
+    /// Restores a state whose journal the client no longer has, by trying each host until one accepts it.
+    fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
+        let mut others =
+            self.hosts.services().filter_map(|service| service.current_application()).map(host_of);
+        loop {
+            let code = self.call(call, deliver)?;
+            call.host = others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.count() > 1);
+            if call.host.is_none() {
+                return Ok(code);
+            }
+        }
+    }
+
+    /// Replays saved operations in a session, and saves them there. Returns the host and the new state. The session keeps its own
+    /// operations.
+    fn save_again(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
+        const LENGTH_ADDRESS: u64 = 8;
+        let (function, capacity) = (Function::C_GetOperationState, STATE_BUFFER_SIZE.to_le_bytes());
+        let mut save =
+            request(function, vec![0, SCRATCH_ADDRESS, LENGTH_ADDRESS], STATE_BUFFER_SIZE as usize);
+        save.memory.push(MemoryRegion {
+            address: LENGTH_ADDRESS,
+            length: capacity.len(),
+            content: Some(&capacity),
+        });
+        let (mut call, mut bytes) = (Call::new(function, save, Some(number)), Vec::new());
+        let own = locked(&self.state).session(number)?.replace_operations(saved.operations.clone());
+        let returned = self.call(&mut call, &mut |response| {
+            bytes = response.output_at(SCRATCH_ADDRESS).unwrap_or_default().to_vec();
+            Ok(())
+        });
+        locked(&self.state).session(number)?.replace_operations(own);
+        match returned? {
+            CKR_OK => Ok((host_of(call.application), bytes)),
+            // The key handle was valid when the state was saved.
+            CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
+            CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),
+            code => Err(Error::of(code)),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Read-your-writes consistency across the hosts of a cluster.
+//!
+//! A host returns a write token for each change that the program makes. Before the program's next call goes to another
+//! host, that host must have caught up with these tokens. A host's changes replicate in order, so only its latest token
+//! is kept.
+
+use crate::pkcs11::connection::{CallError, host_of};
+use crate::pkcs11::function::Function;
+use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::recovery::request_with_input;
+use crate::pkcs11::slot::Slot;
+use cryptoki_sys::CKR_PENDING;
+use std::time::Instant;
+use strongroom_base::lock::locked;
+use strongroom_model::config::MAX_HOSTS;
+
+#[derive(Clone, Default)]
+pub struct WriteTracker {
+    /// The number of changes that the program has made.
+    count: u64,
+    /// For each host: the sequence number and the write token of the last change made there.
+    last: [(u64, Vec<u8>); MAX_HOSTS],
+    /// For each host: an application, and how many of the changes it is known to have. This is tracked per application,
+    /// because a host name with several addresses may lead to a different machine next time.
+    known: [(u64, u64); MAX_HOSTS],
+    /// Changes up to this sequence number are no longer waited for.
+    abandoned: u64,
+}
+
+impl WriteTracker {
+    pub fn for_child(&self) -> WriteTracker {
+        WriteTracker { known: Default::default(), ..self.clone() }
+    }
+
+    /// Records a change that was made through this application.
+    pub fn add(&mut self, application: u64, write_token: Vec<u8>) {
+        let had_all = self.is_caught_up(application);
+        self.count += 1;
+        self.last[host_of(application)] = (self.count, write_token);
+        if had_all {
+            self.known[host_of(application)] = (application, self.count);
+        }
+    }
+
+    fn replicated_count(&self, application: u64) -> u64 {
+        let (known, count) = self.known[host_of(application)];
+        if known == application { count.max(self.abandoned) } else { self.abandoned }
+    }
+
+    pub fn is_caught_up(&self, application: u64) -> bool {
+        self.replicated_count(application) == self.count
+    }
+
+    /// Returns the write tokens of the changes that an application may still lack.
+    fn missing_write_tokens(&self, application: u64) -> Vec<u8> {
+        let later = self.last.iter().filter(|(count, _)| *count > self.replicated_count(application));
+        later.flat_map(|(_, write_token)| write_token.clone()).collect()
+    }
+}
+
+impl Slot {
+    /// Waits until this application's host has replicated the program's changes. Returns `ApplicationEnded` if it lags
+    /// behind and the caller should fail over to another host.
+    pub(crate) fn catch_up(&self, application: u64) -> Result<(), CallError> {
+        let (host, start) = (host_of(application), Instant::now());
+        let (count, write_token) = {
+            let state = locked(&self.state);
+            (state.changes.count, state.changes.missing_write_tokens(application))
+        };
+        let request = request_with_input(Function::CatchUp, vec![self.config.service_slot], &write_token);
+        let is_behind = !write_token.is_empty()
+            && self.send_request(Destination::Application(application), &request)? == CKR_PENDING;
+        if is_behind {
+            log::warn!(
+                "{} has not received the changes that this program made on other hosts",
+                self.config.service[host]
+            );
+        }
+        if is_behind && self.hosts.can_fail_over(host) {
+            self.hosts.abandon_application(application, start.elapsed());
+            return Err(CallError::ApplicationEnded);
+        }
+        let changes = &mut locked(&self.state).changes;
+        // No reachable host has the changes, so failing over would not help.
+        if is_behind {
+            changes.abandoned = count.max(changes.abandoned);
+        }
+        changes.known[host] = (application, count.max(changes.replicated_count(application)));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_write_tokens_include_latest_change_of_each_host() {
+        let [first, second, third, successor] = [0, 1, 2, MAX_HOSTS].map(|host| (MAX_HOSTS + host) as u64);
+        let mut changes = WriteTracker::default();
+        changes.add(first, vec![1]);
+        changes.add(first, vec![2]);
+        assert!(
+            changes.is_caught_up(first) && !changes.is_caught_up(second) && !changes.is_caught_up(successor)
+        );
+        changes.add(second, vec![3]);
+        assert!(!changes.is_caught_up(first) && !changes.is_caught_up(second));
+        assert_eq!(
+            [first, third, successor].map(|one| changes.missing_write_tokens(one)),
+            [vec![3], vec![2, 3], vec![2, 3]]
+        );
+    }
+}

@@ -1,0 +1,185 @@
+//! Health checks, which distinguish a busy service from one that hangs because it was stopped or its host is
+//! overloaded.
+//!
+//! A call may take minutes, for example to generate an 8192-bit RSA key, but it blocks only its own connection. So when
+//! no data has arrived for a while, the client probes the service over a separate connection.
+
+use crate::transport::polling::{ConnectAttempt, next_finished};
+use crate::transport::resolver;
+use crate::transport::socket::open;
+use crate::transport::stream::{NO_SIGPIPE, Stream};
+use rustix::event::PollFlags;
+use rustix::net::send;
+use std::io::{Error, ErrorKind, Read, Result, Write};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// The first byte of a connection that requests a health check or the list of connected clients. p11-kit clients send
+/// their protocol version instead, which is small.
+pub const STATUS_REQUEST_BYTE: u8 = 0xff;
+
+/// How long a call on a Unix socket may receive nothing before the service gets a health check.
+const SOCKET_IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+/// How long a call to a remote host may receive nothing before a health check. It is short because a host can die
+/// without closing its connections.
+const HOST_IDLE_INTERVAL: Duration = Duration::from_millis(400);
+/// The default timeout of a health check.
+pub const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
+/// The handshake timeout on a Unix socket. It equals the time that systemd allows a service to start.
+pub const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The timeout of a health check while failover to another host is possible. It allows for one lost packet.
+pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The timeout of a health probe that only checks whether a host or address is available again.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Probes all of these addresses in parallel, and returns those that respond, the fastest first. Each has `timeout` to
+/// connect, and the same again to respond. Closing the connection counts as a response.
+pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAddr> {
+    let start = |address: &SocketAddr| ConnectAttempt::start(*address, timeout).ok();
+    let (mut attempts, mut responsive) = (addresses.iter().filter_map(start).collect(), Vec::new());
+    while let Some(finished) = next_finished(&mut attempts, None) {
+        let Ok(attempt) = finished else { continue };
+        if attempt.events == PollFlags::IN {
+            responsive.push(attempt.address);
+        } else if send(&attempt.socket, &[STATUS_REQUEST_BYTE], NO_SIGPIPE).is_ok() {
+            attempts.push(ConnectAttempt {
+                events: PollFlags::IN,
+                deadline: Instant::now() + timeout,
+                ..attempt
+            });
+        }
+    }
+    responsive
+}
+
+/// Whether a health check of the service at a Unix socket times out. Other failures are detected by the connections
+/// themselves.
+pub(crate) fn is_socket_unresponsive(path: &Path, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    let asked = open(path, timeout).map(Stream::plain).and_then(|mut stream| {
+        stream.set_deadline(Some(deadline))?;
+        stream.write_all(&[STATUS_REQUEST_BYTE])?;
+        stream.read(&mut [0])
+    });
+    asked.is_err_and(|error| clarify_timeout(error).kind() == ErrorKind::TimedOut)
+}
+
+/// Turns the `WouldBlock` of an expired socket timeout, whose message is misleading, into a readable `TimedOut` error.
+pub fn clarify_timeout(error: Error) -> Error {
+    let hangs = error.kind() == ErrorKind::WouldBlock;
+    if hangs { Error::new(ErrorKind::TimedOut, "it does not answer") } else { error }
+}
+
+/// Checks the health of the service at the other end of a connection.
+pub(crate) struct HealthMonitor {
+    endpoint: Endpoint,
+    /// The timeout of a health check.
+    pub probe_timeout: Duration,
+}
+
+enum Endpoint {
+    Socket(PathBuf),
+    /// `HOST:PORT`, and the resolved address that the connection uses.
+    Host(String, SocketAddr),
+}
+
+impl HealthMonitor {
+    pub fn for_socket(path: &Path) -> HealthMonitor {
+        HealthMonitor { endpoint: Endpoint::Socket(path.to_owned()), probe_timeout: HEALTH_CHECK_TIMEOUT }
+    }
+
+    pub fn for_host(host: &str, address: SocketAddr, probe_timeout: Duration) -> HealthMonitor {
+        HealthMonitor { endpoint: Endpoint::Host(host.to_owned(), address), probe_timeout }
+    }
+
+    /// The address at the other end of a TCP connection.
+    pub fn peer(&self) -> Option<SocketAddr> {
+        match self.endpoint {
+            Endpoint::Socket(_) => None,
+            Endpoint::Host(_, address) => Some(address),
+        }
+    }
+
+    /// How long the connection may be idle during a call before a health check is due.
+    pub fn idle_interval(&self) -> Duration {
+        match self.endpoint {
+            Endpoint::Socket(_) => SOCKET_IDLE_INTERVAL,
+            Endpoint::Host(..) => HOST_IDLE_INTERVAL,
+        }
+    }
+
+    /// Runs a health check. Returns `TimedOut` if the service does not respond within the timeout, or by the deadline.
+    pub fn check(&self, deadline: Option<Instant>) -> Result<()> {
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let timeout = left.map_or(self.probe_timeout, |left| left.min(self.probe_timeout));
+        let is_alive = match &self.endpoint {
+            Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
+            Endpoint::Host(host, address) => is_worth_waiting_for(host, *address, timeout),
+        };
+        let hangs = "it hangs: no response arrived, and it does not respond to other connections either";
+        if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
+    }
+}
+
+/// Whether this address of a host responds within the timeout. It gets only [`FAILOVER_TIMEOUT`] if another address of
+/// the same name responds. That must be checked, because both may belong to the same stalled machine.
+fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
+    // Twice, because a packet may be lost.
+    let responds = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
+    let mut others = resolver::cached_addresses(host);
+    others.retain(|other| *other != address);
+    if !others.is_empty() && timeout > FAILOVER_TIMEOUT {
+        if responds(FAILOVER_TIMEOUT) {
+            return true;
+        }
+        // Probe it once more together with the others, in case the machine has just resumed.
+        let responsive = probe(&[&others[..], &[address]].concat(), PROBE_TIMEOUT);
+        if responsive.contains(&address) {
+            return true;
+        }
+        if let Some(other) = responsive.first() {
+            resolver::demote(host, address);
+            resolver::promote(host, *other);
+            return false;
+        }
+        timeout = timeout.saturating_sub(FAILOVER_TIMEOUT + PROBE_TIMEOUT);
+    }
+    let is_alive = responds(timeout);
+    if !is_alive {
+        resolver::demote(host, address);
+    }
+    is_alive
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::UnixListener;
+
+    /// Reads the response to a call that outlasts the idle interval. `is_alive`: the service responds to health checks.
+    fn read(is_alive: bool) -> Result<usize> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        let listener = UnixListener::bind(&path).unwrap();
+        let mut client = Stream::plain(open(&path, SERVICE_START_TIMEOUT).unwrap());
+        client.monitor(HealthMonitor::for_socket(&path)).unwrap();
+        let (call, _) = listener.accept().unwrap();
+        std::thread::scope(|scope| {
+            if is_alive {
+                scope.spawn(|| {
+                    drop(listener.accept().unwrap());
+                    (&call).write_all(b"answer").unwrap();
+                });
+            }
+            client.read(&mut [0; 9])
+        })
+    }
+
+    #[test]
+    fn slow_call_completes_but_hung_service_times_out() {
+        assert_eq!(read(true).unwrap(), 6);
+        assert_eq!(read(false).unwrap_err().kind(), ErrorKind::TimedOut);
+    }
+}

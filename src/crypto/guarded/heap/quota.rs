@@ -1,0 +1,124 @@
+//! Per-account heap quotas. A service serves programs of several accounts, and none may use up all of its memory.
+//!
+//! Each block ends with a tag that identifies its owner, because the thread that frees it may be working for another
+//! owner. Each thread batches its allocations and frees, and periodically adds them to the totals.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
+
+/// The ID of a quota owner. [`UNMETERED`] has no total and no limit. [`EXEMPT_FROM_TOTAL`] has the per-owner limit, but
+/// does not count towards the shared one.
+pub type QuotaOwner = u16;
+pub const UNMETERED: QuotaOwner = 0;
+pub const EXEMPT_FROM_TOTAL: QuotaOwner = 1;
+/// The highest valid owner ID.
+pub const MAX_OWNER: QuotaOwner = 255;
+
+/// The size of the owner tag that follows each block.
+pub const TAG_SIZE: usize = size_of::<QuotaOwner>();
+
+/// How many bytes a thread accumulates before it updates the totals.
+const FLUSH_THRESHOLD: isize = 64 << 10;
+
+/// Whether accounting is enabled, as it is in a service.
+static ENABLED: AtomicBool = AtomicBool::new(false);
+/// The bytes in use per owner. Entry 0 is the sum of all owners except [`EXEMPT_FROM_TOTAL`].
+static USED: [AtomicIsize; MAX_OWNER as usize + 1] = [const { AtomicIsize::new(0) }; MAX_OWNER as usize + 1];
+/// The limit per owner. `TOTAL_LIMIT` is the limit for the sum.
+static PER_OWNER_LIMIT: AtomicIsize = AtomicIsize::new(0);
+static TOTAL_LIMIT: AtomicIsize = AtomicIsize::new(0);
+
+thread_local! {
+    /// This thread's current owner, and the bytes not yet added to the totals.
+    static THREAD_USAGE: Cell<(QuotaOwner, isize)> = const { Cell::new((UNMETERED, 0)) };
+}
+
+/// Enables accounting. `each` is the limit in bytes per owner, and `all` the limit for their sum.
+pub fn enable(each: usize, all: usize) {
+    PER_OWNER_LIMIT.store(each as isize, Relaxed);
+    TOTAL_LIMIT.store(all as isize, Relaxed);
+    ENABLED.store(true, Relaxed);
+}
+
+/// Charges this thread's future allocations to `owner`. Returns the previous owner.
+pub fn set_thread_owner(owner: QuotaOwner) -> QuotaOwner {
+    let (before, pending) = THREAD_USAGE.replace((owner, 0));
+    add(before, pending);
+    before
+}
+
+/// Whether this thread's owner may allocate `more` bytes.
+#[inline]
+pub fn can_allocate(more: usize) -> bool {
+    !ENABLED.load(Relaxed) || is_within_quota(more)
+}
+
+#[cold]
+fn is_within_quota(more: usize) -> bool {
+    let (owner, _) = THREAD_USAGE.get();
+    let fits = |used: &AtomicIsize, limit: &AtomicIsize| {
+        used.load(Relaxed).saturating_add_unsigned(more) <= limit.load(Relaxed)
+    };
+    match owner {
+        UNMETERED => true,
+        EXEMPT_FROM_TOTAL => fits(&USED[usize::from(owner)], &PER_OWNER_LIMIT),
+        _ => fits(&USED[usize::from(owner)], &PER_OWNER_LIMIT) && fits(&USED[0], &TOTAL_LIMIT),
+    }
+}
+
+/// Adjusts the shared total, for memory that is not yet assigned to an owner.
+pub fn add_to_total(bytes: isize) {
+    USED[0].fetch_add(bytes, Relaxed);
+}
+
+fn add(owner: QuotaOwner, bytes: isize) {
+    if owner != UNMETERED {
+        USED[usize::from(owner)].fetch_add(bytes, Relaxed);
+        if owner != EXEMPT_FROM_TOTAL {
+            USED[0].fetch_add(bytes, Relaxed);
+        }
+    }
+}
+
+fn record_usage(owner: QuotaOwner, bytes: isize) {
+    let (own, pending) = THREAD_USAGE.get();
+    let sum = pending + bytes;
+    if owner != own {
+        add(owner, bytes);
+    } else if sum.abs() < FLUSH_THRESHOLD {
+        THREAD_USAGE.set((own, sum));
+    } else {
+        THREAD_USAGE.set((own, 0));
+        add(own, sum);
+    }
+}
+
+/// Tags a new block with this thread's owner, and charges it to that owner.
+///
+/// # Safety
+/// The block has `size` bytes, followed by space for the tag.
+#[inline]
+pub unsafe fn tag_block(start: *mut u8, size: usize) {
+    let mut owner = UNMETERED;
+    if ENABLED.load(Relaxed) {
+        (owner, _) = THREAD_USAGE.get();
+        record_usage(owner, size as isize);
+    }
+    // SAFETY: guaranteed by the caller.
+    unsafe { start.add(size).cast::<QuotaOwner>().write_unaligned(owner) };
+}
+
+/// Credits a freed block to the owner in its tag.
+///
+/// # Safety
+/// The block was tagged with this size.
+#[inline]
+pub unsafe fn untag_block(start: *mut u8, size: usize) {
+    if ENABLED.load(Relaxed) {
+        // SAFETY: guaranteed by the caller.
+        let owner = unsafe { start.add(size).cast::<QuotaOwner>().read_unaligned() };
+        if owner != UNMETERED {
+            record_usage(owner, -(size as isize));
+        }
+    }
+}

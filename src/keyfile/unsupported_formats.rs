@@ -1,0 +1,258 @@
+//! Recognises file formats that `key import` does not support, so that the error can name the format and a command that
+//! converts it. To add a format, add a row to `FORMATS`.
+
+use crate::diagnosis::truncated;
+use crate::pem;
+use crate::read::{SUPPORTED_KEYS_ADVICE, import_error, is_text};
+use std::path::Path;
+use strongroom_base::path::quoted;
+use strongroom_base::problem::Problem;
+
+/// How a file format is detected.
+enum Detector {
+    /// The file starts with these bytes.
+    Prefix(&'static [u8]),
+    /// A predicate on the file's bytes, for formats without one fixed prefix.
+    Predicate(fn(&[u8]) -> bool),
+    /// The file's text contains this string.
+    Substring(&'static str),
+    /// The label of a PEM block starts with this string.
+    PemLabel(&'static str),
+}
+
+use Detector::{PemLabel, Predicate, Prefix, Substring};
+
+struct UnsupportedFormat {
+    detector: Detector,
+    description: &'static str,
+    /// Advice for the user. `FILE` is replaced by the file's path.
+    advice: &'static str,
+}
+
+const fn form(detector: Detector, what: &'static str, next: &'static str) -> UnsupportedFormat {
+    UnsupportedFormat { detector, description: what, advice: next }
+}
+
+pub const CSR_LABEL: &str = "CERTIFICATE REQUEST";
+pub const CRL_LABEL: &str = "X509 CRL";
+pub const DSA: &str = "DSA PRIVATE KEY";
+pub const DH_PARAMETERS: &str = "DH PARAMETERS";
+pub const DSA_PARAMETERS: &str = "DSA PARAMETERS";
+pub const EC_PARAMETERS: &str = "EC PARAMETERS";
+
+const CSR_DESCRIPTION: &str = "a certificate request, not a key";
+const CSR_ADVICE: &str = "import the certificate that the CA issues for it.";
+const DH_GROUP: &str = "Diffie-Hellman parameters, not a key";
+const IMPORT_KEY_ADVICE: &str = "import the key itself.";
+const OPENPGP: &str = "a key of OpenPGP";
+const GNUPG_ADVICE: &str = "leave it in GnuPG; generate a new key in Strongroom.";
+const NEBULA: &str = "a Nebula key or certificate";
+const COSIGN: &str = "a key of cosign";
+const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
+const AGE: &str = "encrypted by age";
+const AGE_ADVICE: &str = "`age --decrypt --output new.pem FILE` decrypts it.";
+const NEW_KEY_ADVICE: &str = "it cannot be exported; generate a new key in Strongroom.";
+
+const FORMATS: &[UnsupportedFormat] = &[
+    form(
+        Prefix(b"\xfe\xed\xfe\xed"),
+        "a Java key store (JKS)",
+        "`keytool -importkeystore -srckeystore FILE -destkeystore new.p12 -deststoretype PKCS12` converts it.",
+    ),
+    form(
+        Prefix(b"\xce\xce\xce\xce"),
+        "a Java key store (JCEKS)",
+        "`keytool -importkeystore -srckeystore FILE -srcstoretype JCEKS -destkeystore new.p12 -deststoretype PKCS12` \
+         converts it.",
+    ),
+    form(
+        // The format version, followed by the salt length.
+        Predicate(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
+        "a Bouncy Castle key store (BKS)",
+        "`keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore new.p12 -deststoretype PKCS12 \
+         -provider org.bouncycastle.jce.provider.BouncyCastleProvider -providerpath bcprov.jar` converts it.",
+    ),
+    form(
+        Prefix(b"SQLite format 3\0"),
+        "a database, perhaps another token's",
+        "`strongroom key import pkcs11 MODULE` imports a token's keys through its PKCS#11 library.",
+    ),
+    form(
+        Prefix(b"\x1e\xf1\xb5\xb0"),
+        "a Windows private key (PVK)",
+        "`openssl rsa -provider legacy -provider default -inform PVK -in FILE -out new.pem` converts it.",
+    ),
+    form(
+        Prefix(b"\x07\x02\0\0"),
+        "a Windows private key (a key blob)",
+        "`openssl rsa -inform MSBLOB -in FILE -out new.pem` converts it.",
+    ),
+    form(
+        Prefix(b"\x06\x02\0\0"),
+        "a Windows public key (a key blob)",
+        "`openssl rsa -pubin -inform MSBLOB -in FILE -out new.pem` converts it.",
+    ),
+    form(
+        Predicate(|bytes| matches!(bytes, [0, 0, 0, 7 | 11 | 19, b's' | b'e', b's' | b'c', b'h' | b'd', ..])),
+        "a key of Dropbear",
+        "`dropbearconvert dropbear openssh FILE new` converts it.",
+    ),
+    // An old-format, version 4 secret-key or public-key packet, with a length field of one or two bytes.
+    form(
+        Predicate(|bytes| matches!(bytes, [0x94 | 0x98, _, 4, ..] | [0x95 | 0x99, _, _, 4, ..])),
+        OPENPGP,
+        GNUPG_ADVICE,
+    ),
+    // The MAC also covers the comment, whose encoding depends on the Windows system that wrote the file.
+    form(
+        Predicate(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
+        "a PuTTY key whose comment is not in UTF-8",
+        "`puttygen FILE -O private-openssh -o new` converts it.",
+    ),
+    form(Prefix(b"== ed25519v1-secret"), "a key of Tor", NEW_KEY_ADVICE),
+    form(
+        Prefix(b"$ANSIBLE_VAULT;"),
+        "encrypted by Ansible",
+        "`ansible-vault decrypt --output new.pem FILE` decrypts it.",
+    ),
+    form(Prefix(b"age-encryption.org/"), AGE, AGE_ADVICE),
+    form(Substring("AGE-SECRET-KEY-"), "a key of age", NEW_KEY_ADVICE),
+    form(Substring("untrusted comment: minisign"), "a key of minisign", NEW_KEY_ADVICE),
+    form(Substring("untrusted comment: signify"), "a key of signify", NEW_KEY_ADVICE),
+    form(Substring("[Interface]"), "a configuration of WireGuard", NEW_KEY_ADVICE),
+    form(
+        Substring("<RSAKeyValue>"),
+        "a .NET key (RSAKeyValue)",
+        "in PowerShell, `$key = [Security.Cryptography.RSA]::Create(); $key.FromXmlString((Get-Content -Raw FILE)); \
+         $key.ExportPkcs8PrivateKeyPem() > new.pem` converts it.",
+    ),
+    form(
+        Substring("Private-key-format: v1"),
+        "a BIND DNSSEC key",
+        "generate a new key in Strongroom; BIND can sign with it through PKCS#11.",
+    ),
+    form(Substring("-cert-v01@openssh.com "), "an OpenSSH certificate, not a key", IMPORT_KEY_ADVICE),
+    form(
+        Substring("\"encrypted_key\""),
+        "an encrypted JSON Web Key",
+        "`step crypto jwe decrypt < FILE > new.json` decrypts it.",
+    ),
+    form(Prefix(b"{"), "JSON without a valid JSON Web Key", "export the key as PEM from its source."),
+    form(
+        Substring("pkcs7-signature"),
+        "a signed S/MIME message",
+        "`openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its certificates.",
+    ),
+    form(
+        Substring("pkcs7-mime"),
+        "an S/MIME message",
+        "if it is signed, `openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its \
+         certificates.",
+    ),
+    form(
+        Substring("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY"),
+        "an SSH.com private key",
+        "`puttygen FILE -O private-openssh -o new` converts it.",
+    ),
+    form(
+        Prefix(b"SSH PRIVATE KEY FILE FORMAT 1"),
+        "an SSH version 1 key",
+        "generate a new key in Strongroom.",
+    ),
+    form(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
+    form(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
+    form(PemLabel(CRL_LABEL), "a certificate revocation list, not a key", "leave it where programs read it."),
+    form(PemLabel(DH_PARAMETERS), DH_GROUP, IMPORT_KEY_ADVICE),
+    form(PemLabel("X9.42 DH PARAMETERS"), DH_GROUP, IMPORT_KEY_ADVICE),
+    form(PemLabel(DSA_PARAMETERS), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
+    form(PemLabel(EC_PARAMETERS), "EC parameters (a curve), not a key", IMPORT_KEY_ADVICE),
+    form(PemLabel(DSA), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
+    form(PemLabel("DSA PUBLIC KEY"), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
+    form(PemLabel("PGP SIGN"), "an OpenPGP signature, not a key", "`gpg --verify FILE` checks it."),
+    form(PemLabel("SSH SIGNATURE"), "an OpenSSH signature, not a key", "`ssh-keygen -Y verify` checks it."),
+    form(PemLabel("OpenVPN"), "an OpenVPN static key", NEW_KEY_ADVICE),
+    form(PemLabel("TSS2"), "a key that is bound to a TPM", NEW_KEY_ADVICE),
+    form(PemLabel("PGP PRIVATE KEY"), OPENPGP, GNUPG_ADVICE),
+    form(PemLabel("PGP PUBLIC KEY"), OPENPGP, "GnuPG keeps it."),
+    form(
+        PemLabel("PGP MESSAGE"),
+        "encrypted by OpenPGP",
+        "`gpg --output new.pem --decrypt FILE` decrypts it.",
+    ),
+    form(PemLabel("AGE ENCRYPTED FILE"), AGE, AGE_ADVICE),
+    form(PemLabel("ENCRYPTED COSIGN"), COSIGN, COSIGN_ADVICE),
+    form(PemLabel("ENCRYPTED SIGSTORE"), COSIGN, COSIGN_ADVICE),
+    form(PemLabel("NEBULA"), NEBULA, NEW_KEY_ADVICE),
+];
+
+fn format_error(path: &Path, form: &UnsupportedFormat) -> Problem {
+    import_error(path, &format!("it is {}", form.description))
+        .next(form.advice.replace("FILE", &quoted(path)))
+}
+
+fn known(path: &Path, is_match: impl Fn(&Detector) -> bool) -> Option<Problem> {
+    FORMATS.iter().find(|form| is_match(&form.detector)).map(|form| format_error(path, form))
+}
+
+/// Returns the error for a file in a known but unsupported format, or `None` if the format is not recognised. `text` is
+/// the file's content if it is a text file.
+pub fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
+    let is_incomplete =
+        || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof());
+    if text.starts_with(['{', '[']) && is_incomplete() {
+        return Some(truncated(path, "its JSON is incomplete"));
+    }
+    known(path, |detector| match detector {
+        Prefix(start) => bytes.starts_with(start),
+        Predicate(is_like) => is_like(bytes),
+        Substring(words) => text.contains(words),
+        PemLabel(_) => false,
+    })
+}
+
+/// Returns the error for a file whose format is not recognised at all.
+pub fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
+    if !bytes.trim_ascii().is_empty() && pem::BEGIN.as_bytes().starts_with(bytes.trim_ascii()) {
+        return truncated(path, "it ends within its first line");
+    } else if bytes.windows(pem::END.len()).any(|window| window == pem::END.as_bytes()) {
+        return truncated(path, "its PEM has no BEGIN line");
+    }
+    let failure = import_error(path, "this is neither PEM nor DER");
+    match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes) {
+        true => failure.next(format!(
+            "if it is a secret key: `strongroom key import secret {} --key-type aes`.",
+            quoted(path)
+        )),
+        false => failure,
+    }
+}
+
+/// Returns the error for a PEM block that cannot be imported.
+pub fn block(path: &Path, tag: &str) -> Problem {
+    let known = known(path, |detector| matches!(detector, PemLabel(block) if tag.starts_with(block)));
+    known.unwrap_or_else(|| {
+        import_error(path, &format!("it holds a PEM block {tag:?}, which is not supported"))
+    })
+}
+
+/// Returns the error for a text whose blocks do not parse as PEM, such as OpenPGP's ASCII armour.
+pub fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
+    let text = pem::text(text).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    if pem::is_truncated(&text) {
+        return truncated(path, "a PEM block has no END line");
+    }
+    let known = known(
+        path,
+        |detector| matches!(detector, PemLabel(block) if text.contains(&format!("-----BEGIN {block}"))),
+    );
+    known.unwrap_or_else(|| {
+        import_error(path, "its PEM is damaged: a line is missing, or has characters that are not base64")
+    })
+}
+
+/// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
+pub fn unsupported_encryption_error(path: &Path, what: &str) -> Problem {
+    let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
+    import_error(path, what).next(format!("`{command} {} -out new.pem` re-encrypts it.", quoted(path)))
+}

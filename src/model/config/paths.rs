@@ -1,0 +1,68 @@
+//! Default paths of the configuration and the tokens, and access to environment variables.
+
+#[cfg(windows)]
+use crate::config::windows::find as usual;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The configuration file to read, if there is one.
+pub(super) fn find(argument: Option<&str>) -> Option<PathBuf> {
+    if let Some(text) = argument {
+        let path = Path::new(text.strip_prefix("config=").unwrap_or(text));
+        if text.starts_with("config=") || path.is_file() {
+            return Some(path.to_owned());
+        }
+    }
+    find_default()
+}
+
+#[cfg(unix)]
+fn find_default() -> Option<PathBuf> {
+    if let Some(path) = variable("STRONGROOM_CONFIG") {
+        return Some(path.into());
+    }
+    let home = base_directory("XDG_CONFIG_HOME", ".config")
+        .map(|directory| directory.join("strongroom/config.toml"));
+    [home, Some("/etc/strongroom/config.toml".into())].into_iter().flatten().find(|path| path.is_file())
+}
+
+static DISTRUSTED: AtomicBool = AtomicBool::new(false);
+
+/// Ignores the environment from now on. For a program with more rights than the user who started it (set-user-ID,
+/// file capabilities): this user could make it open files through the environment.
+pub fn distrust_environment() {
+    DISTRUSTED.store(true, Ordering::Relaxed);
+}
+
+/// A variable of the environment that is set and not empty.
+pub fn variable(name: &str) -> Option<OsString> {
+    if DISTRUSTED.load(Ordering::Relaxed) {
+        return None;
+    }
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// Returns an XDG base directory: the value of the variable, or else a directory under `HOME`.
+pub fn base_directory(variable: &str, under_home: &str) -> Option<PathBuf> {
+    let set = |name: &str| self::variable(name).map(PathBuf::from);
+    set(variable).or_else(|| set("HOME").map(|home| home.join(under_home)))
+}
+
+/// Resolves a path from the configuration file. A leading `~` or `$HOME` is the home directory, and a relative path
+/// starts at `directory`.
+pub(super) fn resolve_path(directory: &Path, path: &Path) -> PathBuf {
+    let plain = directory.join(path);
+    let below = ["~", "$HOME", "${HOME}"].iter().find_map(|home| path.strip_prefix(home).ok());
+    match (below, variable("HOME")) {
+        // Earlier versions created a directory literally named `~`, which may still contain tokens.
+        (Some(below), Some(home)) if !plain.exists() => Path::new(&home).join(below),
+        _ => plain,
+    }
+}
+
+/// The directory for tokens whose path is not configured.
+pub(super) fn data_directory() -> PathBuf {
+    base_directory("XDG_DATA_HOME", ".local/share")
+        .map_or_else(|| "/var/lib/strongroom".into(), |directory| directory.join("strongroom"))
+}

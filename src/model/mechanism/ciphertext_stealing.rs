@@ -1,0 +1,99 @@
+//! AES with ciphertext stealing: the output is as long as the input, without padding. CTS (PKCS#11 3.2 §6.15) is SP
+//! 800-38A's CBC-CS1, as in NSS and Kryoptic: the shortened block stands before the last one. XTS (§6.14) is for disks.
+
+use super::operation::BufferedTransform;
+use super::{Key, Mechanism, ParamShape, Params, Transform, row, secret};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::{BlockCipher, xts};
+use strongroom_crypto::{Direction, Mode, Secret, types};
+
+const BLOCK: usize = 16;
+
+/// One direction of CTS or XTS, which need their data in one piece.
+fn buffered_cipher(
+    direction: Direction,
+    f: impl Fn(&[u8], &mut [u8]) -> Result<()> + Send + 'static,
+) -> Box<dyn Transform> {
+    let wrong_length = match direction {
+        Direction::Encrypt => Error::DataLenRange,
+        Direction::Decrypt => Error::EncryptedDataLenRange,
+    };
+    Box::new(BufferedTransform::new(
+        |input| input,
+        move |input, out| {
+            if input.len() < BLOCK {
+                return Err(wrong_length);
+            }
+            f(input, &mut out[..input.len()])?;
+            Ok(input.len())
+        },
+    ))
+}
+
+fn cts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
+    Ok(buffered_cipher(direction, move |input, out| {
+        let mut cipher = BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?;
+        match (input.len() % BLOCK, direction) {
+            (0, _) => cipher.update(input, out),
+            (tail, Direction::Encrypt) => seal(&mut cipher, tail, input, out),
+            (tail, Direction::Decrypt) => open(&mut cipher, &key, tail, input, out),
+        }
+    }))
+}
+
+/// Encrypts. The last piece, `tail` bytes, is filled up with zeros, and the block before it is shortened to `tail`
+/// bytes.
+fn seal(cipher: &mut BlockCipher, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
+    let (whole, rest) = input.split_at(input.len() - tail);
+    cipher.update(whole, &mut out[..whole.len()])?;
+    let (mut last, mut sealed) = ([0; BLOCK], [0; BLOCK]);
+    last[..tail].copy_from_slice(rest);
+    cipher.update(&last, &mut sealed)?;
+    out[input.len() - BLOCK..].copy_from_slice(&sealed);
+    Ok(())
+}
+
+/// Decrypts. The last block alone, decrypted without chaining, ends in the bytes that the shortened block lacks.
+fn open(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
+    let (whole, rest) = input.split_at(input.len() - BLOCK - tail);
+    let (cut, last) = rest.split_at(tail);
+    let mut previous = [0; BLOCK];
+    BlockCipher::new(Mode::Ecb, Direction::Decrypt, key.value(), &[])?.update(last, &mut previous)?;
+    previous[..tail].copy_from_slice(cut);
+    let (begin, end) = out.split_at_mut(whole.len());
+    cipher.update(whole, begin)?;
+    let mut plain = [0; 2 * BLOCK];
+    cipher.update(&[&previous, last].concat(), &mut plain)?;
+    end.copy_from_slice(&plain[..BLOCK + tail]);
+    Ok(())
+}
+
+/// XTS over one data unit, whose number is the parameter.
+fn aes_xts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Iv(unit) = params else { return Err(Error::MechanismParamInvalid) };
+    let unit: [u8; BLOCK] = unit[..].try_into().map_err(|_| Error::MechanismParamInvalid)?;
+    Ok(buffered_cipher(direction, move |input, out| xts::run_unit(direction, key.value(), &unit, input, out)))
+}
+
+/// The two keys of XTS, which must differ.
+fn generate_xts(length: usize) -> Result<Secret> {
+    loop {
+        let key = Secret::random(length)?;
+        if types::is_xts_key(&key) {
+            return Ok(key);
+        }
+    }
+}
+
+const XTS_SIZES: (u64, u64) = (32, 64);
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_AES_CTS, ParamShape::Iv(BLOCK), &[CKK_AES], (16, 32), true, cipher: cts),
+    row!(CKM_AES_XTS_KEY_GEN, ParamShape::None, &[CKK_AES_XTS], XTS_SIZES, true, generate: |_, template| {
+        generate_xts(secret::length(template, |length| matches!(length, 32 | 64))?)
+    }),
+    row!(CKM_AES_XTS, ParamShape::Iv(BLOCK), &[CKK_AES_XTS], XTS_SIZES, true, cipher: aes_xts),
+];

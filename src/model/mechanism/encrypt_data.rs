@@ -1,0 +1,45 @@
+//! Derives keys by encrypting data (PKCS#11 3.2 §6.44): diversification, as smart cards and payment systems do it. A
+//! base key that may also encrypt would reveal the derived keys: `token/policy/attacks.rs` has a rule about that.
+
+use super::{Key, Mechanism, ParamShape, Params, row};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::BlockCipher;
+use strongroom_crypto::{Direction, Mode, Secret};
+
+const KEYS: &[u64] = &[CKK_AES];
+const SIZES: (u64, u64) = (16, 32);
+const BLOCK: usize = 16;
+
+/// The leading bytes of the ciphertext, as many as the new key needs; `DataLenRange` if the data is shorter than that.
+fn derive_by_encryption(
+    key: &Key,
+    mode: Mode,
+    iv: &[u8],
+    data: &[u8],
+    length: Option<usize>,
+) -> Result<Secret> {
+    if data.is_empty() || !data.len().is_multiple_of(BLOCK) {
+        return Err(Error::MechanismParamInvalid);
+    }
+    let mut out = Secret::zeroed(data.len());
+    BlockCipher::new(mode, Direction::Encrypt, key.value(), iv)?.update(data, &mut out)?;
+    if length.is_some_and(|length| length > out.len()) {
+        return Err(Error::DataLenRange);
+    }
+    out.truncate(length.unwrap_or(out.len()));
+    Ok(out)
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_AES_ECB_ENCRYPT_DATA, ParamShape::StringData, KEYS, SIZES, false,
+    derive: |key, params, length| match params {
+        Params::Other(data) => derive_by_encryption(key, Mode::Ecb, &[], data.bytes()?, length),
+        _ => Err(Error::MechanismParamInvalid),
+    }),
+    row!(CKM_AES_CBC_ENCRYPT_DATA, ParamShape::CbcData, KEYS, SIZES, false,
+    derive: |key, params, length| match params {
+        Params::CbcData { iv, data } => derive_by_encryption(key, Mode::Cbc, &iv, &data, length),
+        _ => Err(Error::MechanismParamInvalid),
+    }),
+];

@@ -1,0 +1,55 @@
+//! A small cache of validated templates. Programs create many secret keys from few templates, and the result of
+//! validation depends only on its inputs.
+
+use super::{CallerRole, ObjectBuilder, Origin};
+use crate::object::{Object, Template, Value};
+use cryptoki_sys::CKO_SECRET_KEY;
+use std::sync::Mutex;
+
+/// The origin, the mechanism's class and key type, and the caller's role.
+pub type CreationContext = (Origin, Option<u64>, Option<u64>, CallerRole);
+
+/// Everything that the validation of a template depends on.
+#[derive(PartialEq)]
+pub struct CacheKey {
+    pub context: CreationContext,
+    pub template: Template,
+}
+
+const CACHE_SIZE: usize = 4;
+
+struct TemplateCache {
+    entries: [Option<(CacheKey, Object)>; CACHE_SIZE],
+    next: usize,
+}
+
+/// Only ever accessed with `try_lock`, because a forked child may inherit it locked forever.
+static CACHE: Mutex<TemplateCache> =
+    Mutex::new(TemplateCache { entries: [const { None }; CACHE_SIZE], next: 0 });
+
+/// Returns the cached builder for this key, reusing the template's allocation. On a miss, returns the key.
+pub fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
+    let Ok(recent) = CACHE.try_lock() else { return Err(cache_key) };
+    match recent.entries.iter().flatten().find(|(before, _)| *before == cache_key) {
+        Some((_, object)) => Ok(ObjectBuilder {
+            object: object.clone_into_buffer(cache_key.template),
+            origin: cache_key.context.0,
+        }),
+        None => Err(cache_key),
+    }
+}
+
+/// Whether a template has only flags and numbers, and so no secret.
+pub fn is_cacheable(template: &Template) -> bool {
+    template.iter().all(|(_, value)| matches!(value, Value::Bool(_) | Value::Ulong(_)))
+}
+
+pub fn insert(cache_key: CacheKey, draft: &ObjectBuilder) {
+    if draft.object.class() == CKO_SECRET_KEY
+        && let Ok(mut recent) = CACHE.try_lock()
+    {
+        let index = recent.next;
+        recent.entries[index] = Some((cache_key, draft.object.clone()));
+        recent.next = (index + 1) % CACHE_SIZE;
+    }
+}

@@ -1,0 +1,487 @@
+//! A randomised convergence test of whole tokens on three hosts.
+//!
+//! Users create, change, share, transfer and destroy objects. They are locked and unlocked, get temporary passwords,
+//! and choose new ones, which replaces their keys. Officers are created and deleted, which rotates the reset key.
+//! Records reach the other hosts in any order, late, twice or not at all.
+//!
+//! At the end, every host receives everything. All files must then hold the same bytes, destroyed objects must be gone,
+//! all others must decrypt, and an officer must be able to reset every password.
+//!
+//! Each run (a history) has a number, which is its seed. The environment variable `HISTORIES` sets the number of runs.
+
+use super::etcd_client::KeyChange;
+use super::replica::Replica;
+use super::test_cluster::{HOST_COUNT, OFFICER_PASSWORD, TestCluster, USER_NAMES, access, key, text};
+use super::wire;
+use cryptoki_sys::*;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::seeded_rng::SeededRng;
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+use strongroom_model::token::Role;
+use strongroom_token::audit::{Event, PendingAuditEntry};
+use strongroom_token::cluster::reconciliation::may_hold_unique_data;
+use strongroom_token::store::merge::{MergeOutcome, resolve_unreplicated};
+use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, ReplicationPosition};
+use strongroom_token::{Login, Token};
+
+/// The simulated cluster: the hosts, their logins, and all messages sent in the current history.
+struct Simulation<'a> {
+    tokens: &'a [Token],
+    hosts: Vec<Replica<'a>>,
+    /// Each login, with its password.
+    logins: BTreeMap<(usize, &'static str), (Arc<Login>, String)>,
+    /// For each user: all passwords that may be valid, the newest last.
+    passwords: BTreeMap<&'static str, Vec<String>>,
+    messages: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The record that etcd would have for each id, and its index in `messages`.
+    in_etcd: BTreeMap<Id, (usize, RecordRow)>,
+    /// Objects of earlier histories. They still change, because their owners get new keys.
+    earlier_objects: BTreeSet<Id>,
+    revision: i64,
+    rng: SeededRng,
+}
+
+impl<'a> Simulation<'a> {
+    fn new(tokens: &'a [Token]) -> Simulation<'a> {
+        let hosts = tokens.iter().map(|token| Replica::new(token, "here/").unwrap()).collect();
+        let passwords = USER_NAMES.map(|name| (name, vec!["pw-0".to_owned()])).into_iter().collect();
+        Simulation {
+            tokens,
+            hosts,
+            logins: BTreeMap::new(),
+            passwords,
+            messages: Vec::new(),
+            in_etcd: BTreeMap::new(),
+            earlier_objects: BTreeSet::new(),
+            revision: 1,
+            rng: SeededRng(0),
+        }
+    }
+
+    /// Logs in with one of the user's recent passwords. Which one is valid depends on what the host has received.
+    fn login(&mut self, host: usize, name: &'static str) -> Option<Arc<Login>> {
+        let token = &self.tokens[host];
+        if let Some((login, _)) = self.logins.get(&(host, name)) {
+            // Accessing the file ends the login if it has become invalid.
+            let _ = token.find(access(login), &text(CKA_ID, "nothing"));
+            if !login.has_ended() {
+                return Some(Arc::clone(login));
+            }
+        }
+        let passwords = self.passwords.entry(name).or_default();
+        // Try only as many passwords as a user may get wrong without being locked out.
+        for at in (0..passwords.len()).rev().take(4) {
+            if let Ok(login) = token.log_in(Role::User, Some(name), passwords[at].as_bytes()) {
+                self.logins.insert((host, name), (Arc::clone(&login), passwords[at].clone()));
+                return Some(login);
+            }
+        }
+        None
+    }
+
+    fn officer(&self, host: usize) -> Arc<Login> {
+        self.tokens[host].log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap()
+    }
+
+    /// Sends a host's outbox to the simulated etcd, without delivering it to any host. If etcd has a newer or a
+    /// conflicting version of a record, the host applies that instead.
+    fn send_outbox(&mut self, host: usize) {
+        let here = &self.hosts[host];
+        let (mut sent, mut first) = (Vec::new(), Vec::new());
+        for whole in here.member.store.outgoing(10_000, |_| true).unwrap() {
+            let id = whole.record.header.id;
+            if let Some((index, in_etcd)) = self.in_etcd.get(&id)
+                && resolve_unreplicated(&whole, in_etcd) == MergeOutcome::TakeRemote
+            {
+                first.push(*index);
+                continue;
+            }
+            self.in_etcd.insert(id, (self.messages.len(), whole.clone()));
+            self.messages.push(here.encode_record(&whole).unwrap());
+            sent.push(whole);
+        }
+        self.hosts[host].mark_sent(&sent).unwrap();
+        self.deliver(host, &first);
+    }
+
+    fn deliver(&mut self, host: usize, indices: &[usize]) {
+        let seen = indices.iter().map(|at| {
+            let (key, value) = self.messages[*at].clone();
+            self.revision += 1;
+            KeyChange { key, value: Some(value), revision: self.revision }
+        });
+        let seen = seen.collect();
+        self.hosts[host].apply_changes(seen).unwrap();
+    }
+
+    fn step(&mut self, history: &str) {
+        let (host, name) = (self.rng.below(HOST_COUNT), USER_NAMES[self.rng.below(USER_NAMES.len())]);
+        let other = USER_NAMES[usize::from(name == USER_NAMES[0])];
+        match self.rng.below(44) {
+            0 => self.wrong_passwords(host, name),
+            1 => {
+                // The user's record may have arrived before the officer's, with another reset key.
+                let reset = self.officer_resets(host, name, &format!("reset-{}", self.revision));
+                assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
+            }
+            2 => {
+                let officer = self.officer(host);
+                self.tokens[host].unlock(access(&officer), name).unwrap();
+            }
+            3..12 => self.send_outbox(host),
+            12..20 => {
+                if let Some(last) = self.messages.len().checked_sub(1) {
+                    let indices: Vec<usize> =
+                        (0..=self.rng.below(6)).map(|_| self.rng.below(last + 1)).collect();
+                    self.deliver(host, &indices);
+                }
+            }
+            20..24 => self.create_key(host, name, history),
+            40..43 => self.change_password(host, name),
+            43 => self.rotate_reset_key(host),
+            choice => self.change(host, name, other, history, choice),
+        }
+    }
+
+    fn wrong_passwords(&mut self, host: usize, name: &str) {
+        for _ in 0..self.rng.below(7) {
+            let _ = self.tokens[host].log_in(Role::User, Some(name), b"wrong-pw");
+        }
+    }
+
+    fn officer_resets(&mut self, host: usize, name: &'static str, password: &str) -> Result<()> {
+        let officer = self.officer(host);
+        self.tokens[host].reset_password(access(&officer), name, password.as_bytes())?;
+        self.passwords.entry(name).or_default().push(password.to_owned());
+        Ok(())
+    }
+
+    /// Changes the user's password. If it was a temporary one, this also replaces their keys.
+    fn change_password(&mut self, host: usize, name: &'static str) {
+        let Some(login) = self.login(host, name) else { return };
+        let (old, new) = (self.logins[&(host, name)].1.clone(), format!("own-{}-{host}", self.revision));
+        match self.tokens[host].set_pin(access(&login), old.as_bytes(), new.as_bytes()) {
+            Ok(renewed) => {
+                let login = renewed.unwrap_or(login);
+                self.logins.insert((host, name), (login, new.clone()));
+                self.passwords.entry(name).or_default().push(new);
+            }
+            // An officer, or the user on another host, set another password meanwhile; or the user was locked.
+            Err(error) => assert!(matches!(error, Error::PinIncorrect | Error::PinLocked), "{error:?}"),
+        }
+    }
+
+    fn rotate_reset_key(&mut self, host: usize) {
+        let (officer, name) = (self.officer(host), format!("deputy-{}-{host}", self.messages.len()));
+        let token = &self.tokens[host];
+        if token.create_user(access(&officer), &name, Role::Officer, b"pw-0").is_ok() {
+            // The token's record may have arrived before the officer's.
+            let deleted = token.delete_user(access(&officer), &name, false);
+            assert!(matches!(deleted, Ok(0) | Err(Error::ActionProhibited)), "{deleted:?}");
+        }
+    }
+
+    fn create_key(&mut self, host: usize, name: &'static str, history: &str) {
+        let Some(login) = self.login(host, name) else { return };
+        let made = key(history, &format!("made-{}", self.revision), self.rng.below(4) > 0);
+        self.tokens[host]
+            .insert_all(access(&login), vec![made], &|| PendingAuditEntry::of(Event::Generate))
+            .unwrap();
+    }
+
+    fn change(&mut self, host: usize, name: &'static str, other: &str, history: &str, choice: usize) {
+        let Some(login) = self.login(host, name) else { return };
+        let (token, access) = (&self.tokens[host], access(&login));
+        let found = token.find(access, &text(CKA_ID, history)).unwrap();
+        if found.is_empty() {
+            return;
+        }
+        let handle = found[self.rng.below(found.len())];
+        let flag = |kind, value| vec![(kind, Value::Bool(value))];
+        let result = match choice {
+            24..27 => token.modify(access, handle, text(CKA_LABEL, &format!("{choice}-{}", self.revision))),
+            27 | 28 => token.modify(access, handle, flag(CKA_STRONGROOM_SUSPENDED, choice == 27)),
+            29 => token.modify(access, handle, flag(CKA_SENSITIVE, true)),
+            30 => token.modify(access, handle, flag(CKA_EXTRACTABLE, false)),
+            31 => token.modify(access, handle, flag(CKA_WRAP_WITH_TRUSTED, true)),
+            32..34 => token.destroy(access, handle),
+            34..36 => token.share(access, handle, &[other]),
+            36..38 => token.unshare(access, handle, &[other]),
+            _ => token.transfer(access, handle, other),
+        };
+        // The object may belong to somebody else, or the user may have lost their keys meanwhile.
+        let refused = [
+            Error::ActionProhibited,
+            Error::ObjectHandleInvalid,
+            Error::UserNotLoggedIn,
+            Error::AttributeReadOnly,
+            Error::ArgumentsBad,
+        ];
+        assert!(
+            result.is_ok() || result.err().is_some_and(|error| refused.contains(&error)),
+            "{choice}: {result:?}"
+        );
+    }
+
+    /// Delivers everything to every host, in a different order for each.
+    fn settle(&mut self) {
+        let mut delivered = 0;
+        loop {
+            (0..HOST_COUNT).for_each(|host| self.send_outbox(host));
+            if delivered == self.messages.len() {
+                return;
+            }
+            for host in 0..HOST_COUNT {
+                let mut indices: Vec<usize> = (delivered..self.messages.len()).collect();
+                for at in (1..indices.len()).rev() {
+                    indices.swap(at, self.rng.below(at + 1));
+                }
+                self.deliver(host, &indices);
+            }
+            delivered = self.messages.len();
+        }
+    }
+
+    /// Asserts that all hosts have the same record for this id, and returns it.
+    fn assert_converged(&self, id: Id, seed: u64) -> Option<RecordRow> {
+        let of = |here: &Replica<'_>| here.member.store.write(|change| change.full_record(id)).unwrap();
+        let first = of(&self.hosts[0]);
+        for here in &self.hosts[1..] {
+            assert_eq!(of(here), first, "history {seed}: {id} differs");
+        }
+        first
+    }
+
+    /// Logs in with the password that is valid after convergence, and forgets all others.
+    fn settled_login(&mut self, host: usize, name: &'static str, seed: u64) -> Arc<Login> {
+        let officer = self.officer(host);
+        let all = self.passwords.entry(name).or_default();
+        while !all.is_empty() {
+            let _ = self.tokens[host].unlock(access(&officer), name);
+            for password in all.iter().rev().take(4) {
+                if let Ok(login) = self.tokens[host].log_in(Role::User, Some(name), password.as_bytes()) {
+                    self.logins.insert((host, name), (Arc::clone(&login), password.clone()));
+                    *all = vec![password.clone()];
+                    return login;
+                }
+            }
+            all.truncate(all.len().saturating_sub(4));
+        }
+        panic!("history {seed}: {name} has no password")
+    }
+
+    /// Has each user choose a new password and enter their earlier ones once. That recovers the objects created under
+    /// those passwords on partitioned hosts.
+    fn recover_orphaned_keys(&mut self, seed: u64) {
+        for name in USER_NAMES {
+            let all = self.passwords[name].clone();
+            let (login, token) = (self.settled_login(0, name, seed), &self.tokens[0]);
+            let (present, own) = (self.passwords[name][0].clone(), format!("gathered-{seed}"));
+            let renewed = token.set_pin(access(&login), present.as_bytes(), own.as_bytes()).unwrap();
+            let login = renewed.unwrap_or(login);
+            for former in &all {
+                let _ = token.link_keys_by_former_password(access(&login), former.as_bytes());
+            }
+            self.logins.insert((0, name), (login, own.clone()));
+            self.passwords.insert(name, vec![own]);
+        }
+        self.settle();
+    }
+
+    /// Asserts that on every host, each remaining object can be decrypted by its owner.
+    fn assert_owners_can_decrypt(&mut self, objects: &BTreeSet<Id>, history: &str, seed: u64) {
+        for host in 0..HOST_COUNT {
+            let mut open = 0;
+            for name in USER_NAMES {
+                let login = self.settled_login(host, name, seed);
+                let (token, access) = (&self.tokens[host], access(&login));
+                for handle in token.find(access, &text(CKA_ID, history)).unwrap() {
+                    let object = token.object(access, handle);
+                    assert!(
+                        object.is_ok(),
+                        "history {seed}: {name} cannot open what is his: {:?}",
+                        object.err()
+                    );
+                    let owner = strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+                    let owner = token.attributes(access, handle, &[owner]).unwrap().remove(0).unwrap();
+                    if owner.bytes() == Some(name.as_bytes()) {
+                        open += 1;
+                    }
+                }
+            }
+            let headers = || -> Vec<String> {
+                let store = &self.hosts[host].member.store;
+                let all = objects
+                    .iter()
+                    .map(|id| (store.load(RecordKind::Object, *id).unwrap(), store.grantees(*id).unwrap()));
+                all.map(|(record, holders)| format!("{:?} held by {holders:?}", record.map(|r| r.header)))
+                    .collect()
+            };
+            assert_eq!(
+                open,
+                objects.len(),
+                "history {seed}: on host {host} some have no owner who opens them: {:#?}",
+                headers()
+            );
+        }
+    }
+
+    /// Asserts that every object that users can find decrypts, including those of earlier histories.
+    fn assert_all_decryptable(&mut self) {
+        for host in 0..HOST_COUNT {
+            for name in USER_NAMES {
+                let login = self.settled_login(host, name, u64::MAX);
+                let (token, access) = (&self.tokens[host], access(&login));
+                for handle in token.find(access, &Vec::new()).unwrap() {
+                    assert!(token.object(access, handle).is_ok(), "{name} on host {host}");
+                }
+            }
+        }
+        self.settle();
+    }
+
+    fn history(&mut self, seed: u64) {
+        self.rng = SeededRng(seed);
+        self.messages.clear();
+        self.in_etcd.clear();
+        let history = format!("history-{seed}");
+        for _ in 0..5 + self.rng.below(40) {
+            self.step(&history);
+        }
+        self.settle();
+        self.recover_orphaned_keys(seed);
+        let mut objects = BTreeSet::new();
+        let keys: BTreeSet<Vec<u8>> = self.messages.iter().map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            let id = self.hosts[0].member.etcd_keys.id(&key).unwrap();
+            let whole = self.assert_converged(id, seed).unwrap();
+            let is_counter = strongroom_token::records::client::is_record(&whole.record.header);
+            let is_object = whole.record.header.kind == RecordKind::Object
+                && !may_hold_unique_data(&whole)
+                && !is_counter;
+            if is_object && !self.earlier_objects.contains(&id) {
+                objects.insert(id);
+            }
+            let gone = self.messages.iter().filter(|(place, _)| *place == key).any(|(_, value)| {
+                let place = (&self.hosts[0].member.etcd_keys, &key[..]);
+                let sent = wire::unpack_record(
+                    &self.hosts[0].member.store,
+                    &self.hosts[0].member.signers,
+                    place,
+                    value,
+                );
+                sent.unwrap().record.header.kind == RecordKind::Gone
+            });
+            assert!(!gone || whole.record.header.kind == RecordKind::Gone, "history {seed}: {id} is back");
+        }
+        self.assert_owners_can_decrypt(&objects, &history, seed);
+        self.settle();
+        // A password reset must not lose any key.
+        let host = self.rng.below(HOST_COUNT);
+        for name in USER_NAMES {
+            self.officer_resets(host, name, &format!("forgotten-{seed}")).unwrap();
+        }
+        self.settle();
+        self.assert_owners_can_decrypt(&objects, &history, seed);
+        self.settle();
+        self.earlier_objects.extend(objects);
+    }
+}
+
+#[test]
+#[ignore = "17 s without optimisation: ci/test"]
+fn random_histories_converge_on_all_hosts() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let mut simulation = Simulation::new(&hosts.tokens);
+    simulation.settle();
+    let count = std::env::var("HISTORIES").map_or(20, |count| count.parse().unwrap());
+    for seed in 0..count {
+        simulation.history(seed);
+    }
+    simulation.assert_all_decryptable();
+    let all: BTreeSet<Id> =
+        hosts.tokens.iter().flat_map(|token| token.store().unwrap().all_ids().unwrap()).collect();
+    assert!(all.len() > count as usize, "{} records", all.len());
+    for id in all {
+        assert!(simulation.assert_converged(id, count).is_some());
+    }
+    for token in &hosts.tokens {
+        assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+        assert_eq!(
+            token.store().unwrap().digest_summary().unwrap(),
+            hosts.tokens[0].store().unwrap().digest_summary().unwrap()
+        );
+    }
+}
+
+#[test]
+fn replayed_record_does_not_readmit_removed_member() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (first, out) = (&hosts.tokens[0], hosts.tokens[2].member_id().unwrap().unwrap());
+    let before = Replica::new(first, "here/").unwrap();
+    assert!(before.member.signers.contains_key(&out));
+    let row = before.member.store.full_record(out).unwrap().unwrap();
+    let (key, value) = before.encode_record(&row).unwrap();
+    let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
+    first.remove_member(access(&officer), out).unwrap();
+    // The removed host, or etcd's operator, puts back a value that a remaining member had signed.
+    let mut here = Replica::new(first, "here/").unwrap();
+    here.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
+    assert!(!here.member.signers.contains_key(&out), "he signs nothing");
+    assert!(here.member.store.has_tombstone(out).unwrap());
+}
+
+/// A host that was offline would reject a member's record if it was signed only by that member, or by a host that has
+/// since been removed.
+#[test]
+fn member_record_is_countersigned_unless_another_current_member_signed_it() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let [first, second, out] = &hosts.tokens[..] else { panic!() };
+    let (second, out) = (Replica::new(second, "here/").unwrap(), Replica::new(out, "here/").unwrap());
+    let row = second.member.store.full_record(second.member.signer.id).unwrap().unwrap();
+    let mut here = Replica::new(first, "here/").unwrap();
+    let waits = |here: &Replica<'_>| here.member.store.is_pending(second.member.signer.id).unwrap();
+    let take = |here: &mut Replica<'_>, by: &Replica<'_>, revision| {
+        let (key, value) = by.encode_record(&row).unwrap();
+        here.apply_changes(vec![KeyChange { key, value: Some(value), revision }]).unwrap();
+    };
+    take(&mut here, &second, 90);
+    assert!(waits(&here), "by itself");
+    take(&mut here, &out, 91);
+    assert!(!waits(&here), "by another member");
+    let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
+    first.remove_member(access(&officer), out.member.signer.id).unwrap();
+    here.revoke_member(out.member.signer.id).unwrap();
+    assert!(waits(&here), "by one who is out");
+}
+
+#[test]
+fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (writer, mut reader) =
+        (Replica::new(&hosts.tokens[0], "here/").unwrap(), Replica::new(&hosts.tokens[1], "here/").unwrap());
+    let row = writer.member.store.full_record(writer.member.signer.id).unwrap().unwrap();
+    let (key, _) = writer.encode_record(&row).unwrap();
+    let value = wire::pack(&writer.member.store, &writer.member.signer, &key, &[9, 1, 2, 3]).unwrap();
+    reader.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
+    assert!(reader.report.condition.last_error.contains("of a form that this version does not know"));
+    assert_eq!(
+        reader.member.store.full_record(writer.member.signer.id).unwrap().unwrap(),
+        row,
+        "what was there stays"
+    );
+    reader.save_position(ReplicationPosition { etcd_cluster_id: 1, revision: 99 }).unwrap();
+    // The position is past the value, but the next process must still read it again.
+    let mut next = Replica::new(&hosts.tokens[1], "here/").unwrap();
+    assert_eq!(next.etcd.position.revision, 99);
+    // Even if nobody has ever logged in on this host, disk space must be reserved for recording failed logins.
+    let reserve = hosts.tokens[1].path().with_extension("db-reserve");
+    let _ = std::fs::remove_file(&reserve);
+    next.resume().unwrap();
+    assert!(next.etcd.needs_full_resync && reserve.exists());
+}

@@ -1,0 +1,413 @@
+//! The etcd client: gRPC with mutual TLS, authentication as the configured user, and the calls that replication needs.
+//! It deals in keys, values and revisions, not in records.
+
+use super::connection::{EtcdConnector, TrafficCounters};
+use super::etcd::*;
+pub use super::etcd_errors::EtcdError;
+use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
+use super::name_lookup::LookupMode;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use strongroom_model::config::{ClusterConfig, parse_password_file};
+use tokio_stream::StreamExt;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::{Status, Streaming};
+use tonic_prost::ProstCodec;
+
+/// How long a request waits without receiving a byte. That time is divided into `TIMEOUT_CHECKS` intervals. A response
+/// may take any time, as long as bytes keep arriving.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT_CHECKS: u32 = 8;
+/// How long it may take to connect to a member of etcd, TLS included.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of re-logins per request. Several may be needed while etcd's users are being changed.
+const MAX_RELOGINS: u32 = 3;
+/// The largest message that is accepted, in bytes. etcd's own limit for a request is 1.5 MiB.
+const MAX_MESSAGE_SIZE: usize = 16 << 20;
+
+pub type Result<T> = std::result::Result<T, EtcdError>;
+
+/// A connection to one member of etcd.
+pub struct EtcdClient {
+    /// The member's address, as configured.
+    pub endpoint: String,
+    /// Counts the bytes of the connection.
+    pub traffic: Arc<TrafficCounters>,
+    grpc: Grpc<Channel>,
+    /// The etcd user name, and the file that holds the password.
+    user: Option<(String, PathBuf)>,
+    /// The auth token for later requests. `None` if no user is configured or etcd's authentication is disabled.
+    token: Option<MetadataValue<Ascii>>,
+}
+
+/// A change to a key in etcd. `value` is `None` if the key was deleted.
+pub struct KeyChange {
+    pub key: Vec<u8>,
+    pub value: Option<Vec<u8>>,
+    pub revision: i64,
+}
+
+/// A value to write only if its key was last modified at revision `since` (0: if the key does not exist).
+pub struct ConditionalPut {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    pub since: i64,
+}
+
+/// A stream of the changes to a range of keys.
+pub struct EtcdWatch {
+    responses: Streaming<WatchResponse>,
+    /// The first changes of a revision whose remaining changes come in the next message.
+    partial_revision: Vec<KeyChange>,
+}
+
+fn read(path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path).map_err(|e| EtcdError::Refused(format!("{}: {e}", path.display())))
+}
+
+/// Returns the `range_end` that selects all keys with this prefix.
+fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    if let Some(last) = end.last_mut() {
+        *last += 1;
+    }
+    end
+}
+
+impl EtcdClient {
+    /// Connects to the first reachable etcd member among the configured endpoints.
+    pub async fn connect(config: &ClusterConfig) -> Result<EtcdClient> {
+        Self::connect_with(config, LookupMode::HelperThread).await
+    }
+
+    /// Like `connect`. `names` selects the thread that resolves host names.
+    pub async fn connect_with(config: &ClusterConfig, names: LookupMode) -> Result<EtcdClient> {
+        let mut last = EtcdError::Unavailable("no endpoint".into());
+        for endpoint in &config.endpoints {
+            match Self::connect_to(config, endpoint, names).await {
+                Ok(client) => return Ok(client),
+                Err(fault) => last = fault,
+            }
+        }
+        Err(last)
+    }
+
+    async fn connect_to(config: &ClusterConfig, endpoint: &str, names: LookupMode) -> Result<EtcdClient> {
+        let broken =
+            |e: tonic::transport::Error| EtcdError::Unavailable(format!("{endpoint}: {}", root_cause(&e)));
+        let tls = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(read(&config.ca)?))
+            .identity(Identity::from_pem(read(&config.certificate)?, read(&config.key)?));
+        let reached = Endpoint::from_shared(endpoint.to_owned())
+            .and_then(|endpoint| endpoint.tls_config(tls))
+            .map_err(broken)?
+            .connect_timeout(CONNECT_TIMEOUT);
+        // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
+        // block us forever.
+        let silent =
+            |_| EtcdError::Unavailable(format!("{endpoint}: no answer in {} s", CONNECT_TIMEOUT.as_secs()));
+        let traffic = Arc::default();
+        let dial = EtcdConnector { names, traffic: Arc::clone(&traffic) };
+        let channel = tokio::time::timeout(CONNECT_TIMEOUT, reached.connect_with_connector(dial)).await;
+        let channel = channel.map_err(silent)?.map_err(broken)?;
+        let grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
+        let (endpoint, user) = (endpoint.to_owned(), config.user.clone());
+        let mut client = EtcdClient { endpoint, traffic, grpc, user, token: None };
+        client.log_in().await?;
+        // This read fails if etcd has no quorum, or if this host lacks read permission.
+        client.get(config.prefix.as_bytes()).await?;
+        Ok(client)
+    }
+
+    /// Logs in as the configured user, if there is one. Where etcd's authentication is off, requests need no login.
+    async fn log_in(&mut self) -> Result<()> {
+        self.token = None;
+        let Some((name, file)) = &self.user else { return Ok(()) };
+        let password = String::from_utf8_lossy(&parse_password_file(read(file)?)).into_owned();
+        let request = AuthenticateRequest { name: name.clone(), password };
+        let response: std::result::Result<AuthenticateResponse, Status> =
+            self.call_once("/etcdserverpb.Auth/Authenticate", request).await?;
+        match response {
+            Ok(response) => {
+                let token = response
+                    .token
+                    .parse()
+                    .map_err(|_| EtcdError::Refused("an invalid authentication token".into()))?;
+                self.token = Some(token);
+                Ok(())
+            }
+            Err(status) if error_class(&status) == ErrorClass::AuthDisabled => Ok(()),
+            Err(status) => Err(to_etcd_error(&status)),
+        }
+    }
+
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+
+    async fn ready(&mut self) -> Result<()> {
+        self.grpc.ready().await.map_err(|e| EtcdError::Unavailable(root_cause(&e)))
+    }
+
+    /// Sends a request and returns the response. Logs in again if the auth token has expired.
+    async fn call<Q, A>(&mut self, path: &'static str, message: Q) -> Result<A>
+    where
+        Q: prost::Message + Clone + Send + Sync + 'static,
+        A: prost::Message + Default + Send + Sync + 'static,
+    {
+        let mut logins = 0;
+        loop {
+            let status = match self.call_once(path, message.clone()).await? {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+            if error_class(&status) != ErrorClass::LoginRequired || logins == MAX_RELOGINS {
+                return Err(to_etcd_error(&status));
+            }
+            logins += 1;
+            self.log_in().await?;
+        }
+    }
+
+    /// Sends a request once. The outer error means that the connection failed; the inner one is an error from etcd.
+    async fn call_once<Q, A>(
+        &mut self,
+        path: &'static str,
+        message: Q,
+    ) -> Result<std::result::Result<A, Status>>
+    where
+        Q: prost::Message + Send + Sync + 'static,
+        A: prost::Message + Default + Send + Sync + 'static,
+    {
+        let (request, traffic) = (self.request(message), Arc::clone(&self.traffic));
+        let future = async {
+            self.ready().await?;
+            let codec = ProstCodec::<Q, A>::default();
+            let response = self.grpc.unary(request, PathAndQuery::from_static(path), codec).await;
+            Ok(response.map(tonic::Response::into_inner))
+        };
+        with_idle_timeout(&traffic, future).await
+    }
+
+    /// Reads all keys with this prefix, ordered by modification revision.
+    pub async fn get_prefix(&mut self, prefix: &[u8]) -> Result<RangeResponse> {
+        let request = RangeRequest {
+            key: prefix.to_vec(),
+            range_end: prefix_range_end(prefix),
+            sort_order: SORT_ASCENDING,
+            sort_target: SORT_BY_MOD_REVISION,
+            ..RangeRequest::default()
+        };
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    /// Whether there is a key that begins with `prefix`.
+    pub async fn has_prefix(&mut self, prefix: &[u8]) -> Result<bool> {
+        let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));
+        let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
+        let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        Ok(!found.kvs.is_empty())
+    }
+
+    /// Reads up to `limit` keys with this prefix as of `revision`, in key order starting at `from`. Only includes keys
+    /// modified at revision `since` or later.
+    pub async fn range(
+        &mut self,
+        (prefix, from): (&[u8], &[u8]),
+        limit: i64,
+        since: i64,
+        revision: i64,
+    ) -> Result<RangeResponse> {
+        let request = RangeRequest {
+            key: from.to_vec(),
+            range_end: prefix_range_end(prefix),
+            limit,
+            revision,
+            min_mod_revision: since,
+            ..RangeRequest::default()
+        };
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    /// Reads one key as of a revision.
+    pub async fn get_at(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+        let request = RangeRequest { key: key.to_vec(), revision, ..RangeRequest::default() };
+        let response: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        Ok(response.kvs.into_iter().next())
+    }
+
+    /// Reads the current value of one key.
+    pub async fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
+        self.get_at(key, 0).await
+    }
+
+    /// Writes a value unconditionally.
+    pub async fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<()> {
+        self.call::<_, AckResponse>("/etcdserverpb.KV/Put", PutRequest { key, value }).await.map(drop)
+    }
+
+    pub async fn delete(&mut self, key: Vec<u8>) -> Result<()> {
+        self.call::<_, AckResponse>("/etcdserverpb.KV/DeleteRange", DeleteRequest { key }).await.map(drop)
+    }
+
+    /// Discards the history before a revision. Returns [`EtcdError::Compacted`] if that has already happened.
+    pub async fn compact(&mut self, revision: i64) -> Result<()> {
+        self.call::<_, AckResponse>("/etcdserverpb.KV/Compact", CompactionRequest { revision })
+            .await
+            .map(drop)
+    }
+
+    /// Writes all values in one transaction, or none if any of the keys has changed. Returns the new revision, or on a
+    /// conflict the current value of the first key.
+    pub async fn compare_and_swap(
+        &mut self,
+        puts: Vec<ConditionalPut>,
+    ) -> Result<std::result::Result<i64, Option<KeyValue>>> {
+        let first = puts.first().map(|put| put.key.clone()).unwrap_or_default();
+        let step = |request| RequestOp { request: Some(request) };
+        let compare = |put: &ConditionalPut| Compare {
+            result: 0,
+            target: COMPARE_MOD_REVISION,
+            key: put.key.clone(),
+            with: Some(CompareWith::ModRevision(put.since)),
+        };
+        let request = TxnRequest {
+            compare: puts.iter().map(compare).collect(),
+            success: puts
+                .into_iter()
+                .map(|ConditionalPut { key, value, .. }| step(Request::Put(PutRequest { key, value })))
+                .collect(),
+            failure: vec![step(Request::Range(RangeRequest { key: first, ..RangeRequest::default() }))],
+        };
+        let response: TxnResponse = self.call("/etcdserverpb.KV/Txn", request).await?;
+        if response.succeeded {
+            return Ok(Ok(response.header.unwrap_or_default().revision));
+        }
+        let current = response.responses.into_iter().find_map(|done| match done.response {
+            Some(Response::Range(found)) => found.kvs.into_iter().next(),
+            _ => None,
+        });
+        Ok(Err(current))
+    }
+
+    /// Returns the size of this member's database, or `None` if only etcd's administrators may query it, as in versions
+    /// 3.4.42 and later, 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
+    pub async fn status(&mut self) -> Result<Option<StatusResponse>> {
+        match self.call("/etcdserverpb.Maintenance/Status", StatusRequest {}).await {
+            Err(EtcdError::Refused(_)) => Ok(None),
+            response => response.map(Some),
+        }
+    }
+
+    /// Watches the keys with this prefix, starting at revision `from`. The watch requires a leader, so etcd ends it
+    /// when this member is partitioned; otherwise it would silently stall.
+    pub async fn watch(&mut self, prefix: &[u8], from: i64) -> Result<EtcdWatch> {
+        let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));
+        let create = WatchCreate { key, range_end, start_revision: from, fragment: true };
+        let order = WatchRequest { order: Some(WatchRequestUnion::Create(create)) };
+        // Keep the request stream open: etcd ends the watch when it closes.
+        let orders = tokio_stream::iter([order]).chain(tokio_stream::pending());
+        let mut request = self.request(orders);
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+        self.ready().await?;
+        let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
+        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+        let opened = tokio::time::timeout(IDLE_TIMEOUT, self.grpc.streaming(request, path, codec)).await;
+        let opened = opened.map_err(|_| EtcdError::Unavailable("no answer to a watch".into()))?;
+        let watch = |response: tonic::Response<_>| EtcdWatch {
+            responses: response.into_inner(),
+            partial_revision: Vec::new(),
+        };
+        opened.map(watch).map_err(|status| to_etcd_error(&status))
+    }
+}
+
+impl EtcdWatch {
+    /// Returns the next changes, in order. The changes of one revision are never split across calls.
+    pub async fn next(&mut self) -> Result<Vec<KeyChange>> {
+        let message = self.responses.message().await.map_err(|status| to_etcd_error(&status))?;
+        let message = message.ok_or_else(|| EtcdError::Unavailable("the watch ended".into()))?;
+        if message.compact_revision > 0 {
+            return Err(EtcdError::Compacted);
+        }
+        if message.canceled {
+            return Err(EtcdError::Unavailable(format!("the watch was ended: {}", message.cancel_reason)));
+        }
+        let changes = message.events.into_iter().filter_map(|event| {
+            let KeyValue { key, mod_revision, value, .. } = event.kv?;
+            Some(KeyChange {
+                key,
+                value: (event.kind != EVENT_DELETE).then_some(value),
+                revision: mod_revision,
+            })
+        });
+        let changes = std::mem::take(&mut self.partial_revision).into_iter().chain(changes).collect();
+        let (whole, partial_revision) =
+            if message.fragment { split_last_revision(changes) } else { (changes, Vec::new()) };
+        self.partial_revision = partial_revision;
+        Ok(whole)
+    }
+}
+
+/// Splits ordered changes into those before the last revision, and those of the last revision.
+fn split_last_revision(mut changes: Vec<KeyChange>) -> (Vec<KeyChange>, Vec<KeyChange>) {
+    let last = changes.last().map_or(0, |one| one.revision);
+    let partial_revision = changes.split_off(changes.partition_point(|one| one.revision < last));
+    (changes, partial_revision)
+}
+
+/// Waits for a response as long as bytes keep arriving. It counts idle intervals instead of elapsed time, because this
+/// thread may have been busy while the response arrived.
+async fn with_idle_timeout<T>(
+    traffic: &TrafficCounters,
+    response: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let mut response = std::pin::pin!(response);
+    let (mut received, mut silent) = (traffic.bytes_received(), 0);
+    while silent < TIMEOUT_CHECKS {
+        if let Ok(response) = tokio::time::timeout(IDLE_TIMEOUT / TIMEOUT_CHECKS, &mut response).await {
+            return response;
+        }
+        let now = traffic.bytes_received();
+        silent = if now == received { silent + 1 } else { 0 };
+        received = now;
+    }
+    Err(EtcdError::Unavailable(format!("no answer in {} s", IDLE_TIMEOUT.as_secs())))
+}
+
+/// The innermost cause of an error. The outer ones only say "transport error".
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut root = error;
+    while let Some(source) = root.source() {
+        root = source;
+    }
+    root.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fragmented_revision_is_held_back_until_complete() {
+        let changes = |revisions: &[i64]| -> Vec<KeyChange> {
+            let one = |revision: &i64| KeyChange { key: vec![], value: None, revision: *revision };
+            revisions.iter().map(one).collect()
+        };
+        let revisions = |changes: Vec<KeyChange>| changes.iter().map(|one| one.revision).collect::<Vec<_>>();
+        for (all, whole, partial_revision) in
+            [(&[][..], &[][..], &[][..]), (&[3, 3], &[], &[3, 3]), (&[1, 2, 2, 4, 4], &[1, 2, 2], &[4, 4])]
+        {
+            let (before, last) = split_last_revision(changes(all));
+            assert_eq!((revisions(before), revisions(last)), (whole.to_vec(), partial_revision.to_vec()));
+        }
+    }
+}

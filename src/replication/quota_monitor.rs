@@ -1,0 +1,104 @@
+//! Warns before etcd's database reaches its quota, after which no host can change anything. The usual cause is that
+//! etcd's history is never compacted, so it keeps every status that the hosts ever published.
+//!
+//! The replicating process runs the checks, and publishes the warnings in its state for other processes.
+
+use super::etcd::{KeyValue, StatusResponse};
+use super::etcd_client::{EtcdClient, EtcdError, Result};
+use super::replica::Replica;
+use std::time::{Duration, Instant};
+
+/// The interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of this host's past statuses in etcd's history: a day's worth, or five hours' at one change per
+/// second. An etcd that is set up as in docs/cluster.md keeps at most two hours.
+const MAX_RETAINED_STATUSES: i64 = 24 * 60 * 60 / 5;
+/// The share of its quota, in percent, at which etcd's database size causes a warning.
+const WARNING_THRESHOLD_PERCENT: i64 = 75;
+/// The quota of an etcd that was started without `--quota-backend-bytes`.
+const DEFAULT_QUOTA: i64 = 2 << 30;
+
+#[derive(Default)]
+pub struct QuotaMonitor {
+    /// The time of the last check.
+    checked: Option<Instant>,
+}
+
+impl QuotaMonitor {
+    /// Updates the warnings about etcd, at most once a minute.
+    pub async fn check(&mut self, host: &mut Replica<'_>, client: &mut EtcdClient) -> Result<()> {
+        if self.checked.is_some_and(|checked| checked.elapsed() < CHECK_INTERVAL) {
+            return Ok(());
+        }
+        let quota_warning = client.status().await?.and_then(quota_warning);
+        let status = host.member.etcd_keys.status(host.member.signer.id);
+        let is_history_uncompacted = is_history_uncompacted(
+            client,
+            &status,
+            host.report.metrics.etcd_revision,
+        )
+        .await?
+        .then(|| {
+            "nobody compacts etcd's history: it grows until etcd is full, and destroyed objects stay in it"
+                .into()
+        });
+        let warnings: Vec<String> = [quota_warning, is_history_uncompacted].into_iter().flatten().collect();
+        if warnings.len() > host.report.condition.etcd_warnings.len() {
+            warnings.iter().for_each(|warning| log::warn!("cluster: {warning}"));
+        }
+        host.report.metrics.etcd_warnings = warnings.len();
+        host.report.condition.etcd_warnings = warnings;
+        self.checked = Some(Instant::now());
+        Ok(())
+    }
+}
+
+/// Whether etcd retains more than [`MAX_RETAINED_STATUSES`] statuses of this host under `key`, and does not let this
+/// host compact them. `revision` is etcd's current revision.
+async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i64) -> Result<bool> {
+    let version = |status: Option<KeyValue>| status.map_or(0, |status| status.version);
+    let published = version(client.get(key).await?);
+    // Other changes take revisions between the statuses, so search backwards in doubling steps.
+    let mut back = MAX_RETAINED_STATUSES;
+    while published >= MAX_RETAINED_STATUSES && back < 2 * revision {
+        let then = match client.get_at(key, (revision - back).max(1)).await {
+            Err(EtcdError::Compacted) => return Ok(false),
+            then => version(then?),
+        };
+        if published - then >= MAX_RETAINED_STATUSES {
+            return Ok(matches!(client.compact(1).await, Err(EtcdError::Refused(_))));
+        }
+        back *= 2;
+    }
+    Ok(false)
+}
+
+fn quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
+    let (limit, whose) =
+        if quota == 0 { (DEFAULT_QUOTA, "etcd's usual quota") } else { (quota, "its quota") };
+    // A database that exceeds the default quota must have a larger one.
+    let is_known = quota > 0 || (quota == 0 && size < DEFAULT_QUOTA);
+    (is_known && size / WARNING_THRESHOLD_PERCENT >= limit / 100).then(|| {
+        format!(
+            "etcd is nearly full: its database has {} MiB, and {whose} is {} MiB",
+            size >> 20,
+            limit >> 20
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_starts_at_three_quarters_of_the_quota() {
+        let warns = |size_mib: i64, quota_mib: i64| {
+            quota_warning(StatusResponse { size: size_mib << 20, quota: quota_mib << 20 }).is_some()
+        };
+        assert!(!warns(5_900, 8_000) && warns(6_100, 8_000) && warns(8_001, 8_000));
+        // Versions before 3.6 do not report their quota.
+        assert!(!warns(1_500, 0) && warns(1_550, 0) && !warns(2_100, 0));
+        assert!(!warns(1_000_000, -1), "no limit");
+    }
+}

@@ -1,0 +1,70 @@
+//! The local replica: this host's replication state. `receive` applies other members' changes to it, `send` sends its
+//! changes, and `catch_up` reads what it has missed.
+
+use super::etcd_view::EtcdView;
+use super::membership::Membership;
+use super::report::ReplicationReport;
+use super::stop::ReplicationError;
+use strongroom_base::error::Result;
+use strongroom_token::Token;
+use strongroom_token::store::{ReadRecords, ReplicationPosition};
+
+/// The row of the token file that records whether a value was skipped that a later process may be able to accept.
+const SKIPPED_VALUES_ROW: &str = "left-out";
+
+pub struct Replica<'a> {
+    pub member: Membership<'a>,
+    pub etcd: EtcdView,
+    pub report: ReplicationReport,
+}
+
+impl<'a> Replica<'a> {
+    /// Returns `ActionProhibited` if the token is not a member of a cluster, or this host was removed from it.
+    pub fn new(token: &'a Token, prefix: &str) -> Result<Replica<'a>> {
+        let member = Membership::new(token, prefix)?;
+        Ok(Replica { etcd: EtcdView::new(&member.store)?, member, report: ReplicationReport::default() })
+    }
+
+    /// Requests a full resync if an earlier process on this host skipped a value. That process may have been an older
+    /// version, or was killed before it could accept the value.
+    pub fn resume(&mut self) -> Result<()> {
+        // The disk space reserve is normally created by the first login, which may never have happened on this host.
+        self.member.store.renew_reserve();
+        self.etcd.has_skipped_values =
+            self.member.store.local_value(SKIPPED_VALUES_ROW)?.is_some_and(|row| row == [1]);
+        if self.etcd.has_skipped_values {
+            self.request_full_resync("records were skipped that may be valid now");
+        }
+        Ok(())
+    }
+
+    /// Requests a full resync, which will be logged with this reason.
+    pub fn request_full_resync(&mut self, reason: impl Into<String>) {
+        self.report.set_resync_reason(reason);
+        self.etcd.needs_full_resync = true;
+    }
+
+    /// Stores the position up to which etcd has been read.
+    pub fn save_position(&mut self, position: ReplicationPosition) -> Result<()> {
+        if self.member.store.position()? != position {
+            self.member.write(|change| {
+                self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
+                change.set_local(SKIPPED_VALUES_ROW, &[u8::from(self.etcd.has_skipped_values)])?;
+                change.set_position(position)
+            })?;
+        }
+        self.etcd.position = position;
+        Ok(())
+    }
+
+    /// Fails if this host was removed, or lacks the secret of the present epoch.
+    pub fn check_epoch(&self) -> std::result::Result<(), ReplicationError> {
+        match self.etcd.missing_epoch {
+            _ if self.etcd.removed => Err(ReplicationError::Removed),
+            Some(number) => {
+                Err(ReplicationError::WrongEpoch(number, self.member.store.ring().current_epoch()))
+            }
+            None => Ok(()),
+        }
+    }
+}

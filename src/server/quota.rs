@@ -1,0 +1,174 @@
+//! Per-account quotas on memory and concurrent calls, so that one account cannot starve the others. Connection limits
+//! are enforced in `clients`.
+
+use super::callers::Account;
+use parking_lot::{Condvar, Mutex};
+use rustix::process::{Resource, getrlimit};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use strongroom_crypto::guarded::heap::quota::{self, EXEMPT_FROM_TOTAL, MAX_OWNER, QuotaOwner};
+use strongroom_crypto::memory_limit;
+
+/// The maximum number of concurrent calls per account and CPU. Further calls wait.
+const CONCURRENT_CALLS_PER_CPU: usize = 8;
+
+pub struct AccountQuota {
+    owner: QuotaOwner,
+    /// `None`: no limit.
+    permits: Option<Semaphore>,
+}
+
+struct Semaphore {
+    free: Mutex<usize>,
+    freed: Condvar,
+}
+
+/// A permit for one running call, released on drop.
+pub struct CallPermit<'a>(Option<&'a Semaphore>);
+
+/// The quotas of all accounts that have connected since startup.
+#[derive(Default)]
+pub struct AccountQuotas(BTreeMap<Account, Arc<AccountQuota>>);
+
+impl AccountQuotas {
+    /// Returns an account's quota, creating it on first use. Once the memory owner ids run out, further accounts share
+    /// the last one.
+    pub fn of(&mut self, account: &Account) -> Arc<AccountQuota> {
+        let next = QuotaOwner::try_from(self.0.len() + 1 + usize::from(EXEMPT_FROM_TOTAL))
+            .unwrap_or(MAX_OWNER)
+            .min(MAX_OWNER);
+        let new = || {
+            let processors = std::thread::available_parallelism().map_or(1, usize::from);
+            let permits =
+                Semaphore { free: Mutex::new(CONCURRENT_CALLS_PER_CPU * processors), freed: Condvar::new() };
+            Arc::new(AccountQuota { owner: next, permits: Some(permits) })
+        };
+        Arc::clone(self.0.entry(account.clone()).or_insert_with(new))
+    }
+}
+
+impl AccountQuota {
+    /// Returns the quota of root and the service's account, which other accounts cannot exhaust.
+    pub fn privileged() -> AccountQuota {
+        AccountQuota { owner: EXEMPT_FROM_TOTAL, permits: None }
+    }
+
+    /// Charges this thread's future allocations to the account.
+    pub fn charge_current_thread(&self) {
+        quota::set_thread_owner(self.owner);
+    }
+
+    /// Waits until the account may begin another call.
+    pub fn acquire_call_permit(&self) -> CallPermit<'_> {
+        if let Some(permits) = &self.permits {
+            let mut free = permits.free.lock();
+            permits.freed.wait_while(&mut free, |free| *free == 0);
+            *free -= 1;
+        }
+        CallPermit(self.permits.as_ref())
+    }
+}
+
+impl CallPermit<'_> {
+    #[cfg(test)]
+    pub fn without_limit() -> CallPermit<'static> {
+        CallPermit(None)
+    }
+}
+
+impl Drop for CallPermit<'_> {
+    fn drop(&mut self) {
+        if let Some(permits) = self.0 {
+            *permits.free.lock() += 1;
+            permits.freed.notify_one();
+        }
+    }
+}
+
+/// Limits the total memory of all clients to `mib` MiB, and each account to three quarters of that.
+pub fn limit_memory(mib: u32) {
+    let all = (mib as usize) << 20;
+    quota::enable(all / 4 * 3, all);
+}
+
+/// Half of the memory that this host or container has, in MiB.
+pub fn half_of_memory() -> u32 {
+    let host = rustix::system::sysinfo();
+    let host = host.totalram as u64 * u64::from(host.mem_unit);
+    let all = memory_limit::limit().map_or(host, |limit| limit.min(host));
+    // The minimum leaves space for a few large requests.
+    u32::try_from(all >> 21).unwrap_or(u32::MAX).max(256)
+}
+
+/// An amount of memory charged to the clients' total until this value is dropped.
+pub struct MemoryCharge(isize);
+
+impl MemoryCharge {
+    pub fn of(bytes: usize) -> MemoryCharge {
+        quota::add_to_total(bytes.cast_signed());
+        MemoryCharge(bytes.cast_signed())
+    }
+}
+
+impl Drop for MemoryCharge {
+    fn drop(&mut self) {
+        quota::add_to_total(-self.0);
+    }
+}
+
+/// The lowest limit on the memory that this process may map, in bytes. It also counts pages that are never used.
+fn mapping_limit() -> Option<u64> {
+    [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current).min()
+}
+
+/// Returns the bytes that clients may use: `memory_mib`, capped at half of the process or cgroup limit.
+pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
+    let configured = u64::from(memory_mib.unwrap_or_else(half_of_memory)) << 20;
+    let limits = mapping_limit().into_iter().chain(memory_limit::limit());
+    limits.map(|limit| limit / 2).fold(configured, u64::min)
+}
+
+/// Returns how many idle connections, each with a thread, fit into half of the process or cgroup memory limit.
+pub fn usable_threads(stack_size: usize) -> usize {
+    /// The buffers of an idle connection, and the part of its stack that is in use.
+    const RESIDENT_BYTES_PER_CONNECTION: u64 = 80 << 10;
+    /// What a service has mapped without any client.
+    const BASE_MAPPED_BYTES: u64 = 48 << 20;
+    const MIN_THREADS: u64 = 16;
+    let mapped = mapping_limit().map(|limit| {
+        limit.saturating_sub(BASE_MAPPED_BYTES) / 2 / (stack_size as u64 + RESIDENT_BYTES_PER_CONNECTION)
+    });
+    let resident = memory_limit::limit().map(|limit| limit / 2 / RESIDENT_BYTES_PER_CONNECTION);
+    let threads = mapped.into_iter().chain(resident).min().unwrap_or(u64::MAX);
+    usize::try_from(threads.max(MIN_THREADS)).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    #[test]
+    fn concurrent_calls_are_limited_per_account() {
+        let mut quotas = AccountQuotas::default();
+        let (busy, other) = (quotas.of(&Account::Unix(7)), quotas.of(&Account::Client("web1".into())));
+        assert!(Arc::ptr_eq(&busy, &quotas.of(&Account::Unix(7))));
+        let permits = *busy.permits.as_ref().unwrap().free.lock();
+        let (running, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        std::thread::scope(|scope| {
+            for _ in 0..3 * permits {
+                scope.spawn(|| {
+                    let _turn = busy.acquire_call_permit();
+                    peak.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
+                    std::thread::sleep(std::time::Duration::from_millis(20));
+                    running.fetch_sub(1, SeqCst);
+                });
+            }
+            while running.load(SeqCst) < permits {
+                std::thread::yield_now();
+            }
+            drop((other.acquire_call_permit(), AccountQuota::privileged().acquire_call_permit()));
+        });
+        assert_eq!(peak.into_inner(), permits);
+    }
+}

@@ -1,0 +1,124 @@
+//! Signatures with private keys whose use is audited (CKA_STRONGROOM_AUDIT_USE). The audit entry includes a hash of the
+//! signed data, so it is written at the end of the operation. The signature is released only once the entry is on disk.
+//!
+//! All other uses are audited when they begin, without a hash. That includes MACs, whose input is often a secret that
+//! could be guessed from its hash, such as a password or card number.
+
+use super::Purpose;
+use crate::audit::PendingAuditEntry;
+use crate::token::Token;
+use cryptoki_sys::CKO_PRIVATE_KEY;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_crypto::hash::{Context, Hash};
+use strongroom_crypto::resumable::Resumable;
+use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
+use zeroize::Zeroizing;
+
+/// Returns whether this use of a key requires an [`AuditedSignature`].
+pub(super) fn is_audited_signature(purpose: Purpose, key: &Key) -> bool {
+    key.audits_use()
+        && key.class() == CKO_PRIVATE_KEY
+        && matches!(purpose, Purpose::Sign | Purpose::SignRecover | Purpose::MessageSign)
+}
+
+/// Wraps a signing transform to audit its input. A length query never reaches `finish`, and so writes no entry.
+pub(super) struct AuditedSignature {
+    signer: Box<dyn Transform>,
+    mechanism: &'static Mechanism,
+    token: &'static Token,
+    note: PendingAuditEntry,
+    input_hash: Context,
+    /// The input, as long as it is short enough to be a digest.
+    short_input: Option<Zeroizing<Vec<u8>>>,
+}
+
+impl AuditedSignature {
+    /// `note` comes from [`crate::token::UsableKey::note`].
+    pub fn wrap(
+        signer: Box<dyn Transform>,
+        mechanism: &'static Mechanism,
+        token: &'static Token,
+        note: PendingAuditEntry,
+    ) -> Box<dyn Transform> {
+        let (input_hash, short_input) = (Context::new(Hash::Sha256), Some(Zeroizing::default()));
+        Box::new(AuditedSignature { signer, mechanism, token, note, input_hash, short_input })
+    }
+
+    fn absorb(&mut self, input: &[u8]) {
+        self.input_hash.update(input);
+        match &mut self.short_input {
+            Some(kept) if kept.len() + input.len() <= prehashed::MAX_INPUT_BYTES => {
+                kept.extend_from_slice(input)
+            }
+            _ => self.short_input = None,
+        }
+    }
+
+    /// Writes the entry, and only then copies the signature to the caller's buffer.
+    fn release(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
+        let mut input_hash = [0; 32];
+        self.input_hash.finish(&mut input_hash);
+        let mut note = self.note.clone().detail("data_sha256", hex(&input_hash));
+        if let Some(digest) =
+            self.short_input.as_ref().and_then(|input| prehashed::extract_digest(self.mechanism, input))
+        {
+            note = note.detail("digest", hex(digest));
+        }
+        self.token.record_entry(note)?;
+        out[..signature.len()].copy_from_slice(signature);
+        Ok(signature.len())
+    }
+}
+
+impl Transform for AuditedSignature {
+    fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        self.absorb(input);
+        self.signer.update(input, out)
+    }
+
+    fn finish_length(&self) -> usize {
+        self.signer.finish_length()
+    }
+
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        let mut signature = Secret::zeroed(out.len());
+        let length = self.signer.finish(&mut signature)?;
+        self.release(&signature[..length], out)
+    }
+
+    fn one_shot_length(&self, input: usize) -> usize {
+        self.signer.one_shot_length(input)
+    }
+
+    fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        self.absorb(input);
+        let mut signature = Secret::zeroed(out.len());
+        let length = self.signer.one_shot(input, &mut signature)?;
+        self.release(&signature[..length], out)
+    }
+
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        self.signer.resumable()?;
+        Some(self)
+    }
+}
+
+/// The saved state is the length of the input hash state, that state, and the signer's state. `short_input` is not
+/// needed, because only mechanisms that hash their input can be saved.
+impl Resumable for AuditedSignature {
+    fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
+        let hash_state = self.input_hash.save()?;
+        let signer = self.signer.resumable().ok_or(Error::StateUnsaveable)?.save()?;
+        Ok(Zeroizing::new([&hash_state.len().to_le_bytes()[..], &hash_state, &signer].concat()))
+    }
+
+    fn load(&mut self, saved: &[u8]) -> Result<()> {
+        let invalid = Error::SavedStateInvalid;
+        let (length, states) = saved.split_first_chunk().ok_or(invalid)?;
+        let (hash_state, signer) = states.split_at_checked(usize::from_le_bytes(*length)).ok_or(invalid)?;
+        self.input_hash.load(hash_state)?;
+        self.signer.resumable().ok_or(invalid)?.load(signer)
+    }
+}

@@ -1,0 +1,228 @@
+//! C_GetOperationState and C_SetOperationState (PKCS#11 3.2 §5.6). Operations that implement [`Resumable`] can be
+//! saved: digests, HMAC, CMAC, and hash-then-sign mechanisms. All others return `StateUnsaveable`:
+//!
+//! | operation | reason |
+//! |---|---|
+//! | ECDSA, EdDSA and RSA without a hash, GMAC | they buffer their input, so the state would contain all of it |
+//! | BLAKE2b, pure ML-DSA and its prehashes with SHAKE | the libraries do not expose their state |
+//! | ciphers | restoring a state twice would reuse the key stream |
+//! | triple-DES CMAC, signatures with recovery, message-based functions | not implemented |
+//! | simultaneous signing and verification | C_SetOperationState takes only one key for both |
+//! | any key with CKA_ALWAYS_AUTHENTICATE | one login allows one use; OpenSSL's provider then continues with the original |
+//!
+//! A saved state is encrypted and authenticated under a random per-process key, because a MAC's state leaks information
+//! about its key, and states must not be forgeable. It is bound to its slot and to the period between C_Initialize and
+//! C_Finalize. It can therefore be restored only on the same slot, in the same process or its forked children, until
+//! C_Finalize. It contains no key: the caller passes the key again, and the session's login must still have access to
+//! it.
+//!
+//! For each operation, the state holds the purpose, the multi-part flag, whether the signature is audited, the
+//! mechanism and the key handle, followed by the length-prefixed parameter and mechanism state.
+
+use super::Purpose;
+use super::key_check::key_use;
+use super::library::Library;
+use super::parameter;
+use super::running::{NO_KEY, Operation, OperationOrigin, OperationOutput, Operations};
+use super::state::Session;
+use once_cell::sync::OnceCell;
+use std::sync::Arc;
+use std::time::Instant;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::GcmKey;
+use strongroom_crypto::{Secret, random};
+use strongroom_model::mechanism::find;
+use strongroom_model::token::Handle;
+use zeroize::Zeroizing;
+
+/// The maximum length of a saved state, in bytes.
+pub const MAX_SAVED_STATE_LENGTH: u64 = 4096;
+
+const NONCE_LENGTH: usize = 12;
+const TAG_LENGTH: usize = 16;
+
+/// The purposes that can be saved, with their codes in a saved state.
+const SAVEABLE_PURPOSES: [(u8, Purpose); 3] =
+    [(1, Purpose::Digest), (2, Purpose::Sign), (3, Purpose::Verify)];
+
+/// One operation of a saved state.
+struct SavedOperation<'a> {
+    purpose: Purpose,
+    is_multi_part: bool,
+    audits_at_end: bool,
+    mechanism: u64,
+    /// [`NO_KEY`] for a digest.
+    key: Handle,
+    parameter: &'a [u8],
+    state: &'a [u8],
+}
+
+impl Library {
+    /// C_GetOperationState. The operations stay active. Returns `OperationNotInitialized` if none is active, or
+    /// `StateUnsaveable` if one cannot be saved.
+    pub fn save_state(&self, session: u64, output: &mut OperationOutput<'_>) -> Result<()> {
+        let session = self.session(session)?;
+        let body = serialize(&mut session.state()?.operations)?;
+        if let Some(destination) = output.reserve(NONCE_LENGTH + body.len() + TAG_LENGTH)? {
+            let (nonce, sealed) = destination.split_at_mut(NONCE_LENGTH);
+            random::fill(nonce)?;
+            state_key()?.seal(nonce, &self.state_binding(&session), TAG_LENGTH, &body, sealed)?;
+        }
+        Ok(())
+    }
+
+    /// C_SetOperationState: replaces all of the session's operations with the saved ones. `bytes` is a copy that the
+    /// caller cannot modify during the call. On error nothing changes. Errors are `SavedStateInvalid`, `KeyNeeded`,
+    /// `KeyNotNeeded`, `KeyChanged`, or the reason why the key may not be used now.
+    pub fn restore_state(
+        &self,
+        session: u64,
+        bytes: &[u8],
+        encryption_key: Handle,
+        authentication_key: Handle,
+    ) -> Result<()> {
+        let session = self.session(session)?;
+        let body = self.decrypt_state(&session, bytes)?;
+        let saved = parse(&body).ok_or(Error::SavedStateInvalid)?;
+        let key = saved.iter().map(|saved| saved.key).find(|key| *key != NO_KEY);
+        match (key, authentication_key) {
+            // Some applications pass the same key for both arguments.
+            _ if encryption_key != NO_KEY && encryption_key != authentication_key => {
+                return Err(Error::KeyNotNeeded);
+            }
+            (None, NO_KEY) => {}
+            (None, _) => return Err(Error::KeyNotNeeded),
+            (Some(_), NO_KEY) => return Err(Error::KeyNeeded),
+            (Some(key), provided) if key != provided => return Err(Error::KeyChanged),
+            (Some(_), _) => {}
+        }
+        // Hold the lock until everything is restored, to exclude a concurrent logout.
+        let login = session.slot.login.read();
+        let token = &session.slot.token;
+        let mut operations = Vec::new();
+        for saved in &saved {
+            let (mechanism, generation) = (find(saved.mechanism)?, token.generation());
+            let origin = OperationOrigin { purpose: saved.purpose, mechanism, key: saved.key, generation };
+            let params = parameter::decode(saved.parameter).ok_or(Error::SavedStateInvalid)?;
+            let wanted = key_use(&origin, &params);
+            let mut operation = if saved.key == NO_KEY {
+                session.check_approval(&wanted.service(None))?;
+                Operation::digest(origin, params)?
+            } else {
+                let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
+                    // The handle was valid when the state was saved.
+                    Error::KeyHandleInvalid => Error::KeyChanged,
+                    other => other,
+                })?;
+                let mut operation = Operation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
+                if saved.audits_at_end {
+                    operation.record_at_end(token, key.note())?
+                } else {
+                    operation.last_audited = key.record_use()?.audits_use().then(Instant::now);
+                    operation
+                }
+            };
+            operation.resumable().ok_or(Error::SavedStateInvalid)?.load(saved.state)?;
+            operation.is_multi_part = saved.is_multi_part;
+            operations.push(operation);
+        }
+        session.state()?.operations.restore(operations);
+        Ok(())
+    }
+
+    fn decrypt_state(&self, session: &Session, bytes: &[u8]) -> Result<Secret> {
+        let invalid = Error::SavedStateInvalid;
+        let (nonce, sealed) = bytes.split_at_checked(NONCE_LENGTH).ok_or(invalid)?;
+        let mut body = Secret::zeroed(sealed.len().checked_sub(TAG_LENGTH).ok_or(invalid)?);
+        state_key()?
+            .open(nonce, &self.state_binding(session), TAG_LENGTH, sealed, &mut body)
+            .map_err(|_| invalid)?;
+        Ok(body)
+    }
+
+    /// Returns the associated data that binds a saved state to its slot and to this period between C_Initialize and
+    /// C_Finalize.
+    fn state_binding(&self, session: &Session) -> [u8; 24] {
+        let [initialized, finalized] = self.lifetime_id();
+        let mut state_binding = [0; 24];
+        for (destination, number) in
+            state_binding.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id])
+        {
+            destination.copy_from_slice(&number.to_le_bytes());
+        }
+        state_binding
+    }
+}
+
+/// Returns the random per-process key that encrypts saved states.
+fn state_key() -> Result<&'static GcmKey> {
+    static KEY: OnceCell<GcmKey> = OnceCell::new();
+    KEY.get_or_try_init(|| GcmKey::new(&Secret::random(32)?))
+}
+
+/// Serialises the active operations, before encryption.
+fn serialize(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
+    if operations.all().next().is_none() {
+        return Err(Error::OperationNotInitialized);
+    }
+    // C_SetOperationState takes one key for signing and verifying.
+    if operations.is_running(Purpose::Sign) && operations.is_running(Purpose::Verify) {
+        return Err(Error::StateUnsaveable);
+    }
+    let mut body = Zeroizing::new(Vec::with_capacity(MAX_SAVED_STATE_LENGTH as usize));
+    for operation in operations.all() {
+        if operation.one_result {
+            return Err(Error::StateUnsaveable);
+        }
+        let OperationOrigin { purpose, mechanism, key, .. } = operation.origin;
+        let named = SAVEABLE_PURPOSES.iter().find(|(_, known)| *known == purpose);
+        let (number, _) = named.ok_or(Error::StateUnsaveable)?;
+        let parameter = operation.parameter.clone().ok_or(Error::StateUnsaveable)?;
+        let state = operation.resumable().ok_or(Error::StateUnsaveable)?.save()?;
+        body.extend_from_slice(&[
+            *number,
+            u8::from(operation.is_multi_part),
+            u8::from(operation.audits_at_end),
+        ]);
+        body.extend_from_slice(&mechanism.id.to_le_bytes());
+        body.extend_from_slice(&key.to_le_bytes());
+        for part in [&parameter[..], &state] {
+            body.extend_from_slice(&(part.len() as u64).to_le_bytes());
+            body.extend_from_slice(part);
+        }
+    }
+    Ok(body)
+}
+
+/// Parses the output of [`serialize`].
+fn parse(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
+    fn number(rest: &mut &[u8]) -> Option<u64> {
+        let (number, after) = rest.split_first_chunk()?;
+        *rest = after;
+        Some(u64::from_le_bytes(*number))
+    }
+    fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+        let length = usize::try_from(number(rest)?).ok()?;
+        let (part, after) = rest.split_at_checked(length)?;
+        *rest = after;
+        Some(part)
+    }
+    let mut rest = body;
+    let mut operations = Vec::new();
+    while let [purpose_code, is_multi_part, audits_at_end, after @ ..] = rest {
+        rest = after;
+        let (_, purpose) = SAVEABLE_PURPOSES.iter().find(|(number, _)| number == purpose_code)?;
+        let (mechanism, key) = (number(&mut rest)?, number(&mut rest)?);
+        let (parameter, state) = (part(&mut rest)?, part(&mut rest)?);
+        operations.push(SavedOperation {
+            purpose: *purpose,
+            is_multi_part: *is_multi_part == 1,
+            audits_at_end: *audits_at_end == 1,
+            mechanism,
+            key,
+            parameter,
+            state,
+        });
+    }
+    rest.is_empty().then_some(operations)
+}

@@ -1,0 +1,318 @@
+//! Opens read and write connections to the token file on demand.
+
+use super::connection::{
+    DEFAULT_CHECKPOINT_PAGES, io_error, is_wal_unavailable, open_with_vfs, sql_error, wait_for_writer,
+};
+use super::library_claim::LibraryClaim;
+use super::location::{self, FileId, file_id};
+use super::new_file::{create_directory, create_file};
+use super::reader::{self, FileStamps, Reader, write_access_error};
+use super::reserve::DiskReserve;
+use super::temp_file::{check_no_leftover_wal, sync_parent_directory, temp_path_for};
+use super::{format, vfs};
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags};
+use rustix::io::Errno;
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::config::SlotConfig;
+
+/// Attempt limit and retry interval for a read-only process that is waiting for the files to be readable.
+const MAX_OPEN_ATTEMPTS: u32 = 500;
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+/// After this many attempts, read without the WAL index if SQLite rejects it: a writer was killed while updating it.
+const MAX_WAL_INDEX_ATTEMPTS: u32 = 50;
+
+/// Opens and reopens connections to one token file.
+pub struct Connector {
+    path: PathBuf,
+    /// The path with symlinks resolved. SQLite puts the WAL next to this one.
+    resolved_path: PathBuf,
+    /// Device and inode of the file that was originally opened.
+    file: Option<FileId>,
+    /// Whether the most recent reader was opened read-only.
+    is_reader_read_only: AtomicBool,
+    /// Whether the OS denied the last attempt to open the file for writing, regardless of its permission bits.
+    write_denied: AtomicBool,
+    /// Makes sure that no other copy of this library has the file open in this process.
+    claim: LibraryClaim,
+}
+
+impl Connector {
+    /// Opens the file and checks its format, and returns the reader used for that. Returns `TokenNotRecognized` if it
+    /// is not a token file or has a newer format.
+    pub fn open(config: &SlotConfig) -> Result<(Connector, Reader)> {
+        location::check(config)?;
+        let mut connector = Connector::at(&config.path);
+        for _ in 0..MAX_OPEN_ATTEMPTS {
+            let reader = connector.reader().map_err(|error| match error {
+                Error::TokenNotRecognized | Error::DeviceRemoved => error,
+                _ => Error::TokenNotRecognized
+                    .because(format_args!("{}: cannot be opened", connector.path.display())),
+            })?;
+            if let Some(checked) = reader.read(|connection| format::check(connection, &connector.path)) {
+                checked?;
+                connector.file = file_id(&connector.path).ok();
+                return Ok((connector, reader));
+            }
+        }
+        Err(connector.too_many_retries_error())
+    }
+
+    /// Creates a file under a temporary name, calls `fill` to write its content, and moves it into place atomically.
+    /// Opens no connection afterwards, because nothing may fail once the file exists. Returns `DeviceError` if an
+    /// earlier file's WAL is still next to the path.
+    pub fn create(config: &SlotConfig, fill: impl FnOnce(&Connection) -> Result<()>) -> Result<Connector> {
+        location::check(config)?;
+        let path = &config.path;
+        let failed = |e: std::io::Error| io_error(path, &e);
+        if let Some(directory) = path.parent() {
+            create_directory(directory, None)?;
+        }
+        check_no_leftover_wal(path)?;
+        let temp_path = temp_path_for(path);
+        let made = (|| {
+            // Use the seal key file's owner, so that they can still use the token after a restore by root.
+            create_file(&temp_path, 0o600, config.seal.file()).map_err(failed)?;
+            let connection = open_with_vfs(&temp_path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+            // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is
+            // synced at the end.
+            connection
+                .execute_batch(
+                    "PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY; PRAGMA secure_delete = ON;",
+                )
+                .map_err(sql_error)?;
+            format::create_schema(&connection)?;
+            fill(&connection)?;
+            connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
+            connection.close().map_err(|(_, e)| sql_error(e))?;
+            fs::File::open(&temp_path).and_then(|file| file.sync_all()).map_err(failed)?;
+            // An empty file may be in the way, for example from `mktemp`. It holds no data.
+            if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
+                fs::remove_file(path).map_err(failed)?;
+            }
+            check_no_leftover_wal(path)?;
+            fs::hard_link(&temp_path, path).map_err(failed)?;
+            sync_parent_directory(path).map_err(failed)
+        })();
+        for suffix in ["", "-wal", "-shm", "-journal"] {
+            let mut leftover = temp_path.clone().into_os_string();
+            leftover.push(suffix);
+            let _ = fs::remove_file(leftover);
+        }
+        made.map(|()| Connector { file: file_id(path).ok(), ..Connector::at(path) })
+    }
+
+    fn at(path: &Path) -> Connector {
+        let resolved_path = super::real_path(path).unwrap_or_else(|_| path.to_owned());
+        let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
+        Connector {
+            path: path.to_owned(),
+            resolved_path,
+            file: None,
+            is_reader_read_only,
+            write_denied,
+            claim: LibraryClaim::default(),
+        }
+    }
+
+    /// As [`location::check_not_moved`], for the file that was opened.
+    pub fn check_not_moved(&self) -> Result<()> {
+        location::check_not_moved(&self.path, self.file)
+    }
+
+    /// If the WAL in use has been unlinked or replaced, returns its proper path and a path through which it can still
+    /// be read.
+    pub fn unlinked_wal(&self) -> Option<(PathBuf, PathBuf)> {
+        vfs::stray_log(self.file?)
+    }
+
+    /// Returns whether the WAL or WAL index has been unlinked and no other process uses the file.
+    pub fn is_sole_user_of_unlinked_wal(&self) -> bool {
+        self.file.is_some_and(|file| vfs::holds_unlinked_wal_alone(|one| one == file))
+    }
+
+    /// Returns whether this process currently lacks write access to the file.
+    pub fn read_only(&self) -> bool {
+        match write_access_error(&self.resolved_path) {
+            None => self.write_denied.load(Ordering::Relaxed),
+            Some(Errno::ROFS) => true,
+            // A process that has dropped privileges continues with the files that it opened earlier.
+            Some(_) => self.is_reader_read_only(),
+        }
+    }
+
+    /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
+    pub fn resolved_path(&self) -> &Path {
+        &self.resolved_path
+    }
+
+    /// The disk space reserved for this token.
+    pub fn reserve(&self) -> DiskReserve {
+        DiskReserve::of(&self.resolved_path)
+    }
+
+    /// Returns whether the most recent reader was opened read-only. SQLite shares the WAL index among a process's
+    /// connections, so none of them can write in that case.
+    pub fn is_reader_read_only(&self) -> bool {
+        self.is_reader_read_only.load(Ordering::Relaxed)
+    }
+
+    /// Opens a connection. `vfs` names the built-in SQLite VFS to use when the file is read without locks.
+    fn connect(&self, file: &Path, mode: OpenFlags, vfs: Option<&str>) -> Result<Connection> {
+        let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
+        // This also installs the descriptor checks, which lock-free connections need too.
+        vfs::name()?;
+        // Otherwise SQLite could reuse a cached descriptor that the application has closed.
+        vfs::check_descriptors();
+        self.claim.acquire(&self.path)?;
+        let mut connection = match vfs {
+            Some(vfs) => Connection::open_with_flags_and_vfs(file, flags, vfs).map_err(sql_error)?,
+            None => open_with_vfs(file, flags)?,
+        };
+        connection.busy_handler(Some(wait_for_writer)).map_err(sql_error)?;
+        connection.set_prepared_statement_cache_capacity(64);
+        // Otherwise SQLite would replan a prepared statement each time a value is bound.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
+        Ok(connection)
+    }
+
+    /// Opens the most capable read connection available to this process. Also works on a full or read-only disk.
+    pub fn reader(&self) -> Result<Reader> {
+        let may_write = write_access_error(&self.resolved_path).is_none();
+        let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
+        self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
+        let reader = as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?;
+        // Page cache limit in KiB. The cache grows on demand and holds ten thousand keys. This statement reads the
+        // file; if it fails, `format::check` will give a better error.
+        let _ = reader.connection().pragma_update(None, "cache_size", -16_000);
+        Ok(reader)
+    }
+
+    /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
+    /// index.
+    fn open_reader_with_write_access(&self) -> Result<Option<Reader>> {
+        let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
+        let probe = connection.pragma_query_value(None, "schema_version", |row| row.get::<_, i64>(0));
+        if probe.is_err()
+            && let Some(refusal) = vfs::take_wal_conflict()
+        {
+            return Err(refusal);
+        }
+        let refused = probe.is_err_and(|error| is_wal_unavailable(&error));
+        let write_denied = connection.is_readonly("main").unwrap_or(true);
+        self.write_denied.store(write_denied, Ordering::Relaxed);
+        Ok((!refused && !write_denied).then(|| Reader::with_write_access(&self.resolved_path, connection)))
+    }
+
+    fn open_read_only_reader(&self) -> Result<Reader> {
+        for attempt in 0..MAX_OPEN_ATTEMPTS {
+            if let Some(reader) = self.try_open_read_only_reader(attempt)? {
+                return Ok(reader);
+            }
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        Err(self.too_many_retries_error())
+    }
+
+    /// Opens a read-only reader that uses other processes' WAL index, or no index if the files are idle. Returns `None`
+    /// if neither is possible right now.
+    fn try_open_read_only_reader(&self, attempt: u32) -> Result<Option<Reader>> {
+        if let Some(hidden) = reader::unreadable_sidecar(&self.resolved_path) {
+            // Another process may have just created this file and not yet set its mode.
+            return if attempt < MAX_WAL_INDEX_ATTEMPTS {
+                Ok(None)
+            } else {
+                Err(reader::unreadable_sidecar_error(&self.resolved_path, &hidden))
+            };
+        }
+        let files = FileStamps::of(&self.resolved_path);
+        let needs_index =
+            files.has_wal_content() && files.has_wal_index() && attempt < MAX_WAL_INDEX_ATTEMPTS;
+        if !needs_index && files.are_settled() {
+            return Ok(Some(Reader::with_file_stamps(
+                &self.resolved_path,
+                self.connect_without_locks(files.has_wal_content())?,
+                files,
+            )));
+        }
+        if files.has_wal_index() { self.open_reader_with_shared_index() } else { Ok(None) }
+    }
+
+    pub fn too_many_retries_error(&self) -> Error {
+        Error::FunctionFailed.because(format_args!(
+            "{}: other processes change it too often for a process that cannot write to its directory",
+            self.path.display()
+        ))
+    }
+
+    /// Returns `None` if SQLite cannot use the WAL index right now.
+    fn open_reader_with_shared_index(&self) -> Result<Option<Reader>> {
+        // This parameter stops SQLite from creating a WAL index, which other processes might be unable to write.
+        let file = uri(&self.resolved_path, "readonly_shm=1");
+        let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
+        let reader = Reader::with_shared_index(&self.resolved_path, connection);
+        Ok(reader.read(|_| Ok(())).is_some().then_some(reader))
+    }
+
+    /// Opens a connection without locks or a WAL index. It still reads the WAL, if any, which holds the latest commits.
+    fn connect_without_locks(&self, with_wal: bool) -> Result<Connection> {
+        let mode = OpenFlags::SQLITE_OPEN_READ_ONLY;
+        if !with_wal {
+            return self.connect(&uri(&self.resolved_path, "immutable=1"), mode, None);
+        }
+        let connection = self.connect(&self.resolved_path, mode, Some("unix-none"))?;
+        connection.query_row("PRAGMA locking_mode = EXCLUSIVE", [], |_| Ok(())).map_err(sql_error)?;
+        Ok(connection)
+    }
+
+    /// Returns whether the WAL is empty or absent, so that it holds nothing left by a killed process.
+    pub fn is_wal_empty(&self) -> bool {
+        match fs::metadata(reader::sidecar_path(&self.resolved_path, reader::WAL_SUFFIX)) {
+            Ok(log) => log.len() == 0,
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Opens a write connection. Returns `TokenWriteProtected` if this process has no write access.
+    ///
+    /// Its page cache is smaller than a reader's, because SQLite walks the whole cache at the end of a transaction. It
+    /// writes pages only at commit (`cache_spill` is off), which `vfs::frames` relies on.
+    pub fn writer(&self) -> Result<Connection> {
+        if self.read_only() {
+            return Err(Error::TokenWriteProtected);
+        }
+        let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
+        connection
+            .execute_batch(&format!(
+                "PRAGMA cache_size = -4000; PRAGMA cache_spill = OFF; PRAGMA synchronous = FULL; \
+                 PRAGMA secure_delete = ON; \
+                 PRAGMA trusted_schema = OFF; \
+                 PRAGMA journal_size_limit = {}; PRAGMA max_page_count = {};",
+                DEFAULT_CHECKPOINT_PAGES * 4096,
+                vfs::MAX_PAGES
+            ))
+            .map_err(sql_error)?;
+        format::migrate(&connection)?;
+        Ok(connection)
+    }
+}
+
+/// Builds a SQLite URI from a path and a query parameter.
+fn uri(path: &Path, parameter: &str) -> PathBuf {
+    let mut name = b"file:".to_vec();
+    for byte in path.as_os_str().as_bytes() {
+        match byte {
+            b'%' | b'?' | b'#' => name.extend(format!("%{byte:02x}").bytes()),
+            _ => name.push(*byte),
+        }
+    }
+    name.push(b'?');
+    name.extend(parameter.bytes());
+    OsString::from_vec(name).into()
+}

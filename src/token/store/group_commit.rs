@@ -1,0 +1,285 @@
+//! Group commit: writes run one at a time, and concurrent ones share a commit.
+//!
+//! Syncing a commit takes much longer than the write itself. So a thread that finishes its write while others are
+//! queued leaves the transaction open, and the next thread adds to it. The last one commits for all. Every thread
+//! returns only after that commit, so no write is visible or acknowledged before it is on disk.
+
+use super::connection::{self, FORK_GATE, sql_error};
+use super::{
+    CommitMode, DigestSum, FOREIGN_RESIDUE, NO_RESIDUE, OWN_RESIDUE, READER_TIMEOUT, Store, WriteTransaction,
+    busy, change, vfs,
+};
+use rusqlite::Connection;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{MutexGuard, locked};
+
+/// Maximum number of writes in one commit.
+const MAX_GROUP_SIZE: u32 = 64;
+
+/// The write connection and its uncommitted group.
+pub struct Writer {
+    pub connection: Connection,
+    open: Option<CommitGroup>,
+}
+
+/// The writes in the open transaction, which are waiting to be committed.
+struct CommitGroup {
+    write_count: u32,
+    /// The root of the state digest before the first change and after the last.
+    roots: (DigestSum, DigestSum),
+    removed: bool,
+    signal: Arc<CommitSignal>,
+}
+
+/// The result of a group's commit, for which its threads wait.
+#[derive(Default)]
+struct CommitSignal {
+    result: Mutex<Option<Result<()>>>,
+    ready: Condvar,
+}
+
+/// One write that has been applied to a group, and may not be committed yet.
+struct AppliedWrite<T> {
+    result: T,
+    effects: change::WriteEffects,
+    signal: Arc<CommitSignal>,
+}
+
+/// Guard for a write in progress. Rolls it back on drop unless `kept` is set.
+struct RollbackGuard<'a> {
+    writer: &'a mut Writer,
+    kept: bool,
+}
+
+/// A thread's exclusive access to the writer. Dropping it commits the open transaction, unless a queued thread will do
+/// so.
+struct WriterGuard<'a> {
+    store: &'a Store,
+    slot: MutexGuard<'a, Option<Writer>>,
+}
+
+impl CommitSignal {
+    fn complete(&self, result: Result<()>) {
+        *locked(&self.result) = Some(result);
+        self.ready.notify_all();
+    }
+
+    fn wait(&self) -> Result<()> {
+        let mut result = locked(&self.result);
+        loop {
+            if let Some(result) = *result {
+                return result;
+            }
+            result = self.ready.wait(result).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+}
+
+impl Writer {
+    fn run(&self, command: &str) -> rusqlite::Result<()> {
+        self.connection.prepare_cached(command)?.execute([]).map(drop)
+    }
+
+    /// Applies a write to the open group, or starts a new group. A failed write is rolled back without affecting the
+    /// others in the group.
+    fn change<T>(
+        &mut self,
+        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
+    ) -> Result<AppliedWrite<T>> {
+        let begun = self.run(if self.open.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" });
+        begun.map_err(|error| busy::map_begin_error(&self.connection, error))?;
+        let mut guard = RollbackGuard { writer: self, kept: false };
+        let (result, effects) = f(&guard.writer.connection)?;
+        if guard.writer.open.is_some() {
+            guard.writer.run("RELEASE one").map_err(sql_error)?;
+        }
+        guard.kept = true;
+        drop(guard);
+        let new =
+            || CommitGroup { write_count: 0, roots: effects.roots, removed: false, signal: Arc::default() };
+        let group = self.open.get_or_insert_with(new);
+        group.write_count += 1;
+        group.roots.1 = effects.roots.1;
+        group.removed |= effects.removed;
+        Ok(AppliedWrite { result, effects, signal: Arc::clone(&group.signal) })
+    }
+}
+
+impl Drop for RollbackGuard<'_> {
+    fn drop(&mut self) {
+        if self.kept {
+            return;
+        }
+        if self.writer.open.is_none() {
+            let _ = self.writer.run("ROLLBACK");
+        } else if self.writer.run("ROLLBACK TO one").and_then(|()| self.writer.run("RELEASE one")).is_err() {
+            // On a full disk SQLite rolls back the whole transaction, including the group's other writes.
+            let _ = self.writer.run("ROLLBACK");
+            if let Some(group) = self.writer.open.take() {
+                group.signal.complete(Err(Error::DeviceMemory));
+            }
+        }
+    }
+}
+
+impl WriterGuard<'_> {
+    fn writer(&mut self) -> Result<&mut Writer> {
+        let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
+        if let Some(group) = revoked.and_then(|writer| writer.open) {
+            group.signal.complete(Err(
+                Error::DeviceError.because("the program closed the token's file during a change")
+            ));
+        }
+        if self.slot.is_none() {
+            if self.store.connector.is_wal_empty() {
+                let _ = self.store.wal_residue.compare_exchange(
+                    FOREIGN_RESIDUE,
+                    NO_RESIDUE,
+                    Ordering::Relaxed,
+                    Ordering::Relaxed,
+                );
+            }
+            *self.slot = Some(Writer { connection: self.store.connector.writer()?, open: None });
+        }
+        self.slot.as_mut().ok_or(Error::GeneralError)
+    }
+
+    /// Commits the open group and reports the result to its threads.
+    fn commit(&mut self) {
+        let Some(writer) = &mut *self.slot else { return };
+        let Some(group) = writer.open.take() else { return };
+        let commit_result = writer.run("COMMIT").map_err(sql_error);
+        if commit_result.is_ok() {
+            self.store.committed(&mut writer.connection, &group);
+        } else {
+            let _ = writer.run("ROLLBACK");
+        }
+        group.signal.complete(commit_result);
+    }
+}
+
+impl Drop for WriterGuard<'_> {
+    fn drop(&mut self) {
+        let group = self.slot.as_ref().and_then(|writer| writer.open.as_ref());
+        let has_capacity = group.is_some_and(|group| group.write_count < MAX_GROUP_SIZE);
+        if !has_capacity || self.store.waiting_writers.load(Ordering::SeqCst) == 0 {
+            self.commit();
+        }
+    }
+}
+
+impl Store {
+    /// Runs `f` in one transaction, which is durable on `Ok` and has no effect on `Err`. Returns `TokenWriteProtected`
+    /// if the store is read-only, `DeviceMemory` if the disk is full, and `DeviceRemoved` if the file was removed or
+    /// replaced.
+    pub fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
+        self.write_with_durability(CommitMode::Durable, f).map(|(result, _)| result)
+    }
+
+    /// Like `write`, with a choice of durability. Also returns the write's side effects.
+    pub fn write_with_durability<T>(
+        &self,
+        commit: CommitMode,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
+    ) -> Result<(T, change::WriteEffects)> {
+        if self.read_only() {
+            return Err(Error::TokenWriteProtected);
+        }
+        self.connector.check_not_moved()?;
+        let _gate = FORK_GATE.read();
+        self.prepare_to_write()?;
+        let f = |connection: &Connection| change::run_in_transaction(connection, &self.keys, f);
+        let changed = match commit {
+            CommitMode::Durable => self.write_grouped(f)?,
+            CommitMode::Ordered => self.write_unsynced(f)?,
+        };
+        Ok((changed.result, changed.effects))
+    }
+
+    fn write_grouped<T>(
+        &self,
+        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
+    ) -> Result<AppliedWrite<T>> {
+        self.waiting_writers.fetch_add(1, Ordering::SeqCst);
+        let slot = self.writer.lock();
+        self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
+        let mut turn = WriterGuard { store: self, slot };
+        let changed = turn.writer()?.change(f)?;
+        drop(turn);
+        changed.signal.wait().map(|()| changed)
+    }
+
+    fn write_unsynced<T>(
+        &self,
+        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
+    ) -> Result<AppliedWrite<T>> {
+        let mut turn = WriterGuard { store: self, slot: self.writer.lock() };
+        // Other threads' writes in the open transaction need a synced commit.
+        turn.commit();
+        let writer = turn.writer()?;
+        connection::set_synchronous(&writer.connection, false)?;
+        connection::set_checkpoint_threshold(&writer.connection, self.bulk_mode.load(Ordering::Relaxed))?;
+        let changed = writer.change(f);
+        turn.commit();
+        let connection = &turn.writer()?.connection;
+        if let Err(error) = connection::set_synchronous(connection, true) {
+            // The next write opens a new connection, which syncs its commits.
+            drop(turn.slot.take());
+            return Err(error);
+        }
+        let changed = changed?;
+        changed.signal.wait()?;
+        if changed.effects.audit_appended {
+            // The new audit entries may already have been read, so they must survive a power failure.
+            connection::sync_wal(connection)?;
+        }
+        Ok(changed)
+    }
+
+    fn committed(&self, connection: &mut Connection, group: &CommitGroup) {
+        let mut verified_root = self.verified_root.lock();
+        if *verified_root == Some(group.roots.0) {
+            *verified_root = Some(group.roots.1);
+        }
+        drop(verified_root);
+        if group.removed {
+            self.wal_residue.store(OWN_RESIDUE, Ordering::Relaxed);
+        }
+        self.purge_deleted_data_with(connection, if group.removed { READER_TIMEOUT } else { Duration::ZERO });
+        self.checkpoint_unlinked_wal_after_write(connection);
+    }
+
+    /// Declares whether more [`CommitMode::Ordered`] commits follow immediately. If so, the WAL may grow larger and is
+    /// checkpointed less often.
+    pub fn expect_more(&self, bulk: bool) {
+        self.bulk_mode.store(bulk, Ordering::Relaxed);
+    }
+
+    /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted it, waits up
+    /// to `wait` for readers. With nothing to purge, this costs one atomic load and a check that the WAL has not been
+    /// unlinked.
+    pub fn purge_deleted_data(&self, wait: Duration) {
+        self.checkpoint_if_wal_unlinked();
+        if self.wal_residue.load(Ordering::Relaxed) == NO_RESIDUE {
+            return;
+        }
+        let _gate = FORK_GATE.read();
+        if let Some(writer) = self.writer.lock().as_mut().filter(|writer| writer.open.is_none()) {
+            self.purge_deleted_data_with(&mut writer.connection, wait);
+        }
+    }
+
+    fn purge_deleted_data_with(&self, connection: &mut Connection, wait: Duration) {
+        let wait = match self.wal_residue.load(Ordering::Relaxed) {
+            NO_RESIDUE => return,
+            OWN_RESIDUE => wait,
+            _ => Duration::ZERO,
+        };
+        if connection::truncate_wal(connection, wait) {
+            self.wal_residue.store(NO_RESIDUE, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Ensures that only one copy of this library in a process has a given token file open.
+//!
+//! POSIX locks are per process. Two copies of SQLite in one process (the module loaded under two names, or with
+//! `dlmopen`) do not exclude each other, and when one closes the file, the other loses its locks. Both then write to
+//! the WAL at once, or one deletes it while the other uses it, and commits are lost.
+//!
+//! The first copy to open a file therefore claims it with a marker: an empty memfd whose name identifies the process
+//! and the token file. Every copy can list the process's descriptors, no other process can add one, and the kernel
+//! closes them on exit.
+
+use super::last_close::checkpoint_if_unused;
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::fs::{self, File};
+use std::os::fd::{AsRawFd, IntoRawFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+use strongroom_base::warning::print_warning;
+use strongroom_crypto::random;
+
+/// The markers that this copy of the library holds, by name.
+static HELD: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
+
+/// Attempt limit for when two copies claim a file at the same time and both back off.
+const MAX_ATTEMPTS: usize = 10;
+
+/// A memfd whose name marks a token file as claimed.
+struct Marker {
+    file: Option<File>,
+    /// Device and inode of the memfd. An application that closes all descriptors may reuse the descriptor number for
+    /// another file.
+    file_id: (u64, u64),
+}
+
+fn identity(file: &File) -> std::io::Result<(u64, u64)> {
+    file.metadata().map(|found| (found.dev(), found.ino()))
+}
+
+impl Marker {
+    fn create(name: &str) -> std::io::Result<Marker> {
+        // Hardened systems require `NOEXEC_SEAL`; older kernels do not support it.
+        let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL)
+            .or_else(|_| memfd_create(name, MemfdFlags::CLOEXEC))?;
+        let file = File::from(file);
+        Ok(Marker { file_id: identity(&file)?, file: Some(file) })
+    }
+
+    fn is_open(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| identity(file).is_ok_and(|now| now == self.file_id))
+    }
+
+    /// Whether another descriptor of this process has the same name.
+    fn has_duplicate(&self, name: &str) -> std::io::Result<bool> {
+        let mine = self.file.as_ref().map_or(-1, File::as_raw_fd).to_string();
+        let target = format!("/memfd:{name} (deleted)");
+        for entry in fs::read_dir("/proc/self/fd")? {
+            let entry = entry?;
+            let same = || fs::read_link(entry.path()).is_ok_and(|link| link == Path::new(&target));
+            if entry.file_name() != mine.as_str() && same() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl Drop for Marker {
+    fn drop(&mut self) {
+        let ours = self.is_open();
+        if let Some(file) = self.file.take().filter(|_| !ours) {
+            let _ = file.into_raw_fd();
+        }
+    }
+}
+
+/// A reference to this library copy's claim on a file. The claim is released with its last reference.
+#[derive(Default)]
+pub struct LibraryClaim(Mutex<Option<ClaimRef>>);
+
+struct ClaimRef {
+    name: String,
+    marker: Arc<Marker>,
+    path: PathBuf,
+}
+
+impl LibraryClaim {
+    /// Claims the file currently at `path` for the current process (a forked child must claim it again). Returns
+    /// `TokenNotRecognized` if another copy of the library in this process has claimed it.
+    pub fn acquire(&self, path: &Path) -> Result<()> {
+        // If the file is missing, opening it will give a better error.
+        let Ok(file) = fs::metadata(path) else { return Ok(()) };
+        let name = name(file.dev(), file.ino());
+        let mut share = locked(&self.0);
+        if share.as_ref().is_some_and(|share| share.name == name && share.marker.is_open()) {
+            return Ok(());
+        }
+        release(share.take(), |_| {});
+        let mut held = locked(&HELD);
+        let known = held.iter().find(|(known, marker)| *known == name && marker.is_open());
+        let marker = match known.map(|(_, marker)| Arc::clone(marker)) {
+            Some(marker) => marker,
+            None => match try_claim(&name) {
+                Ok(Some(marker)) => {
+                    let marker = Arc::new(marker);
+                    held.push((name.clone(), Arc::clone(&marker)));
+                    marker
+                }
+                Ok(None) => return Err(already_claimed_error(path)),
+                Err(error) => {
+                    log::warn!("{}: not claimed: {error}", path.display());
+                    return Ok(());
+                }
+            },
+        };
+        *share = Some(ClaimRef { name, marker, path: path.to_owned() });
+        Ok(())
+    }
+}
+
+/// Creates a marker with this name. Returns `None` if another copy of the library has one.
+fn try_claim(name: &str) -> std::io::Result<Option<Marker>> {
+    for _ in 0..MAX_ATTEMPTS {
+        let marker = Marker::create(name)?;
+        if !marker.has_duplicate(name)? {
+            return Ok(Some(marker));
+        }
+        drop(marker);
+        let mut pause = [0];
+        let _ = random::fill(&mut pause);
+        std::thread::sleep(Duration::from_micros(u64::from(pause[0]) * 16));
+    }
+    Ok(None)
+}
+
+impl Drop for LibraryClaim {
+    fn drop(&mut self) {
+        // All connections are closed by now.
+        release(self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take(), checkpoint_if_unused);
+    }
+}
+
+/// Releases a reference. The last one removes the marker, before any other thread can look for it. `on_last_close` is
+/// this process's final action on the file.
+fn release(share: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
+    let Some(ClaimRef { name, marker, path }) = share else { return };
+    let mut held = locked(&HELD);
+    // One reference is the one being released; the other belongs to `HELD`.
+    if Arc::strong_count(&marker) <= 2 {
+        // In a forked child this reference is the parent's, and the parent still uses the file. If the application
+        // closed this marker, other references may have the file open under a new one.
+        let is_newer = |known: &Arc<Marker>| !Arc::ptr_eq(known, &marker) && known.is_open();
+        let is_last = !held.iter().any(|(other, known)| *other == name && is_newer(known));
+        if is_last && name.starts_with(&process_prefix()) {
+            on_last_close(&path);
+        }
+        held.retain(|(_, known)| !Arc::ptr_eq(known, &marker));
+    }
+    drop(marker);
+}
+
+/// Held during a fork, so that the child finds the list complete and unlocked.
+pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
+
+pub fn fork_guard() -> ForkGuard {
+    ForkGuard(locked(&HELD))
+}
+
+fn already_claimed_error(path: &Path) -> Error {
+    let text = format!(
+        "{}: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one",
+        path.display()
+    );
+    // This is a configuration mistake and logging may be off, so also print it to standard error. Print it only once,
+    // because clients keep retrying.
+    static WARNED: AtomicBool = AtomicBool::new(false);
+    if !WARNED.swap(true, Ordering::Relaxed) {
+        print_warning(&text);
+    }
+    Error::TokenNotRecognized.because(text)
+}
+
+/// Returns the marker name, which is the same for all library copies in this process. It includes the PID and process
+/// start time, because a forked child inherits its parent's markers and PIDs are reused.
+fn name(device: u64, inode: u64) -> String {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The command name, in parentheses, may contain spaces; the start time is the 20th field after it.
+    let start =
+        stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(19)).unwrap_or_default();
+    format!("{}{start} {device:x}:{inode:x}", process_prefix())
+}
+
+fn process_prefix() -> String {
+    format!("strongroom {} ", std::process::id())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claim_is_shared_within_a_copy_and_released_with_last_reference() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (first, second) = (LibraryClaim::default(), LibraryClaim::default());
+        first.acquire(file.path()).unwrap();
+        second.acquire(file.path()).unwrap();
+        second.acquire(file.path()).unwrap();
+        let identity = file.as_file().metadata().unwrap();
+        let name = name(identity.dev(), identity.ino());
+        let other_copy = || try_claim(&name).unwrap();
+        drop(first);
+        assert!(other_copy().is_none());
+        drop(second);
+        let other_marker = other_copy().unwrap();
+        assert_eq!(LibraryClaim::default().acquire(file.path()), Err(Error::TokenNotRecognized));
+        drop(other_marker);
+        LibraryClaim::default().acquire(file.path()).unwrap();
+    }
+
+    /// Any local user can bind an abstract socket name, so a socket with the marker's name must not count as a claim.
+    #[test]
+    fn sockets_and_markers_of_other_processes_are_not_claims() {
+        use std::os::linux::net::SocketAddrExt;
+        use std::os::unix::net::{SocketAddr, UnixDatagram};
+        let name = name(1, 2);
+        let _socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+        let _parents = Marker::create(&name.replacen("strongroom ", "strongroom 1", 1)).unwrap();
+        assert!(try_claim(&name).unwrap().is_some());
+    }
+
+    #[test]
+    fn exactly_one_of_two_concurrent_claims_succeeds() {
+        for round in 0..20 {
+            let name = name(3, round);
+            let start = std::sync::Barrier::new(2);
+            let both = std::thread::scope(|scope| {
+                let one = || {
+                    start.wait();
+                    try_claim(&name).unwrap()
+                };
+                [scope.spawn(one), scope.spawn(one)].map(|thread| thread.join().unwrap())
+            });
+            assert_eq!(both.iter().flatten().count(), 1, "round {round}");
+        }
+    }
+}

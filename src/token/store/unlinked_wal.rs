@@ -1,0 +1,118 @@
+//! Recovery from a WAL (`-wal`) that was deleted or replaced while in use.
+//!
+//! Running processes continue with the WAL that they have open, and new processes join them (`vfs::shared_wal`). But if
+//! the last of them is killed, the unlinked WAL is lost. Each write is therefore checkpointed into the token file
+//! before it is acknowledged. Earlier writes are checkpointed as soon as a process notices the loss.
+
+use super::connection::{FORK_GATE, truncate_wal};
+use super::{Store, vfs};
+use rusqlite::Connection;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// How long a write waits for readers of the WAL. `SHORT_READER_TIMEOUT` applies to periodic checks.
+const READER_TIMEOUT: Duration = Duration::from_secs(2);
+const SHORT_READER_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Returns whether [`Store::release_unlinked_wal`] has work to do for any token. Usually costs two directory lookups
+/// per token.
+pub fn is_sole_user_of_unlinked_wal() -> bool {
+    let _gate = FORK_GATE.read();
+    vfs::holds_unlinked_wal_alone(|_| true)
+}
+
+impl Store {
+    /// Checkpoints and closes an unlinked WAL or WAL index that no other process uses. Needed in a non-dumpable
+    /// process: others cannot open its descriptors through /proc, and would be locked out for as long as it runs.
+    pub fn release_unlinked_wal(&self) {
+        // The read opens a connection that the checkpoint can use.
+        if self.read_only() || self.data_version().is_err() {
+            return;
+        }
+        let _gate = FORK_GATE.write();
+        if !self.connector.is_sole_user_of_unlinked_wal() {
+            return;
+        }
+        self.checkpoint_unlinked_wal(READER_TIMEOUT);
+        let is_saved = |(name, log): (PathBuf, PathBuf)| {
+            !name.exists() && fs::metadata(log).is_ok_and(|log| log.len() == 0)
+        };
+        if self.connector.unlinked_wal().is_none_or(is_saved) {
+            vfs::revoke_descriptors();
+        }
+    }
+
+    /// Checkpoints the WAL if it has been unlinked. The check costs one directory lookup.
+    pub(super) fn checkpoint_if_wal_unlinked(&self) {
+        if self.has_unlinked_wal() {
+            let _gate = FORK_GATE.read();
+            self.checkpoint_unlinked_wal(SHORT_READER_TIMEOUT);
+        }
+    }
+
+    fn has_unlinked_wal(&self) -> bool {
+        let is_nonempty = |log: &Path| fs::metadata(log).is_ok_and(|log| log.len() > 0);
+        !self.read_only() && self.connector.unlinked_wal().is_some_and(|(_, log)| is_nonempty(&log))
+    }
+
+    /// Checkpoints the unlinked WAL using whichever connection is open. The caller holds [`FORK_GATE`].
+    fn checkpoint_unlinked_wal(&self, wait: Duration) {
+        // A thread that is currently writing checkpoints the WAL itself when it commits.
+        let Some(mut writer) = self.writer.try_lock() else { return };
+        if let Some(writer) = writer.as_mut() {
+            if writer.connection.is_autocommit() {
+                self.checkpoint_unlinked_wal_with(&mut writer.connection, wait);
+            }
+            return;
+        }
+        drop(writer);
+        if let Some(mut reader) = self.reader.try_lock()
+            && let Some(reader) = reader.as_mut()
+        {
+            self.checkpoint_unlinked_wal_with(reader.connection_mut(), wait);
+        }
+    }
+
+    /// Checkpoints an unlinked WAL, which would vanish when the last connection closes. The caller holds [`FORK_GATE`], or
+    /// has exclusive use of the store.
+    pub(super) fn checkpoint_unlinked_wal_before_close(&self) {
+        if self.has_unlinked_wal() {
+            self.checkpoint_unlinked_wal(READER_TIMEOUT);
+        }
+    }
+
+    /// Checkpoints an unlinked WAL after a write, before the write is acknowledged.
+    pub(super) fn checkpoint_unlinked_wal_after_write(&self, connection: &mut Connection) {
+        self.checkpoint_unlinked_wal_with(connection, READER_TIMEOUT);
+    }
+
+    /// Checkpoints an unlinked WAL into the token file. A power failure could interrupt this halfway, so a copy of the
+    /// WAL is kept at its proper path meanwhile. The next process would then redo the checkpoint from that copy.
+    fn checkpoint_unlinked_wal_with(&self, connection: &mut Connection, wait: Duration) {
+        let Some((name, log)) = self.connector.unlinked_wal() else { return };
+        static WARNED: AtomicBool = AtomicBool::new(false);
+        if !WARNED.swap(true, Ordering::Relaxed) {
+            log::warn!(
+                "{} was removed or replaced while in use: nothing is lost, and each change is written directly to \
+                 the token's file until all programs that use it have exited",
+                name.display()
+            );
+        }
+        let copied =
+            copy_atomically(&log, &name).inspect_err(|error| log::warn!("{}: {error}", name.display()));
+        if truncate_wal(connection, wait) && copied.is_ok() {
+            let _ = fs::remove_file(&name);
+        }
+    }
+}
+
+/// Copies a file atomically: the copy is synced before it is renamed to `name`.
+fn copy_atomically(from: &Path, name: &Path) -> std::io::Result<()> {
+    let temp_path = super::temp_file::temp_path_for(name);
+    fs::copy(from, &temp_path)?;
+    fs::File::open(&temp_path)?.sync_all()?;
+    fs::rename(&temp_path, name)?;
+    super::sync_parent_directory(name)
+}

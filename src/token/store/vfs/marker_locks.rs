@@ -1,0 +1,109 @@
+//! Marker locks: byte-range locks on the token file that advertise which WAL and WAL index each process uses.
+//!
+//! POSIX record locks belong to the inode, not the path, so they are visible across containers and hard links. All
+//! processes that use the same pair of WAL and index lock the same offset; a lock at another offset reveals a process
+//! with a different pair. Closing a process's last SQLite connection releases all its locks on the file, including
+//! these, so they need no cleanup.
+
+use std::os::fd::RawFd;
+
+/// Start of the marker range: far beyond SQLite's own locks (at 1 GiB) and the maximum file size (below 2^37).
+const RANGE_START: i64 = 1 << 40;
+/// Number of offsets reserved for each pair. A lock's length encodes the location from which the file was opened.
+const OFFSETS_PER_PAIR: i64 = 1 << 24;
+const RANGE_END: i64 = RANGE_START + (OFFSETS_PER_PAIR << 32);
+
+/// A byte-range lock that encodes a process's WAL pair, and the location from which it opened the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MarkerLock {
+    start: i64,
+    length: i64,
+}
+
+impl MarkerLock {
+    /// `pair` identifies the WAL and its index; `location` identifies the directory and file name used.
+    pub fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
+        let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
+        let start = RANGE_START + i64::from(hash(&pair)) * OFFSETS_PER_PAIR;
+        MarkerLock { start, length: 1 + i64::from(hash(location) % 0x00ff_fffe) }
+    }
+
+    pub fn has_same_pair(self, other: MarkerLock) -> bool {
+        self.start == other.start
+    }
+
+    pub fn has_same_location(self, other: MarkerLock) -> bool {
+        self.length == other.length
+    }
+}
+
+/// FNV-1a folded to 32 bits. Must be stable, because different builds interpret each other's locks.
+fn hash(bytes: &[u8]) -> u32 {
+    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix);
+    (hash ^ (hash >> 32)) as u32
+}
+
+/// Takes this process's marker lock on an open token file.
+pub fn acquire(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
+    fcntl_lock(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
+}
+
+/// Returns another process's marker lock and its PID, which is 0 for another container. Locks for the same pair as
+/// `except` are ignored.
+pub fn find_other(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock, i32)> {
+    let ranges = match except {
+        None => [(RANGE_START, RANGE_END), (RANGE_END, RANGE_END)],
+        Some(mark) => [(RANGE_START, mark.start), (mark.start + OFFSETS_PER_PAIR, RANGE_END)],
+    };
+    ranges.into_iter().filter(|(from, to)| from < to).find_map(|(from, to)| {
+        // If locks cannot be queried here, SQLite's own locking will fail too.
+        let found = fcntl_lock(file, libc::F_GETLK, libc::F_WRLCK, from, to - from).ok()?;
+        let mark = MarkerLock { start: found.l_start, length: found.l_len };
+        (i32::from(found.l_type) != libc::F_UNLCK).then_some((mark, found.l_pid))
+    })
+}
+
+/// Whether another process has the token's file open. Only for a process that does not have it open itself.
+pub fn is_used_by_others(file: RawFd) -> bool {
+    find_other(file, None).is_some()
+}
+
+fn fcntl_lock(
+    file: RawFd,
+    command: libc::c_int,
+    kind: libc::c_int,
+    from: i64,
+    length: i64,
+) -> std::io::Result<libc::flock> {
+    let mut lock = libc::flock {
+        l_type: kind as libc::c_short,
+        l_whence: libc::SEEK_SET as libc::c_short,
+        l_start: from,
+        l_len: length,
+        l_pid: 0,
+    };
+    // SAFETY: `lock` is a valid `flock` structure, which is what these commands read and write.
+    match unsafe { libc::fcntl(file, command, &raw mut lock) } {
+        -1 => Err(std::io::Error::last_os_error()),
+        _ => Ok(lock),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Other builds of this library interpret these locks, so the values must never change.
+    #[test]
+    fn lock_offsets_are_stable() {
+        let mark = MarkerLock::new(&[1, 2, 3, 4], b"place");
+        assert_eq!(mark, MarkerLock::new(&[1, 2, 3, 4], b"place"));
+        assert!(mark.has_same_pair(MarkerLock::new(&[1, 2, 3, 4], b"other")));
+        assert!(mark.has_same_location(MarkerLock::new(&[4, 3, 2, 1], b"place")));
+        assert!(!mark.has_same_pair(MarkerLock::new(&[4, 3, 2, 1], b"place")));
+        assert!(!mark.has_same_location(MarkerLock::new(&[1, 2, 3, 4], b"other")));
+        assert!(mark.start >= RANGE_START && mark.start + mark.length < RANGE_END);
+        assert_eq!((hash(b""), hash(b"a")), (0x4fd0_bfc1, 0x2962_30c0));
+    }
+}

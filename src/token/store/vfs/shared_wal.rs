@@ -1,0 +1,276 @@
+//! Ensures that all processes with a token file open use the same WAL and WAL index.
+//!
+//! SQLite finds both by appending `-wal` and `-shm` to the database path. Two processes can end up with different files
+//! if one was deleted while in use, or if the database has a second name. Neither would then see the other's writes.
+//!
+//! So before opening them, a process checks which *pair* of WAL and index the others use ([`marker_locks`]). If the paths no
+//! longer refer to that pair, it opens the pair through /proc from a process that still has it open. If that is
+//! impossible, opening the token fails.
+
+use super::marker_locks::{self, MarkerLock};
+use super::{descriptors, wal_hooks};
+use crate::store::busy::other_processes_using;
+use crate::store::location::{FileId, file_id};
+use std::ffi::OsStr;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::fd::RawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use strongroom_base::lock::locked;
+
+/// The file ids of a WAL and its index.
+type WalPair = [FileId; 2];
+type WalPaths = [PathBuf; 2];
+/// The pair to use, and alternative paths to it if its normal paths no longer refer to it.
+type PairLookup = (Option<WalPair>, Option<WalPaths>);
+
+/// What SQLite adds to the name of the file.
+const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
+
+/// How long to wait for a non-dumpable service to release a deleted pair, and how often to poll.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A connection to a token's file.
+struct OpenConnection {
+    /// The address of SQLite's structure.
+    connection: usize,
+    /// The [`descriptors::generation`] in which it was opened.
+    generation: u32,
+    file: FileId,
+    descriptor: RawFd,
+    token: PathBuf,
+    /// The normal paths of the WAL and WAL index.
+    paths: WalPaths,
+    /// The WAL and index in use. `None` until both are open, unless another connection already uses a pair.
+    pair: Option<WalPair>,
+    /// Alternative paths to the pair, for when `paths` no longer refer to it.
+    redirect: Option<WalPaths>,
+}
+
+static CONNECTIONS: Mutex<Vec<OpenConnection>> = Mutex::new(Vec::new());
+
+/// Locks the connection list, dropping connections whose descriptors were revoked.
+fn connections() -> MutexGuard<'static, Vec<OpenConnection>> {
+    let mut connections = locked(&CONNECTIONS);
+    let generation = descriptors::generation();
+    connections.retain(|entry| entry.generation == generation);
+    connections
+}
+
+/// Why a token file cannot be opened. Holds the PID of the process that has it open, or 0 if that is in another
+/// container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalConflict {
+    /// The WAL or its index was deleted, and cannot be reached through that process.
+    WalUnlinked(i32),
+    /// The file is open under another name, or on another host.
+    OtherName(i32),
+}
+
+impl WalConflict {
+    fn of(mark: MarkerLock, other: (MarkerLock, i32)) -> WalConflict {
+        if other.0.has_same_location(mark) {
+            WalConflict::WalUnlinked(other.1)
+        } else {
+            WalConflict::OtherName(other.1)
+        }
+    }
+}
+
+/// Determines which pair to use, before a connection opens its WAL and index. The connection already holds SQLite's
+/// shared lock on the database, so an exiting process cannot delete the pair.
+pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
+    let Some(name) = log.as_os_str().as_bytes().strip_suffix(SUFFIXES[0].as_bytes()) else { return Ok(()) };
+    let Some(id) = wal_hooks::identity(file) else { return Ok(()) };
+    let token = Path::new(OsStr::from_bytes(name)).to_owned();
+    let paths = wal_paths_of(&token);
+    let mut connections = connections();
+    connections.retain(|entry| entry.connection != connection);
+    // `F_GETLK` does not report this process's own locks, so check the list first.
+    let (pair, redirect) = match connections.iter().find(|entry| entry.file == id && entry.pair.is_some()) {
+        Some(entry) => pair_of_this_process(entry, &paths)?,
+        None => await_pair_of_others(file, &token, &paths)?,
+    };
+    let generation = descriptors::generation();
+    connections.push(OpenConnection {
+        connection,
+        generation,
+        file: id,
+        descriptor: file,
+        token,
+        paths,
+        pair,
+        redirect,
+    });
+    Ok(())
+}
+
+fn pair_of_this_process(entry: &OpenConnection, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
+    if pair_of(paths) == entry.pair {
+        return Ok((entry.pair, None));
+    }
+    if entry.paths != *paths {
+        return Err(WalConflict::OtherName(std::process::id() as i32));
+    }
+    find_pair_open_in("self", |pair| Some(pair) == entry.pair).ok_or(WalConflict::WalUnlinked(0))
+}
+
+/// As [`pair_of_others`], but gives a process whose descriptors are hidden time to release a removed pair.
+fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let is_hidden = |process: i32| {
+        fs::read_link(format!("/proc/{process}/cwd"))
+            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    loop {
+        match pair_of_others(file, token, paths) {
+            Err(WalConflict::WalUnlinked(process)) if is_hidden(process) && Instant::now() < deadline => {}
+            found => return found,
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the pair that other processes use. If there are none, returns no pair, and the files at the normal paths are
+/// used.
+fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
+    let Some(other) = marker_locks::find_other(file, None) else { return Ok((None, None)) };
+    let is_in_use_by_others = |pair: WalPair| mark_of(pair, paths).has_same_pair(other.0);
+    if let Some(pair) = pair_of(paths).filter(|pair| is_in_use_by_others(*pair)) {
+        return Ok((Some(pair), None));
+    }
+    match WalConflict::of(mark_of(WalPair::default(), paths), other) {
+        WalConflict::WalUnlinked(process) if process > 0 => {
+            // That process may hide its descriptors, as the service does, so try the others too.
+            let open = |process: u32| find_pair_open_in(&process.to_string(), is_in_use_by_others);
+            let found = open(process.unsigned_abs())
+                .or_else(|| other_processes_using(token).into_iter().find_map(open));
+            found.ok_or(WalConflict::WalUnlinked(process))
+        }
+        refusal => Err(refusal),
+    }
+}
+
+/// Advertises this connection's pair to other processes, and checks again that none has meanwhile opened a different
+/// pair. Called after the WAL index is opened and before it is read.
+pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict> {
+    let mut connections = connections();
+    let Some(entry) = connections.iter_mut().find(|entry| entry.connection == connection) else {
+        return Ok(());
+    };
+    let pair = entry.pair.or_else(|| pair_of(&entry.paths)).ok_or(WalConflict::WalUnlinked(0))?;
+    let mark = mark_of(pair, &entry.paths);
+    if let Err(error) = marker_locks::acquire(file, mark) {
+        log::warn!("{}: cannot be marked: {error}", entry.paths[0].display());
+    }
+    match marker_locks::find_other(file, Some(mark)) {
+        Some(other) => Err(WalConflict::of(mark, other)),
+        None => {
+            entry.pair = Some(pair);
+            Ok(())
+        }
+    }
+}
+
+/// Unregisters a connection that has closed its WAL and index.
+pub fn unregister(connection: usize) {
+    connections().retain(|entry| entry.connection != connection);
+}
+
+/// Returns the path to open instead of `name`, or `None` if `name` is correct.
+pub fn redirect(name: &Path) -> Option<PathBuf> {
+    let connections = connections();
+    let location = |entry: &OpenConnection| {
+        let at = entry.paths.iter().position(|known| known == name)?;
+        entry.redirect.as_ref().map(|redirected| redirected[at].clone())
+    };
+    // The most recently registered connection with this path is the one opening its files. Any other would need the
+    // same files.
+    connections.iter().rev().find(|entry| entry.paths.iter().any(|known| known == name)).and_then(location)
+}
+
+/// If this process's WAL for `file` has been unlinked or replaced, returns its normal path and a path through which it
+/// can be read. Usually costs one `stat`. Returns `None` if the token file itself has moved, since its WAL is then
+/// still next to it.
+pub fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
+    let mut connections = connections();
+    let entry = connections.iter_mut().find(|entry| entry.file == file && entry.pair.is_some())?;
+    let pair = entry.pair?;
+    match file_id(&entry.paths[0]) {
+        Ok(log) if log == pair[0] => return None,
+        // A process that has changed its uid may lack permission to check.
+        Err(error) if error.kind() != ErrorKind::NotFound => return None,
+        _ if file_id(&entry.token).ok() != Some(file) => return None,
+        _ => {}
+    }
+    // If the application closed a descriptor, the locks were released, and another process deleted the WAL
+    // legitimately.
+    descriptors::check_all();
+    if entry.generation != descriptors::generation() {
+        return None;
+    }
+    // This scans all descriptors of the process, so the result is cached.
+    let refers_to_wal = |redirected: &WalPaths| file_id(&redirected[0]).is_ok_and(|log| log == pair[0]);
+    if !entry.redirect.as_ref().is_some_and(refers_to_wal) {
+        entry.redirect = find_pair_open_in("self", |found| found == pair)?.1;
+    }
+    Some((entry.paths[0].clone(), entry.redirect.as_ref()?[0].clone()))
+}
+
+/// Returns whether this process is the only user of a `wanted` file whose WAL or WAL index has been unlinked.
+pub fn holds_unlinked_wal_alone(wanted: impl Fn(FileId) -> bool) -> bool {
+    let has_lost = |name: &PathBuf, file: FileId| {
+        file_id(name).map_or_else(|error| error.kind() == ErrorKind::NotFound, |now| now != file)
+    };
+    connections().iter().filter(|entry| wanted(entry.file)).any(|entry| {
+        entry.pair.is_some_and(|pair| entry.paths.iter().zip(pair).any(|(name, file)| has_lost(name, file)))
+            && file_id(&entry.token).ok() == Some(entry.file)
+            && descriptors::is_intact(entry.descriptor)
+            && !marker_locks::is_used_by_others(entry.descriptor)
+    })
+}
+
+fn wal_paths_of(file: &Path) -> WalPaths {
+    SUFFIXES.map(|suffix| {
+        let mut name = file.as_os_str().to_owned();
+        name.push(suffix);
+        name.into()
+    })
+}
+
+fn pair_of(paths: &WalPaths) -> Option<WalPair> {
+    Some([file_id(&paths[0]).ok()?, file_id(&paths[1]).ok()?])
+}
+
+/// Computes the marker lock for a pair. It also encodes the file's location: the directory's inode, which is
+/// independent of the path used, and the file name.
+fn mark_of(pair: WalPair, paths: &WalPaths) -> MarkerLock {
+    let directory = paths[0].parent().and_then(|directory| file_id(directory).ok()).unwrap_or_default();
+    let name = paths[0].file_name().unwrap_or_default();
+    let location = [&directory.0.to_le_bytes()[..], &directory.1.to_le_bytes(), name.as_bytes()].concat();
+    MarkerLock::new(&[pair[0].0, pair[0].1, pair[1].0, pair[1].1], &location)
+}
+
+/// Finds a `wanted` pair among a process's open descriptors, and returns it with /proc paths that work even after
+/// unlinking.
+fn find_pair_open_in(process: &str, wanted: impl Fn(WalPair) -> bool) -> Option<PairLookup> {
+    let mut open = SUFFIXES.map(|_| Vec::new());
+    for entry in fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten() {
+        let path = entry.path();
+        let Ok(link) = fs::read_link(&path) else { continue };
+        let link = link.as_os_str().as_bytes();
+        let name = link.strip_suffix(b" (deleted)").unwrap_or(link);
+        let kind = SUFFIXES.iter().position(|suffix| name.ends_with(suffix.as_bytes()));
+        if let (Some(kind), Ok(id)) = (kind, file_id(&path)) {
+            open[kind].push((id, path));
+        }
+    }
+    let [logs, indexes] = &open;
+    let pairs = logs.iter().flat_map(|log| indexes.iter().map(move |index| (log, index)));
+    let found = pairs.into_iter().find(|(log, index)| wanted([log.0, index.0]));
+    found.map(|(log, index)| (Some([log.0, index.0]), Some([log.1.clone(), index.1.clone()])))
+}

@@ -1,0 +1,75 @@
+//! Per-client login allowlists. A service checks the allowlist before it verifies a password, so that a client cannot
+//! lock out other clients' users by guessing.
+
+use crate::audit::AuditProcess;
+use crate::store::Store;
+use crate::token::Token;
+use crate::token::accounts::failures::FailureSource;
+use crate::token::records::user::{ReadUsers, User};
+use std::sync::atomic::Ordering;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::token::Role;
+
+impl Token {
+    /// Restricts this application to logging in as the given users. An empty list allows any user.
+    pub fn set_allowed_users(&self, users: &[String]) {
+        *self.allowed_users.write() = users.to_vec();
+    }
+
+    /// Returns whether this application is a service client without rights to the token file. Such a client may not
+    /// initialise the token, even if none exists yet, because it would become the officer.
+    pub fn is_unprivileged_client(&self) -> bool {
+        self.unprivileged_client.load(Ordering::Relaxed)
+    }
+
+    /// Marks the client as privileged: it runs as the service's account or as root, so it could create the file itself.
+    pub fn mark_client_privileged(&self) {
+        self.unprivileged_client.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether this application may log in as the user.
+    pub fn is_user_allowed(&self, name: &str) -> bool {
+        let admitted = self.allowed_users.read();
+        admitted.is_empty() || admitted.iter().any(|one| one == name)
+    }
+
+    /// Returns the source to which this user's failed logins are charged, or `None` if they count against the user. A
+    /// service client can lock only an officer who is on its allowlist; otherwise it could lock out the officer who
+    /// would revoke it.
+    pub(in crate::token) fn failure_source(&self, user: &User) -> Option<FailureSource> {
+        if user.role == Role::Officer { self.officer_failure_source(&user.name) } else { None }
+    }
+
+    pub(in crate::token) fn officer_failure_source(&self, name: &str) -> Option<FailureSource> {
+        FailureSource::of_caller().filter(|_| !self.allowed_users.read().iter().any(|one| one == name))
+    }
+
+    /// Fails with `ActionProhibited` if this application may not log in as the user.
+    pub(in crate::token) fn check_user_allowed(&self, name: &str) -> Result<()> {
+        if self.is_user_allowed(name) {
+            return Ok(());
+        }
+        let process = AuditProcess::caller();
+        let list = if process.client.is_some() { "`strongroom serve clients`" } else { "[[service.client]]" };
+        Err(Error::ActionProhibited.because(format_args!("{process} may not log in as {name}: see {list}")))
+    }
+
+    /// Returns the user that a PIN without a name refers to: the slot's default user or officer. If that user is not on
+    /// the allowlist, returns the first listed user with this role.
+    pub(in crate::token) fn default_user(&self, store: &Store, role: Role) -> Result<Option<User>> {
+        let default = match role {
+            Role::User => &self.config.default_user,
+            _ => &self.config.default_officer,
+        };
+        let admitted = self.allowed_users.read().clone();
+        if admitted.is_empty() || admitted.contains(default) {
+            return store.user_named(default);
+        }
+        for name in &admitted {
+            if let Some(user) = store.user_named(name)?.filter(|user| user.role == role) {
+                return Ok(Some(user));
+            }
+        }
+        Ok(None)
+    }
+}

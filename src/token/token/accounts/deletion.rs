@@ -1,0 +1,58 @@
+//! User deletion: an officer deletes a user and their objects, and every process ends that user's logins.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::RecordKind;
+use crate::token::objects::sharing::remove_user_objects;
+use crate::token::policy::Operation;
+use crate::token::records::client;
+use crate::token::records::login::check_login_valid;
+use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::user::{ReadUsers, no_such_user};
+use crate::token::resets::reset_key::prepare_officer_deletion;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Token};
+use strongroom_base::error::{Error, Result};
+use strongroom_model::token::Role;
+
+impl Token {
+    /// Deletes a user, and returns the number of private objects destroyed with them. Requires an officer.
+    ///
+    /// Without `destroy`, fails with `ActionProhibited` if the user owns private objects, because nobody else could
+    /// ever decrypt them. Officers cannot delete themselves, so at least one always remains. Fails with `ArgumentsBad`
+    /// if there is no such user.
+    pub fn delete_user(&self, access: Access<'_>, name: &str, destroy: bool) -> Result<usize> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let policy = store.reset_policy()?;
+        let destroyed = self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            let id = user.header.id;
+            if id == officer.user {
+                return Err(
+                    Error::ActionProhibited.because("an officer can only be deleted by another officer")
+                );
+            }
+            let gone = remove_user_objects(change, id)?;
+            let count = gone.len();
+            if count > 0 && !destroy {
+                return Err(
+                    Error::ActionProhibited.because(format_args!("{name} owns {count} private objects"))
+                );
+            }
+            let note = PendingAuditEntry::of(Event::UserDeleted).user(user.person());
+            let note = gone.iter().fold(note, |note, id| note.object(id));
+            if user.role == Role::Officer {
+                prepare_officer_deletion(change, officer, &user, policy)?;
+            }
+            // The logout counter outlives the user, because a restore may bring the user back.
+            client::increment_logout_counter(change, id)?;
+            change.remove(RecordKind::User, id)?;
+            change.audit(access.login, note)?;
+            Ok(count)
+        })?;
+        // The deletion is committed even if this refresh fails; the next poll of the file picks it up.
+        let _ = self.refresh_cache(&store);
+        Ok(destroyed)
+    }
+}

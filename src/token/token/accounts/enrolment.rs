@@ -1,0 +1,172 @@
+//! Client enrolment: inviting, enrolling and revoking remote machines (`records/client.rs`).
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{RecordKind, Store, WriteTransaction};
+use crate::token::policy::{Operation, may_manage};
+use crate::token::records::client::Client;
+use crate::token::records::host;
+use crate::token::records::login::check_login_valid;
+use crate::token::records::user::ReadUsers;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Token};
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_client::transport::enrolment::EnrolmentCode;
+use strongroom_crypto::{Hash, Secret};
+use strongroom_model::Id;
+
+/// How long an invitation is valid.
+const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
+
+/// The maximum length of a client name, which is the limit for a certificate's common name.
+const MAX_NAME_LENGTH: usize = 64;
+
+/// Returns the Unix time in seconds, the only clock that hosts have in common.
+pub fn unix_time() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+impl Client {
+    /// Returns whether the client's invitation or certificate has expired.
+    pub fn has_expired(&self) -> bool {
+        [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= unix_time())
+    }
+
+    fn note(&self, event: Event) -> PendingAuditEntry {
+        PendingAuditEntry::of(event).object(self.id).detail("client", &self.name)
+    }
+}
+
+/// Returns the digest of an invitation code. It includes this host's public key, so only this host accepts the code.
+fn invitation_digest(store: &Store, code: &EnrolmentCode) -> Result<Vec<u8>> {
+    let host = host::load(store)?.ok_or(Error::TokenNotRecognized)?;
+    Ok(Hash::Sha256.digest(&[&code[..], &host.public].concat()).to_vec())
+}
+
+impl Token {
+    /// Invites a client, which may then log in as `users`, or as any user if the list is empty. Its certificate expires
+    /// after `valid`. Replaces an earlier invitation for the same name. `code` must be fresh and unguessable.
+    ///
+    /// Requires an officer. Fails with `ArgumentsBad` for an invalid name or an unknown user, and with
+    /// `ActionProhibited` if a client with this name is enrolled.
+    pub fn invite(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        users: &[String],
+        valid: Option<Duration>,
+        code: &EnrolmentCode,
+    ) -> Result<()> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+        if !is_plain || !(1..=MAX_NAME_LENGTH).contains(&name.len()) {
+            return Err(Error::ArgumentsBad
+                .because("a client's name must be 1 to 64 letters, digits, and any of -._"));
+        }
+        let store = self.store()?;
+        let id_of = |name: &String| match store.user_named(name)? {
+            Some(user) => Ok(user.header.id),
+            None => Err(Error::ArgumentsBad.because(format_args!("there is no user {name}"))),
+        };
+        let client = Client {
+            id: Id::random()?,
+            name: name.to_owned(),
+            users: users.iter().map(id_of).collect::<Result<_>>()?,
+            invited_until: Some(unix_time() + INVITATION_LIFETIME.as_secs()),
+            valid_until: valid.map(|valid| unix_time().saturating_add(valid.as_secs())),
+            credential_digest: invitation_digest(&store, code)?,
+            ticket_secret: Secret::random(32)?.to_vec(),
+        };
+        self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            for earlier in clients_named(change, name)? {
+                if earlier.invited_until.is_none() && !earlier.has_expired() {
+                    return Err(Error::ActionProhibited);
+                }
+                change.remove(RecordKind::Object, earlier.id)?;
+            }
+            client.save(change)?;
+            change.audit(access.login, client.note(Event::ClientInvited).detail("users", users.join(" ")))
+        })
+    }
+
+    /// Redeems an invitation code, and returns the certificate issued by `certify`. Fails with `PinIncorrect` if this
+    /// host has no such invitation, and with `PinExpired` if it has expired.
+    pub fn enroll(
+        &self,
+        code: &EnrolmentCode,
+        certify: impl FnOnce(&Client) -> Result<Vec<u8>>,
+    ) -> Result<Vec<u8>> {
+        let store = self.store()?;
+        let proof = invitation_digest(&store, code)?;
+        // Unauthenticated callers can try codes, so reject a wrong one without taking the write lock.
+        let invited = Client::find_by_credential(&*store, &proof)?.ok_or(Error::PinIncorrect)?;
+        if invited.has_expired() {
+            return Err(Error::PinExpired);
+        }
+        let certificate = certify(&invited)?;
+        let client = Client {
+            invited_until: None,
+            credential_digest: Hash::Sha256.digest(&certificate).to_vec(),
+            ..invited
+        };
+        let written = self.write(&store, WriteDurability::AsConfigured, |change| {
+            Client::find_by_credential(change, &proof)?.ok_or(Error::PinIncorrect)?;
+            client.save(change)?;
+            change.append_audit_entry(
+                client.note(Event::ClientEnrolled).detail("certificate", hex(&client.credential_digest)),
+            )
+        });
+        match written {
+            // The code is used up, and the client record will reach the other hosts later.
+            Ok(()) | Err(Error::Pending) => Ok(certificate),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Revokes a client or its invitation. Requires an officer. Fails with `ArgumentsBad` if no client has this name.
+    pub fn revoke(&self, access: Access<'_>, name: &str) -> Result<()> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let clients = clients_named(change, name)?;
+            for client in &clients {
+                change.remove(RecordKind::Object, client.id)?;
+                change.audit(access.login, client.note(Event::ClientRevoked))?;
+            }
+            if clients.is_empty() { Err(Error::ArgumentsBad) } else { Ok(()) }
+        })
+    }
+
+    /// All clients, enrolled or invited.
+    pub fn clients(&self) -> Result<Vec<Client>> {
+        Client::all(&*self.store()?)
+    }
+
+    /// The ids of all clients.
+    pub fn client_ids(&self) -> Result<Vec<Id>> {
+        Client::ids(&*self.store()?)
+    }
+
+    /// The enrolled client that has exactly this certificate.
+    pub fn client_by_certificate(&self, certificate: &[u8]) -> Result<Option<Client>> {
+        let client = Client::find_by_credential(&*self.store()?, &Hash::Sha256.digest(certificate))?;
+        Ok(client.filter(|client| client.invited_until.is_none()))
+    }
+
+    /// Returns the names of the users that a client may log in as. A deleted user is listed under a placeholder that is
+    /// not a valid name.
+    pub fn users_of(&self, client: &Client) -> Result<Vec<String>> {
+        let store = self.store()?;
+        let name = |id: &Id| Ok(store.user(*id)?.map_or_else(|| format!("deleted:{id}"), |user| user.name));
+        client.users.iter().map(name).collect()
+    }
+}
+
+/// Returns all clients with this name. There can be several if partitioned hosts each invited one.
+fn clients_named(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
+    Ok(Client::all(change)?.into_iter().filter(|client| client.name == name).collect())
+}

@@ -1,0 +1,167 @@
+//! Failed-login counting. Each distinct wrong password counts once: repeating a guess reveals nothing, and a server
+//! with a stale PIN must not lock its user out.
+//!
+//! Most failures are counted in the user record, and lock the user on all hosts. Two kinds are counted in this host's
+//! `meta` table instead, and block only their [`FailureSource`].
+
+use crate::audit::AuditProcess;
+use crate::store::{ReadRecords, WriteTransaction};
+use crate::token::records::user::{FailureTag, User};
+use strongroom_base::error::Result;
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::{Hash, Secret};
+use strongroom_model::Id;
+
+/// Limits the guesses at an officer's password from all callers combined to this multiple of `max_failures`, since one
+/// attacker may control many accounts.
+const MAX_CALLERS: u32 = 20;
+
+const SOURCE_LENGTH: usize = 8;
+const ENTRY_LENGTH: usize = SOURCE_LENGTH + size_of::<FailureTag>();
+
+/// Returns a tag that identifies a wrong password. It is derived from the Argon2id output, so a stored tag is not a
+/// fast hash of a password that may be one typo away from the correct one.
+pub(super) fn failure_tag(kek: &Secret) -> FailureTag {
+    Hmac::sha256(kek, &[b"failed password"]).first_chunk().copied().unwrap_or_default()
+}
+
+/// An origin of login attempts whose failures are counted separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(in crate::token) struct FailureSource([u8; SOURCE_LENGTH]);
+
+impl FailureSource {
+    /// Returns the source for this caller's `name:password` PINs with an unknown name, which are tried as the default
+    /// user's password.
+    pub fn of_unknown_names() -> FailureSource {
+        FailureSource(
+            FailureSource::of_caller().map_or([0; SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)),
+        )
+    }
+
+    /// The enrolled client or Unix account whose request this thread executes. `None` outside a service.
+    pub fn of_caller() -> Option<FailureSource> {
+        let AuditProcess { client, account, .. } = AuditProcess::client()?;
+        let name = match client {
+            Some(client) => format!("client {client}"),
+            None => format!("account {}", account?),
+        };
+        Hash::Sha256.digest(name.as_bytes()).first_chunk().copied().map(FailureSource)
+    }
+}
+
+/// The failures of all sources for one user on this host.
+///
+/// The row holds the strictness of the user's record (u32, big-endian), then a source and a tag for each failure. An unlock or
+/// a new password on any host changes the strictness, and so clears the row.
+#[derive(Clone, Default)]
+pub(in crate::token) struct LocalFailures(Vec<(FailureSource, FailureTag)>);
+
+fn row_name(user: Id) -> String {
+    format!("failures-{user}")
+}
+
+impl LocalFailures {
+    pub fn load(records: &impl ReadRecords, user: &User) -> Result<LocalFailures> {
+        let row = records.local_value(&row_name(user.header.id))?.unwrap_or_default();
+        let entries = row.strip_prefix(&user.header.strictness().to_be_bytes()).unwrap_or_default();
+        let decode =
+            |entry: &[u8; ENTRY_LENGTH]| Some((FailureSource(*entry.first_chunk()?), *entry.last_chunk()?));
+        Ok(LocalFailures(entries.as_chunks().0.iter().filter_map(decode).collect()))
+    }
+
+    fn save(&self, change: &mut WriteTransaction<'_>, user: &User) -> Result<()> {
+        let mut row = user.header.strictness().to_be_bytes().to_vec();
+        for (source, tag) in &self.0 {
+            row.extend(source.0.iter().chain(tag));
+        }
+        change.set_local(&row_name(user.header.id), &row)
+    }
+
+    pub fn clear(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
+        change.set_local(&row_name(user), &[])
+    }
+
+    /// Returns the failure count of one source, or `max_failures` if all sources combined have reached their limit.
+    pub fn count(&self, source: FailureSource, max_failures: u32) -> u32 {
+        if self.0.len() >= (MAX_CALLERS * max_failures) as usize {
+            return max_failures;
+        }
+        self.0.iter().filter(|(from, _)| *from == source).count() as u32
+    }
+}
+
+/// A user record together with the failure count that applies to a login attempt.
+pub(super) struct FailureCounter {
+    pub user: User,
+    /// `None`: the attempt counts in the user's record.
+    local: Option<(FailureSource, LocalFailures)>,
+    max_failures: u32,
+}
+
+impl FailureCounter {
+    pub fn new(
+        records: &impl ReadRecords,
+        user: User,
+        source: Option<FailureSource>,
+        max_failures: u32,
+    ) -> Result<FailureCounter> {
+        let load = |source| LocalFailures::load(records, &user).map(|failures| (source, failures));
+        Ok(FailureCounter { local: source.map(load).transpose()?, user, max_failures })
+    }
+
+    pub fn source(&self) -> Option<FailureSource> {
+        self.local.as_ref().map(|(source, _)| *source)
+    }
+
+    pub fn count(&self) -> u32 {
+        self.count_of_source().max(self.user.failures)
+    }
+
+    pub fn count_of_source(&self) -> u32 {
+        self.local.as_ref().map_or(0, |(source, all)| all.count(*source, self.max_failures))
+    }
+
+    /// Returns whether further attempts are rejected, because the user is locked or the source is blocked.
+    pub fn is_exhausted(&self) -> bool {
+        self.count() >= self.max_failures
+    }
+
+    pub fn is_user_locked(&self) -> bool {
+        self.user.failures >= self.max_failures
+    }
+
+    pub fn has_counted(&self, tag: FailureTag) -> bool {
+        match &self.local {
+            Some((source, all)) => all.0.contains(&(*source, tag)),
+            None => self.user.failure_tags.contains(&tag),
+        }
+    }
+
+    /// Counts a wrong password, unless it is counted already. Returns whether it was new.
+    pub fn add(&mut self, tag: FailureTag) -> bool {
+        if self.has_counted(tag) {
+            return false;
+        }
+        match &mut self.local {
+            Some((source, all)) => all.0.push((*source, tag)),
+            None => {
+                self.user.failure_tags.push(tag);
+                self.user.failures = self.user.failures.saturating_add(1);
+            }
+        }
+        true
+    }
+
+    /// Resets the count after a correct password.
+    pub fn reset(&mut self) {
+        self.user.clear_failures();
+        if let Some((source, all)) = &mut self.local {
+            all.0.retain(|(from, _)| from != source);
+        }
+    }
+
+    /// Writes the count of the source, but not the user's record.
+    pub fn save_local(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+        self.local.iter().try_for_each(|(_, all)| all.save(change, &self.user))
+    }
+}

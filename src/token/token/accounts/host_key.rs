@@ -1,0 +1,44 @@
+//! Host key renewal for a standalone token, so that an earlier copy of the token file can no longer impersonate the
+//! host.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::RecordKind;
+use crate::token::policy::{Operation, may_manage};
+use crate::token::records::client::Client;
+use crate::token::records::host;
+use crate::token::records::login::check_login_valid;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Token};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+
+impl Token {
+    /// Generates a new identity for this host. Requires an officer. Clients stay enrolled but get new ticket secrets,
+    /// because a copy of the file has the old ones. Invitations are cancelled, because they are bound to the old key.
+    /// Fails with `ActionProhibited` on a cluster member.
+    pub fn renew_host_key(&self, access: Access<'_>) -> Result<()> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
+            if change.member_id().is_some() {
+                return Err(Error::ActionProhibited.because("a cluster member's host key cannot be renewed"));
+            }
+            let (old, new) = (host::load_or_generate(change)?, host::generate_identity(change)?);
+            for mut client in Client::all(change)? {
+                if client.invited_until.is_some() {
+                    change.remove(RecordKind::Object, client.id)?;
+                    let note = PendingAuditEntry::of(Event::ClientRevoked)
+                        .object(client.id)
+                        .detail("client", &client.name);
+                    change.audit(access.login, note)?;
+                } else {
+                    client.ticket_secret = Secret::random(32)?.to_vec();
+                    client.save(change)?;
+                }
+            }
+            let note = PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", new.fingerprint());
+            change.audit(access.login, note.detail("replaces", old.fingerprint()))
+        })
+    }
+}

@@ -1,0 +1,176 @@
+//! Renewal of a user's keys when they replace a temporary password.
+//!
+//! Someone who set a user's password, and has the token file and the seal key, may have copied the user keys and every
+//! data key that those unwrap. So the first password that the user chooses generates new user keys, in the same
+//! transaction. The user's own objects get new data keys. Data keys of objects shared with the user are rewrapped for
+//! the new keys and flagged, so that the owner's next change to such an object replaces its data key too.
+//!
+//! With reset policy `keeps`, users do not have the reset key. They escrow their new keys under its public key, which
+//! is in the token record.
+
+use crate::audit::PendingAuditEntry;
+use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use crate::token::Login;
+use crate::token::objects::sharing::{self, rekey_required_term, rewrapped_term};
+use crate::token::objects::trusted;
+use crate::token::records::login::open_data_key;
+use crate::token::records::resets::ShareholderStatus;
+use crate::token::records::user::User;
+use crate::token::records::user_keys::{UserKeys, encrypt_data_key_for};
+use crate::token::resets::reset_key::{self, ResetKey};
+use crate::token::resets::{approvals, shareholders};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result, succeeds};
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Object;
+use strongroom_model::token::Role;
+
+/// Returns whether the user's password is temporary, that is, set by someone else. For an officer under policy
+/// `quorum`, this follows from the shareholder status.
+pub fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
+    match (policy, user.role) {
+        (ResetPolicy::Quorum { .. }, Role::Officer) => {
+            user.shareholder_status == ShareholderStatus::TemporaryPassword
+        }
+        _ => user.has_temporary_password,
+    }
+}
+
+/// Updates a user's keys for a password that the user chose. If the previous password was temporary, or `end_logins` is
+/// set, generates and returns new keys, and escrows them as the reset policy requires.
+///
+/// If escrow is not possible, the keys are unchanged and the password still counts as temporary; with `end_logins` this
+/// fails with `ActionProhibited`.
+pub fn renew_keys_for_own_password(
+    change: &mut WriteTransaction<'_>,
+    policy: ResetPolicy,
+    user: &mut User,
+    login: &Login,
+    end_logins: bool,
+) -> Result<Option<UserKeys>> {
+    let is_temporary = has_temporary_password(policy, user);
+    let renews = is_temporary || end_logins;
+    let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
+    let is_escrowed = match (policy, user.role) {
+        (ResetPolicy::Keeps, _) if renews => escrow_keys(change, user, login, &keys)?,
+        // The user was restored from a backup whose reset key no longer exists.
+        (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
+            succeeds(|| reset_key::escrow_to_public_key(change, user, &keys))
+        }
+        (ResetPolicy::Quorum { threshold }, Role::User) => {
+            match approvals::distribute_shares(change, user, &keys, threshold) {
+                Ok(()) => true,
+                // A shortage of shareholding officers must not block a password change.
+                Err(Error::ActionProhibited) if !end_logins => false,
+                Err(error) => return Err(error),
+            }
+        }
+        (ResetPolicy::Quorum { threshold }, Role::Officer) if is_temporary => {
+            user.shareholder_status = shareholders::status_after_password_change(change, threshold)?;
+            true
+        }
+        _ => true,
+    };
+    if end_logins && !is_escrowed {
+        let reason = "has no usable reset key; a new password set by another officer ends all logins";
+        return Err(approvals::prohibited(&user.name, reason));
+    }
+    if !(renews && is_escrowed) {
+        return Ok(None);
+    }
+    user.has_temporary_password = false;
+    user.mark_keys_renewed();
+    let holds_shares =
+        !is_temporary && user.role == Role::Officer && matches!(policy, ResetPolicy::Quorum { .. });
+    if change.member_id().is_some() || holds_shares {
+        // Another host may encrypt for the old keys until it receives this change. An officer's shares of users' reset
+        // keys are encrypted for them until these users get another password.
+        let earlier = user.earlier_keys.open(login.user, &login.keys);
+        user.earlier_keys.renew(login.user, (&login.keys, &earlier), &keys.public)?;
+    }
+    Ok(Some(keys))
+}
+
+/// Escrows the new keys under reset policy `keeps`. Returns false if an officer's reset key cannot be decrypted.
+fn escrow_keys(
+    change: &mut WriteTransaction<'_>,
+    user: &mut User,
+    login: &Login,
+    keys: &UserKeys,
+) -> Result<bool> {
+    if user.role == Role::Officer {
+        let Some(secret) = login.current_reset_key(user) else {
+            log::warn!("{} has no usable reset key, and keeps the previous keys", user.name);
+            return Ok(false);
+        };
+        ResetKey { secret, key_id: user.reset_key_id }.grant_to_officer(user, &keys.public)?;
+        return Ok(true);
+    }
+    reset_key::escrow_to_public_key(change, user, keys)?;
+    Ok(true)
+}
+
+/// The numbers of objects re-encrypted for a user's new keys.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReencryptionCounts {
+    pub own: usize,
+    pub shared: usize,
+}
+
+impl ReencryptionCounts {
+    /// Adds the key renewal and these counts to an audit entry.
+    pub fn add_to_note(&self, note: PendingAuditEntry) -> PendingAuditEntry {
+        note.detail("keys", "renewed").detail("objects", self.own).detail("shares", self.shared)
+    }
+}
+
+/// Re-encrypts everything that a user's old keys protect for the new keys, which must already be in the user record.
+/// Fails with `DeviceError` if an object is corrupt; nothing is changed then, because nobody could decrypt it later.
+/// With `skip_unreadable`, objects encrypted for keys that this host does not have yet are skipped.
+pub fn reencrypt_objects(
+    change: &mut WriteTransaction<'_>,
+    old: &Login,
+    new: &Arc<Login>,
+    skip_unreadable: bool,
+) -> Result<ReencryptionCounts> {
+    let mut counts = ReencryptionCounts::default();
+    for id in change.objects_granted_to(old.user)? {
+        match reencrypt_object(change, old, new, id, &mut counts) {
+            Err(Error::DeviceError) if skip_unreadable => {}
+            other => other?,
+        }
+    }
+    Ok(counts)
+}
+
+/// Re-encrypts one object from the keys of `old` to those of `new`.
+pub fn reencrypt_object(
+    change: &mut WriteTransaction<'_>,
+    old: &Login,
+    new: &Arc<Login>,
+    id: Id,
+    counts: &mut ReencryptionCounts,
+) -> Result<()> {
+    let me = old.user;
+    let (Some(record), Some(wrapped)) = (change.load(RecordKind::Object, id)?, change.load_key(id, me)?)
+    else {
+        return Ok(());
+    };
+    let data_key = open_data_key(old, id, &wrapped)?;
+    if record.header.owner == me {
+        let object = Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)?;
+        let object = trusted::apply_trust(change, &record.header, object)?;
+        let next = RecordHeader { version: record.header.version + 1, ..record.header };
+        sharing::write_with_new_data_key(change, new, next, &object)?;
+        counts.own += 1;
+    } else {
+        change.remove_key(id, me)?;
+        // The object is shared by another user, and must remain recognisable as such.
+        change.put_key(id, me, &encrypt_data_key_for(&new.keys.public, id, me, &data_key)?)?;
+        let terms = [rekey_required_term(), rewrapped_term(me, &new.keys.public)];
+        change.add_terms(id, record.header.owner, &terms)?;
+        counts.shared += 1;
+    }
+    Ok(())
+}

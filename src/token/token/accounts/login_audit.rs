@@ -1,0 +1,243 @@
+//! Rate-limited auditing of successful and rejected logins.
+//!
+//! The audit log must show which machine logged in as which user, but an unauthenticated caller must not be able to
+//! fill the disk with entries.
+
+use crate::audit::{AuditEntry, AuditPrincipal, AuditProcess, AuditTip, Event, PendingAuditEntry};
+use crate::store::{Store, with_short_timeout};
+use crate::token::Token;
+use crate::token::accounts::failures::FailureSource;
+use crate::token::accounts::passwords::is_transient_write_error;
+use crate::token::records::login::now;
+use crate::token::records::user::User;
+use crate::token::transaction::WriteDurability;
+use std::collections::HashMap;
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+
+/// The interval in seconds after which a repeating event is logged again.
+const REPEAT_INTERVAL: u64 = 3600;
+
+/// How many identical rejections are each logged. After that only the 10th, the 100th and so on are.
+const UNTHROTTLED_REJECTIONS: u64 = 3;
+
+/// The maximum number of distinct rejections tracked. Any further ones share one counter.
+const MAX_TRACKED_REJECTIONS: usize = 1024;
+
+/// How many of the latest audit entries are searched for a duplicate of a rejection, outside a service.
+const DUPLICATE_SEARCH_DEPTH: u64 = 32;
+
+/// How a login was authenticated.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum AuthenticationMethod {
+    Password,
+    /// The ticket of an enrolled client (`tickets.rs`).
+    Ticket,
+    /// The resumable-login secret of a client on the Unix socket (`resumable_logins.rs`).
+    ResumableLogin,
+}
+
+/// The key by which logins at a service are deduplicated.
+#[derive(PartialEq, Eq, Hash)]
+struct LoginKind {
+    user: Id,
+    /// The user's credential version and logout counter: the first login after either changed is recorded.
+    generation: (u64, u64),
+    caller: FailureSource,
+    /// The address of an enrolled client. Copies of one identity may run on several machines.
+    address: Option<String>,
+    method: AuthenticationMethod,
+}
+
+#[derive(Default)]
+struct Repetitions {
+    total: u64,
+    /// The number of events suppressed since the last audit entry.
+    suppressed: u64,
+    last_entry: u64,
+}
+
+/// The events that this process has recently audited. Timestamps come from [`now`].
+#[derive(Default)]
+pub struct RecentEntries {
+    logins: HashMap<LoginKind, u64>,
+    rejections: HashMap<Option<(Option<FailureSource>, String)>, Repetitions>,
+}
+
+impl RecentEntries {
+    /// Counts an event. If it should be logged, returns the number of events suppressed since the previous entry.
+    fn admit(&mut self, caller: Option<FailureSource>, subject: String, now: u64) -> Option<u64> {
+        let mut kind = Some((caller, subject));
+        if self.rejections.len() >= MAX_TRACKED_REJECTIONS && !self.rejections.contains_key(&kind) {
+            self.rejections.retain(|_, seen| now < seen.last_entry + 24 * REPEAT_INTERVAL);
+            kind = kind.filter(|_| self.rejections.len() < MAX_TRACKED_REJECTIONS);
+        }
+        let seen = self.rejections.entry(kind).or_default();
+        seen.total += 1;
+        let is_milestone =
+            seen.total <= UNTHROTTLED_REJECTIONS || seen.total == 10u64.pow(seen.total.ilog10());
+        if !is_milestone && now < seen.last_entry + REPEAT_INTERVAL {
+            seen.suppressed += 1;
+            return None;
+        }
+        seen.last_entry = now;
+        Some(std::mem::take(&mut seen.suppressed))
+    }
+}
+
+pub(super) fn login_failed_note(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
+    PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", error)
+}
+
+/// Returns whether the end of the audit log has a recent, identical entry from the same program.
+fn is_in_log(store: &Store, note: &PendingAuditEntry) -> Result<bool> {
+    let content = |entry: AuditEntry| {
+        (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
+    };
+    let new = content(AuditEntry::new(note.clone(), AuditTip::default(), SystemTime::now()));
+    let lines = store.lines(
+        (store.audit_log_end()?.tip.sequence + 1).saturating_sub(DUPLICATE_SEARCH_DEPTH),
+        DUPLICATE_SEARCH_DEPTH as usize,
+    )?;
+    let is_recent = |entry: &AuditEntry| {
+        let age = humantime::parse_rfc3339(&entry.time).ok().and_then(|time| time.elapsed().ok());
+        age.is_some_and(|age| age.as_secs() < REPEAT_INTERVAL)
+    };
+    let entries = lines.iter().rev().filter_map(|(_, line)| AuditEntry::parse(line.as_deref()?));
+    // After an unlock or a password change, rejections are logged again.
+    let resets = [Event::Unlocked, Event::PasswordReset, Event::PasswordChanged].map(Event::name);
+    let mut entries = entries.take_while(|entry| is_recent(entry) && !resets.contains(&&*entry.event));
+    Ok(entries.any(|entry| content(entry) == new))
+}
+
+impl Token {
+    /// Writes an audit entry in a separate transaction. Returns false if the file is temporarily not writable.
+    fn try_write_audit_entry(&self, store: &Store, note: PendingAuditEntry) -> Result<bool> {
+        if store.read_only() {
+            return Ok(false);
+        }
+        match self.write(store, WriteDurability::OnDisk, |change| change.append_audit_entry(note)) {
+            Err(error) if is_transient_write_error(error) => Ok(false),
+            entered => entered.map(|_| true),
+        }
+    }
+
+    /// Audits a login. In-process, only the user's first login (`is_first`) gets an entry. At a service, the first from
+    /// each client or account does, and then one per hour. The others are counted and written with the next change, as
+    /// is a login whose entry cannot be written within a second.
+    pub(super) fn record_login(
+        &self,
+        store: &Store,
+        user: &User,
+        method: AuthenticationMethod,
+        is_first: bool,
+    ) -> Result<()> {
+        let kind = self.login_kind(store, user, method)?;
+        let is_due = kind.as_ref().map_or(is_first, |kind| {
+            let last = self.verifiers.read().recent.logins.get(kind).copied();
+            last.is_none_or(|last| now() >= last + REPEAT_INTERVAL)
+        });
+        let note = || {
+            let note = PendingAuditEntry::of(Event::Login).by(Some(user.person()));
+            match method {
+                AuthenticationMethod::Password => note,
+                AuthenticationMethod::Ticket => note.detail("via", "ticket"),
+                AuthenticationMethod::ResumableLogin => note.detail("via", "kept-login"),
+            }
+        };
+        if !is_due || !with_short_timeout(|| self.try_write_audit_entry(store, note()))? {
+            self.repeats.write().count(user.header.id, user.person(), true);
+        } else if let Some(kind) = kind {
+            let (now, logins) = (now(), &mut self.verifiers.write().recent.logins);
+            logins.retain(|_, last| now < *last + REPEAT_INTERVAL);
+            logins.insert(kind, now);
+        }
+        Ok(())
+    }
+
+    /// Returns the deduplication key of a login, or `None` outside a service.
+    fn login_kind(
+        &self,
+        store: &Store,
+        user: &User,
+        method: AuthenticationMethod,
+    ) -> Result<Option<LoginKind>> {
+        let Some(caller) = FailureSource::of_caller() else { return Ok(None) };
+        let address = AuditProcess::client().filter(|one| one.client.is_some()).map(|one| one.program);
+        let generation = (
+            user.credential_version,
+            self.cached_logout_count(store, store.data_version()?, user.header.id)?,
+        );
+        Ok(Some(LoginKind { user: user.header.id, generation, caller, address, method }))
+    }
+
+    /// Rate-limits the audit entries of an event that an unauthenticated caller can repeat at will. Returns the note if
+    /// it should be logged, with the number of suppressed events as the detail `more`. A caller's events with the same
+    /// `subject` count as identical.
+    pub(in crate::token) fn throttle_audit_entry(
+        &self,
+        subject: String,
+        note: PendingAuditEntry,
+    ) -> Result<Option<PendingAuditEntry>> {
+        let caller = FailureSource::of_caller();
+        let admitted = self.verifiers.write().recent.admit(caller, subject, now());
+        Ok(match admitted {
+            None => None,
+            // The workers of a forking server count separately, so check the log for a duplicate.
+            Some(0) if caller.is_none() && is_in_log(&*self.store()?, &note)? => None,
+            Some(0) => Some(note),
+            Some(suppressed) => Some(note.detail("more", suppressed)),
+        })
+    }
+
+    /// Audits a rejected attempt that does not count as a wrong password, and fails with `error`.
+    pub(super) fn reject_login<T>(&self, store: &Store, user: &User, error: Error) -> Result<T> {
+        // After an unlock or a password change, rejections are logged again.
+        let subject = format!("{} {} {error}", user.header.id, user.header.strictness());
+        self.record_rejection(
+            store,
+            subject,
+            login_failed_note(user.person(), error).detail("counted", false),
+        )?;
+        Err(error)
+    }
+
+    /// Audits an attempt with an unknown user name, and fails with `error`.
+    pub(super) fn reject_unknown_user<T>(&self, store: &Store, name: &str, error: Error) -> Result<T> {
+        let typed = AuditPrincipal { name: name.to_owned(), ..AuditPrincipal::default() };
+        self.record_rejection(store, "unknown name".into(), login_failed_note(typed, error))?;
+        Err(error)
+    }
+
+    fn record_rejection(&self, store: &Store, subject: String, note: PendingAuditEntry) -> Result<()> {
+        self.throttle_audit_entry(subject, note)?
+            .map_or(Ok(()), |note| self.try_write_audit_entry(store, note).map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_is_throttled_and_suppressed_events_are_counted() {
+        let mut recent = RecentEntries::default();
+        let entries: Vec<_> = (0..100_000).filter_map(|_| recent.admit(None, "same".into(), 0)).collect();
+        assert_eq!(entries, [0, 0, 0, 6, 89, 899, 8_999, 89_999]);
+        assert_eq!(recent.admit(None, "same".into(), REPEAT_INTERVAL - 1), None);
+        assert_eq!(recent.admit(None, "same".into(), REPEAT_INTERVAL), Some(1));
+    }
+
+    #[test]
+    fn rejections_beyond_the_tracking_limit_share_one_counter() {
+        let mut recent = RecentEntries::default();
+        let entries = (0..3 * MAX_TRACKED_REJECTIONS)
+            .filter_map(|kind| recent.admit(None, kind.to_string(), 0))
+            .count();
+        assert_eq!(
+            (entries, recent.rejections.len()),
+            (MAX_TRACKED_REJECTIONS + 6, MAX_TRACKED_REJECTIONS + 1)
+        );
+    }
+}

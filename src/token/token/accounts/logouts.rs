@@ -1,0 +1,73 @@
+//! Global logout: ends all logins of a user, in every process and on every host.
+//!
+//! Every operation that ends logins increments the user's logout counter (`records/client.rs`), and each login stores
+//! the value that it started with. So a program that was idle while the user was locked is logged out too, and a
+//! restore cannot revive a login.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, Store};
+use crate::token::Token;
+use crate::token::records::client;
+use crate::token::records::login::is_login_valid;
+use crate::token::records::user::ReadUsers;
+use crate::token::transaction::WriteDurability;
+use std::collections::BTreeSet;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+
+impl Token {
+    /// Logs a user out everywhere. Unlike a lock, this lets the user log in again.
+    pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
+        self.prune_resumable_logins(Some(user));
+        let store = self.store()?;
+        // This must also work on a partitioned host, so it does not wait for a quorum.
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            let Some(user) = change.user(user)? else { return Ok(()) };
+            client::increment_logout_counter(change, user.header.id)?;
+            change.append_audit_entry(
+                PendingAuditEntry::of(Event::Logout).user(user.person()).detail("logins", "all"),
+            )
+        })?;
+        self.refresh_cache(&store)
+    }
+
+    /// Returns a user's logout counter, from the cache if it was last read at this file `version`.
+    pub(super) fn cached_logout_count(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
+        if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
+            return Ok(*count);
+        }
+        let count = client::logout_count(store, user)?;
+        self.verifiers.write().logouts.insert(user, (version, count));
+        Ok(count)
+    }
+
+    /// Ends this process's logins to the previous token, after the token was reinitialised.
+    pub(in crate::token) fn end_logins_of_previous_token(&self, store: &Store) {
+        let logins = self.verifiers.read().logins();
+        logins.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
+    }
+
+    /// Ends the logins of this process that are no longer valid ([`is_login_valid`]). Checks only the users that `changed` selects.
+    pub(in crate::token) fn end_invalid_logins(
+        &self,
+        store: &Store,
+        changed: impl Fn(Id) -> bool,
+    ) -> Result<()> {
+        let mut logins = self.verifiers.read().logins();
+        logins.retain(|login| !login.has_ended() && changed(login.user));
+        // Load each user only once: many threads may each hold a login of the same user.
+        let users: BTreeSet<Id> = logins.iter().map(|login| login.user).collect();
+        for id in users {
+            let (user, logouts) = (store.user(id)?, client::logout_count(store, id)?);
+            for login in logins.iter().filter(|login| login.user == id) {
+                match &user {
+                    Some(user) if is_login_valid(user, logouts, login) => {
+                        login.earlier.update(user.earlier_keys.clone())
+                    }
+                    _ => login.end(),
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,21 @@
+//! Accounts and authentication: passwords and logins of users and officers, user management, client enrolment, and key
+//! renewal when a user replaces a temporary password.
+
+mod clients;
+mod deletion;
+pub mod enrolment;
+mod failures;
+mod host_key;
+pub mod key_renewal;
+mod login_audit;
+mod logouts;
+mod officers;
+mod passwords;
+pub mod resumable_logins;
+mod tickets;
+mod unknown_users;
+mod users;
+mod verifiers;
+
+pub(in crate::token) use failures::LocalFailures;
+pub(in crate::token) use verifiers::PasswordCache;

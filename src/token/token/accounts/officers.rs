@@ -1,0 +1,409 @@
+//! Officer operations: initialising the token, and creating, renaming, locking and unlocking users and resetting their
+//! passwords.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
+use crate::token::accounts::{LocalFailures, key_renewal};
+use crate::token::objects::sharing::remove_user_objects;
+use crate::token::policy::{self, Operation};
+use crate::token::records::login::check_login_valid;
+use crate::token::records::resets::ShareholderStatus;
+use crate::token::records::token::{ReadTokenRecord, token_fields};
+use crate::token::records::user::{AUDIT_KEY, ReadUsers, User, no_such_user};
+use crate::token::records::user_keys::{KdfParams, UserKeys};
+use crate::token::records::{client, host};
+use crate::token::resets::reset_key::{self, ResetKey, reset_key};
+use crate::token::resets::{approvals, shareholders};
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, MAX_PIN_LENGTH, Token};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_crypto::ed25519::PrivateKey;
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Value;
+use strongroom_model::token::Role;
+
+const MAX_NAME_LENGTH: usize = 64;
+
+pub fn check_name(name: &str) -> Result<()> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+    if name.is_empty() || name.len() > MAX_NAME_LENGTH || !name.chars().all(is_allowed) {
+        return Err(Error::ArgumentsBad.because("a user's name must be 1 to 64 letters, digits and . _ - @"));
+    }
+    if Id::parse(name.as_bytes()).is_some() {
+        return Err(Error::ArgumentsBad.because("a user's name must not look like an id"));
+    }
+    if name == host::NAME { Err(no_such_user(name)) } else { Ok(()) }
+}
+
+fn name_taken_error(name: &str) -> Error {
+    Error::ArgumentsBad.because(format_args!("there is a user {name} already"))
+}
+
+/// A password set by an officer, after key derivation.
+struct NewPassword {
+    kdf_params: KdfParams,
+    kek: Secret,
+    policy: ResetPolicy,
+    /// With policy `keeps_keys`: the token's reset key.
+    reset: Option<ResetKey>,
+}
+
+/// Options for resetting the password of an existing user.
+#[derive(Clone, Copy)]
+struct ExistingUser {
+    end_logins: bool,
+}
+
+impl NewPassword {
+    /// Stores the password and these keys in a user record, and escrows the keys as the reset policy requires.
+    fn set(&self, change: &mut WriteTransaction<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
+        user.set_password(self.kdf_params, &self.kek, keys)?;
+        user.has_temporary_password = true;
+        match (self.policy, user.role) {
+            (ResetPolicy::Keeps, role) => {
+                let reset = self.reset.as_ref().ok_or(Error::GeneralError)?;
+                if role == Role::Officer {
+                    reset.grant_to_officer(user, &keys.public)
+                } else {
+                    reset.escrow(user, keys)
+                }
+            }
+            (ResetPolicy::Quorum { threshold }, Role::User) => {
+                approvals::distribute_shares(change, user, keys, threshold)
+            }
+            (ResetPolicy::Quorum { .. }, Role::Officer) => {
+                user.shareholder_status = ShareholderStatus::TemporaryPassword;
+                Ok(())
+            }
+            (ResetPolicy::Quorum { .. }, Role::Appliance) | (ResetPolicy::Destroys, _) => Ok(()),
+        }
+    }
+
+    /// Sets the password and replaces the keys of `former` with new ones, which ends the user's logins. Re-encrypts the
+    /// user's objects for the new keys. Returns the audit entry.
+    fn renew(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        mut user: User,
+        former: &Login,
+    ) -> Result<PendingAuditEntry> {
+        let keys = UserKeys::random()?;
+        let in_cluster = change.member_id().is_some();
+        let may_wait = in_cluster || !user.earlier_keys.unlinked.is_empty();
+        if in_cluster {
+            let earlier = user.earlier_keys.open(former.user, &former.keys);
+            user.earlier_keys.renew(former.user, (&former.keys, &earlier), &keys.public)?;
+        }
+        user.escrowed_keys.clear();
+        self.set(change, &mut user, &keys)?;
+        client::increment_logout_counter(change, former.user)?;
+        user.save(change)?;
+        let note = PendingAuditEntry::of(Event::PasswordReset).user(user.person());
+        let logouts = client::logout_count(change, former.user)?;
+        let next = Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts));
+        Ok(key_renewal::reencrypt_objects(change, former, &next, may_wait)?.add_to_note(note))
+    }
+
+    /// Returns the user with this name, if any. An officer whose password is reset by another officer loses their
+    /// shares.
+    fn target(&self, change: &mut WriteTransaction<'_>, name: &str) -> Result<Option<User>> {
+        let user = change.user_named(name)?;
+        let (Some(officer), ResetPolicy::Quorum { threshold }) =
+            (user.as_ref().filter(|user| user.role == Role::Officer), self.policy)
+        else {
+            return Ok(user);
+        };
+        shareholders::withdraw_officer(change, officer, threshold)?;
+        change.user(officer.header.id)
+    }
+
+    /// Returns an existing user's keys after the reset, and the ids of destroyed objects. The keys are recovered if the
+    /// reset policy escrows them. Otherwise new keys are generated, and the objects protected by the old ones are
+    /// destroyed.
+    fn keys_after_reset(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        officer: &Login,
+        user: &User,
+    ) -> Result<(UserKeys, Vec<Id>)> {
+        let keys = match (self.policy, user.role, &self.reset) {
+            (ResetPolicy::Keeps, Role::User, _) if user.escrowed_keys.is_empty() => {
+                Err(approvals::prohibited(
+                    &user.name,
+                    "was restored from a backup, and no officer can reset this password until the user has changed it",
+                ))
+            }
+            (ResetPolicy::Keeps, Role::User, Some(reset)) => reset.recover_keys(user),
+            (ResetPolicy::Keeps, Role::User, None) => Err(Error::GeneralError),
+            (ResetPolicy::Quorum { threshold }, Role::User, _) => {
+                approvals::recover_user_keys(officer, user, threshold)
+            }
+            // Officers own no objects that need preserving.
+            (_, Role::Officer | Role::Appliance, _) | (ResetPolicy::Destroys, ..) => {
+                return Ok((UserKeys::random()?, remove_user_objects(change, user.header.id)?));
+            }
+        };
+        Ok((keys?, Vec::new()))
+    }
+}
+
+impl Token {
+    pub(in crate::token) fn check_password_length(&self, password: &[u8]) -> Result<()> {
+        let allowed = self.config.min_pin_length..=MAX_PIN_LENGTH;
+        if allowed.contains(&password.len()) { Ok(()) } else { Err(Error::PinLenRange) }
+    }
+
+    /// C_InitToken: as [`Token::initialize_with`], with the configured reset policy.
+    pub fn initialize(&self, pin: &[u8], label: &str) -> Result<()> {
+        self.initialize_with(pin, label, self.config.reset_policy)
+    }
+
+    /// Initialises the token with the officer `default_officer` and a reset policy. An existing token requires that
+    /// officer's PIN (`PinIncorrect`, `PinLocked`) and is erased. The new audit log starts with the last sequence
+    /// number and hash of the old one.
+    pub fn initialize_with(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
+        let mut note = PendingAuditEntry::of(Event::TokenInitialized);
+        if Store::exists(&self.config) {
+            let officer = self.authenticate(Role::Officer, Some(&self.config.default_officer), pin, None)?;
+            let former = self.store()?;
+            let tip = former.audit_log_end()?.tip;
+            former.close_read_only_reader();
+            note = note.by(Some(officer.person())).detail("former_token", former.token_id());
+            note = note.detail("former_sequence", tip.sequence).detail("former_hash", hex(&tip.hash));
+        }
+        self.check_password_length(pin)?;
+        check_name(&self.config.default_officer)?;
+        let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
+        let keys = UserKeys::random()?;
+        let reset = if policy == ResetPolicy::Keeps { Some(ResetKey::generate_first()?) } else { None };
+        let audit_key = PrivateKey::generate()?;
+        let store = Store::create(&self.config, |change| {
+            let token = change.token_id();
+            let header = RecordHeader {
+                kind: RecordKind::Token,
+                id: token,
+                version: 1,
+                epoch: 1,
+                author: token,
+                owner: Id::NONE,
+                flags: 0,
+            };
+            let mut fields = token_fields(label, policy);
+            fields.set(AUDIT_KEY, Value::Secret(audit_key));
+            change.put(header, BodyKey::Seal, &fields.encode(), &[])?;
+            reset
+                .as_ref()
+                .map_or(Ok(()), |reset| reset_key::store_reset_public_key(change, &reset.secret))?;
+            let mut officer = User::new(&self.config.default_officer, Role::Officer, token, kdf_params)?;
+            let kek = kdf_params.kek(pin, &change.pepper())?;
+            NewPassword { kdf_params, kek, policy, reset }.set(change, &mut officer, &keys)?;
+            // The first officer chose this password, so it is not temporary.
+            (officer.shareholder_status, officer.has_temporary_password) =
+                (ShareholderStatus::Shareholder, false);
+            officer.save(change)?;
+            let host = host::generate_identity(change)?;
+            change.append_audit_entry(note.detail("appliance", host.fingerprint()))?;
+            change.append_audit_entry(PendingAuditEntry::of(Event::UserCreated).user(officer.person()))
+        })?;
+        self.replace_store(Some(Arc::new(store)));
+        Ok(())
+    }
+
+    /// Checks that the caller may perform an officer operation, and returns the login. Fails with the policy's errors,
+    /// or `SessionReadOnly`.
+    pub(in crate::token) fn require_officer<'a>(
+        access: Access<'a>,
+        operation: Operation,
+    ) -> Result<&'a Arc<Login>> {
+        policy::may_manage(access, operation)?;
+        access.login.ok_or(Error::UserNotLoggedIn)
+    }
+
+    /// Changes the token's label. Requires an officer. Programs that find the token by its label must be reconfigured.
+    pub fn rename(&self, access: Access<'_>, label: &str) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let note =
+            PendingAuditEntry::of(Event::TokenRenamed).detail("from", store.label()?).detail("label", label);
+        self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            change.set_label(label)?;
+            change.audit(Some(officer), note)
+        })
+    }
+
+    /// C_InitPIN: creates the slot's default user, or resets that user's password and lock. A PIN of the form
+    /// `user:password` resets the named user.
+    pub fn init_pin(&self, access: Access<'_>, pin: &[u8]) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let (user, password) = self.split_pin(&store, pin)?;
+        let user = match user.filter(|user| user.role == Role::User) {
+            Some(user) => Some(user),
+            None => store.user_named(&self.config.default_user)?,
+        };
+        let name = user.as_ref().map_or_else(|| self.config.default_user.clone(), |user| user.name.clone());
+        let existing = user.is_some().then_some(ExistingUser { end_logins: false });
+        self.create_or_reset_user(&store, officer, &name, Role::User, existing, password).map(drop)
+    }
+
+    /// Creates a user. Requires an officer. Fails with `ArgumentsBad` if the name is taken or invalid: names have 1 to
+    /// 64 letters, digits, `.`, `_`, `-` or `@`.
+    pub fn create_user(&self, access: Access<'_>, name: &str, role: Role, password: &[u8]) -> Result<Id> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        self.create_or_reset_user(&*self.store()?, officer, name, role, None, password)
+    }
+
+    /// Resets a user's password, which also unlocks the user. The reset policy decides what happens to the user's
+    /// private objects. With `quorum`, only the officer who requested the reset can complete it (`ActionProhibited`
+    /// until enough others have approved).
+    pub fn reset_password(&self, access: Access<'_>, name: &str, password: &[u8]) -> Result<()> {
+        self.reset_password_with(access, name, password, false).map(drop)
+    }
+
+    /// Like `reset_password`; with `end_logins` the user is also logged out everywhere. Returns whether the user's
+    /// logins ended. They always end for an officer, for a user locked by an officer, and under policy `destroys`.
+    pub fn reset_password_with(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        password: &[u8],
+        end_logins: bool,
+    ) -> Result<bool> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let before = store.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+        let existing = ExistingUser { end_logins };
+        let id = self.create_or_reset_user(&store, officer, name, before.role, Some(existing), password)?;
+        Ok(before.is_locked_by_officer() || store.user(id)?.is_none_or(|user| user.public != before.public))
+    }
+
+    /// Creates a user, or resets an existing user's password.
+    fn create_or_reset_user(
+        &self,
+        store: &Store,
+        officer: &Arc<Login>,
+        name: &str,
+        role: Role,
+        existing: Option<ExistingUser>,
+        password: &[u8],
+    ) -> Result<Id> {
+        if existing.is_none() {
+            check_name(name)?;
+        }
+        self.check_password_length(password)?;
+        let policy = store.reset_policy()?;
+        let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
+        let kek = kdf_params.kek(password, &store.pepper())?;
+        let event = if existing.is_some() { Event::PasswordReset } else { Event::UserCreated };
+        self.write(store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            // Read inside the transaction: another officer's deletion may have changed it.
+            let reset = match policy {
+                ResetPolicy::Keeps => Some(reset_key(change, officer)?),
+                _ => None,
+            };
+            let new = NewPassword { kdf_params, kek, policy, reset };
+            let (mut user, (keys, destroyed)) = match (new.target(change, name)?, existing.is_some()) {
+                (Some(user), true) if user.role == role => {
+                    let keys = new.keys_after_reset(change, officer, &user)?;
+                    (user, keys)
+                }
+                (None, false) => {
+                    (User::new(name, role, change.token_id(), kdf_params)?, (UserKeys::random()?, Vec::new()))
+                }
+                (None, true) => return Err(no_such_user(name)),
+                (Some(_), _) => {
+                    return Err(name_taken_error(name));
+                }
+            };
+            let keeps_keys = existing.is_some() && keys.public == user.public;
+            // Unlinked keys will be linked to the current keys, but nothing proves that these really belong to the
+            // user.
+            let in_doubt =
+                !user.earlier_keys.unlinked.is_empty() && !user.is_authenticated_by(new.reset.as_slice());
+            if keeps_keys && (in_doubt || existing.is_some_and(|existing| existing.end_logins)) {
+                let former = Login::new(change.token_id(), user.clone(), keys);
+                let note = new.renew(change, user, &former)?;
+                change.audit(Some(officer), note)?;
+                return Ok(former.user);
+            }
+            if existing.is_some() && !keeps_keys {
+                client::increment_logout_counter(change, user.header.id)?;
+                // The new keys cannot decrypt what was encrypted for the old ones.
+                user.former_reset_keys.clear();
+                user.reset_key.clear();
+                if change.member_id().is_some() {
+                    let former = user.public;
+                    user.earlier_keys.discard_all(&former, &keys.public);
+                }
+            }
+            new.set(change, &mut user, &keys)?;
+            user.save(change)?;
+            let note = PendingAuditEntry::of(event).user(user.person());
+            change.audit(Some(officer), destroyed.iter().fold(note, |note, id| note.object(id)))?;
+            Ok(user.header.id)
+        })
+    }
+
+    /// Gives a user another name; password and keys stay. `ArgumentsBad` when there is no such user, or when the name
+    /// is taken.
+    pub fn rename_user(&self, access: Access<'_>, former: &str, name: &str) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        check_name(name)?;
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let mut user = change.user_named(former)?.ok_or_else(|| no_such_user(former))?;
+            if change.user_named(name)?.is_some() {
+                return Err(name_taken_error(name));
+            }
+            let former = std::mem::replace(&mut user.name, name.to_owned());
+            user.save(change)?;
+            let note = PendingAuditEntry::of(Event::UserRenamed).user(user.person());
+            change.audit(Some(officer), note.detail("former", former))
+        })
+    }
+
+    /// Locks a user until an officer unlocks them, and ends their logins in all programs and on all hosts. The password
+    /// and keys are unchanged. Officers cannot lock themselves (`ActionProhibited`), so one always remains unlocked.
+    pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let id = self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            if user.header.id == officer.user {
+                return Err(
+                    Error::ActionProhibited.because("an officer can only be locked by another officer")
+                );
+            }
+            client::increment_logout_counter(change, user.header.id)?;
+            user.lock_by_officer();
+            user.save(change)?;
+            change.audit(Some(officer), PendingAuditEntry::of(Event::Locked).user(user.person()))?;
+            Ok(user.header.id)
+        })?;
+        self.prune_resumable_logins(Some(id));
+        // The lock is committed even if this refresh fails; the next poll of the file picks it up.
+        let _ = self.refresh_cache(&store);
+        Ok(())
+    }
+
+    /// Unlocks a user without changing the password. Unlike a password reset, this never loses keys under any reset
+    /// policy.
+    pub fn unlock(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            user.unlock();
+            user.save(change)?;
+            LocalFailures::clear(change, user.header.id)?;
+            change.audit(Some(officer), PendingAuditEntry::of(Event::Unlocked).user(user.person()))
+        })
+    }
+}

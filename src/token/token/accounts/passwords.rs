@@ -1,0 +1,503 @@
+//! Password verification: PIN formats, counting of failed logins, and lockout. `docs/passwords.md` describes the rules
+//! for users.
+
+use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
+use crate::store::{ReadRecords, Store, WriteTransaction, expecting_full_disk, sync_lock};
+use crate::token::accounts::failures::{self, FailureCounter};
+use crate::token::accounts::login_audit::{AuthenticationMethod, login_failed_note};
+use crate::token::records::login::{check_login_valid, person};
+use crate::token::records::user::{FailureTag, ReadUsers, User};
+use crate::token::records::user_keys::UserKeys;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, Token};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::token::Role;
+
+/// A password attempt: the derived KEK, and the unlinked keys that the password decrypts.
+pub(super) struct PasswordAttempt {
+    pub kek: Secret,
+    /// Unlinked keys from a partitioned host that are protected by this password.
+    unlinked: Vec<UserKeys>,
+    /// Whether this is the user's first correct password in this process.
+    first: bool,
+    /// Whether the KEK came from the cache, so that no time was spent in the KDF.
+    from_cache: bool,
+}
+
+/// The result of checking a password inside a transaction.
+enum PasswordVerdict {
+    Correct(UserKeys),
+    Wrong,
+    /// Wrong, and already counted.
+    Repeated,
+    /// A former password that protects unlinked keys. It is not a guess, so it is not counted.
+    Former,
+    /// The password was changed or the user was locked in the meantime.
+    Changed,
+}
+
+impl Token {
+    /// Splits `user:password` when the prefix is a user's name. Otherwise all of it is a password.
+    pub(in crate::token) fn split_pin<'a>(
+        &self,
+        store: &Store,
+        pin: &'a [u8],
+    ) -> Result<(Option<User>, &'a [u8])> {
+        let colon = pin.iter().position(|byte| *byte == b':');
+        let Some((name, password)) = colon.map(|at| (&pin[..at], &pin[at + 1..])) else {
+            return Ok((None, pin));
+        };
+        let Ok(name) = std::str::from_utf8(name) else { return Ok((None, pin)) };
+        Ok(match store.user_named(name)? {
+            Some(user) => (Some(user), password),
+            None => (None, pin),
+        })
+    }
+
+    /// Like [`Token::split_pin`], for authentication. A user that this application may not log in as is treated as
+    /// nonexistent, so that a client cannot enumerate users.
+    pub(super) fn split_pin_for_login<'a>(
+        &self,
+        store: &Store,
+        pin: &'a [u8],
+    ) -> Result<(Option<User>, &'a [u8])> {
+        Ok(match self.split_pin(store, pin)? {
+            (Some(user), _) if !self.is_user_allowed(&user.name) => (None, pin),
+            named => named,
+        })
+    }
+
+    /// Logs a user in. A wrong password is counted in the store (`PinIncorrect`, `PinLocked`, `UserPinNotInitialized`).
+    /// Without `name`, the PIN may be `user:password`; a prefix that is no user's name belongs to the password of the
+    /// slot's default user.
+    pub fn log_in(&self, role: Role, name: Option<&str>, pin: &[u8]) -> Result<Arc<Login>> {
+        let login = self.authenticate(role, name, pin, Some(Event::Login))?;
+        self.after_login(&login)?;
+        Ok(login)
+    }
+
+    /// Decrypts the keys protected by a former password, from a backup or a partitioned host, and links them to the
+    /// logged-in user's keys. Fails with `PinIncorrect` if there are none. Fails with `ActionProhibited` while the
+    /// current password is temporary, because the person who set it must not obtain these keys.
+    pub fn link_keys_by_former_password(&self, access: Access<'_>, former: &[u8]) -> Result<()> {
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let store = self.store()?;
+        let user = store.user(login.user)?.ok_or(Error::UserNotLoggedIn)?;
+        if user.has_temporary_password {
+            return Err(Error::ActionProhibited.because(
+                "the current password is a temporary one that someone else set: choose one of your own first",
+            ));
+        }
+        let found = self.decrypt_unlinked_keys(&store, &user, former);
+        if found.is_empty() {
+            return Err(Error::PinIncorrect.because("no data is waiting to be recovered with this password"));
+        }
+        self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, login)?;
+            let mut user = change.user(login.user)?.ok_or(Error::UserNotLoggedIn)?;
+            found.iter().try_for_each(|keys| user.earlier_keys.link(login.user, &login.keys.public, keys))?;
+            user.save(change)
+        })?;
+        self.end_invalid_logins(&store, |changed| changed == login.user)?;
+        self.repair_after_login(&store, login);
+        Ok(())
+    }
+
+    /// Verifies the password without running the post-login tasks. Success is audited as `event`; if that is `None`,
+    /// the caller audits it as part of its own operation.
+    pub(in crate::token) fn authenticate(
+        &self,
+        role: Role,
+        name: Option<&str>,
+        pin: &[u8],
+        event: Option<Event>,
+    ) -> Result<Arc<Login>> {
+        let (store, seen) = self.store_with_version()?;
+        if let Some(name) = name.filter(|name| Id::parse(name.as_bytes()).is_none()) {
+            // The error is the same whether or not the user exists, so a client cannot enumerate users outside its
+            // allowlist.
+            if let Err(reason) = self.check_user_allowed(name) {
+                return match store.user_named(name)? {
+                    Some(user) => self.reject_login(&store, &user, reason),
+                    None => self.reject_unknown_user(&store, name, reason),
+                };
+            }
+        }
+        let (user, password) = match name {
+            Some(name) => (store.user_named(name)?.filter(|user| self.is_user_allowed(&user.name)), pin),
+            None => match self.split_pin_for_login(&store, pin)? {
+                (Some(user), password) => (Some(user), password),
+                (None, password) => {
+                    let user = self.default_user(&store, role)?.ok_or(Error::UserPinNotInitialized)?;
+                    self.check_pin_with_unknown_name(&store, &user, password)?;
+                    (Some(user), password)
+                }
+            },
+        };
+        let user = match user {
+            Some(user) if user.role == role => user,
+            Some(other) => return self.reject_login(&store, &other, Error::PinIncorrect),
+            None => return self.reject_unknown_user(&store, name.unwrap_or_default(), Error::PinIncorrect),
+        };
+        let keys = self.verify_password(&store, &user, password, event)?;
+        let logouts = self.cached_logout_count(&store, seen, user.header.id)?;
+        let login = Login::new(store.token_id(), user, keys).with_logout_count(logouts);
+        self.register_login_at_version(&store, Arc::new(login), Some(seen))
+    }
+
+    /// Registers a login, so that this process ends it when the user is deleted or gets other keys. `PinIncorrect` if that
+    /// happened meanwhile.
+    pub(in crate::token) fn register_login(&self, store: &Store, login: Arc<Login>) -> Result<Arc<Login>> {
+        self.register_login_at_version(store, login, None)
+    }
+
+    /// Like `register_login`. `seen` is the file version at which the user record was read.
+    fn register_login_at_version(
+        &self,
+        store: &Store,
+        login: Arc<Login>,
+        seen: Option<i64>,
+    ) -> Result<Arc<Login>> {
+        self.verifiers.write().register_login(&login);
+        // From now on, any thread that notices such a change ends this login. Check for earlier changes here.
+        if seen != Some(store.data_version()?) {
+            self.end_invalid_logins(store, |changed| changed == login.user)?;
+        }
+        if login.has_ended() { Err(Error::PinIncorrect) } else { Ok(login) }
+    }
+
+    /// C_Login(CKU_CONTEXT_SPECIFIC): checks the password of the user who is logged in once more. `PinLocked` as soon
+    /// as the user is locked, also by this very attempt.
+    pub fn reauthenticate(&self, login: &Login, pin: &[u8]) -> Result<()> {
+        let prefix = [login.name.as_bytes(), b":"].concat();
+        let store = self.store()?;
+        let user = store.user(login.user)?.ok_or(Error::PinIncorrect)?;
+        let password = pin.strip_prefix(&prefix[..]).unwrap_or(pin);
+        match self.verify_password(&store, &user, password, None) {
+            Err(Error::PinIncorrect) => {
+                let user = store.user(login.user)?;
+                let locked = user.is_some_and(|user| user.failures >= self.config.max_failures);
+                Err(if locked { Error::PinLocked } else { Error::PinIncorrect })
+            }
+            result => result.map(drop),
+        }
+    }
+
+    /// Verifies a password and returns the user's keys. Fails with `PinIncorrect` or `PinLocked`.
+    ///
+    /// The KDF runs first. It is slow, but holds no lock and writes nothing, so a process killed or stopped during it
+    /// blocks nobody. A short transaction then compares, counts and commits, and the result is returned only after the
+    /// commit. So even concurrent processes cannot test more than `max_failures` wrong passwords.
+    ///
+    /// An attacker who stops this process between comparison and commit may learn an uncounted result. But that
+    /// attacker can also read the file key from its memory, and guess offline at the cost of Argon2id.
+    pub(in crate::token) fn verify_password(
+        &self,
+        store: &Store,
+        user: &User,
+        password: &[u8],
+        event: Option<Event>,
+    ) -> Result<UserKeys> {
+        self.check_user_allowed(&user.name)?;
+        let (id, source) = (user.header.id, self.failure_source(user));
+        let counter = |user| FailureCounter::new(store, user, source, self.config.max_failures);
+        let reload = || counter(store.user(id)?.ok_or(Error::PinIncorrect)?);
+        let mut now = counter(user.clone())?;
+        loop {
+            if now.is_exhausted() {
+                return self.reject_login(store, &now.user, lockout_error(&now));
+            }
+            if password.is_empty() {
+                return self.reject_login(store, &now.user, Error::PinIncorrect.because("the PIN is empty"));
+            }
+            let (kdf_params, attempt) =
+                (now.user.kdf_params, self.derive_attempt(store, &now.user, password)?);
+            if !attempt.from_cache {
+                now = reload()?;
+            }
+            if now.user.kdf_params != kdf_params || now.is_exhausted() {
+                continue;
+            }
+            let (user, name) = (&now.user, &now.user.name);
+            let opened = self.verifiers.read().open(user, &attempt.kek);
+            let verdict = match opened {
+                Ok(keys) if self.can_skip_count(store, &now, &attempt) => {
+                    if !attempt.from_cache {
+                        self.verifiers.write().mark_keys_verified(user);
+                    }
+                    if event.is_some() {
+                        self.record_login(store, user, AuthenticationMethod::Password, attempt.first)?;
+                    }
+                    return Ok(keys);
+                }
+                _ if store.read_only() => {
+                    let reason = "the token's file cannot be written, so the wrong password was not counted";
+                    return Err(Error::PinIncorrect.because(format_args!("user {name}: {reason}")));
+                }
+                Err(_)
+                    if attempt.unlinked.is_empty()
+                        && now.has_counted(failures::failure_tag(&attempt.kek)) =>
+                {
+                    PasswordVerdict::Repeated
+                }
+                _ => self.check_and_count(store, &now, &attempt, event)?,
+            };
+            match verdict {
+                PasswordVerdict::Correct(keys) => {
+                    if attempt.from_cache && event.is_some() {
+                        self.record_login(store, user, AuthenticationMethod::Password, false)?;
+                    }
+                    return Ok(keys);
+                }
+                PasswordVerdict::Wrong if !attempt.from_cache => {
+                    return Err(Error::PinIncorrect.because(format_args!("user {name}")));
+                }
+                PasswordVerdict::Wrong | PasswordVerdict::Repeated => {
+                    return self.reject_login(
+                        store,
+                        user,
+                        Error::PinIncorrect.because(format_args!("user {name}")),
+                    );
+                }
+                PasswordVerdict::Former => {
+                    return Err(Error::PinIncorrect.because(format_args!(
+                        "user {name}: this is a former password, from a backup or a partitioned host; with the \
+                         current one, `strongroom user former-password --user {name}` recovers what was encrypted \
+                         for it"
+                    )));
+                }
+                PasswordVerdict::Changed => now = reload()?,
+            }
+        }
+    }
+
+    /// Derives the KEK from a password, or takes it from this process's cache.
+    pub(super) fn derive_attempt(
+        &self,
+        store: &Store,
+        user: &User,
+        password: &[u8],
+    ) -> Result<PasswordAttempt> {
+        let opens = |kek: &Secret| UserKeys::can_unwrap(kek, &user.keys);
+        let known = self.verifiers.read().cached_kek(user, password);
+        // Two hosts may have set the same password independently. It is then correct, but derives a different KEK.
+        if let Some(kek) = known.filter(opens) {
+            return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
+        }
+        // A password that is wrong now may still open unlinked keys.
+        let known = self.verifiers.read().cached_wrong_kek(user, password);
+        if let Some(kek) = known.filter(|kek| user.earlier_keys.unlinked.is_empty() && !opens(kek)) {
+            return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
+        }
+        let kek = user.kdf_params.kek(password, &store.pepper())?;
+        let first = match opens(&kek) {
+            true => self.verifiers.write().remember(user, password, &kek)?,
+            false => self.verifiers.write().remember_wrong(user, password, &kek).map(|()| false)?,
+        };
+        Ok(PasswordAttempt {
+            kek,
+            unlinked: self.decrypt_unlinked_keys(store, user, password),
+            first,
+            from_cache: false,
+        })
+    }
+
+    /// Returns this user's unlinked keys that the password decrypts. Returns none while the current password is
+    /// temporary, because the person who set it must not obtain these keys.
+    pub(in crate::token) fn decrypt_unlinked_keys(
+        &self,
+        store: &Store,
+        user: &User,
+        password: &[u8],
+    ) -> Vec<UserKeys> {
+        if user.has_temporary_password || user.earlier_keys.unlinked.is_empty() {
+            return Vec::new();
+        }
+        let pepper = store.pepper();
+        user.earlier_keys.unlinked.iter().filter_map(|one| one.unlock(password, &pepper)).collect()
+    }
+
+    /// Returns whether a correct password can be accepted without writing the user record. Nothing is counted in a
+    /// read-only file: anyone who can write-protect it can also copy it.
+    fn can_skip_count(&self, store: &Store, counter: &FailureCounter, attempt: &PasswordAttempt) -> bool {
+        if store.read_only() {
+            return true;
+        }
+        if counter.count() > 0 || !attempt.unlinked.is_empty() || !store.can_record_failed_login() {
+            return false;
+        }
+        let mut verifiers = self.verifiers.write();
+        let unwritten = verifiers.take_unwritten(counter);
+        let is_below_limit = unwritten.len() < self.config.max_failures as usize;
+        verifiers.add_unwritten(counter, unwritten.into_iter().filter(|_| !is_below_limit));
+        is_below_limit
+    }
+
+    /// Compares a password with the user's record and counts it, in one transaction.
+    fn check_and_count(
+        &self,
+        store: &Store,
+        before: &FailureCounter,
+        attempt: &PasswordAttempt,
+        event: Option<Event>,
+    ) -> Result<PasswordVerdict> {
+        let unwritten = self.verifiers.write().take_unwritten(before);
+        let result = self.write_failure_count(store, |change| {
+            let user = change.user(before.user.header.id)?.ok_or(Error::PinIncorrect)?;
+            let mut now = FailureCounter::new(change, user, before.source(), self.config.max_failures)?;
+            if now.user.kdf_params != before.user.kdf_params || now.is_exhausted() {
+                return Ok(PasswordVerdict::Changed);
+            }
+            for tag in &unwritten {
+                now.add(*tag);
+            }
+            let verdict =
+                if now.is_exhausted() { PasswordVerdict::Changed } else { compare(&mut now, attempt)? };
+            if now.is_user_locked() {
+                now.user.lock();
+            }
+            now.user.save(change)?;
+            now.save_local(change)?;
+            let person = now.user.person();
+            let note = match verdict {
+                // This process has already audited this password. A stale PIN and a correct one may alternate
+                // indefinitely, so the caller rate-limits their entries.
+                _ if attempt.from_cache => None,
+                PasswordVerdict::Correct(_) => {
+                    event.map(|event| PendingAuditEntry::of(event).by(Some(person.clone())))
+                }
+                PasswordVerdict::Wrong => Some(login_failed_note(person.clone(), Error::PinIncorrect)),
+                PasswordVerdict::Repeated | PasswordVerdict::Former | PasswordVerdict::Changed => None,
+            };
+            note.map_or(Ok(()), |note| change.append_audit_entry(note))?;
+            if matches!(&verdict, PasswordVerdict::Correct(keys) if keys.public != before.user.public) {
+                change.append_audit_entry(PendingAuditEntry::of(Event::KeysAltered).user(person.clone()))?;
+            }
+            if now.is_exhausted() {
+                let note = PendingAuditEntry::of(Event::Locked).user(person);
+                change.append_audit_entry(if now.is_user_locked() {
+                    note
+                } else {
+                    note.detail("only", "caller")
+                })?;
+            }
+            Ok(verdict)
+        });
+        result.or_else(|error| self.check_without_writing(before, attempt, unwritten, event, error))
+    }
+
+    /// Runs a transaction that counts failed logins, using reserved disk space if necessary: a full disk must neither
+    /// block logins nor allow unlimited guesses. `f` may run several times.
+    ///
+    /// Fails with `DeviceMemory` when the reserve is exhausted too. `f` must therefore save the user record for any
+    /// password, so that correct and wrong ones need the same space and the error does not distinguish them.
+    fn write_failure_count<T>(
+        &self,
+        store: &Store,
+        mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
+    ) -> Result<T> {
+        if store.renew_reserve() {
+            match expecting_full_disk(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
+                // SQLite and quotas may report a full disk as one of these.
+                Err(Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected) => {}
+                other => return other,
+            }
+        }
+        let counted = expecting_full_disk(|| store.write_from_reserve(f));
+        match &counted {
+            Ok(_) => {
+                log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
+            }
+            Err(Error::DeviceMemory) => {
+                log::error!("the disk is full, and nobody can log in: a wrong password could not be counted");
+            }
+            Err(_) => {}
+        }
+        sync_lock::notify_changes(&self.config.path);
+        counted
+    }
+
+    /// Decides a login attempt whose count cannot be written now. If even the reserved disk space is exhausted, correct
+    /// and wrong passwords get the same error. While another process has the file locked, a correct password is
+    /// accepted; a wrong one gets the error and is counted later. That distinguishes them, so after `max_failures`
+    /// wrong passwords both get the error.
+    fn check_without_writing(
+        &self,
+        counter: &FailureCounter,
+        attempt: &PasswordAttempt,
+        mut unwritten: Vec<FailureTag>,
+        event: Option<Event>,
+        error: Error,
+    ) -> Result<PasswordVerdict> {
+        let user = &counter.user;
+        let can_count_later = is_transient_write_error(error) && error != Error::DeviceMemory;
+        let is_below_limit = counter.count() as usize + unwritten.len() < self.config.max_failures as usize;
+        match UserKeys::unwrap(&attempt.kek, &user.keys).and_then(|keys| keys.check_public_key(&user.public))
+        {
+            Ok(keys) if can_count_later && is_below_limit => {
+                if event.is_some() && !attempt.from_cache {
+                    self.repeats.write().count(user.header.id, user.person(), true);
+                }
+                Ok(PasswordVerdict::Correct(keys))
+            }
+            keys => {
+                unwritten.extend(
+                    (can_count_later && is_below_limit && keys.is_err())
+                        .then(|| failures::failure_tag(&attempt.kek)),
+                );
+                self.verifiers.write().add_unwritten(counter, unwritten);
+                Err(error)
+            }
+        }
+    }
+}
+
+/// The error for an attempt after too many wrong passwords.
+fn lockout_error(counter: &FailureCounter) -> Error {
+    if counter.is_user_locked() {
+        return Error::PinLocked;
+    }
+    Error::PinLocked.because(format_args!(
+        "too many wrong passwords for {0} came from this client or account. {0} is not locked. To let it try again, \
+         run `strongroom user unlock {0}` on the host",
+        counter.user.name
+    ))
+}
+
+/// Returns whether a write error is transient: another process has the file locked, the disk is full, or it became
+/// read-only.
+pub(super) fn is_transient_write_error(error: Error) -> bool {
+    matches!(error, Error::FunctionFailed | Error::DeviceMemory | Error::TokenWriteProtected)
+}
+
+impl User {
+    pub(in crate::token) fn person(&self) -> AuditPrincipal {
+        person(self.header.id, &self.name, self.role)
+    }
+}
+
+/// Compares a password with a user record, and updates the failure count. A correct password authenticates the user's
+/// keys, so this also repairs an altered public key and links the unlinked keys that it decrypts. A former password
+/// proves nothing about the current keys.
+fn compare(counter: &mut FailureCounter, attempt: &PasswordAttempt) -> Result<PasswordVerdict> {
+    Ok(match UserKeys::unwrap(&attempt.kek, &counter.user.keys) {
+        Ok(keys) => {
+            counter.reset();
+            let user = &mut counter.user;
+            if user.public != keys.public {
+                user.public = keys.public;
+                user.mark_keys_renewed();
+            }
+            for earlier in &attempt.unlinked {
+                user.earlier_keys.link(user.header.id, &keys.public, earlier)?;
+            }
+            PasswordVerdict::Correct(keys)
+        }
+        Err(_) if !attempt.unlinked.is_empty() => PasswordVerdict::Former,
+        Err(_) if counter.add(failures::failure_tag(&attempt.kek)) => PasswordVerdict::Wrong,
+        Err(_) => PasswordVerdict::Repeated,
+    })
+}

@@ -1,0 +1,160 @@
+//! Resumable logins, which let a local client restore its login after a service restart without the PIN.
+//!
+//! The client receives a secret, and the user's keys are stored encrypted under it in a file next to the token. Neither
+//! is useful without the other. The secret exists only in memory, so a reboot makes the file useless. The file stays
+//! with the service so that an officer can end the login by removing it.
+//!
+//! The service removes the file when the client logs out or exits. After a service restart it is unknown whether other
+//! processes, such as a web server's later workers, have the secret, so such a file stays until the next reboot.
+
+use super::login_audit::AuthenticationMethod;
+use crate::store::{ReadRecords, Store};
+use crate::token::records::client;
+use crate::token::records::login::now;
+use crate::token::records::user::ReadUsers;
+use crate::token::records::user_keys::UserKeys;
+use crate::token::{Login, Token};
+use std::fs::{DirBuilder, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Hash, Secret, derive};
+use strongroom_model::Id;
+
+/// The length of the user's keys at the end of a login file, encrypted as in the user record. They follow a plaintext
+/// header: the boot id, the user id, then the login time (seconds since boot) and the user's logout counter, both u64
+/// big-endian. Files written by build 02bb76b have no counter.
+const KEYS_LENGTH: usize = 12 + 64 + 16;
+
+/// Returns the kernel's boot id, which changes at every reboot.
+pub fn boot_id() -> io::Result<[u8; 16]> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    Id::parse(text.trim().as_bytes()).map(|id| id.0).ok_or_else(|| ErrorKind::InvalidData.into())
+}
+
+/// Returns the user that a login file belongs to, or `None` if the file is truncated or from an earlier boot.
+fn user_of_file(file: &[u8], boot: &[u8]) -> Option<Id> {
+    Some(Id(*file.strip_prefix(boot)?.first_chunk()?))
+}
+
+/// Derives the key that encrypts the user's keys. It is bound to the file's header and to this token.
+fn derive_file_key(secret: &[u8], store: &Store, header: &[u8]) -> Secret {
+    derive::hkdf_sha256(&store.token_id().0, secret, &[b"strongroom kept login", header].concat(), 32)
+}
+
+impl Token {
+    fn login_directory(&self) -> PathBuf {
+        self.config.path.with_extension("logins")
+    }
+
+    fn login_file_path(&self, secret: &[u8]) -> PathBuf {
+        self.login_directory().join(strongroom_base::format::hex(&Hash::Sha256.digest(secret)[..16]))
+    }
+
+    /// Saves a login so that the client can resume it after this process exits. Returns the secret for resuming it, and
+    /// the path of the file to remove when it is no longer needed.
+    pub fn save_resumable_login(&self, login: &Login) -> Result<(Secret, PathBuf)> {
+        if login.has_ended() {
+            return Err(Error::UserNotLoggedIn);
+        }
+        let secret = Secret::random(32)?;
+        let store = self.store()?;
+        let write_file = || {
+            let numbers = [login.since.to_be_bytes(), login.logouts.to_be_bytes()];
+            let header = [&boot_id()?[..], &login.user.0, numbers.as_flattened()].concat();
+            let keys = login
+                .keys
+                .wrap(&derive_file_key(&secret, &store, &header))
+                .map_err(|error| io::Error::other(error.name()))?;
+            let created = DirBuilder::new().mode(0o700).create(self.login_directory());
+            created.or_else(
+                |error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) },
+            )?;
+            let mut file = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(self.login_file_path(&secret))?;
+            file.write_all(&[header, keys].concat())
+        };
+        let directory = self.login_directory();
+        let failed = |error: io::Error| {
+            Error::FunctionFailed.because(format_args!(
+                "{}: {error}; programs that are logged in must log in again after the service restarts",
+                directory.display()
+            ))
+        };
+        write_file().map_err(failed)?;
+        let file = self.login_file_path(&secret);
+        if login.has_ended() {
+            // The logout may have scanned the directory before this file existed.
+            let _ = std::fs::remove_file(file);
+            return Err(Error::UserNotLoggedIn);
+        }
+        Ok((secret, file))
+    }
+
+    /// Removes stale login files, and all those of the user `ended`.
+    pub fn prune_resumable_logins(&self, ended: Option<Id>) {
+        let Ok(boot) = boot_id() else { return };
+        for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
+            let user = std::fs::read(file.path()).ok().and_then(|content| user_of_file(&content, &boot));
+            if user.is_none() || user == ended {
+                let _ = std::fs::remove_file(file.path());
+            }
+        }
+    }
+
+    /// Resumes a saved login from its secret. Fails with `UserNotLoggedIn` if the login is no longer valid: the user
+    /// was deleted, locked or logged out, has new keys, or logged in more than `max_age` ago.
+    pub fn resume_login(&self, secret: &[u8], max_age: Option<Duration>) -> Result<Arc<Login>> {
+        let store = self.store()?;
+        let file = std::fs::read(self.login_file_path(secret)).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Error::UserNotLoggedIn,
+            // For example too many open files, when all clients reconnect at once.
+            _ => Error::FunctionFailed.because(error),
+        })?;
+        let (header, keys) = file.split_last_chunk::<KEYS_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
+        let mut numbers = header.as_chunks().0.iter().skip(4).copied().map(u64::from_be_bytes);
+        let (since, logouts) = (numbers.next().ok_or(Error::UserNotLoggedIn)?, numbers.next());
+        let boot = boot_id().map_err(|_| Error::UserNotLoggedIn)?;
+        let age = Duration::from_secs(now().saturating_sub(since));
+        let is_expired = max_age.is_some_and(|max_age| age >= max_age);
+        let id = user_of_file(&file, &boot).filter(|_| !is_expired).ok_or(Error::UserNotLoggedIn)?;
+        let keys = UserKeys::unwrap(&derive_file_key(secret, &store, header), keys)
+            .map_err(|_| Error::UserNotLoggedIn)?;
+        self.restore_login(&store, (id, keys), (age, logouts), AuthenticationMethod::ResumableLogin)
+    }
+
+    /// Restores the login of a user who gave their password `age` ago, and had these keys and this logout counter then.
+    /// `UserNotLoggedIn` if that login has ended.
+    pub(super) fn restore_login(
+        &self,
+        store: &Store,
+        (id, keys): (Id, UserKeys),
+        (age, logouts): (Duration, Option<u64>),
+        proof: AuthenticationMethod,
+    ) -> Result<Arc<Login>> {
+        let user = store.user(id)?.ok_or(Error::UserNotLoggedIn)?;
+        self.check_user_allowed(&user.name)?;
+        let logouts = match logouts {
+            Some(logouts) => logouts,
+            // Build 02bb76b saved this login, and the service was upgraded since. Any lock with a timestamp happened
+            // after that.
+            None if user.last_lock.unwrap_or_default() == 0 => client::logout_count(store, id)?,
+            None => return Err(Error::UserNotLoggedIn),
+        };
+        let mut login = Login::new(store.token_id(), user.clone(), keys).with_logout_count(logouts);
+        login.since = now().wrapping_sub(age.as_secs());
+        let login = self.register_login(store, Arc::new(login)).map_err(|error| match error {
+            Error::PinIncorrect => Error::UserNotLoggedIn,
+            other => other,
+        })?;
+        self.record_login(store, &user, proof, false)?;
+        self.after_login(&login)?;
+        Ok(login)
+    }
+}

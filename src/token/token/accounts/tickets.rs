@@ -1,0 +1,82 @@
+//! Login tickets, which let a remote client restore its login on any host without the PIN.
+//!
+//! A ticket holds the user's keys, encrypted under a secret in the client's record. All hosts have that record, so any
+//! of them can decrypt the ticket, even after they all restarted and without etcd. A ticket is valid only for that
+//! client, and only until the client is revoked. Hosts do not store tickets.
+
+use super::enrolment::unix_time;
+use super::login_audit::AuthenticationMethod;
+use crate::store::{ReadRecords, Store};
+use crate::token::records::client::{self, Client};
+use crate::token::records::user::ReadUsers;
+use crate::token::records::user_keys::UserKeys;
+use crate::token::write_tokens::{WRITE_TOKEN_LENGTH, write_token};
+use crate::token::{Login, Token};
+use std::sync::Arc;
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Secret, derive};
+use strongroom_model::Id;
+
+/// The length of a ticket's plaintext header: the write token of the user record, the login time, and the user's logout
+/// counter at that time.
+const HEADER_LENGTH: usize = WRITE_TOKEN_LENGTH + 8 + 8;
+
+fn derive_ticket_key(store: &Store, client: &Client, header: &[u8]) -> Secret {
+    derive::hkdf_sha256(
+        &store.token_id().0,
+        &client.ticket_secret,
+        &[b"strongroom ticket", header].concat(),
+        32,
+    )
+}
+
+impl Token {
+    /// Issues a ticket for a login made by this client.
+    pub fn issue_ticket(&self, login: &Login, client: &Client) -> Result<Secret> {
+        let store = self.store()?;
+        let user = store.user(login.user)?.filter(|_| !login.has_ended()).ok_or(Error::UserNotLoggedIn)?;
+        let since = unix_time().saturating_sub(login.age().as_secs());
+        let header =
+            [&write_token(&user.header)[..], &since.to_le_bytes(), &login.logouts.to_le_bytes()].concat();
+        let keys = login.keys.wrap(&derive_ticket_key(&store, client, &header))?;
+        Ok(Secret::from([header, keys].concat()))
+    }
+
+    /// Restores a login from a ticket. Fails with `UserNotLoggedIn` if the login is no longer valid, was ended, or is
+    /// older than `max_age`. Fails with `Pending` if this host has not yet replicated the version of the user record
+    /// that the issuing host had.
+    pub fn log_in_by_ticket(
+        &self,
+        ticket: &[u8],
+        client: &Client,
+        max_age: Option<Duration>,
+    ) -> Result<Arc<Login>> {
+        let store = self.store()?;
+        let (header, keys) = ticket.split_first_chunk::<HEADER_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
+        let keys = UserKeys::unwrap(&derive_ticket_key(&store, client, header), keys)
+            .map_err(|_| Error::UserNotLoggedIn)?;
+        let (mark, numbers) = header.split_at(WRITE_TOKEN_LENGTH);
+        let (Some(user), [since, logouts]) = (mark.first_chunk().copied().map(Id), numbers.as_chunks().0)
+        else {
+            return Err(Error::UserNotLoggedIn);
+        };
+        let age = Duration::from_secs(unix_time().saturating_sub(u64::from_le_bytes(*since)));
+        let logouts = u64::from_le_bytes(*logouts);
+        if max_age.is_some_and(|max_age| age >= max_age) || logouts < client::logout_count(&*store, user)? {
+            return Err(Error::UserNotLoggedIn);
+        }
+        let restore = || {
+            self.restore_login(
+                &store,
+                (user, keys.clone()),
+                (age, Some(logouts)),
+                AuthenticationMethod::Ticket,
+            )
+        };
+        match restore() {
+            Err(Error::UserNotLoggedIn) => self.catch_up(mark).and_then(|()| restore()),
+            login => login,
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Login attempts with an unknown user name: a user who was deleted or renamed, or has not been replicated to this host
+//! yet.
+
+use crate::store::Store;
+use crate::token::Token;
+use crate::token::accounts::failures::{self, FailureCounter, FailureSource};
+use crate::token::accounts::login_audit::login_failed_note;
+use crate::token::accounts::officers::check_name;
+use crate::token::records::user::{ReadUsers, User};
+use crate::token::records::user_keys::UserKeys;
+use crate::token::transaction::WriteDurability;
+use strongroom_base::error::{Error, Result};
+
+impl Token {
+    /// Checks a PIN of the form `name:password` with an unknown name as the default user's password. A PIN such as
+    /// `web:secret` may really be meant for a deleted, renamed or not yet replicated user `web`, so a failure locks no
+    /// user. After `max_failures`, only this caller's PINs with unknown names are rejected, until an officer unlocks
+    /// the default user.
+    pub(super) fn check_pin_with_unknown_name(&self, store: &Store, user: &User, pin: &[u8]) -> Result<()> {
+        let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
+        let name = name.and_then(|name| std::str::from_utf8(name).ok());
+        let Some(name) = name.filter(|name| check_name(name).is_ok()) else { return Ok(()) };
+        let (source, max_failures) = (Some(FailureSource::of_unknown_names()), self.config.max_failures);
+        let counter = FailureCounter::new(store, user.clone(), source, max_failures)?;
+        let mut new_failure = None;
+        if counter.count_of_source() < max_failures {
+            let kek = self.derive_attempt(store, user, pin)?.kek;
+            if UserKeys::can_unwrap(&kek, &user.keys) {
+                if counter.count_of_source() > 0 && !store.read_only() {
+                    // Failure to reset the count must not block the login.
+                    let _ = self.write(store, WriteDurability::OnDisk, |change| {
+                        let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
+                        counter.reset();
+                        counter.save_local(change)
+                    });
+                }
+                return Ok(());
+            }
+            new_failure = Some(failures::failure_tag(&kek)).filter(|tag| !counter.has_counted(*tag));
+        }
+        // The name may be the beginning of a password, so it is recorded only if it is a user's.
+        let error = Error::PinIncorrect.because(match self.is_user_allowed(name) {
+            true => "the name before the colon matches no user",
+            false => "this client may not log in by the name before the colon: see [[service.client]]",
+        });
+        let named = store.user_named(name)?;
+        let target = named.as_ref().unwrap_or(user);
+        let Some(tag) = new_failure.filter(|_| !store.read_only()) else {
+            return self.reject_login(store, target, error);
+        };
+        self.write(store, WriteDurability::OnDisk, |change| {
+            let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
+            counter.add(tag);
+            counter.save_local(change)?;
+            change.append_audit_entry(
+                login_failed_note(target.person(), Error::PinIncorrect).detail("counted", false),
+            )
+        })?;
+        Err(error)
+    }
+}

@@ -1,0 +1,142 @@
+//! Password changes by users themselves, and the listing of users.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, RecordKind};
+use crate::token::accounts::key_renewal;
+use crate::token::records::client;
+use crate::token::records::login::check_login_valid;
+use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::user::{ReadUsers, User};
+use crate::token::records::user_keys::KdfParams;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, Token, UserInfo};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::token::Role;
+
+impl Token {
+    /// C_SetPIN: changes the password of the logged-in user, or of the default user in a public session. Both PINs may
+    /// start with the user's `name:`. If the change renews the user's keys (`key_renewal.rs`), earlier logins end and
+    /// the replacement login is returned.
+    pub fn set_pin(&self, access: Access<'_>, old: &[u8], new: &[u8]) -> Result<Option<Arc<Login>>> {
+        self.change_password(access, old, new, false)
+    }
+
+    /// Like `set_pin`. With `end_logins` the user's keys are always renewed, because that ends logins everywhere, even
+    /// in processes and on hosts that run an older version of this library.
+    pub fn change_password(
+        &self,
+        access: Access<'_>,
+        old: &[u8],
+        new: &[u8],
+        end_logins: bool,
+    ) -> Result<Option<Arc<Login>>> {
+        if !access.write {
+            return Err(Error::SessionReadOnly);
+        }
+        let (login, new) = self.verify_old_password(access, old, new)?;
+        self.change_own_password(&login, new, end_logins)
+    }
+
+    /// Verifies the old password. Returns the resulting login, and the new password without its `name:` prefix.
+    pub(in crate::token) fn verify_old_password<'a>(
+        &self,
+        access: Access<'_>,
+        old: &[u8],
+        new: &'a [u8],
+    ) -> Result<(Arc<Login>, &'a [u8])> {
+        let role = access.login.map_or(Role::User, |login| login.role);
+        let store = self.store()?;
+        let (named, old_password) = self.split_pin_for_login(&store, old)?;
+        let (name, who) = match (access.login, named) {
+            (Some(login), Some(user)) if user.header.id != login.user => return Err(Error::PinIncorrect),
+            (Some(login), _) => (login.name.clone(), Some(login.user.to_string())),
+            (None, Some(user)) => (user.name, Some(user.header.id.to_string())),
+            (None, None) => (self.config.default_user.clone(), None),
+        };
+        let prefix = [name.as_bytes(), b":"].concat();
+        let new = new.strip_prefix(&prefix[..]).unwrap_or(new);
+        Ok((self.authenticate(role, who.as_deref(), old_password, None)?, new))
+    }
+
+    /// Changes the user's own password. Fails with `PinIncorrect` if an officer reset the password or deleted the user
+    /// after the old password was verified: the officer's later change wins.
+    pub(in crate::token) fn change_own_password(
+        &self,
+        login: &Arc<Login>,
+        new: &[u8],
+        end_logins: bool,
+    ) -> Result<Option<Arc<Login>>> {
+        let store = self.store()?;
+        self.check_password_length(new)?;
+        let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
+        let kek = kdf_params.kek(new, &store.pepper())?;
+        let policy = store.reset_policy()?;
+        let renewed = self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, login).map_err(|error| match error {
+                Error::UserNotLoggedIn => Error::PinIncorrect,
+                other => other,
+            })?;
+            let user = change.user(login.user)?.filter(|user| user.credential_version == login.credential);
+            let mut user = user.ok_or(Error::PinIncorrect)?;
+            login.earlier.update(user.earlier_keys.clone());
+            // The user may have different keys on another host, and objects encrypted for them may arrive here before
+            // the keys do.
+            let skip_unreadable = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
+            let renewed =
+                key_renewal::renew_keys_for_own_password(change, policy, &mut user, login, end_logins)?;
+            user.set_password(kdf_params, &kek, renewed.as_ref().unwrap_or(&login.keys))?;
+            if renewed.is_some() {
+                client::increment_logout_counter(change, login.user)?;
+            }
+            let logouts = client::logout_count(change, login.user)?;
+            user.save(change)?;
+            let mut note = PendingAuditEntry::of(Event::PasswordChanged).user(user.person());
+            let renewed = renewed
+                .map(|keys| Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts)));
+            if let Some(next) = &renewed {
+                note =
+                    key_renewal::reencrypt_objects(change, login, next, skip_unreadable)?.add_to_note(note);
+            }
+            change.audit(Some(login), note)?;
+            Ok(renewed)
+        })?;
+        let Some(next) = renewed else { return Ok(None) };
+        self.index_for_change().evict_all(true);
+        // The password change stands even if the new login is already invalid because of a concurrent change to the
+        // user.
+        Ok(self.register_login(&store, next).ok())
+    }
+
+    pub fn users(&self) -> Result<Vec<UserInfo>> {
+        let store = self.store()?;
+        let policy = store.reset_policy()?;
+        let mut users = Vec::new();
+        for row in store.load_all(RecordKind::User)? {
+            users.push(self.user_info(policy, store.decrypt_user(&row.record)?));
+        }
+        users.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(users)
+    }
+
+    /// One user, by name.
+    pub fn user(&self, name: &str) -> Result<Option<UserInfo>> {
+        let store = self.store()?;
+        let policy = store.reset_policy()?;
+        Ok(store.user_named(name)?.map(|user| self.user_info(policy, user)))
+    }
+
+    fn user_info(&self, policy: ResetPolicy, user: User) -> UserInfo {
+        let shares = matches!(policy, ResetPolicy::Quorum { .. }) && user.role == Role::Officer;
+        UserInfo {
+            part: shares.then_some(user.shareholder_status),
+            id: user.header.id,
+            locked: user.failures >= self.config.max_failures,
+            failures: if user.is_locked_by_officer() { self.config.max_failures } else { user.failures },
+            has_temporary_password: key_renewal::has_temporary_password(policy, &user),
+            name: user.name,
+            role: user.role,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The per-process password cache, which lets all but a user's first login skip Argon2id.
+
+use crate::token::accounts::failures::{FailureCounter, FailureSource};
+use crate::token::accounts::login_audit::RecentEntries;
+use crate::token::records::login::Login;
+use crate::token::records::user::{FailureTag, User};
+use crate::token::records::user_keys::{self, KdfParams, UserKeys};
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Weak};
+use strongroom_base::error::Result;
+use strongroom_crypto::Secret;
+use strongroom_crypto::hash::Hmac;
+use strongroom_model::Id;
+
+/// How many wrong passwords are remembered for each user.
+const MAX_WRONG_PASSWORDS: usize = 8;
+
+/// Caches correct passwords: each user's KEK, with the credential version that it belongs to. The KEK is encrypted
+/// under a key derived from the password and a random per-process key.
+#[derive(Default)]
+pub struct PasswordCache {
+    process_key: Option<Secret>,
+    known: HashMap<Id, (u64, Vec<u8>)>,
+    /// The KEKs of the most recent wrong passwords, so that a retry loop with a stale PIN does not run Argon2id each
+    /// time.
+    wrong: HashMap<Id, VecDeque<(KdfParams, Vec<u8>)>>,
+    /// Each user's encrypted keys and public key, once verified to match.
+    verified_keys: HashMap<Id, (Vec<u8>, [u8; 32])>,
+    logins: Vec<Weak<Login>>,
+    /// Wrong passwords that could not be counted in the file yet.
+    unwritten: HashMap<UnwrittenKey, Vec<FailureTag>>,
+    /// Each user's logout counter, with the version of the file in which it was read.
+    pub(super) logouts: HashMap<Id, (i64, u64)>,
+    pub(super) recent: RecentEntries,
+}
+
+/// A user, the strictness of their record, and the source of the attempts. An unlock or a new password changes the strictness,
+/// so earlier failures no longer count.
+type UnwrittenKey = (Id, u32, Option<FailureSource>);
+
+fn unwritten_key(counter: &FailureCounter) -> UnwrittenKey {
+    (counter.user.header.id, counter.user.header.strictness(), counter.source())
+}
+
+impl PasswordCache {
+    /// Clears all cached passwords. Logins stay registered, so that they can still be ended.
+    pub fn clear_passwords(&mut self) {
+        *self = PasswordCache { logins: std::mem::take(&mut self.logins), ..PasswordCache::default() };
+    }
+
+    fn key(process_key: &Secret, user: Id, password: &[u8]) -> Secret {
+        Secret::from(&Hmac::sha256(process_key, &[&user.0, password])[..])
+    }
+
+    /// Returns the cached KEK, if this password was verified before and has not been changed since.
+    pub(in crate::token) fn cached_kek(&self, user: &User, password: &[u8]) -> Option<Secret> {
+        let (credential, sealed) = self.known.get(&user.header.id)?;
+        if *credential != user.credential_version {
+            return None;
+        }
+        let key = Self::key(self.process_key.as_ref()?, user.header.id, password);
+        user_keys::unwrap(&key, b"verifier", sealed).ok()
+    }
+
+    /// Returns the cached KEK of a wrong password, for the user's current salt and KDF cost.
+    pub(in crate::token) fn cached_wrong_kek(&self, user: &User, password: &[u8]) -> Option<Secret> {
+        let key = Self::key(self.process_key.as_ref()?, user.header.id, password);
+        let mut current = self.wrong.get(&user.header.id)?.iter().filter(|one| one.0 == user.kdf_params);
+        current.find_map(|(_, sealed)| user_keys::unwrap(&key, b"verifier", sealed).ok())
+    }
+
+    /// Caches a correct password. Returns whether it is the first for this credential version.
+    pub(in crate::token) fn remember(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<bool> {
+        let sealed = self.seal(user, password, kek)?;
+        let before = self.known.insert(user.header.id, (user.credential_version, sealed));
+        Ok(before.is_none_or(|(credential, _)| credential != user.credential_version))
+    }
+
+    pub(in crate::token) fn remember_wrong(
+        &mut self,
+        user: &User,
+        password: &[u8],
+        kek: &Secret,
+    ) -> Result<()> {
+        let sealed = self.seal(user, password, kek)?;
+        let wrong = self.wrong.entry(user.header.id).or_default();
+        wrong.push_front((user.kdf_params, sealed));
+        wrong.truncate(MAX_WRONG_PASSWORDS);
+        Ok(())
+    }
+
+    fn seal(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<Vec<u8>> {
+        let process_key = match &mut self.process_key {
+            Some(process_key) => process_key,
+            none => none.insert(Secret::random(32)?),
+        };
+        user_keys::wrap(&Self::key(process_key, user.header.id, password), b"verifier", kek)
+    }
+
+    /// Decrypts the user's keys with the KEK of the correct password.
+    pub(in crate::token) fn open(&self, user: &User, kek: &Secret) -> Result<UserKeys> {
+        match self.verified_keys.get(&user.header.id) {
+            Some((wrapped, public)) if *wrapped == user.keys && *public == user.public => {
+                UserKeys::unwrap_with_public_key(kek, wrapped, *public)
+            }
+            _ => UserKeys::unwrap(kek, &user.keys).and_then(|keys| keys.check_public_key(&user.public)),
+        }
+    }
+
+    /// Records that a user's encrypted keys match the public key in their record.
+    pub(in crate::token) fn mark_keys_verified(&mut self, user: &User) {
+        self.verified_keys.insert(user.header.id, (user.keys.clone(), user.public));
+    }
+
+    /// The logins that are still in use.
+    pub fn logins(&self) -> Vec<Arc<Login>> {
+        self.logins.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(in crate::token) fn register_login(&mut self, login: &Arc<Login>) {
+        self.logins.retain(|logins| logins.strong_count() > 0);
+        self.logins.push(Arc::downgrade(login));
+    }
+
+    /// Removes and returns the failed attempts that have not been counted in the file yet.
+    pub(super) fn take_unwritten(&mut self, counter: &FailureCounter) -> Vec<FailureTag> {
+        self.unwritten.remove(&unwritten_key(counter)).unwrap_or_default()
+    }
+
+    pub(super) fn add_unwritten(
+        &mut self,
+        counter: &FailureCounter,
+        tags: impl IntoIterator<Item = FailureTag>,
+    ) {
+        for tag in tags.into_iter().filter(|tag| !counter.has_counted(*tag)) {
+            let unwritten = self.unwritten.entry(unwritten_key(counter)).or_default();
+            if !unwritten.contains(&tag) {
+                unwritten.push(tag);
+            }
+        }
+    }
+}

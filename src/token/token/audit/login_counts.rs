@@ -1,0 +1,80 @@
+//! Aggregates logouts, and logins verified against a cached password, until the next write or until the library is
+//! finalised. A durable audit write for each would cost more than the login itself.
+
+use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, time};
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+use strongroom_model::Id;
+
+struct UserCounts {
+    person: AuditPrincipal,
+    logins: u64,
+    logouts: u64,
+    first: SystemTime,
+    last: SystemTime,
+}
+
+/// Per-user login and logout counts that have not been written to the audit log yet.
+#[derive(Default)]
+pub struct PendingLoginCounts {
+    /// The PID that collected the counts. A forked child must not record its parent's.
+    process: u32,
+    users: BTreeMap<Id, UserCounts>,
+}
+
+impl PendingLoginCounts {
+    pub fn count(&mut self, user: Id, person: AuditPrincipal, is_login: bool) {
+        let process = std::process::id();
+        if self.process != process {
+            *self = PendingLoginCounts { process, users: BTreeMap::new() };
+        }
+        let now = SystemTime::now();
+        let fresh = || UserCounts { person, logins: 0, logouts: 0, first: now, last: now };
+        let count = self.users.entry(user).or_insert_with(fresh);
+        count.logins += u64::from(is_login);
+        count.logouts += u64::from(!is_login);
+        count.last = now;
+    }
+
+    /// Merges back counts whose write failed.
+    pub fn add(&mut self, earlier: PendingLoginCounts) {
+        if self.process != earlier.process {
+            if self.users.is_empty() {
+                *self = earlier;
+            }
+            return;
+        }
+        for (user, count) in earlier.users {
+            match self.users.get_mut(&user) {
+                Some(existing) => {
+                    existing.logins += count.logins;
+                    existing.logouts += count.logouts;
+                    existing.first = count.first;
+                }
+                None => drop(self.users.insert(user, count)),
+            }
+        }
+    }
+
+    /// Returns one audit entry per user: a single logout, or the aggregated counts.
+    pub fn audit_entries(&self) -> Vec<PendingAuditEntry> {
+        if self.process != std::process::id() {
+            return Vec::new();
+        }
+        let note = |count: &UserCounts| {
+            let note = match (count.logins, count.logouts) {
+                (0, 1) => {
+                    return PendingAuditEntry::of(Event::Logout)
+                        .by(Some(count.person.clone()))
+                        .detail("at", time(count.last));
+                }
+                (logins, logouts) => PendingAuditEntry::of(Event::LoginsRepeated)
+                    .detail("logins", logins)
+                    .detail("logouts", logouts),
+            };
+            let note = note.by(Some(count.person.clone()));
+            note.detail("first", time(count.first)).detail("last", time(count.last))
+        };
+        self.users.values().map(note).collect()
+    }
+}

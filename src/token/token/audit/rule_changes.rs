@@ -1,0 +1,66 @@
+//! Audits changes to the key-protection rules that this host relaxes, and to FIPS 140-3 approved-only mode. A change is
+//! recorded at the first login after it, because nothing else reveals when the configuration file was edited.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, Store, WriteTransaction};
+use crate::token::records::user_keys;
+use crate::token::transaction::{WriteDurability, ignore_disk_full};
+use crate::token::{Login, Token};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use strongroom_base::error::Result;
+use strongroom_crypto::Secret;
+
+const KEY_PURPOSE: &[u8] = b"rules against attacks";
+/// The `meta` row with the last recorded settings, as text encrypted with AES-256-GCM (nonce, ciphertext, tag) and
+/// bound to the token id.
+const META_ROW_NAME: &str = "rules";
+
+/// Decrypts the last recorded settings. If the row was tampered with, returns `None`, so they are recorded again.
+fn decrypt_recorded_rules(secret: &Secret, token: &[u8], row: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    Some(user_keys::unwrap(secret, token, &row?).ok()?.to_vec())
+}
+
+impl Token {
+    /// The settings of this host that should be the same on all hosts of a cluster.
+    pub fn policy(&self) -> String {
+        let (failures, length) = (self.config.max_failures, self.config.min_pin_length);
+        let defaults = self.config.defaults.map(|token| format!("defaults={} ", token.name()));
+        let (defaults, rules) = (defaults.unwrap_or_default(), self.allowed().rules());
+        format!("max_failures={failures} min_pin_length={length} {defaults}{rules}").trim_end().to_owned()
+    }
+
+    /// Records any change of these settings since the last login, attributing it to the user now logging in.
+    pub(in crate::token) fn audit_rule_changes(&self, store: &Store, login: &Arc<Login>) -> Result<()> {
+        if self.rules_logged_for.load(Ordering::Relaxed) == u64::from(store.instance_id()) {
+            return Ok(());
+        }
+        let now = self.allowed().rules();
+        let token = store.token_id();
+        let same = |secret: &Secret, row| {
+            decrypt_recorded_rules(secret, &token.0, row).unwrap_or_default() == now.as_bytes()
+        };
+        if store.read_only() {
+            return Ok(());
+        }
+        if same(&store.derived_secret(KEY_PURPOSE), store.local_value(META_ROW_NAME)?) {
+            self.rules_logged_for.store(store.instance_id().into(), Ordering::Relaxed);
+            return Ok(());
+        }
+        let written = self.write(store, WriteDurability::OnDisk, |change: &mut WriteTransaction<'_>| {
+            let secret = change.derived_secret(KEY_PURPOSE);
+            let before = decrypt_recorded_rules(&secret, &token.0, change.local_value(META_ROW_NAME)?)
+                .unwrap_or_default();
+            if before == now.as_bytes() {
+                return Ok(());
+            }
+            change.set_local(
+                META_ROW_NAME,
+                &user_keys::wrap(&secret, &token.0, &Secret::from(now.as_bytes()))?,
+            )?;
+            let note = PendingAuditEntry::of(Event::RulesChanged).detail("allowed", &now);
+            change.audit(Some(login), note.detail("before", String::from_utf8_lossy(&before)))
+        });
+        ignore_disk_full(written.map(drop))
+    }
+}

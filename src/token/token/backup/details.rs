@@ -1,0 +1,93 @@
+//! Reports what a single-user or single-key restore brought back. A restore can reinstate something that was revoked
+//! since the backup (a share, an officer's trust, a password), so the operator is shown the details.
+
+use crate::store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
+use crate::token::records::object::record_owner;
+use crate::token::records::user::ReadUsers;
+use cryptoki_sys::*;
+use serde::Serialize;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Object;
+use strongroom_model::object::restrictions::Restrictions;
+use strongroom_model::token::KMS_STORE_APPLICATION;
+
+/// A restored object, described only by what an officer may see.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RestoredObject {
+    pub id: String,
+    pub owner: String,
+    /// The other users who may use it again.
+    pub shared_with: Vec<String>,
+    /// Whether the object is trusted (CKA_TRUSTED) again.
+    pub trusted: bool,
+    /// Its owner suspended it.
+    pub suspended: bool,
+    /// The key's active version, if that is a different object.
+    pub in_place: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RestoreDetails {
+    pub objects: Vec<RestoredObject>,
+    /// Whether the owner must enter the password from the time of the backup once before the objects can be decrypted.
+    pub needs_former_password: bool,
+    /// No officer can reset the user's password until the user changes it.
+    pub without_reset: bool,
+    /// Whether the AWS KMS credentials were reverted to those in the backup.
+    pub kms_credentials: bool,
+}
+
+impl RestoreDetails {
+    /// Adds a restored object. `users` lists the grantees whose access was restored; `None` means all of them.
+    /// `key_restrictions` are the restrictions that its owner set.
+    pub(super) fn add(
+        &mut self,
+        change: &mut WriteTransaction<'_>,
+        (id, key_restrictions): (Id, Option<&Restrictions>),
+        users: Option<&[Id]>,
+    ) -> Result<()> {
+        let Some(record) = change.load(RecordKind::Object, id)? else { return Ok(()) };
+        let owner = record_owner(&record, |record| change.decrypt_body(record, BodyKey::Seal))?;
+        let is_private = record.header.owner != Id::NONE;
+        let trusted = match is_private {
+            true => change.has_term(id, owner, &(CKA_TRUSTED, vec![1]))?,
+            false => Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?.flag(CKA_TRUSTED),
+        };
+        let grantees = users.map_or_else(|| change.grantees(id), |users| Ok(users.to_vec()))?;
+        let mut shared_with = Vec::new();
+        for grantee in grantees.into_iter().filter(|grantee| *grantee != owner) {
+            shared_with.extend(change.user(grantee)?.map(|user| user.name));
+        }
+        let owner_name = change.user(owner)?.map_or_else(String::new, |user| user.name);
+        let store = (CKA_APPLICATION, KMS_STORE_APPLICATION.as_bytes().to_vec());
+        self.kms_credentials |= is_private && users.is_none() && change.has_term(id, owner, &store)?;
+        let in_place = key_restrictions
+            .and_then(Restrictions::active_version_id)
+            .map(Id)
+            .filter(|in_place| *in_place != id);
+        self.objects.push(RestoredObject {
+            id: id.to_string(),
+            owner: owner_name,
+            shared_with,
+            trusted,
+            suspended: key_restrictions.is_some_and(|key_restrictions| key_restrictions.is_suspended(id.0)),
+            in_place: in_place.map(|id| id.to_string()),
+        });
+        Ok(())
+    }
+
+    /// Adds a restored user.
+    pub(super) fn add_user(
+        &mut self,
+        change: &mut WriteTransaction<'_>,
+        id: Id,
+        policy: ResetPolicy,
+    ) -> Result<()> {
+        let user = change.user(id)?;
+        self.without_reset |=
+            policy == ResetPolicy::Keeps && user.is_some_and(|user| user.escrowed_keys.is_empty());
+        Ok(())
+    }
+}

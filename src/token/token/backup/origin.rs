@@ -1,0 +1,109 @@
+//! Determines which host created a backup. The token id is not enough: clones of a token share it, and may write their
+//! backups to the same directory.
+//!
+//! The header names the creating host by its appliance user (AU) identity, which clones do not share. Members of a
+//! cluster have the same contents, so each treats the others' backups as its own. Older versions did not name the host;
+//! for their backups the audit log decides. When in doubt, a backup is attributed to another host, and so is not
+//! pruned.
+
+use super::header::BackupHeader;
+use crate::audit::{AuditEntry, Event, hash};
+use crate::store::{ReadRecords, RecordKind, Store};
+use crate::token::Token;
+use crate::token::audit::for_each_entry;
+use crate::token::records::host::{self, HostIdentity};
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use strongroom_base::error::Result;
+use strongroom_base::format::hex;
+use strongroom_model::Id;
+
+/// The origin of a backup, relative to this token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupOrigin {
+    /// This host, or another member of its cluster.
+    Own,
+    /// Another host, in a state from this token's history: this token was restored from that backup or a later one.
+    /// Also used for backups from older versions whose host cannot be determined.
+    Ancestor,
+    /// A clone of this token that has since diverged.
+    Clone,
+    /// Another token.
+    OtherToken,
+}
+
+impl BackupOrigin {
+    /// Returns whether the backup is a past state of this token.
+    pub fn is_of_this_token(self) -> bool {
+        matches!(self, BackupOrigin::Own | BackupOrigin::Ancestor)
+    }
+}
+
+/// Classifies backups by their origin.
+pub(super) struct OriginClassifier<'a> {
+    store: &'a Store,
+    own: Option<HostIdentity>,
+    /// This host and the other members of its cluster.
+    hosts: BTreeSet<String>,
+    is_member: bool,
+    /// Cached sequence number of the audit entry that created this host's identity.
+    identity_start: OnceCell<Option<u64>>,
+}
+
+impl<'a> OriginClassifier<'a> {
+    pub fn new(token: &Token, store: &'a Store) -> Result<OriginClassifier<'a>> {
+        let own = host::load(store).ok().flatten();
+        let is_member = store.member_id()?.is_some() && !token.was_removed()?;
+        let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };
+        let ids = members.iter().map(|member| member.id).chain(own.map(|host| host.id));
+        let hosts = ids.map(|id: Id| id.to_string()).collect();
+        Ok(OriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
+    }
+
+    pub fn classify(&self, header: &BackupHeader) -> Result<BackupOrigin> {
+        if !header.is_for_token(self.store.token_id()) {
+            return Ok(BackupOrigin::OtherToken);
+        }
+        if let Some(host) = &header.host
+            && self.hosts.contains(host)
+        {
+            return Ok(BackupOrigin::Own);
+        }
+        // Whether the local log contains the backup's last entry. `None` if it has no entry with that sequence number.
+        let line = self.store.lines(header.sequence, 1)?.pop().filter(|(at, _)| *at == header.sequence);
+        let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash(&line)) == header.hash));
+        Ok(match (&header.host, same) {
+            (None, Some(true)) if self.identity_start()?.is_some_and(|at| at <= header.sequence) => {
+                BackupOrigin::Own
+            }
+            (_, Some(true)) => BackupOrigin::Ancestor,
+            // Each cluster member has a separate audit log.
+            (None, same) if self.is_member || same.is_none() => BackupOrigin::Ancestor,
+            _ => BackupOrigin::Clone,
+        })
+    }
+
+    /// Returns the sequence number at which this host's identity was created; no other host shares later entries.
+    /// `None` if the log does not show it.
+    fn identity_start(&self) -> Result<Option<u64>> {
+        if let Some(known) = self.identity_start.get() {
+            return Ok(*known);
+        }
+        let found = self.own.map_or(Ok(None), |own| self.find_identity_start(own))?;
+        Ok(*self.identity_start.get_or_init(|| found))
+    }
+
+    fn find_identity_start(&self, own: HostIdentity) -> Result<Option<u64>> {
+        let (fingerprint, id) = (own.fingerprint(), own.id.to_string());
+        let identity_start = |entry: &AuditEntry| {
+            entry.details.get("appliance") == Some(&fingerprint)
+                || entry.event == Event::ClusterJoined.name() && entry.objects.contains(&id)
+        };
+        let mut found = None;
+        for_each_entry(self.store, 1, &mut |at, entry| {
+            found = identity_start(entry).then_some(at);
+            found.is_none()
+        })?;
+        Ok(found)
+    }
+}

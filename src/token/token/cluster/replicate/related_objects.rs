@@ -1,0 +1,213 @@
+//! Copies a private key's related objects, its public keys and certificates, to a clone.
+//!
+//! They are copied after the key, and never make its replication fail. The clone's existing related objects are then
+//! updated: otherwise an outdated certificate would keep the label and CKA_ID by which programs pair it with the active
+//! version. Every step is idempotent, so replicating again repairs a clone after an interruption.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, RecordKind, Store};
+use crate::token::foreign_records::ImportOutcome;
+use crate::token::objects::restrictions::active_version;
+use crate::token::objects::rotation::retire_object;
+use crate::token::objects::rotation::undecrypted::{PrivateKeyRecord, is_retired, owner_of, version_headers};
+use crate::token::policy::{self, Operation};
+use crate::token::records::object::DecryptedObject;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Token};
+use cryptoki_sys::*;
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::object::{Object, Value, certificate, version};
+
+/// What happened to a public key or a certificate at the clone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RelatedObjectOutcome {
+    Copied,
+    Unchanged,
+    /// The clone changed, renewed or destroyed it later.
+    NewerAtClone,
+    /// The caller may not copy it, or its owner is missing at the clone.
+    Refused,
+    /// The clone's certificate was destroyed, because a renewed one was copied.
+    Replaced,
+    /// The clone's object was given the label and CKA_ID of the retired version to which it belongs.
+    Renamed,
+}
+
+/// A public key or a certificate of a replicated key.
+pub struct RelatedObject {
+    pub id: Id,
+    pub class: u64,
+    pub label: String,
+    pub outcome: RelatedObjectOutcome,
+}
+
+impl RelatedObject {
+    fn new(opened: &DecryptedObject, outcome: RelatedObjectOutcome) -> RelatedObject {
+        let label = String::from_utf8_lossy(opened.key.object().bytes(CKA_LABEL)).into_owned();
+        RelatedObject { id: opened.header.id, class: opened.key.class(), label, outcome }
+    }
+}
+
+impl Token {
+    /// Copies the public keys and certificates of replicated keys. `replicated` lists the records that are now
+    /// identical at the clone; only the private keys among them are considered.
+    pub fn replicate_related_objects(
+        &self,
+        access: Access<'_>,
+        replicated: &[Id],
+        to: &Token,
+        destination: Access<'_>,
+    ) -> Result<Vec<RelatedObject>> {
+        let store = self.store()?;
+        let mut keys = Vec::new();
+        for id in replicated {
+            keys.extend(self.private_key(&store, access, *id)?);
+        }
+        let mut report = Vec::new();
+        for key in &keys {
+            let at_clone = to.objects_of_key(destination, key)?;
+            // Objects that only the clone has: one side renewed them after the tokens diverged.
+            let mut unknown = Vec::new();
+            for clone_object in at_clone {
+                if store.load(RecordKind::Object, clone_object.header.id)?.is_none() {
+                    unknown.push(clone_object);
+                }
+            }
+            for source_object in self.objects_of_key(access, key)? {
+                if !replicated.contains(&source_object.header.id) {
+                    report.extend(self.replicate_related_object(
+                        access,
+                        &source_object,
+                        &mut unknown,
+                        (to, destination),
+                    )?);
+                }
+            }
+        }
+        let all_series: BTreeSet<(Id, Id)> =
+            keys.iter().map(|key| Ok((key.owner(), key.series(&store)?))).collect::<Result<_>>()?;
+        for (owner, series) in all_series {
+            report.extend(to.rename_outdated(destination, owner, series)?);
+        }
+        Ok(report)
+    }
+
+    /// Copies one object, and destroys the certificates among `only_at_clone` that it renews.
+    fn replicate_related_object(
+        &self,
+        access: Access<'_>,
+        source_object: &DecryptedObject,
+        only_at_clone: &mut Vec<DecryptedObject>,
+        (to, destination): (&Token, Access<'_>),
+    ) -> Result<Vec<RelatedObject>> {
+        let (id, store) = (source_object.header.id, to.store()?);
+        let is_renewed_at_clone = only_at_clone
+            .iter()
+            .any(|clone_object| renews(clone_object, source_object) && !renews(source_object, clone_object));
+        if is_renewed_at_clone && store.load(RecordKind::Object, id)?.is_none() {
+            return Ok(vec![RelatedObject::new(source_object, RelatedObjectOutcome::NewerAtClone)]);
+        }
+        let outcome = match self.prepare_copy(
+            &self.begin_transfer(access, to, destination)?,
+            access,
+            destination,
+            id,
+        ) {
+            Ok(copy) if copy.result == ImportOutcome::Imported => {
+                self.replicate_records(access, &[id], to, destination)?;
+                RelatedObjectOutcome::Copied
+            }
+            Ok(copy) if copy.result == ImportOutcome::Unchanged => RelatedObjectOutcome::Unchanged,
+            Ok(_) => RelatedObjectOutcome::NewerAtClone,
+            Err(Error::ActionProhibited | Error::ObjectHandleInvalid) => RelatedObjectOutcome::Refused,
+            Err(error) => return Err(error),
+        };
+        let mut report = vec![RelatedObject::new(source_object, outcome)];
+        if outcome == RelatedObjectOutcome::Copied {
+            let may_destroy = |clone_object: &DecryptedObject| {
+                clone_object.key.object().flag(CKA_DESTROYABLE)
+                    && policy::may(destination, Operation::Destroy, &clone_object.key, Some(clone_object))
+                        .is_ok()
+            };
+            for clone_object in only_at_clone.extract_if(.., |clone_object| {
+                renews(source_object, clone_object) && may_destroy(clone_object)
+            }) {
+                to.destroy_records(destination, &[clone_object.header])?;
+                to.index_for_change().evict(clone_object.header.id);
+                report.push(RelatedObject::new(&clone_object, RelatedObjectOutcome::Replaced));
+            }
+        }
+        Ok(report)
+    }
+
+    /// Returns a key's certificates, regardless of their owner, and the matching public keys that belong to the key's
+    /// owner.
+    fn objects_of_key(&self, access: Access<'_>, key: &PrivateKeyRecord) -> Result<Vec<DecryptedObject>> {
+        let store = self.refreshed_store()?;
+        let public_value = key.opened.as_ref().map(|opened| {
+            let kind = version::pair_identifying_attribute(opened.key.key_type());
+            (kind, Value::Bytes(opened.key.object().bytes(kind).to_vec()))
+        });
+        let mut objects = self.open_matching(access, CKO_PUBLIC_KEY, public_value.as_ref())?;
+        objects.retain(|public_key| owner_of(public_key) == key.owner());
+        objects.extend(self.open_matching(access, CKO_CERTIFICATE, None)?);
+        objects.retain(|object| key.has_public_key_of(&store, object.key.object()));
+        Ok(objects)
+    }
+
+    /// Renames certificates and public keys of inactive versions that still have the active version's label or CKA_ID,
+    /// as a rotation on this token would have done.
+    fn rename_outdated(&self, access: Access<'_>, owner: Id, series: Id) -> Result<Vec<RelatedObject>> {
+        let (store, login) = (self.refreshed_store()?, access.login.ok_or(Error::UserNotLoggedIn)?);
+        let family = version_headers(&store, owner, series)?;
+        // Older builds record no active version. Without a pending one, it is the only one that is not retired.
+        let mut live = family.iter().filter(|header| !is_retired(header)).map(|header| header.id);
+        let only_live = live.next().filter(|_| live.next().is_none());
+        let Some(active) = active_version(&*store, series)?.or(only_live) else { return Ok(Vec::new()) };
+        let Some(active) = self.private_key(&store, access, active)? else { return Ok(Vec::new()) };
+        let mut renamed = Vec::new();
+        for header in family.iter().filter(|header| header.id != active.id()) {
+            let Some(key) = self.private_key(&store, access, header.id)? else { continue };
+            let objects = self.objects_of_key(access, &key)?;
+            // An officer reads the version's number from its public key. Only a first version can lack one.
+            let number = key.opened.iter().chain(&objects).map(|one| version::number(one.key.object())).max();
+            for object in objects.iter().filter(|one| is_outdated(&store, one.key.object(), &key, &active)) {
+                self.write(&store, WriteDurability::AsConfigured, |change| {
+                    let note = PendingAuditEntry::of(Event::Modify).detail("attributes", "CKA_LABEL CKA_ID");
+                    change.audit(access.login, note.object(object.header.id))?;
+                    retire_object(change, login, object, number.unwrap_or(1))
+                })?;
+                self.index_for_change().evict(object.header.id);
+                renamed.push(RelatedObject::new(object, RelatedObjectOutcome::Renamed));
+            }
+        }
+        Ok(renamed)
+    }
+}
+
+/// Returns whether an object of the inactive version `key` still has the active version's label or CKA_ID.
+fn is_outdated(store: &Store, object: &Object, key: &PrivateKeyRecord, active: &PrivateKeyRecord) -> bool {
+    // The certificate of a pending version may have the key's label already.
+    let has_old_label = key.is_retired() && active.has_name_of(store, object, CKA_LABEL);
+    !version::is_retired(object)
+        && !active.has_public_key_of(store, object)
+        && (has_old_label || active.has_name_of(store, object, CKA_ID))
+}
+
+/// Whether `new` renews `old`, of two objects of one key: it is valid now, has the same subject, and was not issued
+/// earlier. A CA's certificates from different issuers are cross-certificates, and both stay.
+fn renews(new: &DecryptedObject, old: &DecryptedObject) -> bool {
+    let (new, old) = (new.key.object(), old.key.object());
+    let not_before =
+        |object: &Object| certificate::validity(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before);
+    let is_same = |kind| new.bytes(kind) == old.bytes(kind);
+    [new, old].iter().all(|object| object.class() == CKO_CERTIFICATE)
+        && is_same(CKA_SUBJECT)
+        && (is_same(CKA_ISSUER) || !certificate::is_ca(old.bytes(CKA_VALUE)))
+        && certificate::CertificateStatus::of(new.bytes(CKA_VALUE), SystemTime::now())
+            == Some(certificate::CertificateStatus::Valid)
+        && not_before(new) >= not_before(old)
+}

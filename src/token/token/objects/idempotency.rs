@@ -1,0 +1,95 @@
+//! Idempotent object creation. If the service stops before responding, the client retries with the same idempotency
+//! key. The ids and handles of new objects are derived from that key, so the retry finds them instead of creating
+//! duplicates.
+
+use crate::store::{RecordKind, WriteTransaction};
+use crate::token::objects::handles::IDEMPOTENT_HANDLE_BIT;
+use std::cell::Cell;
+use strongroom_base::error::Result;
+use strongroom_client::protocol::{IdempotencyKey, Request};
+use strongroom_crypto::{Hash, random};
+use strongroom_model::Id;
+use strongroom_model::object::Object;
+use strongroom_model::token::Handle;
+
+/// On a single host, the number of leading id bytes derived from the request. The rest are random.
+const ID_PREFIX_LENGTH: usize = 10;
+
+thread_local! {
+    /// The idempotency key of this thread's current request, and the number of objects that it has created.
+    static REQUEST: Cell<Option<(IdempotencyKey, u32)>> = const { Cell::new(None) };
+    static WAS_SENT_ELSEWHERE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `f` in the context of a request, which may have an idempotency key. Also returns the handles that its new
+/// objects have if they are session objects.
+pub fn with_request<T>(request: &Request<'_>, f: impl FnOnce() -> T) -> (T, Vec<Handle>) {
+    REQUEST.set(request.idempotency_key.map(|number| (number, 0)));
+    WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
+    let result = f();
+    let handles = REQUEST
+        .take()
+        .into_iter()
+        .flat_map(|(number, count)| (0..count).map(move |index| derive_handle(number, index)));
+    (result, handles.collect())
+}
+
+/// Returns whether this thread's current request has an idempotency key.
+pub fn has_idempotency_key() -> bool {
+    REQUEST.get().is_some()
+}
+
+/// Returns whether this request was first sent to another host, which did not respond. That host may have created the
+/// objects and replicate them much later, so creating them here could yield two different keys with one id.
+pub fn was_sent_elsewhere() -> bool {
+    has_idempotency_key() && WAS_SENT_ELSEWHERE.get()
+}
+
+/// Returns the idempotency key, and the index of the request's next object.
+fn next_object_index() -> Option<(IdempotencyKey, u32)> {
+    let (number, count) = REQUEST.get()?;
+    REQUEST.set(Some((number, count + 1)));
+    Some((number, count))
+}
+
+/// Derives the id of the next record that the request creates for `user`.
+pub fn next_id(user: Id) -> Option<Id> {
+    let (number, index) = next_object_index()?;
+    let name = [&b"strongroom request"[..], &user.0, &number, &index.to_be_bytes()].concat();
+    let mut id = [0; 16];
+    id.copy_from_slice(&Hash::Sha256.digest(&name)[..16]);
+    // Keep consecutively created records adjacent in the file: see `Id::random_clustered`.
+    id[..2].copy_from_slice(&number[..2]);
+    Some(Id(id))
+}
+
+/// Finalises the ids from [`next_id`] of a request's new objects, in the transaction that stores them.
+///
+/// A cluster keeps tombstones, so a reused idempotency key creates nothing there, and each host needs the exact id to
+/// wait for. A single host keeps none, and would reuse a destroyed key's CKA_UNIQUE_ID and handle for another key.
+/// There the end of each id is therefore random, and a retry finds its records by prefix.
+pub fn finalize_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
+    if !has_idempotency_key() || change.member_id().is_some() {
+        return Ok(());
+    }
+    let mut is_retry = None;
+    for (id, object, _) in objects.iter_mut().filter(|(_, object, _)| object.is_token()) {
+        let earlier = change.id_with_prefix(RecordKind::Object, &id.0[..ID_PREFIX_LENGTH])?;
+        match (*is_retry.get_or_insert(earlier.is_some()), earlier) {
+            (true, Some(earlier)) => *id = earlier,
+            _ => random::fill(&mut id.0[ID_PREFIX_LENGTH..])?,
+        }
+        object.set_unique_id(id.0);
+    }
+    Ok(())
+}
+
+/// Derives the handle of the next session object that the request creates.
+pub fn next_handle() -> Option<Handle> {
+    next_object_index().map(|(number, index)| derive_handle(number, index))
+}
+
+fn derive_handle(number: IdempotencyKey, index: u32) -> Handle {
+    let counter = u128::from_be_bytes(number) as u64;
+    (counter.wrapping_add(index.into()) % IDEMPOTENT_HANDLE_BIT) | IDEMPOTENT_HANDLE_BIT
+}

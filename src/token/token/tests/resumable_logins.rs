@@ -1,0 +1,121 @@
+//! Tests of resumable logins, which clients restore after a service restart.
+
+use super::reset::login;
+use super::*;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Returns whether resuming a login fails with `UserNotLoggedIn`.
+fn is_resume_rejected(token: &Token, secret: &[u8], max_age: Option<Duration>) -> bool {
+    token.resume_login(secret, max_age).is_err_and(|error| error == Error::UserNotLoggedIn)
+}
+
+/// Saves a resumable login for this user, and returns its secret and file.
+fn save_login(token: &Token, name: &str) -> (Vec<u8>, PathBuf) {
+    let (secret, file) = token.save_resumable_login(&login(token, Role::User, name)).unwrap();
+    (secret.to_vec(), file)
+}
+
+#[test]
+fn resumed_login_can_access_the_users_objects() {
+    let fixture = TokenFixture::new();
+    let (before, after) = (fixture.open_token(), fixture.open_token());
+    let user = login(&before, Role::User, "user");
+    let key = insert(&before, access(&user), key("mine", true)).unwrap();
+    let id = before.resolve(access(&user), key).unwrap().1.id().to_string();
+    let (secret, file) = save_login(&before, "user");
+    drop(before);
+    let again = after.resume_login(&secret, None).unwrap();
+    let found = after.find(access(&again), &label_template("mine")).unwrap();
+    assert_eq!(after.resolve(access(&again), found[0]).unwrap().1.id().to_string(), id);
+    // The file contains neither the client's secret nor the user's keys in plaintext.
+    let content = std::fs::read(&file).unwrap();
+    let has = |secret: &[u8]| content.windows(secret.len()).any(|bytes| bytes == secret);
+    assert!(!has(&secret) && !has(&again.keys.wrapping_key) && !has(&again.keys.private));
+    let mode = |path: &std::path::Path| {
+        std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(path).unwrap()) & 0o777
+    };
+    assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
+}
+
+#[test]
+fn tampered_or_expired_login_cannot_be_resumed() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (secret, file) = save_login(&token, "user");
+    assert!(is_resume_rejected(&token, &[7; 32], None), "a secret of nobody");
+    assert!(is_resume_rejected(&token, &secret, Some(Duration::ZERO)), "a login that is too old");
+    assert!(!is_resume_rejected(&token, &secret, Some(Duration::from_secs(60))));
+    let content = std::fs::read(&file).unwrap();
+    for place in 0..content.len() {
+        let mut altered = content.clone();
+        altered[place] ^= 1;
+        std::fs::write(&file, altered).unwrap();
+        assert!(is_resume_rejected(&token, &secret, None), "byte {place}");
+    }
+    std::fs::write(&file, &content[..20]).unwrap();
+    assert!(is_resume_rejected(&token, &secret, None));
+
+    // Another token rejects the secret, even for the same user name and with a copy of the login file.
+    std::fs::write(&file, &content).unwrap();
+    let other = TokenFixture::new();
+    let other = other.open_token();
+    let (_, theirs) = save_login(&other, "user");
+    std::fs::copy(&file, theirs.with_file_name(file.file_name().unwrap())).unwrap();
+    assert!(is_resume_rejected(&other, &secret, None));
+}
+
+#[test]
+fn lock_or_key_renewal_invalidates_resumable_login() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let officer = login(&token, Role::Officer, "so");
+    let (secret, file) = save_login(&token, "user");
+    let content = std::fs::read(&file).unwrap();
+    token.set_allowed_users(&["somebody else".into()]);
+    assert!(token.resume_login(&secret, None).is_err(), "this client may not log in as the user");
+    token.set_allowed_users(&[]);
+    token.lock_user(access(&officer), "user").unwrap();
+    assert!(is_resume_rejected(&token, &secret, None));
+    token.unlock(access(&officer), "user").unwrap();
+    std::fs::write(&file, content).unwrap();
+    assert!(
+        is_resume_rejected(&token, &secret, None),
+        "a lock ends it for good, even if its file is put back"
+    );
+    let (secret, _) = save_login(&token, "user");
+    let user = login(&token, Role::User, "user");
+    token.change_password(access(&user), b"pw-user", b"pw-user", true).unwrap();
+    assert!(is_resume_rejected(&token, &secret, None), "the user has new keys");
+
+    let ended = login(&token, Role::User, "user");
+    ended.end();
+    assert!(token.save_resumable_login(&ended).is_err(), "what an officer ended is not kept");
+
+    let (secret, file) = save_login(&token, "user");
+    token.prune_resumable_logins(None);
+    assert!(file.exists());
+    token.prune_resumable_logins(Some(user.user));
+    assert!(!file.exists() && is_resume_rejected(&token, &secret, None));
+}
+
+/// The service of 02bb76b wrote no logout counter into the file.
+#[test]
+fn login_saved_by_previous_release_survives_upgrade() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let user = login(&token, Role::User, "user");
+    token.log_out_everywhere(user.user).unwrap();
+    let (secret, file) = save_login(&token, "user");
+    let head = &std::fs::read(&file).unwrap()[..40];
+    let purpose = [b"strongroom kept login", head].concat();
+    let key = strongroom_crypto::derive::hkdf_sha256(&user.token.0, &secret, &purpose, 32);
+    let content = [head, &user.keys.wrap(&key).unwrap()].concat();
+    std::fs::write(&file, &content).unwrap();
+    assert!(!is_resume_rejected(&token, &secret, None));
+    let officer = login(&token, Role::Officer, "so");
+    token.lock_user(access(&officer), "user").unwrap();
+    token.unlock(access(&officer), "user").unwrap();
+    std::fs::write(&file, &content).unwrap();
+    assert!(is_resume_rejected(&token, &secret, None));
+}

@@ -1,0 +1,252 @@
+//! Tests with a tampered user record. An attacker with the seal key, or a compromised cluster member, inserts their own
+//! public key and lists the user's real keys as unlinked. No login may encrypt anything for that key.
+
+use super::reset::login;
+use super::*;
+use crate::store::RecordKind;
+use crate::token::records::user::{ReadUsers, User};
+use crate::token::records::user_keys::{KdfParams, UserKeys};
+use strongroom_model::config::ResetPolicy;
+
+/// What the attacker changes in a user's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attack {
+    /// Only the public key. The user's password remains valid.
+    PublicKey,
+    /// The keys and the password, as a compromised cluster member could replace them.
+    Everything,
+}
+
+struct Attacker {
+    keys: UserKeys,
+    user: Id,
+}
+
+impl Attacker {
+    fn tamper_with_user(token: &Token, name: &str, attack: Attack) -> Attacker {
+        let keys = UserKeys::random().unwrap();
+        let store = token.store().unwrap();
+        let id = store.user_named(name).unwrap().unwrap().header.id;
+        let kdf_params = KdfParams::with_random_salt(token.config.kdf).unwrap();
+        let kek = kdf_params.kek(b"the attacker's", &store.pepper()).unwrap();
+        token
+            .write(&store, crate::token::transaction::WriteDurability::OnDisk, |change| {
+                let mut user: User = change.user(id)?.unwrap();
+                user.earlier_keys.unlinked.extend(user.keys_to_preserve());
+                if attack == Attack::Everything {
+                    user.set_password(kdf_params, &kek, &keys)?;
+                    crate::token::resets::reset_key::escrow_to_public_key(change, &mut user, &keys)?;
+                }
+                (user.public, user.has_temporary_password) = (keys.public, false);
+                user.save(change)
+            })
+            .unwrap();
+        Attacker { keys, user: id }
+    }
+
+    /// Returns whether the attacker can decrypt any of the user's earlier keys or data keys.
+    fn can_decrypt_anything(&self, token: &Token) -> bool {
+        let store = token.store().unwrap();
+        let user = store.user(self.user).unwrap().unwrap();
+        let objects = store.list(RecordKind::Object).unwrap().into_iter();
+        let mut wrapped =
+            objects.filter_map(|header| Some((header.id, store.load_key(header.id, self.user).unwrap()?)));
+        !user.earlier_keys.open(self.user, &self.keys).is_empty()
+            || wrapped.any(|(id, wrapped)| self.keys.open_data_key(id, self.user, &wrapped).is_ok())
+    }
+}
+
+/// The user chooses a password, which brings new keys.
+fn choose_password(token: &Token, name: &str) -> Arc<Login> {
+    let password = format!("pw-{name}").into_bytes();
+    token.set_pin(access(&login(token, Role::User, name)), &password, &password).unwrap().expect("new keys")
+}
+
+fn can_use_key(token: &Token, login: &Arc<Login>, label: &str) -> bool {
+    let found = token.find(access(login), &label_template(label)).unwrap();
+    found.first().is_some_and(|found| token.key(access(login), *found).is_ok())
+}
+
+/// Threat model, "Write access": the seal key
+#[test]
+fn login_encrypts_nothing_for_a_forged_public_key() {
+    for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
+        let fixture = TokenFixture::with_policy(policy, &[]);
+        let token = fixture.open_token();
+        let alice = choose_password(&token, "alice");
+        insert(&token, access(&alice), key("hers", true)).unwrap();
+        let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
+        let (there, boss) = (fixture.open_token(), fixture.open_token());
+        boss.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+        assert!(!attacker.can_decrypt_anything(&token), "{policy:?}: an officer's login");
+        let alice = login(&there, Role::User, "alice");
+        insert(&there, access(&alice), key("late", true)).unwrap();
+        assert!(can_use_key(&there, &alice, "hers") && can_use_key(&there, &alice, "late"));
+        assert!(!attacker.can_decrypt_anything(&token), "{policy:?}: alice's login");
+        let now = token.store().unwrap().user_named("alice").unwrap().unwrap();
+        assert_eq!(now.public, alice.keys.public, "it is put right");
+        let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+        let mut audit_entries = 0;
+        let count = |entry: crate::audit::AuditEntry, _: &[u8]| {
+            audit_entries += u32::from(entry.event == Event::KeysAltered.name());
+            true
+        };
+        token.audit_lines(access(&officer), 1, count).unwrap();
+        assert_eq!(audit_entries, 1);
+    }
+}
+
+/// Threat model, "Write access": the seal key
+#[test]
+fn forged_public_key_exposes_only_newly_shared_objects() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (choose_password(&token, "alice"), choose_password(&token, "bob"));
+    insert(&token, access(&alice), key("hers", true)).unwrap();
+    let [early, late] =
+        ["early", "late"].map(|label| insert(&token, access(&bob), key(label, true)).unwrap());
+    let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
+    // Alice shares a key and changes her password. Her login repairs the record before bob shares with her.
+    let there = fixture.open_token();
+    let alice = login(&there, Role::User, "alice");
+    let hers = there.find(access(&alice), &label_template("hers")).unwrap()[0];
+    there.share(access(&alice), hers, &["bob"]).unwrap();
+    token.share(access(&bob), early, &["alice"]).unwrap();
+    assert!(!attacker.can_decrypt_anything(&token));
+    there.set_pin(access(&alice), b"pw-alice", b"pw-next").unwrap();
+    assert!(!attacker.can_decrypt_anything(&token));
+    let again = fixture.open_token();
+    let alice = again.log_in(Role::User, Some("alice"), b"pw-next").unwrap();
+    assert!(
+        can_use_key(&again, &alice, "early")
+            && can_use_key(&again, &login(&again, Role::User, "bob"), "hers")
+    );
+    // A known gap in the threat model: bob cannot detect that her record is forged.
+    let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
+    assert!(!attacker.can_decrypt_anything(&token));
+    token.share(access(&bob), late, &["alice"]).unwrap();
+    assert!(attacker.can_decrypt_anything(&token), "if this is closed, the threat model can say so");
+}
+
+/// Threat model, "Etcd and other hosts": is a member
+#[test]
+fn compromised_member_cannot_obtain_user_keys() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = choose_password(&token, "alice");
+    insert(&token, access(&alice), key("hers", true)).unwrap();
+    let attacker = Attacker::tamper_with_user(&token, "alice", Attack::Everything);
+    // Alice's real password now counts as a former one. Neither trying it nor an officer's login leaks any keys.
+    let there = fixture.open_token();
+    assert_eq!(there.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
+    assert_eq!(there.user("alice").unwrap().unwrap().failures, 0);
+    let officer = there.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    assert!(!attacker.can_decrypt_anything(&token));
+    // Recovery: a new password generates keys that only alice has, and the former password then unlocks the earlier
+    // ones.
+    there.reset_password(access(&officer), "alice", b"pw-reset").unwrap();
+    let alice = there.log_in(Role::User, Some("alice"), b"pw-reset").unwrap();
+    assert_eq!(
+        there.link_keys_by_former_password(access(&alice), b"pw-alice").err(),
+        Some(Error::ActionProhibited)
+    );
+    let alice = there.set_pin(access(&alice), b"pw-reset", b"pw-own").unwrap().expect("new keys");
+    assert_eq!(
+        there.link_keys_by_former_password(access(&alice), b"wrong-one").err(),
+        Some(Error::PinIncorrect)
+    );
+    there.link_keys_by_former_password(access(&alice), b"pw-alice").unwrap();
+    let alice = there.log_in(Role::User, Some("alice"), b"pw-own").unwrap();
+    assert!(can_use_key(&there, &alice, "hers"));
+    assert!(!attacker.can_decrypt_anything(&token));
+}
+
+#[test]
+fn pin_with_unknown_user_name_locks_no_account() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    for (role, name) in [(Role::User, "user"), (Role::Officer, "so")] {
+        for guess in 0..10 {
+            let refused = fixture.open_token().log_in(role, None, format!("web:secret-{guess}").as_bytes());
+            assert_eq!(refused.err(), Some(Error::PinIncorrect));
+        }
+        let user = token.user(name).unwrap().unwrap();
+        assert_eq!((user.failures, user.locked), (0, false));
+    }
+    // A password may itself look like `name:password`. It is accepted until too many such PINs have failed, and always
+    // when prefixed with the user's name.
+    let user = login(&token, Role::User, "user");
+    token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
+    let guess =
+        |number| assert!(token.log_in(Role::User, None, format!("horse:{number}").as_bytes()).is_err());
+    for _ in 0..2 {
+        (1..fixture.config.max_failures).for_each(guess);
+        token.log_in(Role::User, None, b"horse:correct").expect("it resets the count");
+    }
+    (0..fixture.config.max_failures).for_each(guess);
+    assert_eq!(token.log_in(Role::User, None, b"horse:correct").err(), Some(Error::PinIncorrect));
+    token.log_in(Role::User, None, b"user:horse:correct").unwrap();
+    let fresh = TokenFixture::new();
+    let token = fresh.open_token();
+    let user = login(&token, Role::User, "user");
+    token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
+    token.log_in(Role::User, None, b"horse:correct").unwrap();
+}
+
+#[test]
+fn client_cannot_enumerate_users_outside_its_allowlist() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = login(&token, Role::User, "alice");
+    token.set_pin(access(&alice), b"pw-alice", b"alice:bob:horse").unwrap();
+    let bob = token.store().unwrap().user_named("bob").unwrap().unwrap().header.id;
+    let client = fixture.open_token();
+    client.set_allowed_users(&["alice".into()]);
+    client.log_in(Role::User, None, b"bob:horse").expect("alice's password, whoever bob is");
+    let errors = |name: &str, id: Id| {
+        let pin = format!("{name}:pw-bob").into_bytes();
+        let nobody = Access { login: None, write: true, session: 0 };
+        [
+            client.log_in(Role::User, None, &pin).err(),
+            client.log_in(Role::Officer, None, &pin).err(),
+            client.log_in(Role::User, Some(name), b"pw-bob").err(),
+            client.log_in(Role::User, Some(&id.to_string()), b"pw-bob").err(),
+            client.set_pin(nobody, &pin, b"pw-other").err(),
+        ]
+    };
+    let unknown = errors("nobody", Id([7; 16]));
+    assert!(unknown.iter().all(Option::is_some));
+    assert_eq!((errors("bob", bob), errors("so", bob)), (unknown, unknown));
+    for name in ["alice", "bob", "so"] {
+        assert_eq!(token.user(name).unwrap().unwrap().failures, 0, "{name}");
+    }
+    client.log_in(Role::User, None, b"alice:bob:horse").unwrap();
+}
+
+#[test]
+fn search_returns_callers_own_objects_first() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (login(&token, Role::User, "alice"), login(&token, Role::User, "bob"));
+    insert(&token, access(&bob), key("backup", false)).unwrap();
+    for _ in 0..3 {
+        let his = insert(&token, access(&bob), key("backup", true)).unwrap();
+        token.transfer(access(&bob), his, "alice").unwrap();
+    }
+    let shared = insert(&token, access(&bob), key("backup", true)).unwrap();
+    token.share(access(&bob), shared, &["alice"]).unwrap();
+    let there = fixture.open_token();
+    let alice = there.log_in(Role::User, Some("alice"), b"pw-alice").map(|_| alice).unwrap();
+    assert_eq!(there.find(access(&alice), &label_template("backup")).unwrap().len(), 5);
+    let hers = insert(&there, access(&alice), key("backup", true)).unwrap();
+    let first =
+        |token: &Token, login: &Arc<Login>| token.find(access(login), &label_template("backup")).unwrap()[0];
+    assert_eq!(first(&there, &alice), hers);
+    assert!(there.is_created_by_caller(access(&alice), hers).unwrap());
+    // Key renewal re-encrypts everything, but transferred objects must not become the user's own creations.
+    let alice = there.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
+    let found = there.find(access(&alice), &label_template("backup")).unwrap();
+    let own =
+        found.iter().map(|one| there.is_created_by_caller(access(&alice), *one).unwrap()).collect::<Vec<_>>();
+    assert_eq!((found[0], own), (hers, vec![true, false, false, false, false, false]));
+}

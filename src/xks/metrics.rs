@@ -1,0 +1,93 @@
+//! The proxy's Prometheus metrics: request counts by key, caller and outcome, and request latency.
+
+use crate::access_log::AccessLogEntry;
+use crate::api::{XksErrorKind, XksOperation};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::exemplar::HistogramWithExemplars;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::{Registry, Unit};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use strongroom_server::metrics_endpoint::MetricsSource;
+
+/// The maximum number of distinct keys, and of distinct callers, used as label values. Further ones are aggregated as
+/// `other`.
+const MAX_LABEL_VALUES: usize = 1000;
+const OTHER: &str = "other";
+
+/// The buckets of the latency histogram, in seconds. KMS times out after 0.25.
+const LATENCY_BUCKETS: [f64; 9] = [0.0001, 0.0002, 0.0005, 0.001, 0.005, 0.025, 0.1, 0.25, 1.0];
+
+type Label = (&'static str, String);
+type Durations = HistogramWithExemplars<[Label; 1]>;
+
+#[derive(Clone)]
+pub struct XksMetrics {
+    requests: Family<[Label; 4], Counter>,
+    callers: Family<[Label; 2], Counter>,
+    durations: Family<[Label; 2], Durations, fn() -> Durations>,
+    keys_seen: Arc<Mutex<BTreeSet<String>>>,
+    callers_seen: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Default for XksMetrics {
+    fn default() -> XksMetrics {
+        XksMetrics {
+            requests: Family::default(),
+            callers: Family::default(),
+            durations: Family::new_with_constructor(|| Durations::new(LATENCY_BUCKETS.into_iter())),
+            keys_seen: Arc::default(),
+            callers_seen: Arc::default(),
+        }
+    }
+}
+
+/// Returns `name` as a label value, or `other` if it is new and the cardinality limit has been reached.
+fn bounded_label(seen: &Mutex<BTreeSet<String>>, name: &str) -> String {
+    let mut seen = seen.lock();
+    if !seen.contains(name) {
+        if seen.len() >= MAX_LABEL_VALUES {
+            return OTHER.into();
+        }
+        seen.insert(name.to_owned());
+    }
+    name.to_owned()
+}
+
+impl XksMetrics {
+    pub fn add(&self, entry: &AccessLogEntry, elapsed: Duration) {
+        let store = ("store", entry.store.clone().unwrap_or_default());
+        let operation = ("operation", entry.operation.map(XksOperation::name).unwrap_or_default().to_owned());
+        let error = entry.refusal.map(|refusal| refusal.kind);
+        // Label only authenticated requests for existing keys. Otherwise anyone could create labels with made-up key
+        // IDs.
+        let is_known = entry.is_signed && error != Some(XksErrorKind::KeyNotFound);
+        let key = entry.key.as_ref().filter(|_| is_known).map(|key| bounded_label(&self.keys_seen, key));
+        let key = ("key", key.unwrap_or_default());
+        let caller = &entry.caller;
+        if let Some(principal) = &caller.principal {
+            let principal = ("principal", bounded_label(&self.callers_seen, principal));
+            self.callers.get_or_create(&[store.clone(), principal]).inc();
+        }
+        let exemplar = Some([("kms_request_id", caller.request_id.clone())]);
+        let exemplar = exemplar.filter(|[(_, id)]| (1..=100).contains(&id.len()));
+        let durations = self.durations.get_or_create(&[store.clone(), operation.clone()]);
+        durations.observe(elapsed.as_secs_f64(), exemplar, None);
+        drop(durations);
+        let error = ("error", error.map(XksErrorKind::name).unwrap_or_default().to_owned());
+        self.requests.get_or_create(&[store, key, operation, error]).inc();
+    }
+}
+
+impl MetricsSource for XksMetrics {
+    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+        let kms = registry.sub_registry_with_prefix("kms");
+        kms.register("requests", "Requests of AWS KMS", self.requests.clone());
+        kms.register("caller_requests", "Requests by the AWS principal behind them", self.callers.clone());
+        let help = "How long requests took, from their head to the answer";
+        kms.register_with_unit("request_duration", help, Unit::Seconds, self.durations.clone());
+        Ok(())
+    }
+}
