@@ -11,10 +11,10 @@ use std::process::Command;
 const LAYERS: &[(&str, &str)] = &[
     ("model", "mechanism > object > config"),
     ("token", "admin > session > token > store > audit"),
-    ("token/token", "backup > cluster > people > resets > objects > audit > policy > records"),
+    ("token/token", "backup > cluster > accounts > resets > objects > audit > policy > records"),
     (
         "token/session",
-        "application derive dual fork login messages objects random saved wrap > keys operation > key_check parameter \
+        "application derive dual fork login messages objects random saved_state wrap > keys operation > key_check parameter \
          > sessions > library > logger state tracer > running sink slot table",
     ),
     ("cli", "certificate > crypto kms > key > replicate"),

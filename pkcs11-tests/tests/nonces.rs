@@ -43,7 +43,7 @@ impl<'a> NonceGenerator<'a> {
     }
 
     /// With `token_ivs`, the generated nonce overwrites an all-zero IV.
-    fn from_zero_iv(&self) -> Nonce {
+    fn nonce_from_zero_iv(&self) -> Nonce {
         let mut iv = [0; 12];
         let (place, none) = (iv.as_mut_ptr(), null_mut());
         let mut gcm =
@@ -57,12 +57,12 @@ impl<'a> NonceGenerator<'a> {
     }
 
     /// CloudHSM's mechanism puts the nonce in front of the ciphertext.
-    fn from_ciphertext_prefix(&self) -> Nonce {
+    fn nonce_from_ciphertext_prefix(&self) -> Nonce {
         self.encrypt(&mut mechanism(CLOUDHSM_AES_GCM))[..12].try_into().expect("12 bytes")
     }
 
     /// CloudHSM's mechanism puts the nonce in front of a wrapped key as well. The key wraps itself here.
-    fn from_wrapped_key_prefix(&self) -> Nonce {
+    fn nonce_from_wrapped_key_prefix(&self) -> Nonce {
         let (mut out, mut length, mut with) = ([0; 64], 64, mechanism(CLOUDHSM_AES_GCM));
         let (key, target) = (self.key, out.as_mut_ptr());
         check(call!(self.module, C_WrapKey, self.session, &mut with, key, key, target, &mut length))
@@ -91,7 +91,7 @@ impl<'a> NonceGenerator<'a> {
     }
 
     /// Generates a nonce with C_EncryptMessage, in a separate message-based operation.
-    fn from_message(&self, generator: CK_GENERATOR_FUNCTION) -> Nonce {
+    fn nonce_from_message(&self, generator: CK_GENERATOR_FUNCTION) -> Nonce {
         let (module, session) = (self.module, self.session);
         let mut plain = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
         check(call!(module, C_MessageEncryptInit, session, &mut plain, self.key)).expect("init");
@@ -106,7 +106,7 @@ impl<'a> NonceGenerator<'a> {
     }
 
     /// Generates a nonce with C_WrapKeyAuthenticated.
-    fn from_authenticated_wrap(&self) -> Nonce {
+    fn nonce_from_authenticated_wrap(&self) -> Nonce {
         Self::capture_nonce(CKG_GENERATE, |with| {
             let (mut out, mut length, none, key) = ([0; 64], 64, null_mut(), self.key);
             let (module, session, target) = (self.module, self.session, out.as_mut_ptr());
@@ -117,11 +117,11 @@ impl<'a> NonceGenerator<'a> {
     fn generate_batch(&self) -> Vec<Nonce> {
         let mut made = Vec::new();
         for round in 0..NONCES_PER_API {
-            made.extend([CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.from_message(generator)));
-            made.extend([self.from_zero_iv(), self.from_ciphertext_prefix()]);
+            made.extend([CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.nonce_from_message(generator)));
+            made.extend([self.nonce_from_zero_iv(), self.nonce_from_ciphertext_prefix()]);
             // Each of these calls is written into the audit log, and so waits for the disk.
             if round % 10 == 0 {
-                made.extend([self.from_wrapped_key_prefix(), self.from_authenticated_wrap()]);
+                made.extend([self.nonce_from_wrapped_key_prefix(), self.nonce_from_authenticated_wrap()]);
             }
         }
         made

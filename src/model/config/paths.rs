@@ -1,7 +1,7 @@
 //! Default paths of the configuration and the tokens, and access to environment variables.
 
 #[cfg(windows)]
-use crate::config::windows::find as usual;
+use crate::config::windows::find as find_default;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

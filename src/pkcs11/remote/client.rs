@@ -189,7 +189,7 @@ fn call(
         role: one.role(),
     }));
     let words = arguments.iter().map(|argument| argument.word).collect();
-    let memory = regions.iter().filter(|region| region.is_sent()).map(RecordedRegion::to_wire).collect();
+    let memory = regions.iter().filter(|region| region.is_sent()).map(RecordedRegion::as_wire).collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
     call.init = init_arguments(function, arguments, &regions);
     // In PKCS#11, the names of handle arguments start with `h`.
@@ -292,8 +292,8 @@ fn init_arguments(
         return None;
     }
     // A parameter that follows its CK_MECHANISM in memory is part of the same region.
-    let (structure, adjacent) = mechanism.to_wire().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
-    let parameter = parameter.and_then(|region| region.to_wire().content).unwrap_or_default();
+    let (structure, adjacent) = mechanism.as_wire().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
+    let parameter = parameter.and_then(|region| region.as_wire().content).unwrap_or_default();
     let mechanism = CK_MECHANISM_TYPE::from_ne_bytes(*structure.first_chunk()?);
     let key = arguments.get(2).map_or(CK_INVALID_HANDLE, |key| key.word);
     Some(InitArguments { function, mechanism, parameter: [adjacent, parameter].concat(), key })

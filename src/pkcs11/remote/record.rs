@@ -48,7 +48,7 @@ impl RecordedRegion {
     }
 
     /// Returns the region as it is sent to the service: with its content if the function reads it.
-    pub fn to_wire(&self) -> MemoryRegion<'_> {
+    pub fn as_wire(&self) -> MemoryRegion<'_> {
         let content = self.is_read().then(|| {
             // SAFETY: the function has just read this memory, which its caller guarantees to be valid.
             unsafe { std::slice::from_raw_parts(with_exposed_provenance(self.address as usize), self.length) }
