@@ -117,7 +117,9 @@ impl<'a> NonceGenerator<'a> {
     fn generate_batch(&self) -> Vec<Nonce> {
         let mut made = Vec::new();
         for round in 0..NONCES_PER_API {
-            made.extend([CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.nonce_from_message(generator)));
+            made.extend(
+                [CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.nonce_from_message(generator)),
+            );
             made.extend([self.nonce_from_zero_iv(), self.nonce_from_ciphertext_prefix()]);
             // Each of these calls is written into the audit log, and so waits for the disk.
             if round % 10 == 0 {

@@ -1,4 +1,4 @@
-//! Tests the password reset policies `reset_under_quorum_policy_needs_approval_and_keeps_keys` and `destroys`, through the module and the `strongroom` command. Each
+//! Tests the password reset policies `quorum` and `destroys`, through the module and the `strongroom` command. Each
 //! command runs in a separate process. (All other tests use the default, `keeps`, which is key escrow.)
 
 use cryptoki_sys::*;

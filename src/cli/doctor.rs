@@ -118,8 +118,8 @@ impl Doctor {
         if usable {
             findings.extend(context.config()?.remote.iter().flat_map(services::service));
             if context.config()?.remote.is_empty() {
-                let (found, next) = context.not_enrolled().words();
-                findings.push(Finding::wrong("slots", found, next));
+                let (found, next) = context.not_enrolled().message_and_advice();
+                findings.push(Finding::error("slots", found, next));
             }
         }
         findings.extend(crate::windows::findings());

@@ -1,4 +1,4 @@
-//! Applies other members' records to this host's token file (`add_to_outbox` handles the other direction).
+//! Applies other members' records to this host's token file (`send` handles the other direction).
 //!
 //! Before a value is stored, it is decrypted, its signature is verified, and its etcd key is checked against its
 //! content.

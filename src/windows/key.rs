@@ -11,7 +11,7 @@ use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
 use strongroom_client::admin::{Calls, Connection};
 use strongroom_model::object::{Template, Value};
-use strongroom_model::token::Answers;
+use strongroom_model::token::AttributeResults;
 use strongroom_model::{Purpose, mechanism};
 use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
@@ -74,7 +74,7 @@ const KEY_ATTRIBUTES: [u64; 12] = [
 ];
 
 /// A key's attribute values, in the order of [`KEY_ATTRIBUTES`].
-struct KeyAttributes(Answers);
+struct KeyAttributes(AttributeResults);
 
 impl KeyAttributes {
     fn read(session: &Connection, key: u64, count: usize) -> error::Result<KeyAttributes> {
@@ -261,9 +261,9 @@ fn start(session: &Connection, purpose: Purpose, operation: &Operation, key: u64
 
 fn delete(token: &Token, key: u64) -> Result<()> {
     token.run(RetryPolicy::Always, |session| {
-        let mut all = session.meant_versions(key)?;
+        let mut all = session.affected_versions(key)?;
         for version in all.clone() {
-            all.extend(session.public_halves(version)?);
+            all.extend(session.public_keys_of(version)?);
         }
         session.destroy(all)
     })

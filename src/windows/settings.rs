@@ -36,7 +36,11 @@ pub fn read() -> Result<(RemoteSlot, Option<String>)> {
         .ok_or_else(|| missing("there is no configuration: `strongroom enroll` writes one".into()))?;
     let unusable = |reason: String| missing(format!("{}: {reason}", file.display()));
     let text = windows_config::read_text(&file).map_err(|error| {
-        if windows_config::is_denial(&error) { access_denied(&file) } else { unusable(error.to_string()) }
+        if windows_config::is_access_denied(&error) {
+            access_denied(&file)
+        } else {
+            unusable(error.to_string())
+        }
     })?;
     let slot = parse_remote_slot(&file, &text).map_err(unusable)?;
     let stored = system::read_credential(CREDENTIAL_TARGET)
@@ -71,7 +75,7 @@ fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot,
     let service =
         service.filter(|hosts| !hosts.is_empty()).ok_or("service is no list of \"tls:HOST:PORT\"")?;
     let identity = Some(file.parent().unwrap_or(Path::new("")).join(identity));
-    Ok(RemoteSlot { id: 0, service, account: None, identity, theirs })
+    Ok(RemoteSlot { id: 0, service, account: None, identity, service_slot: theirs })
 }
 
 /// Decodes UTF-16LE up to the first null. Returns `None` if it is malformed.

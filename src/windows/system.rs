@@ -67,7 +67,7 @@ pub fn security_descriptor(file: &Path, flags: u32) -> Result<Vec<u8>> {
         GetFileSecurityW(file.as_ptr(), parts, buffer.cast(), *size, size)
     });
     read.map(|buffer| buffer.bytes())
-        .map_err(|error| if windows_config::is_denial(&error) { NTE_PERM } else { NTE_FAIL })
+        .map_err(|error| if windows_config::is_access_denied(&error) { NTE_PERM } else { NTE_FAIL })
 }
 
 /// Returns the SubjectPublicKeyInfo of a certificate that is linked to the key `name`. Searches the personal (`MY`) stores

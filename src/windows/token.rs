@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::{Calls, Connection, Unreached};
+use strongroom_client::admin::{Calls, ConnectError, Connection};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{RemoteSlot, windows as windows_config};
 use strongroom_model::token::Role;
@@ -84,7 +84,7 @@ impl Token {
             let (result, reasons) = error::with_reasons(|| f(&session));
             reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
             // An officer may have ended the login while the session was idle.
-            let is_lost = session.is_over() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
+            let is_lost = session.is_closed() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
             if is_lost {
                 locked(&self.idle).clear();
             }
@@ -129,7 +129,7 @@ impl Token {
                         (state.host, state.was_reachable) = (host, true);
                         return Ok(session);
                     }
-                    Err(Unreached::Refused(error)) if error != Error::DeviceRemoved => {
+                    Err(ConnectError::Refused(error)) if error != Error::DeviceRemoved => {
                         state.is_password_rejected = error == Error::PinIncorrect;
                         return Err(to_hresult(error));
                     }
@@ -147,18 +147,19 @@ impl Token {
 
     /// Returns the error code for the case that no host could be reached.
     fn unreachable_error(&self) -> HRESULT {
-        let is_denied = |file: &&Path| File::open(file).is_err_and(|error| windows_config::is_denial(&error));
+        let is_denied =
+            |file: &&Path| File::open(file).is_err_and(|error| windows_config::is_access_denied(&error));
         self.identity_file().filter(is_denied).map_or(NTE_DEVICE_NOT_READY, settings::access_denied)
     }
 
-    fn connect_to(&self, host: usize) -> std::result::Result<Connection, Unreached> {
-        let session = Connection::open(&self.slot.only_at(&self.slot.service[host]), |_| Ok(()))?;
+    fn connect_to(&self, host: usize) -> std::result::Result<Connection, ConnectError> {
+        let session = Connection::open(&self.slot.with_single_address(&self.slot.service[host]), |_| Ok(()))?;
         if self.slot.service.len() > 1 {
-            session.is_one_of_several();
+            session.use_failover_timeout();
         }
         if self.has_pin() {
-            let (name, password) = self.credentials(&session).map_err(Unreached::Refused)?;
-            session.login(Role::User, name, password).map_err(Unreached::Refused)?;
+            let (name, password) = self.credentials(&session).map_err(ConnectError::Refused)?;
+            session.login(Role::User, name, password).map_err(ConnectError::Refused)?;
         }
         Ok(session)
     }
@@ -173,7 +174,7 @@ impl Token {
             session.user(name.clone())?.ok_or(Error::PinIncorrect)?;
             return Ok((name, password.as_bytes().into()));
         }
-        let default_user = session.usual_user(Role::User)?;
+        let default_user = session.default_user(Role::User)?;
         Ok((default_user.ok_or(Error::PinIncorrect)?, pin.as_bytes().into()))
     }
 }

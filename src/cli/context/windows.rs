@@ -1,7 +1,7 @@
 //! The Windows counterpart of the Linux-only part of the context. Windows has no local tokens and no per-terminal logins.
 
 use super::Context;
-use crate::identity::Held;
+use crate::identity::TerminalLogin;
 use crate::output::Failure;
 use std::rc::Rc;
 use strongroom_client::admin::Session;
@@ -14,7 +14,7 @@ impl Near {
 }
 
 impl Context {
-    pub fn terminal(&mut self) -> Option<Rc<Held>> {
+    pub fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
         None
     }
 

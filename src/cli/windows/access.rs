@@ -6,11 +6,11 @@ use super::win32::{self, Account, Permissions};
 use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome, notice};
+use crate::output::{CommandResult, Failure, Output, notice};
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use windows_sys::Win32::Foundation::{GENERIC_ALL, GENERIC_READ, GENERIC_WRITE};
 use windows_sys::Win32::Storage::FileSystem::{
     DELETE, FILE_APPEND_DATA, FILE_DELETE_CHILD, FILE_READ_DATA, FILE_WRITE_DATA, WRITE_DAC, WRITE_OWNER,
@@ -43,7 +43,7 @@ pub struct Grant {
 }
 
 impl Run for Grant {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if context.options.config.is_some() || context.options.slot.is_some() {
             return Err(Failure::usage(
                 "This command grants access to the machine's configuration, with all its slots.",
@@ -52,7 +52,7 @@ impl Run for Grant {
         }
         let account = self.resolve_account()?;
         let file = machine::existing_config_path()?;
-        let directory = folder_of(&file);
+        let directory = parent_directory(&file);
         let action = format!("change the permissions of {}", directory.display());
         win32::set_read_access(directory, &account, !self.revoke).map_err(os_failure(&action))?;
 
@@ -76,7 +76,7 @@ impl Run for Grant {
                 "{name} has no access of its own to {directory}. Restart its programs: they keep the keys that they have open."
             ),
         };
-        Ok(Answer::done(
+        Ok(Output::message(
             message,
             json!({ "account": name, "sid": sid, "folder": directory, "granted": !self.revoke }),
         ))

@@ -3,13 +3,13 @@
 
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, PROVIDER_DLL, machine, win32};
-use crate::context::unreached;
+use crate::context::connection_failure;
 use crate::doctor::Finding;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 use strongroom_base::error::Error;
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config::windows::{self as windows_config, PROVIDER};
@@ -25,7 +25,7 @@ const STORE_PASSWORD_ADVICE: &str = "Run `strongroom windows password --machine 
 pub fn findings() -> Vec<Finding> {
     let provider = match win32::open_provider(PROVIDER) {
         Ok(()) => Finding::ok("provider", format!("Windows opens the {PROVIDER}")),
-        Err(error) => Finding::look(
+        Err(error) => Finding::warning(
             "provider",
             format!("Windows does not open the {PROVIDER}: {error}"),
             format!("Put {PROVIDER_DLL} into the system folder, and run `strongroom windows register`."),
@@ -36,7 +36,7 @@ pub fn findings() -> Vec<Finding> {
         None => Finding::none("password", "this account keeps none"),
     };
     let mut findings = vec![provider, password];
-    findings.extend(windows_config::of_machine().iter().flat_map(|file| check_machine(file)));
+    findings.extend(windows_config::machine_config_path().iter().flat_map(|file| check_machine(file)));
     findings
 }
 
@@ -51,7 +51,7 @@ fn check_machine(file: &Path) -> Vec<Finding> {
             return vec![Finding::none(CONFIGURATION_CHECK, found)];
         }
         // This is expected for a user who has a personal enrolment.
-        Err(error) if windows_config::is_denial(&error) && in_use.is_some() => {
+        Err(error) if windows_config::is_access_denied(&error) && in_use.is_some() => {
             return vec![Finding::none(
                 CONFIGURATION_CHECK,
                 format!("access to {path} is denied: an administrator can check it"),
@@ -60,7 +60,11 @@ fn check_machine(file: &Path) -> Vec<Finding> {
         Err(error) => {
             let next = "Run this as an administrator. `strongroom windows grant ACCOUNT` admits a service's account, and \
                         `strongroom enroll LINE` gives a person their own configuration.";
-            return vec![Finding::look(CONFIGURATION_CHECK, format!("{path} cannot be read: {error}"), next)];
+            return vec![Finding::warning(
+                CONFIGURATION_CHECK,
+                format!("{path} cannot be read: {error}"),
+                next,
+            )];
         }
     }
     let config = Config::read(file).ok();
@@ -70,18 +74,22 @@ fn check_machine(file: &Path) -> Vec<Finding> {
         Some(slot) => {
             let shadowed =
                 in_use.map(|used| format!("; this account's programs use {} instead", used.display()));
-            let found =
-                format!("{path}: slot {} at {}{}", slot.id, slot.place(), shadowed.unwrap_or_default());
+            let found = format!(
+                "{path}: slot {} at {}{}",
+                slot.id,
+                slot.display_addresses(),
+                shadowed.unwrap_or_default()
+            );
             vec![Finding::ok(CONFIGURATION_CHECK, found), check_password(slot, &password_file)]
         }
         None => {
             let problem = if config.is_some() { "names no hosts" } else { "cannot be used" };
             let next = "Correct it, or run `strongroom enroll --machine LINE`.";
-            vec![Finding::look(CONFIGURATION_CHECK, format!("{path} {problem}"), next)]
+            vec![Finding::warning(CONFIGURATION_CHECK, format!("{path} {problem}"), next)]
         }
     };
     let files = [Some(file), Some(&password_file), slot.and_then(|slot| slot.identity.as_deref())];
-    findings.extend(check_access(folder_of(file), files.into_iter().flatten()));
+    findings.extend(check_access(parent_directory(file), files.into_iter().flatten()));
     findings
 }
 
@@ -92,14 +100,14 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
     let pin = match windows_config::read_pin(file) {
         Ok(Some(pin)) => zeroize::Zeroizing::new(pin),
         Ok(None) => {
-            return Finding::look(
+            return Finding::warning(
                 PASSWORD_CHECK,
                 format!("{path} does not exist, so services cannot log in"),
                 STORE_PASSWORD_ADVICE,
             );
         }
         Err(error) => {
-            return Finding::look(
+            return Finding::warning(
                 PASSWORD_CHECK,
                 format!("{path} cannot be used: {error}"),
                 STORE_PASSWORD_ADVICE,
@@ -109,26 +117,26 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
     let session = match Session::connect(slot) {
         Ok(session) => session,
         Err(error) => {
-            let (found, next) = unreached(slot, &error).words();
-            return Finding::look(PASSWORD_CHECK, format!("{path} was not tried. {found}"), next);
+            let (found, next) = connection_failure(slot, &error).message_and_advice();
+            return Finding::warning(PASSWORD_CHECK, format!("{path} was not tried. {found}"), next);
         }
     };
     match log_in(&session, &pin) {
         Ok(name) => Finding::ok(PASSWORD_CHECK, format!("{path} logs in as {name}")),
         Err(Error::PinIncorrect | Error::PinLenRange) => {
             let hint = if pin.trim() == *pin { "" } else { ", which begins or ends with white space" };
-            Finding::wrong(
+            Finding::error(
                 PASSWORD_CHECK,
                 format!("the token refuses the name or password in {path}{hint}"),
                 STORE_PASSWORD_ADVICE,
             )
         }
-        Err(Error::PinLocked) => Finding::wrong(
+        Err(Error::PinLocked) => Finding::error(
             PASSWORD_CHECK,
             format!("the user in {path} is locked"),
             "On a host, an officer ends the lock with `user unlock NAME`.",
         ),
-        Err(error) => Finding::look(
+        Err(error) => Finding::warning(
             PASSWORD_CHECK,
             format!("the login with {path} fails with {}", error.name()),
             STORE_PASSWORD_ADVICE,
@@ -140,7 +148,7 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
 fn log_in(session: &Session, pin: &str) -> Result<String, Error> {
     let (name, password) = match pin.split_once(':') {
         Some((name, password)) => (session.user(name)?.map(|user| user.name), password),
-        None => (session.usual_user(Role::User)?, pin),
+        None => (session.default_user(Role::User)?, pin),
     };
     let name = name.ok_or(Error::PinIncorrect)?;
     session.login(Role::User, &*name, Secret::from(password.as_bytes()))?;
@@ -153,13 +161,13 @@ fn check_access<'a>(directory: &Path, files: impl Iterator<Item = &'a Path>) -> 
         let found = format!("{} ({})", access.exposure()?, access.summary());
         let next =
             format!("Run {}, and replace the password if others may have read it.", access.repair_command());
-        Some(Finding::look(ACCESS_CHECK, found, next))
+        Some(Finding::warning(ACCESS_CHECK, found, next))
     };
     let access = match EffectiveAccess::read(directory) {
         Ok(access) => access,
         Err(error) => {
             let found = format!("the permissions of {} cannot be read: {error}", directory.display());
-            return vec![Finding::look(ACCESS_CHECK, found, "Run this as an administrator.")];
+            return vec![Finding::warning(ACCESS_CHECK, found, "Run this as an administrator.")];
         }
     };
     let restricted = Finding::ok(ACCESS_CHECK, format!("{} is {}", directory.display(), access.summary()));

@@ -8,10 +8,10 @@ use crate::Run;
 use crate::certificate::names::rfc4514;
 use crate::certificate::sign::candidates;
 use crate::certificate::validity::preference;
-use crate::certificate::{bytes, last_day};
+use crate::certificate::{bytes, expiry_date};
 use crate::context::Context;
 use crate::key::find::find_one;
-use crate::output::{Answer, Failure, Outcome, notice};
+use crate::output::{CommandResult, Failure, Output, notice};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
 use serde_json::json;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ pub struct Link {
 }
 
 impl Run for Link {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
         let key = find_one(&session, &self.key, &[CKO_PRIVATE_KEY])?;
         let text =
@@ -61,7 +61,7 @@ impl Run for Link {
             warn_unless_machine_is_enrolled(context)?;
         }
         let store = if self.machine { r"LocalMachine\My" } else { r"CurrentUser\My" };
-        let (subject, end) = (rfc4514(certificate.subject().as_raw()), last_day(&certificate));
+        let (subject, end) = (rfc4514(certificate.subject().as_raw()), expiry_date(&certificate));
         let thumbprint = hex(&Hash::Sha1.digest(der)).to_uppercase();
         let message = format!(
             "The certificate of {} (until {end}) is in {store}, linked to the key {}.\nIts thumbprint is {thumbprint}.",
@@ -71,7 +71,7 @@ impl Run for Link {
         let data = json!({
             "key": label, "subject": subject, "not_after": end, "store": store, "thumbprint": thumbprint, "unique_id": id,
         });
-        Ok(Answer::done(message, data))
+        Ok(Output::message(message, data))
     }
 }
 
@@ -81,7 +81,8 @@ fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure>
     let used = context.remote_slot()?;
     let shares_a_host = |slot: &RemoteSlot| {
         used.as_ref().is_some_and(|used| {
-            used.theirs == slot.theirs && used.service.iter().any(|host| slot.service.contains(host))
+            used.service_slot == slot.service_slot
+                && used.service.iter().any(|host| slot.service.contains(host))
         })
     };
     let file = machine::config_path()?;

@@ -4,7 +4,7 @@ use super::{os_failure, win32};
 use crate::output::Failure;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use strongroom_model::config::{Config, RemoteSlot, windows as windows_config};
 
 /// The directory's security descriptor, as `install.cmd` sets it: owned by Administrators, full control for Administrators
@@ -13,7 +13,7 @@ const DIRECTORY_SDDL: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
 
 /// Returns the path of the configuration file, which need not exist.
 pub fn config_path() -> Result<PathBuf, Failure> {
-    windows_config::of_machine()
+    windows_config::machine_config_path()
         .ok_or_else(|| Failure::new("%ProgramData% is not set.").next(r"set it, usually to C:\ProgramData."))
 }
 
@@ -21,7 +21,7 @@ pub fn config_path() -> Result<PathBuf, Failure> {
 /// could read a new directory in ProgramData.
 pub fn prepare() -> Result<PathBuf, Failure> {
     let file = config_path()?;
-    let directory = folder_of(&file);
+    let directory = parent_directory(&file);
     if directory.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
         win32::create_directory(directory, DIRECTORY_SDDL)
             .map_err(os_failure(&format!("create {}", directory.display())))?;
@@ -46,5 +46,5 @@ pub fn not_enrolled() -> Failure {
 
 /// Returns the slot that the provider uses: the first one on remote hosts.
 pub fn provider_slot(config: &Config) -> Option<&RemoteSlot> {
-    config.remote.iter().find(|slot| slot.is_at_hosts())
+    config.remote.iter().find(|slot| slot.uses_tls())
 }

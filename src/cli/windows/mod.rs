@@ -15,7 +15,7 @@ pub use doctor::findings;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use std::io::{self, ErrorKind};
 use strongroom_model::config::windows::PROVIDER;
@@ -44,18 +44,18 @@ pub enum Command {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         let provider = json!({ "provider": PROVIDER });
         match self {
             Command::Register => {
                 win32::register(PROVIDER, PROVIDER_DLL).map_err(os_failure("register the provider"))?;
-                Ok(Answer::done(format!("The {PROVIDER} is registered."), provider))
+                Ok(Output::message(format!("The {PROVIDER} is registered."), provider))
             }
             Command::Unregister => {
                 let was_registered =
                     win32::unregister(PROVIDER).map_err(os_failure("unregister the provider"))?;
                 let state = if was_registered { "is no longer" } else { "was not" };
-                Ok(Answer::done(format!("The {PROVIDER} {state} registered."), provider))
+                Ok(Output::message(format!("The {PROVIDER} {state} registered."), provider))
             }
             Command::Link(link) => link.run(context),
             Command::Password(password) => password.run(context),

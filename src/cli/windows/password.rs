@@ -5,12 +5,12 @@
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, machine, os_failure, win32};
 use crate::context::{Context, Options};
-use crate::draft::Draft;
-use crate::output::{Answer, Failure, Outcome, notice};
+use crate::output::{CommandResult, Failure, Output, notice};
+use crate::output_file::PendingFile;
 use crate::{Run, ignored};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use strongroom_model::config::windows as windows_config;
 use strongroom_model::token::Role;
 use zeroize::Zeroizing;
@@ -30,7 +30,7 @@ pub struct Password {
 }
 
 impl Run for Password {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         if self.machine && context.options.config.is_some() {
             return Err(
                 Failure::usage("--machine and --config both name a configuration.").next("leave one out.")
@@ -52,7 +52,7 @@ impl Run for Password {
 /// Logs in as `name`, and returns the password that the token accepted.
 fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String>, Failure> {
     let user_option = context.options.identity.user.replace(name.to_owned());
-    ignored::unless(
+    ignored::warn_unless(
         user_option.is_none_or(|user_option| user_option == name),
         "--user",
         "the name after `windows password` takes precedence",
@@ -64,20 +64,20 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
     Ok(Zeroizing::new(password.to_owned()))
 }
 
-fn store_for_account(context: &mut Context, name: &str) -> Outcome {
+fn store_for_account(context: &mut Context, name: &str) -> CommandResult {
     let password = verify_password(context, name)?;
     win32::write_credential(CREDENTIAL_TARGET, name, &password).map_err(os_failure("keep the password"))?;
     let message =
         format!("This account's programs log in as {name}, until `strongroom windows password --forget`.");
-    Ok(Answer::done(message, json!({ "username": name, "credential": CREDENTIAL_TARGET })))
+    Ok(Output::message(message, json!({ "username": name, "credential": CREDENTIAL_TARGET })))
 }
 
-fn store_for_machine(options: &Options, name: &str) -> Outcome {
+fn store_for_machine(options: &Options, name: &str) -> CommandResult {
     let configuration = machine::existing_config_path()?;
     let file = windows_config::password_file(&configuration);
     let action = format!("write {}", file.display());
     // Check write access before prompting for the password.
-    tempfile::tempfile_in(folder_of(&file)).map_err(os_failure(&action))?;
+    tempfile::tempfile_in(parent_directory(&file)).map_err(os_failure(&action))?;
 
     let mut context = Context::new(Options { config: Some(configuration), ..options.clone() });
     let slot = machine::provider_slot(context.config()?).ok_or_else(machine::not_enrolled)?.id;
@@ -91,9 +91,9 @@ fn store_for_machine(options: &Options, name: &str) -> Outcome {
             .next("take another password."));
     }
 
-    let mut draft = Draft::new(&file).map_err(os_failure(&action))?;
+    let mut draft = PendingFile::new(&file).map_err(os_failure(&action))?;
     let line = Zeroizing::new(format!("{name}:{}\r\n", *password));
-    draft.write_all(line.as_bytes()).and_then(|()| draft.keep()).map_err(os_failure(&action))?;
+    draft.write_all(line.as_bytes()).and_then(|()| draft.commit()).map_err(os_failure(&action))?;
     if let Some(exposure) = EffectiveAccess::read(&file).ok().and_then(|access| access.exposure()) {
         notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
     }
@@ -102,10 +102,10 @@ fn store_for_machine(options: &Options, name: &str) -> Outcome {
          not run as the system.",
         file.display()
     );
-    Ok(Answer::done(message, json!({ "username": name, "file": file.display().to_string() })))
+    Ok(Output::message(message, json!({ "username": name, "file": file.display().to_string() })))
 }
 
-fn remove_for_machine() -> Outcome {
+fn remove_for_machine() -> CommandResult {
     let file = windows_config::password_file(&machine::config_path()?);
     let was_stored = match std::fs::remove_file(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => false,
@@ -114,11 +114,11 @@ fn remove_for_machine() -> Outcome {
     Ok(removal_result(was_stored, "The machine"))
 }
 
-fn removal_result(was_stored: bool, owner: &str) -> Answer {
+fn removal_result(was_stored: bool, owner: &str) -> Output {
     let message = if was_stored {
         "The password is forgotten.".to_owned()
     } else {
         format!("{owner} keeps no password.")
     };
-    Answer::done(message, json!({ "forgotten": was_stored }))
+    Output::message(message, json!({ "forgotten": was_stored }))
 }

@@ -1,7 +1,7 @@
 //! `strongroom serve` on Windows. It cannot run a service, and only reports the status of remote hosts.
 
 use crate::context::Context;
-use crate::output::Outcome;
+use crate::output::CommandResult;
 use crate::{Run, hosts};
 
 #[derive(clap::Subcommand)]
@@ -11,7 +11,7 @@ pub enum Command {
 }
 
 impl Run for Command {
-    fn run(&self, context: &mut Context) -> Outcome {
+    fn run(&self, context: &mut Context) -> CommandResult {
         hosts::status(&context.remote_slot()?.ok_or_else(|| context.not_enrolled())?)
     }
 }

@@ -8,7 +8,7 @@ use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::windows::io::AsHandle;
 use std::path::{Path, PathBuf};
-use strongroom_base::path::folder_of;
+use strongroom_base::path::parent_directory;
 use strongroom_model::config::windows as windows_config;
 use tempfile::NamedTempFile;
 
@@ -64,11 +64,13 @@ pub fn length(mut file: &File) -> io::Result<Option<u64>> {
 /// Returns the existing configuration file if there is an accessible one. Otherwise returns the machine-wide path if this
 /// account can write there, or else the per-account path.
 pub fn usual_configuration() -> PathBuf {
-    let of_machine =
-        || windows_config::of_machine().filter(|file| tempfile::tempfile_in(folder_of(file)).is_ok());
+    let of_machine = || {
+        windows_config::machine_config_path()
+            .filter(|file| tempfile::tempfile_in(parent_directory(file)).is_ok())
+    };
     windows_config::find_accessible()
         .or_else(of_machine)
-        .or_else(windows_config::of_account)
+        .or_else(windows_config::user_config_path)
         .unwrap_or_else(|| "config.toml".into())
 }
 

@@ -132,7 +132,7 @@ pub fn close_without_checkpoint(connection: Option<Connection>) {
     }
 }
 
-/// Reads a value from the `read_meta` table.
+/// Reads a value from the `meta` table.
 pub fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>> {
     let mut statement =
         connection.prepare_cached("SELECT value FROM meta WHERE name = ?").map_err(sql_error)?;

@@ -2,7 +2,7 @@
 //!
 //! Each record has an *element*: an HMAC over its header, body, wrapped keys and terms. Records are assigned to buckets
 //! by id. The table `digest` holds each bucket's sum of elements modulo 2^256. The *root* is the sum over all buckets
-//! of HMAC(bucket number, sum), and is stored in `read_meta` with a separate MAC.
+//! of HMAC(bucket number, sum), and is stored in `meta` with a separate MAC.
 //!
 //! Modifying, deleting, adding, swapping or rolling back a row invalidates its bucket; rolling back a bucket
 //! invalidates the root. A write updates one element, one sum and the root.
@@ -249,7 +249,7 @@ pub fn sum_of_buckets(connection: &Connection, keys: &StoreKeys) -> Result<Diges
     Ok(root)
 }
 
-/// The `state` row of `read_meta`: root (32), number of records (u64 LE), the audit log's last sequence (u64
+/// The `state` row of `meta`: root (32), number of records (u64 LE), the audit log's last sequence (u64
 /// LE) and the hash of its last line (32), HMAC over all (32).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateRow {

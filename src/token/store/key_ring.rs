@@ -2,7 +2,7 @@
 //!
 //! The *root* secret never changes, and all long-lived keys are derived from it (`encryption`). Each *epoch* has a secret
 //! that encrypts record bodies and values in etcd. Removing a host from a cluster starts a new epoch. Records are then
-//! re-encrypted incrementally, and the old epoch's secret is deleted. The ring is stored in `read_meta` (row `ring`),
+//! re-encrypted incrementally, and the old epoch's secret is deleted. The ring is stored in `meta` (row `ring`),
 //! encrypted under the file key, which the seals wrap.
 //!
 //! A process that has the file open picks up a new ring on its next transaction, or when it reads a record of an
@@ -70,7 +70,7 @@ impl KeyRing {
 
 /// A cached copy of the key ring. Newer versions are linked through `next`, so readers never take a lock.
 pub(super) struct CachedRing {
-    /// The encrypted `read_meta` row that this copy was read from.
+    /// The encrypted `meta` row that this copy was read from.
     row: Vec<u8>,
     pub ring: KeyRing,
     body_keys: BTreeMap<u32, Secret>,

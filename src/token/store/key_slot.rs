@@ -1,5 +1,5 @@
 //! Key slots: copies of the file key, each wrapped under one seal provider's key, as in a LUKS volume. They are stored
-//! in the `seal-N` rows of `read_meta`. The token's key ring (`key_ring`) is encrypted under the file key.
+//! in the `seal-N` rows of `meta`. The token's key ring (`key_ring`) is encrypted under the file key.
 //!
 //! A row has 134 bytes, with little-endian integers: version (1 byte, currently 2), provider (1 byte), slot number
 //! (u32), number of the slot that it replaces (u32, or 0), creation time in Unix seconds (u64), salt (16), Argon2id KiB

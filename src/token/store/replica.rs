@@ -1,6 +1,6 @@
 //! Replication state in the file of a cluster member: the member id, and the outbox of changes not yet replicated.
 //!
-//! This module does no networking. While `read_meta` has a `peer` row, each transaction adds the records that it changed to
+//! This module does no networking. While `meta` has a `peer` row, each transaction adds the records that it changed to
 //! the outbox. A deleted record leaves a small encrypted tombstone (kind `Gone`), so that no host resurrects it.
 //! Conflict resolution is up to the caller of [`WriteTransaction::apply_remote`].
 

@@ -48,7 +48,7 @@ struct NewPassword {
     kdf_params: KdfParams,
     kek: Secret,
     policy: ResetPolicy,
-    /// With policy `keeps_keys`: the token's reset key.
+    /// With policy `keeps`: the token's reset key.
     reset: Option<ResetKey>,
 }
 

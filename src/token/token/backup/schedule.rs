@@ -251,7 +251,7 @@ impl Token {
 /// Returns the backups that are older than `keep`, never including the newest intact one. `backups` is sorted newest
 /// first.
 ///
-/// If the schedule's interval `interval` is given, a gap between two backups adds at most that much to their age. A clock
+/// If the schedule's `interval` is given, a gap between two backups adds at most that much to their age. A clock
 /// jump or a long shutdown then expires nothing until new backups cover the whole retention period.
 fn expired_backups(
     backups: &[ListedBackup],
