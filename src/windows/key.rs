@@ -35,13 +35,13 @@ pub enum KeyState {
 /// The properties of a new key, collected until `NCryptFinalizeKey` generates it.
 #[derive(Clone)]
 pub struct KeyBuilder {
-    /// `None` for an ephemeral (unnamed) key.
+    /// The token on which the key will be generated, or `None` for an ephemeral (unnamed) key.
     pub token: Option<Arc<Token>>,
     pub algorithm: &'static Algorithm,
     /// The application requested the generic `ECDSA`, and has not chosen a curve yet.
     pub accepts_any_curve: bool,
     pub bits: u32,
-    /// NCRYPT_ALLOW_SIGNING_FLAG and NCRYPT_ALLOW_DECRYPT_FLAG.
+    /// The key usage flags: `NCRYPT_ALLOW_SIGNING_FLAG`, `NCRYPT_ALLOW_DECRYPT_FLAG`, or both.
     pub usage: u32,
     /// Whether the key replaces an existing key of the same name (`NCRYPT_OVERWRITE_KEY_FLAG`).
     pub overwrites: bool,
@@ -134,9 +134,10 @@ fn find_by_name(token: &Token, session: &Connection, name: &str) -> error::Resul
     first(CKA_LABEL, name.as_bytes())
 }
 
-/// Returns the SubjectPublicKeyInfo for an ID that names the counterpart of the key being searched for: the public key if
-/// there is a PIN, and the private key otherwise. The two keys of a pair have different IDs, and applications such as .NET
-/// open a key and read its properties before they set its PIN.
+/// Returns the SubjectPublicKeyInfo of a key pair when `id` names the other key of the pair than the one being searched
+/// for. With a PIN, the provider searches for private keys, so `id` names the public key; without a PIN it is the
+/// reverse. This is needed because the two keys have different IDs, and applications such as .NET open a key and read
+/// its properties before they set its PIN.
 fn public_key_info_of_counterpart(
     token: &Token,
     session: &Connection,
@@ -279,7 +280,8 @@ impl KeyState {
 }
 
 impl KeyBuilder {
-    /// Fails with `NTE_NOT_SUPPORTED` for an unnamed key: the provider does not generate ephemeral keys.
+    /// Returns the token on which the key will be generated. Fails with `NTE_NOT_SUPPORTED` for an unnamed key, because
+    /// the provider does not generate ephemeral keys.
     fn token(&self) -> Result<&Arc<Token>> {
         self.token.as_ref().ok_or(NTE_NOT_SUPPORTED)
     }

@@ -24,5 +24,5 @@ mod system;
 mod table;
 mod token;
 
-/// The error is one of the `NTE_` codes.
+/// The result type of the provider's functions. The error is one of the Windows `NTE_` codes.
 type Result<T> = std::result::Result<T, windows_sys::core::HRESULT>;

@@ -28,7 +28,7 @@ pub unsafe fn read_string(text: PCWSTR) -> Result<Option<String>> {
     if text.is_null() {
         return Ok(None);
     }
-    // SAFETY: reading stops at the terminator.
+    // SAFETY: the caller guarantees that the string is null-terminated, and reading stops at the terminator.
     let units = (0..=MAX_NAME_LENGTH).map(|index| unsafe { text.add(index).read_unaligned() });
     let units: Vec<u16> = units.take_while(|unit| *unit != 0).collect();
     String::from_utf16(&units)
@@ -43,7 +43,7 @@ pub unsafe fn read_string(text: PCWSTR) -> Result<Option<String>> {
 /// # Safety
 /// As for [`read_string`].
 pub unsafe fn read_name(name: PCWSTR) -> Result<String> {
-    // SAFETY: the caller upholds the same contract.
+    // SAFETY: the caller guarantees that `name` is null or a null-terminated string.
     unsafe { read_string(name) }?.filter(|name| !name.is_empty()).ok_or(NTE_INVALID_PARAMETER)
 }
 
@@ -55,7 +55,7 @@ pub unsafe fn read_bytes(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
     match length {
         0 => Ok(Vec::new()),
         _ if bytes.is_null() || length > NCRYPT_MAX_PROPERTY_DATA => Err(NTE_INVALID_PARAMETER),
-        // SAFETY: guaranteed by the caller.
+        // SAFETY: `bytes` is not null, so the caller guarantees that it is valid for reading `length` bytes.
         _ => Ok(unsafe { std::slice::from_raw_parts(bytes, length as usize) }.to_vec()),
     }
 }
@@ -65,7 +65,8 @@ pub unsafe fn read_bytes(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
 /// # Safety
 /// `info` is null, or points to the padding info structure that matches `flags`.
 pub unsafe fn read_padding(info: *const c_void, flags: u32) -> Result<Padding> {
-    // SAFETY: guaranteed by the caller. In each structure, `pszAlgId` is null or a null-terminated string.
+    // SAFETY: the caller guarantees that `info` points to the structure that matches `flags`. In each structure,
+    // `pszAlgId` is null or a null-terminated string.
     unsafe {
         match flags & !NCRYPT_SILENT_FLAG {
             0 | NCRYPT_PAD_PKCS1_FLAG if info.is_null() => Ok(Padding::Unspecified),
@@ -102,7 +103,7 @@ impl<T> OutPointer<T> {
     }
 
     pub fn write(&self, value: T) {
-        // SAFETY: guaranteed by the contract of `new`.
+        // SAFETY: `new` checked that the pointer is not null, and its caller guarantees that it is writable.
         unsafe { self.0.write_unaligned(value) }
     }
 
@@ -124,7 +125,7 @@ impl OutputBuffer {
     /// # Safety
     /// Until the call returns, `buffer` is null or valid for writing `capacity` bytes, and `length` is null or writable.
     pub unsafe fn new(buffer: *mut u8, capacity: u32, length: *mut u32) -> Result<OutputBuffer> {
-        // SAFETY: the caller upholds the same contract.
+        // SAFETY: the caller guarantees that `length` is null or writable.
         Ok(OutputBuffer { buffer, capacity: capacity as usize, length: unsafe { OutPointer::new(length) }? })
     }
 

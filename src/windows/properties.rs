@@ -106,7 +106,8 @@ pub fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<u8>> {
 
 pub fn set_key_property(key: &Key, name: &str, value: &[u8], flags: u32) -> Result<()> {
     match name {
-        // AD CS and IIS fail if this is rejected, so it is accepted but not applied: all keys share one security descriptor.
+        // AD CS and IIS fail if they cannot set a key's security descriptor. The call therefore succeeds but has no
+        // effect, because all keys share one security descriptor.
         SECURITY_DESCRIPTOR_PROPERTY => {
             system::debug_log(
                 "a key's security descriptor cannot be changed: use `strongroom windows grant ACCOUNT`",
@@ -145,8 +146,8 @@ fn set_builder_property(builder: &mut KeyBuilder, name: &str, value: &[u8]) -> R
             builder.bits = number
         }
         "Key Usage" if usage != 0 => builder.usage = usage,
-        // The provider never exports private keys. Any other policy is rejected now, rather than when the export is
-        // attempted.
+        // The provider never exports private keys, so only the export policy 0 (not exportable) is accepted. Any other
+        // policy is rejected now, rather than when the export is attempted.
         "Export Policy" if number == 0 => {}
         _ => return Err(NTE_NOT_SUPPORTED),
     }

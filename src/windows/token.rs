@@ -65,7 +65,7 @@ impl Token {
         Ok(token)
     }
 
-    /// Whether there is a PIN, in which case all sessions are logged in.
+    /// Returns whether the pool has a PIN. If it does, all of its sessions are logged in.
     pub fn has_pin(&self) -> bool {
         self.pin.is_some()
     }

@@ -60,9 +60,9 @@ struct LogBuffer {
 
 pub struct AccessLog {
     buffer: Mutex<LogBuffer>,
-    /// Writes lines, and returns whether that succeeded.
+    /// The callback that writes log lines, and returns whether the write succeeded.
     print: fn(&[u8]) -> bool,
-    /// Whether another line of this kind is within its rate limit.
+    /// The rate limiter: a callback that returns whether another line of the given kind may be logged.
     is_within_limit: fn(&str) -> bool,
 }
 

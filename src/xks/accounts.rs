@@ -42,8 +42,8 @@ struct StoreCache {
     stores: Vec<Arc<ServedStore>>,
 }
 
-/// The last login attempt, and its password if that was rejected. A rejected password is not retried, because that
-/// would lock the user out.
+/// The time of the last login attempt, and the password if the token rejected it. A rejected password is not retried,
+/// because that would lock the user out.
 #[derive(Default)]
 struct LastLogin {
     at: Option<Instant>,

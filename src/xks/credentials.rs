@@ -9,9 +9,9 @@ use strongroom_crypto::{Secret, random};
 use zeroize::Zeroizing;
 
 pub struct SigV4Credentials {
-    /// 20 characters of A-Z and 2-7.
+    /// The access key ID: 20 random characters from A-Z and 2-7.
     pub access_key_id: String,
-    /// 32 random bytes in Base64.
+    /// The secret access key: 32 random bytes in Base64.
     pub secret: Secret,
 }
 

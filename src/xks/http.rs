@@ -192,7 +192,8 @@ impl XksProxy {
         let _ = served.await;
     }
 
-    /// Handles one HTTP request. `client` is the peer's address, and whether it may request more than `/ping`.
+    /// Handles one HTTP request. `client` holds the peer's address, and whether the peer is authorised for paths other
+    /// than `/ping`.
     async fn answer(
         self: &Arc<Self>,
         request: Request<Incoming>,
@@ -208,8 +209,8 @@ impl XksProxy {
         self.in_flight.fetch_add(1, Ordering::SeqCst);
         if self.is_stopped.load(Ordering::SeqCst) {
             self.in_flight.fetch_sub(1, Ordering::SeqCst);
-            // Never respond: the tokens are closed, so the response would be an error. The connection closes when the
-            // process exits, and KMS retries.
+            // The proxy is shutting down and its tokens are closed, so any response would be an error. Send none: the
+            // connection closes when the process exits, and KMS then retries.
             return std::future::pending().await;
         }
         let (mut entry, response) = match client.1 {

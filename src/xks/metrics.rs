@@ -17,7 +17,7 @@ use strongroom_server::metrics_endpoint::MetricsSource;
 const MAX_LABEL_VALUES: usize = 1000;
 const OTHER: &str = "other";
 
-/// The buckets of the latency histogram, in seconds. KMS times out after 0.25.
+/// The buckets of the latency histogram, in seconds. KMS times out after 0.25 seconds.
 const LATENCY_BUCKETS: [f64; 9] = [0.0001, 0.0002, 0.0005, 0.001, 0.005, 0.025, 0.1, 0.25, 1.0];
 
 type Label = (&'static str, String);

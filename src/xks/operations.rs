@@ -18,8 +18,8 @@ use strongroom_model::{Purpose, key_state};
 use strongroom_token::session::{Library, OperationOutput};
 
 const TAG_LENGTH: usize = 16;
-/// The IV length in bytes. With 16 random bytes, collisions are negligible. With 12, a key would have to be rotated
-/// after 2^32 encryptions.
+/// The IV length in bytes. With random 16-byte IVs, collisions are negligible. With 12-byte IVs, a key would have to be
+/// rotated after 2^32 encryptions.
 const IV_LENGTH: usize = 16;
 
 const UNKNOWN_KEY: XksError = XksErrorKind::KeyNotFound.because("this key store has no such key");
@@ -66,7 +66,8 @@ pub fn encrypt(
     plaintext: &[u8],
     aad: Vec<u8>,
 ) -> Result<(Vec<u8>, Vec<u8>)> {
-    // A slot with `token_ivs` replaces 12 zero bytes with a generated IV. In approved mode it accepts no other IV.
+    // Pass 12 zero bytes as a placeholder IV. A slot with the option `token_ivs` replaces them with an IV that it
+    // generates, and in approved mode it accepts no IV from the caller.
     let mut params = gcm(&[0; 12], aad);
     let iv = match library.generate_iv(session, &mut params)? {
         Some(generated) => generated.to_vec(),
@@ -136,7 +137,7 @@ impl<'a> RequestedKey<'a> {
             return result;
         }
         store.invalidate_key(key_id);
-        // This also logs in again, if the password is known.
+        // Looking the key up again also restores the login, if the proxy has the current password.
         let refreshed = RequestedKey::find(account, store, key_id)?;
         let is_same =
             refreshed.key == requested.key && !matches!(&result, Err(refusal) if *refusal == LOGGED_OUT);
@@ -190,7 +191,8 @@ impl<'a> RequestedKey<'a> {
             return Ok(EncryptResponse::new(ciphertext, &iv, tag, &metadata, None));
         }
         let value = Hash::Sha256.digest(&[aad, &metadata, &iv, ciphertext, tag].concat());
-        // The integrity value guarantees that the ciphertext is decryptable, so test that after computing it.
+        // By returning an integrity value, the proxy guarantees that the ciphertext can be decrypted. So do a trial
+        // decryption after computing the value.
         let decrypted =
             self.account.with_session(|session| decrypt(library, session, key, &sealed, &iv, frame_aad));
         if decrypted.map_err(|error| self.refusal(key, error))? != request.plaintext {
@@ -206,8 +208,9 @@ impl<'a> RequestedKey<'a> {
             _ => Err(UNRECOGNIZED_METADATA),
         };
         match decrypted {
-            // AWS's sample proxy adds fixed metadata from its settings (`ciphertext_metadata_b64`), and has only one
-            // version of each key.
+            // The ciphertext may come from AWS's sample proxy, whose metadata is a fixed setting
+            // (`ciphertext_metadata_b64`) rather than a version number. That proxy has only one version of each key, so
+            // try version 1.
             Err(refusal)
                 if refusal.kind == XksErrorKind::InvalidCiphertext
                     && self.store.store.settings.opens_sample_proxy =>

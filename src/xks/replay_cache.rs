@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
 
-/// How long after a request others with the same signature are still accepted. KMS waits 250 ms for a response.
+/// How long after a request a duplicate with the same signature is still accepted. For comparison, KMS waits only 250
+/// ms for a response.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 /// The maximum number of signatures stored per second. Requests beyond this are not recorded, so they can be replayed
 /// until their timestamp expires. The cache uses about 80 MB at 10,000 requests per second, and 20 MB at KMS's default

@@ -122,7 +122,7 @@ impl<'a> SignatureHeaders<'a> {
         let (time, day, region) = (self.time, self.day, self.region);
         let signed = format!("{ALGORITHM}\n{time}\n{day}/{region}/{SERVICE}/aws4_request\n{digest}");
         let expected = Hmac::sha256(key, &[signed.as_bytes()]);
-        // Compared in constant time.
+        // `Secret` compares in constant time.
         if self.signature == Secret::from(&expected[..]) { Ok(()) } else { Err(INVALID_SIGNATURE) }
     }
 }

@@ -33,13 +33,13 @@ pub struct XksKeyStore {
     pub object: Handle,
 }
 
-/// A key in a store's list.
+/// A key that a key store makes available to KMS, with all its versions.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ListedKey {
     /// The number and handle of each version, newest first. All versions can decrypt, including a pending one, because
     /// earlier builds encrypted with it.
     pub versions: Vec<(u32, Handle)>,
-    /// The version that encrypts: see [`UserView::encrypting_version`].
+    /// The number and handle of the version that is used for encryption ([`UserView::encrypting_version`]).
     pub active: Option<(u32, Handle)>,
     /// Whether any version has CKA_STRONGROOM_AUDIT_USE, in which case each use costs a durable write.
     pub is_audited: bool,

@@ -24,11 +24,12 @@ use strongroom_model::object::template::CallerRole;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Principal {
     Anonymous,
-    /// A crypto user (CU), for objects that they create or own, session objects, and objects without an owner.
+    /// A crypto user (CU) acting on an object that they create or own, on a session object, or on an object without an
+    /// owner.
     User,
-    /// A CU with whom the owner shares the object.
+    /// A crypto user with whom the owner shares the object.
     Grantee,
-    /// A CU, for a public object that another user owns.
+    /// A crypto user acting on a public object that another user owns.
     OtherUser,
     Officer,
     /// The appliance user (AU), which is the host itself.
@@ -51,15 +52,15 @@ pub enum Operation {
     Change,
     Copy,
     Destroy,
-    /// Suspend and resume its use.
+    /// Suspend or resume the use of the key.
     Suspend,
     /// Replace the key with a new version.
     Rotate,
     /// Share and unshare the key, and list who it is shared with.
     Share,
-    /// Give it to another owner.
+    /// Transfer the object to another owner.
     Transfer,
-    /// Copy it to a clone of the token, or accept the copy there.
+    /// Copy the object to a clone of the token, or import that copy into the clone.
     Replicate,
     /// Mark a key as trusted without seeing it, so that it can wrap keys that have CKA_WRAP_WITH_TRUSTED.
     Trust,
@@ -86,7 +87,7 @@ pub enum Target {
     SessionPrivate,
     TokenPublic,
     TokenPrivate,
-    /// The token itself.
+    /// The operation acts on the token as a whole, not on an object.
     Token,
 }
 
@@ -158,13 +159,14 @@ const POLICY_TABLE: &[PolicyRow] = &[
     row(&[Transfer],               &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Transfer],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    // Replicated objects stay encrypted, so an officer may replicate an invisible one by its id.
+    // Objects stay encrypted during replication. An officer may therefore replicate a private object by its id,
+    // although the officer cannot see it.
     row(&[Replicate],              &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      YES,     GONE]),
     row(&[Replicate],              &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
     row(&[Replicate],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Trust],                  &[TokenPrivate],    [LOGIN,  LOGIN, LOGIN,    LOGIN,     YES,     FORBIDDEN]),
-    // For a visible object, an officer sets CKA_TRUSTED directly instead.
+    // Officers can see public objects, so they set CKA_TRUSTED on them directly and do not need `Trust`.
     row(&[Trust],  &[SessionPublic, SessionPrivate, TokenPublic],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, Backup], &[Token],
@@ -206,8 +208,8 @@ impl Target {
     }
 }
 
-/// [`POLICY_TABLE`] expanded at compile time for lookup by operation and target. Each use of a key consults it several
-/// times.
+/// [`POLICY_TABLE`], expanded at compile time into an array indexed by operation and target. Lookups must be fast,
+/// because every use of a key needs several.
 static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] = {
     let mut verdicts = [[[Err(Error::GeneralError); 6]; Token as usize + 1]; ManageSeal as usize + 1];
     let mut rest = POLICY_TABLE;
@@ -285,8 +287,8 @@ pub fn may(
     check_session_writable(access, operation, target)
 }
 
-/// Checks that the caller may perform `operation` on a record that has not been decrypted. `owner` is its owner, or the
-/// creator of a public object.
+/// Checks that the caller may perform `operation` on a record that has not been decrypted. `owner` is the owner of a
+/// private object, or the creator of a public object.
 pub fn may_access_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
     let who = match (who(access.login), access.login) {
         (Principal::User, Some(login)) if login.user != owner => Principal::OtherUser,

@@ -15,12 +15,12 @@ use strongroom_model::config::SealConfig;
 /// The result of a seal rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealRotationResult {
-    /// Number of the seal in use now.
+    /// The number of the seal that is now in use.
     pub number: u32,
     pub provider: SealProvider,
     /// The numbers of the removed seals: the one previously in use, and leftovers of earlier rotations.
     pub removed: Vec<u32>,
-    /// False when the passphrase stays and only gets a fresh salt.
+    /// Whether the seal key changed. This is false when the passphrase was kept and only got a new salt.
     pub new_key: bool,
 }
 
@@ -40,7 +40,8 @@ impl Token {
         store.seals(in_use.as_ref())
     }
 
-    /// Checks that the caller may manage seals and that the file can be written, before anything is made on the disk.
+    /// Checks that the caller may manage seals and that the token file is writable. Call this before creating any key
+    /// file.
     fn authorize_seal_change<'a>(&self, access: Access<'a>) -> Result<(&'a Arc<Login>, Arc<Store>)> {
         let officer = Self::require_officer(access, Operation::ManageSeal)?;
         let store = self.store()?;

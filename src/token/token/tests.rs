@@ -39,7 +39,8 @@ impl TokenFixture {
         TokenFixture::with_policy(strongroom_model::config::ResetPolicy::Keeps, &[])
     }
 
-    /// Creates a fixture with additional officers. Like users, they have the password `pw-name`.
+    /// Creates a fixture with additional officers. Like the users, each has the password `pw-` followed by the account
+    /// name.
     pub fn with_policy(
         reset_policy: strongroom_model::config::ResetPolicy,
         officers: &[&str],
@@ -88,7 +89,8 @@ pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handl
         .map(|handles| handles[0])
 }
 
-/// Returns the headers of all objects, excluding client records and logout counters, which are stored as the same kind.
+/// Returns the headers of all objects. Client records and logout counters are excluded, although they are also stored
+/// as `RecordKind::Object`.
 fn objects(store: &Store) -> Vec<crate::store::RecordHeader> {
     let all = store.list(crate::store::RecordKind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_record(header)).collect()

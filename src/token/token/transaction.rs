@@ -10,9 +10,10 @@ use strongroom_model::config::{ClusterConfig, Durability};
 /// How durable a change must be before the call returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::token) enum WriteDurability {
-    /// As configured: on this host's disk, or replicated to a majority of the cluster.
+    /// Use the configured durability: the change is on this host's disk, or replicated to a majority of the cluster.
     AsConfigured,
-    /// As configured, unless this session opted for local durability ([`Token::use_local_durability`]).
+    /// Use the configured durability, unless the given session opted for local durability
+    /// ([`Token::use_local_durability`]).
     ForSession(u64),
     /// Synced to this host's disk.
     OnDisk,
@@ -124,7 +125,8 @@ impl Token {
     }
 }
 
-/// Ignores a disk-full error, for work that the next login repeats: a full disk must not block logins.
+/// Ignores a disk-full error, so that a full disk does not block logins. Use this only for writes that the next login
+/// will attempt again.
 pub(in crate::token) fn ignore_disk_full(written: Result<()>) -> Result<()> {
     match written {
         Err(Error::DeviceMemory) => {

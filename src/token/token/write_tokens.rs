@@ -14,17 +14,17 @@ use strongroom_model::Id;
 /// The length of a write token in bytes: the record id, then the fields that decide conflicts, most significant first.
 pub const WRITE_TOKEN_LENGTH: usize = 16 + 4 + 1 + 4 + 8;
 
-/// The write token of any change outside a cluster. Another service on the same file already has the change, and only
-/// needs to refresh its caches.
+/// The write token for every change on a host that is not in a cluster. A constant is enough, because another service
+/// that uses the same file already has the change and only needs to refresh its caches.
 const STANDALONE_WRITE_TOKEN: [u8; WRITE_TOKEN_LENGTH] = [0; WRITE_TOKEN_LENGTH];
 
 thread_local! {
-    /// The write tokens of this thread's changes, while they are being collected. It has no destructor, because other
-    /// libraries may still call this one during thread exit.
+    /// The write tokens of this thread's changes, while they are being collected. The variable has no destructor,
+    /// because other libraries may still call into Strongroom while the thread exits.
     static COLLECTED_TOKENS: RefCell<ManuallyDrop<Option<Vec<u8>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
-/// Returns the write token of a record version. A version that supersedes it never has a smaller token.
+/// Returns the write token of a record version. A later version of the same record never has a smaller token.
 pub fn write_token(header: &RecordHeader) -> Vec<u8> {
     let is_gone = header.kind == RecordKind::Gone;
     let (returns, strictness) = (header.restore_count().to_be_bytes(), header.strictness().to_be_bytes());
@@ -64,7 +64,8 @@ impl Token {
         self.wait_for(write_tokens.as_chunks().0, has)
     }
 
-    /// Waits until `has` is true for each item. Otherwise like [`Token::catch_up`].
+    /// Waits until `has` returns true for every item, then refreshes the caches. Fails with `Pending` on timeout, like
+    /// [`Token::catch_up`].
     pub(super) fn wait_for<T>(&self, all: &[T], has: impl Fn(&Store, &T) -> Result<bool>) -> Result<()> {
         let (store, started) = (self.store()?, Instant::now());
         // A standalone host receives no changes, so there is nothing to wait for.

@@ -21,7 +21,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
-/// The index term that records an officer's decision, in the scope of the key's owner.
+/// Returns the blind-index term that records whether an officer trusts a key. It is stored in the scope of the key's
+/// owner.
 pub fn term(trusted: bool) -> IndexTerm {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
@@ -31,7 +32,8 @@ fn has_external_trust(header: &RecordHeader, object: &Object) -> bool {
     header.owner != Id::NONE && object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP)
 }
 
-/// Sets CKA_TRUSTED according to the officer's decision. `has` tests for a term in the owner's scope.
+/// Sets CKA_TRUSTED according to the officer's decision. The callback `has` checks whether the key has a given index
+/// term in its owner's scope.
 fn apply_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<bool>) -> Result<Object> {
     if has(&term(false))? {
         object.set(CKA_TRUSTED, Value::Bool(false));
@@ -41,8 +43,8 @@ fn apply_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<bool>) 
     Ok(object)
 }
 
-/// Applies the officer's trust decision, if any, to an object that was just read. `has` tests for a term in the owner's
-/// scope.
+/// Applies the officer's trust decision, if any, to an object that was just read. The callback `has` checks whether the
+/// key has a given index term in its owner's scope.
 pub fn apply_trust_with(
     header: &RecordHeader,
     object: Object,
@@ -56,8 +58,8 @@ pub fn apply_trust(records: &impl ReadRecords, header: &RecordHeader, object: Ob
     apply_trust_with(header, object, |term| records.has_term(header.id, header.owner, term))
 }
 
-/// Withdraws trust from an imported or restored object, whatever its record says, so that an officer's earlier
-/// withdrawal still applies.
+/// Withdraws trust from an imported or restored object, whatever its record says. Otherwise, restoring an old record
+/// could undo an officer's later decision to stop trusting the key.
 pub fn distrust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
     if owner == Id::NONE {
         let record = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?;

@@ -22,7 +22,8 @@ pub(super) fn certificate_search_template(key: &Key) -> Option<Template> {
     (!info.is_empty()).then(|| [&terms[..], &[(CKA_PUBLIC_KEY_INFO, Value::Bytes(info))]].concat())
 }
 
-/// Returns whether `earlier` is an older version that is not yet retired, which makes `key` pending.
+/// Returns whether `earlier` is an older version than `key` and is not yet retired. In that case `key` is still
+/// pending.
 fn is_pending_behind(key: &Object, earlier: &Object) -> bool {
     !version::is_retired(earlier) && version::number(earlier) < version::number(key)
 }
@@ -36,8 +37,8 @@ impl Token {
     ) -> Result<Vec<DecryptedObject>> {
         let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
         let mut family: Vec<DecryptedObject> = Vec::new();
-        // The first version only gets a series attribute when it is rotated, so one restored from a backup may have
-        // none.
+        // The first version of a key only gets CKA_STRONGROOM_SERIES when it is rotated. A first version restored from
+        // a backup may lack that attribute, so search by CKA_UNIQUE_ID as well.
         for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
             for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
                 let found = self.resolve(access, handle)?.0;
@@ -134,7 +135,8 @@ impl Token {
         Ok(self.own_family(access, key.object())?.iter().rfind(before).map(|one| self.handle_of(one)))
     }
 
-    /// Returns whether a key is pending behind another visible version, whoever owns them.
+    /// Returns whether a key is a pending version, that is, whether the caller can see an older version that is not yet
+    /// retired. The two versions may have different owners.
     pub(super) fn has_active_predecessor(&self, access: Access<'_>, key: &Key) -> Result<bool> {
         let family = self.family(access, key.object())?;
         Ok(!version::is_retired(key.object())
@@ -145,8 +147,8 @@ impl Token {
         self.index.write().handle(opened.header.id)
     }
 
-    /// Returns the caller's public key objects for a private key, including retired ones. One with the same CKA_ID
-    /// comes first. Other users' public key objects are not included.
+    /// Returns the caller's public key objects for a private key, including retired ones. A public key with the same
+    /// CKA_ID as the private key comes first.
     pub(super) fn all_public_keys(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
         let object = private.object();
         let value = version::pair_identifying_attribute(private.key_type());
@@ -159,7 +161,7 @@ impl Token {
         Ok(public_keys)
     }
 
-    /// The public keys of a private key that the caller may retire.
+    /// Returns the caller's public key objects for a private key, except those that are already retired.
     pub(super) fn unretired_public_keys(
         &self,
         access: Access<'_>,

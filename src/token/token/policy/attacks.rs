@@ -27,9 +27,10 @@ use strongroom_model::mechanism::{Key, Mechanism, weakness};
 use strongroom_model::object::template::merge;
 use strongroom_model::object::{AttributeType, Object, Template, Value, rules};
 
-/// The key-management usages.
+/// The usage flags that let a key wrap or unwrap other keys.
 const KEY_MANAGEMENT_USAGES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
-/// The data usages. Signing is one, because AES-GMAC with a caller-chosen nonce reveals the encryption of any block.
+/// The usage flags that let a key process data chosen by the caller. Signing is included, because AES-GMAC with a
+/// caller-chosen nonce reveals the encryption of any block.
 const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
 
 /// Fails with an error whose message names the switch that would allow the call.
@@ -76,19 +77,20 @@ fn has_any(object: &impl KeyAttributes, uses: &[AttributeType]) -> bool {
     uses.iter().any(|usage| object.flag(*usage))
 }
 
-/// Returns whether any mechanism encrypts or wraps with this key type. None does for MAC and derivation secrets,
-/// whatever usages they have (pkcs11-tool requests every usage for an ECDH result).
+/// Returns whether any mechanism encrypts or wraps with this key type. This is false for MAC and derivation secrets,
+/// whatever their usage flags say (pkcs11-tool requests every usage for an ECDH result).
 fn has_cipher_mechanisms(object: &impl KeyAttributes) -> bool {
     !object.key_type().is_some_and(|kind| {
         matches!(kind, CKK_GENERIC_SECRET | CKK_HKDF) || rules::HMAC_KEY_TYPES.contains(&kind)
     })
 }
 
-/// Returns whether a secret key has both key-management and data usages. Such keys are allowed, because Java and Vault
-/// request every usage at once; they work on data, but can only wrap keys that are readable anyway.
+/// Returns whether a secret key may both wrap or unwrap keys and process data (encrypt, decrypt, sign or verify). Such
+/// keys are allowed, because Java and Vault request every usage at once. They can process data, but can only wrap keys
+/// that are readable anyway.
 ///
-/// Key pairs are exempt. A public key does nothing that cannot be done outside the token, and wraps sensitive keys only
-/// if it is trusted. OpenSSL's provider and NSS request every usage for a private key.
+/// Key pairs are exempt. Whatever a public key does can also be done outside the token, and it wraps sensitive keys
+/// only if it is trusted. OpenSSL's provider and NSS request every usage for a private key.
 fn has_mixed_usages(object: &impl KeyAttributes) -> bool {
     object.class() == CKO_SECRET_KEY
         && has_cipher_mechanisms(object)
@@ -96,15 +98,15 @@ fn has_mixed_usages(object: &impl KeyAttributes) -> bool {
         && has_any(object, &DATA_USAGES)
 }
 
-/// Returns whether the secrecy of other keys depends on this one. If it were re-imported with a different usage, it
-/// could reveal what it wrapped or derived.
+/// Returns whether the secrecy of other keys depends on this key. If such a key were exported and imported again with a
+/// different usage, it could reveal the keys that it wrapped or derived.
 fn protects_other_keys(object: &impl KeyAttributes) -> bool {
     has_cipher_mechanisms(object) && has_any(object, &KEY_MANAGEMENT_USAGES)
         || object.class() == CKO_SECRET_KEY && object.flag(CKA_DERIVE)
 }
 
-/// Returns whether a secret key's usages give the caller an oracle for its cipher or HMAC on chosen data. CKA_VERIFY is
-/// enough, because one-byte MACs can be guessed.
+/// Returns whether a secret key's usage flags let the caller compute the key's cipher or HMAC on chosen data (an
+/// oracle). CKA_VERIFY alone is enough, because the caller can guess a one-byte MAC and have the token confirm it.
 fn exposes_oracle(object: &impl KeyAttributes) -> bool {
     object.class() == CKO_SECRET_KEY
         && (has_any(object, &[CKA_SIGN, CKA_VERIFY])
@@ -141,8 +143,8 @@ pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()>
     }
 }
 
-/// Checks that an object may be changed or copied from `before` to `after`. Usages that must not be combined must not
-/// be held one after the other either.
+/// Checks that an object may be changed or copied from `before` to `after`. If two usages are unsafe together, a key
+/// must not have first one and then the other either.
 pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: &Object) -> Result<()> {
     let reject_if_enforced =
         |rule, reason| reject_if_enforced(allowed, rule, Error::AttributeReadOnly, reason);
@@ -182,7 +184,8 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
     Ok(())
 }
 
-/// Returns one of a key's template attributes, such as CKA_WRAP_TEMPLATE, by which its owner constrains other keys.
+/// Returns a template attribute of a key, such as CKA_WRAP_TEMPLATE. The key's owner uses these to constrain the keys
+/// that it wraps, unwraps or derives.
 pub fn imposed(key: &Key, kind: AttributeType) -> Option<&Template> {
     match key.object().get(kind) {
         Some(Value::Template(template)) => Some(template),

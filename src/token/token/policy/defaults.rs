@@ -24,7 +24,7 @@ pub struct SkippedDefaults {
     /// A description of the keys affected.
     pub applies_to: &'static str,
     pub reason: &'static str,
-    /// The switch under which these defaults are applied after all.
+    /// The `[slot.allow]` switch that causes these defaults to be applied instead of skipped.
     pub switch: AllowSwitch,
     condition: fn(&NewObject<'_>) -> bool,
 }

@@ -34,15 +34,16 @@ const TICKET_SECRET_FIELD: u64 = 44;
 pub struct Client {
     pub id: Id,
     pub name: String,
-    /// The users that it may log in as. Empty means any user.
+    /// The users that the client may log in as. An empty list allows any user.
     pub users: Vec<Id>,
-    /// When its invitation expires, or `None` once it is enrolled.
+    /// When the client's invitation expires, or `None` once the client is enrolled.
     pub invited_until: Option<u64>,
-    /// When its certificate expires, or `None` for never.
+    /// When the client's certificate expires, or `None` if it never does.
     pub valid_until: Option<u64>,
-    /// The SHA-256 of its credential: the invitation code and host key at first, and the certificate after enrolment.
+    /// The SHA-256 digest of the client's credential. Before enrolment the credential is the invitation code and host
+    /// key; afterwards it is the certificate.
     pub(in crate::token) credential_digest: Vec<u8>,
-    /// The secret that encrypts its login tickets. The allocator wipes it when it is freed.
+    /// The secret that encrypts the client's login tickets. The allocator wipes the memory when it is freed.
     pub(in crate::token) ticket_secret: Vec<u8>,
 }
 
@@ -56,7 +57,8 @@ fn term(credential_digest: &[u8]) -> IndexTerm {
 }
 
 impl Client {
-    /// The secret that its tickets and sealed session objects are bound to. Only hosts have it.
+    /// Returns the secret that the client's login tickets and sealed session objects are bound to. Only the hosts know
+    /// it; the client does not.
     pub fn secret(&self) -> &[u8] {
         &self.ticket_secret
     }
@@ -144,13 +146,14 @@ pub(in crate::token) fn logout_count(records: &impl ReadRecords, user: Id) -> Re
     version(records, invert_id(user))
 }
 
-/// The user and the count, if this is the header of a logout counter.
+/// Returns the user id and the count if `header` belongs to a logout counter.
 pub fn logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
     (header.kind == RecordKind::Object && header.owner == LOGOUT_COUNTER_OWNER)
         .then(|| (invert_id(header.id), header.version))
 }
 
-/// Ends all present logins of a user. Call it before changing the user's record, so that other hosts receive it first.
+/// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new
+/// counter before that change.
 pub(in crate::token) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
     put(change, (LOGOUT_COUNTER_OWNER, invert_id(user)), &[], &[])
 }

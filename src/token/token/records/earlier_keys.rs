@@ -24,17 +24,18 @@ use strongroom_model::object::{Object, Value};
 /// A user's public key, which identifies their key set.
 pub type UserPublicKey = [u8; 32];
 
-/// The maximum number of earlier keys that a record stores. Of older ones it keeps only the public key: they would
-/// matter only to a host that was offline for that many resets, each followed by a user-chosen password.
+/// The maximum number of earlier keys that a user record stores. For older keys, only the public key is kept. Their
+/// secret parts would be needed only if a host stayed offline while the user's keys were replaced this many times.
 const MAX_EARLIER_KEYS: usize = 16;
 
-/// Earlier keys (`of`), encrypted for later ones (`under`).
+/// A user's earlier keys, encrypted for later keys of the same user. `of` and `under` are the earlier and the later
+/// public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Link {
     of: UserPublicKey,
     under: UserPublicKey,
-    /// Empty if the keys are unrecoverable: a reset destroyed them deliberately, or there were more than
-    /// [`MAX_EARLIER_KEYS`].
+    /// The encrypted earlier keys. This is empty if they are unrecoverable, because a reset destroyed them deliberately
+    /// or the history exceeded [`MAX_EARLIER_KEYS`].
     sealed: Vec<u8>,
 }
 
@@ -43,9 +44,9 @@ struct Link {
 pub struct UnlinkedKeys {
     pub public: UserPublicKey,
     pub kdf_params: KdfParams,
-    /// Encrypted under the KEK of the password at that time.
+    /// The user's keys, encrypted under the KEK of the password that the user had at that time.
     pub keys: Vec<u8>,
-    /// As [`User::escrowed_keys`](super::user::User::keys_for_reset).
+    /// The same keys, escrowed for password resets as in [`User::escrowed_keys`](super::user::User::escrowed_keys).
     pub escrowed_keys: Vec<u8>,
 }
 
@@ -100,7 +101,8 @@ impl EarlierKeys {
         all.split_off(1)
     }
 
-    /// Links previously unlinked keys that have been decrypted, by encrypting them for the current keys.
+    /// Moves keys from `unlinked` into the history once they have been decrypted, by encrypting them for the user's
+    /// current keys.
     pub fn link(&mut self, user: Id, current: &UserPublicKey, found: &UserKeys) -> Result<()> {
         if self.unlinked.iter().all(|one| one.public != found.public) {
             return Ok(());
@@ -161,7 +163,7 @@ impl EarlierKeys {
     }
 }
 
-/// The first of the field tags of unlinked keys.
+/// The field tags of an encoded `UnlinkedKeys` start here.
 const PUBLIC: u64 = 1;
 const SALT: u64 = 2;
 const MEMORY_KIB: u64 = 3;
@@ -186,8 +188,8 @@ fn decode_list<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> 
     }
 }
 
-/// Encoding as fields of the user record, which are omitted when empty. A link is the earlier public key (32 bytes),
-/// the later public key (32 bytes) and the ciphertext.
+/// The key history is encoded as two fields of the user record, which are omitted when empty. A link is stored as the
+/// earlier public key (32 bytes), the later public key (32 bytes) and the ciphertext.
 impl EarlierKeys {
     pub fn encode(&self) -> [Option<Value>; 2] {
         let link = |link: &Link| bytes(&[&link.of[..], &link.under, &link.sealed].concat());
@@ -311,7 +313,7 @@ mod tests {
         };
         assert_eq!(publics(&one), BTreeSet::from([there.public, third.public]));
         assert_eq!(publics(&one), publics(&other));
-        // Linked on one host and not on the other: after joining, they are linked on both.
+        // One host has linked the keys and the other has not. After the merge, they are linked on both.
         one.link(USER, &here.public, &there).unwrap();
         other.merge(&here.public, &one, None);
         assert_eq!(publics(&other), BTreeSet::from([third.public]));

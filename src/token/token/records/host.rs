@@ -21,17 +21,17 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_crypto::{Hash, Secret, derive, hpke};
 use strongroom_model::Id;
 
-/// The row of the token's file with the seed of the host's key: nonce, AES-256-GCM ciphertext and tag. It is encrypted
-/// under a secret of the token, and bound to the token's id.
+/// The name of the row in the token file that stores the seed of the host's key, as nonce, AES-256-GCM ciphertext and
+/// tag. The seed is encrypted under a secret of the token, and bound to the token's id.
 const IDENTITY_ROW: &str = "appliance";
 const WRAPPING_KEY_LABEL: &[u8] = b"appliance identity";
 
 /// This host's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostIdentity {
-    /// Derived from the public key.
+    /// The host id: the first 16 bytes of the SHA-256 digest of the public key.
     pub id: Id,
-    /// Ed25519.
+    /// The host's Ed25519 public key.
     pub public: [u8; 32],
 }
 
@@ -103,8 +103,8 @@ fn require_seed(change: &WriteTransaction<'_>) -> Result<Secret> {
     seed(change)?.ok_or_else(|| Error::DeviceError.because("this host has no identity (AU)"))
 }
 
-/// This file's identity; `DeviceError` when it was altered. `None` after a restore by Strongroom 0.1.0, until an
-/// officer logs in.
+/// Loads the host identity from the token file, and fails with `DeviceError` if it was altered. A file restored by
+/// Strongroom 0.1.0 has no identity until an officer logs in, and gives `None`.
 pub fn load(store: &Store) -> Result<Option<HostIdentity>> {
     seed(store)?.map(|seed| HostIdentity::from_seed(&seed)).transpose()
 }
@@ -115,12 +115,13 @@ pub fn signing_key(store: &Store) -> Result<Option<PrivateKey>> {
 }
 
 impl Token {
-    /// This host's identity. `None` and errors as for [`load`].
+    /// Returns this host's identity. See [`load`] for the errors, and for when there is none.
     pub fn host_identity(&self) -> Result<Option<HostIdentity>> {
         load(&*self.store()?)
     }
 
-    /// Makes an identity for a file that Strongroom 0.1.0 restored: that version made none.
+    /// Generates a host identity if the token file has none. Strongroom 0.1.0 did not generate one when it restored a
+    /// backup.
     pub(in crate::token) fn ensure_host_identity(&self, store: &Store) -> Result<()> {
         if store.read_only() || store.local_value(IDENTITY_ROW)?.is_some() {
             return Ok(());

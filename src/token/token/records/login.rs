@@ -30,18 +30,21 @@ pub struct Login {
     pub(in crate::token) keys: UserKeys,
     /// Keys that this user had earlier.
     pub(in crate::token) earlier: EarlierKeyCache,
-    /// When the user entered the password, on the [`now`] clock. Wraps around if that was before this machine booted.
+    /// When the user entered the password, in seconds since boot ([`now`]). The value wraps around if the password was
+    /// entered before this machine booted.
     pub(in crate::token) since: u64,
     /// The user's logout counter at login. The login ends once the stored counter is greater.
     pub(in crate::token) logouts: u64,
-    /// [`User::last_lock`] at the login. Two partitioned hosts may raise the logout counter to the same value.
+    /// The value of [`User::last_lock`] at login. The logout counter alone could miss a lock, because two partitioned
+    /// hosts may raise it to the same value.
     pub(in crate::token) last_lock: u64,
     /// Set when the login has ended, for example because the user was deleted. The policy then treats the caller as not
     /// logged in.
     pub(in crate::token) ended: AtomicBool,
     /// Whether the reason for the end of the login has been logged.
     pub(in crate::token) end_reason_logged: AtomicBool,
-    /// The value of [`WriteTransaction::people`] when this login was last validated against the user record, or 0 if never.
+    /// The value of [`WriteTransaction::account_generation`] when this login was last validated against the user
+    /// record, or 0 if it never was.
     pub(in crate::token) validated_at: AtomicU64,
 }
 
@@ -172,8 +175,8 @@ impl EarlierKeyCache {
     }
 }
 
-/// Whether a login is still valid: the user has the same keys, and was neither locked by an officer nor logged out since.
-/// `logouts` is the user's logout counter.
+/// Returns whether a login is still valid: the user still has the same keys, and has been neither locked by an officer
+/// nor logged out since the login. `logouts` is the user's current logout counter.
 pub fn is_login_valid(user: &User, logouts: u64, login: &Login) -> bool {
     let was_locked = user.is_locked_by_officer() || user.last_lock.unwrap_or_default() > login.last_lock;
     user.public == login.keys.public && logouts <= login.logouts && !was_locked

@@ -9,7 +9,7 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES};
 
-/// An object of the token's file, decrypted.
+/// A stored token object in decrypted form.
 #[derive(Clone)]
 pub struct DecryptedObject {
     pub header: RecordHeader,
@@ -19,7 +19,8 @@ pub struct DecryptedObject {
     pub key: Arc<Key>,
 }
 
-/// Returns the owner of a private object, or the creator of a public one, whose body is decrypted with `open`.
+/// Returns the owner of a private object, or the creator of a public object. For a public object, `open` is called to
+/// decrypt the record's body.
 pub fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
     if record.header.owner != Id::NONE {
         return Ok(record.header.owner);

@@ -16,8 +16,8 @@ const RESET_KEY_NUMBER_FIELD: u64 = 27;
 /// An officer's status as a shareholder under reset policy `quorum`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ShareholderStatus {
-    /// The officer receives a share of the reset key of every user whose password is set from now on. Also the value
-    /// for all officers under other policies.
+    /// The officer receives a share of the reset key of every user whose password is set from now on. Under reset
+    /// policies other than `quorum`, all officers have this status.
     #[default]
     Shareholder,
     /// The officer has a temporary password, which another officer knows.
@@ -99,7 +99,7 @@ impl ResetKeyId {
     }
 }
 
-/// Earlier reset keys, each encrypted as the officer received it.
+/// An officer's copies of earlier reset keys, each still in the encrypted form in which the officer received it.
 pub type FormerResetKeys = Vec<(ResetKeyId, Vec<u8>)>;
 
 pub fn encode_former_reset_keys(former: &FormerResetKeys) -> Option<Value> {
@@ -119,7 +119,7 @@ pub fn decode_former_reset_keys(value: Option<&Value>) -> Option<FormerResetKeys
     all.iter().map(one).collect()
 }
 
-/// Shares of a reset key, each encrypted, with the officer who holds or gave it.
+/// Encrypted Shamir shares of a reset key, each paired with the id of the officer who holds or contributed the share.
 pub type EncryptedShares = Vec<(Id, Vec<u8>)>;
 
 /// A pending request for a reset.

@@ -43,7 +43,7 @@ pub(in crate::token) trait ReadTokenRecord: ReadRecords {
         Ok((record.header, fields))
     }
 
-    /// A field as bytes; empty when it is absent.
+    /// Returns a field of the token record as bytes, which are empty if the field is absent.
     fn token_field(&self, field: u64) -> Result<Vec<u8>> {
         Ok(self.token_record()?.1.bytes(field).to_vec())
     }
@@ -73,7 +73,7 @@ pub(in crate::token) fn reset_policy_in(fields: &Object) -> Result<ResetPolicy> 
 }
 
 impl WriteTransaction<'_> {
-    /// Sets a field of the token's own record, or removes it.
+    /// Sets a field of the token record, or removes the field if `value` is `None`.
     pub(in crate::token) fn set_token_field(&mut self, field: u64, value: Option<Value>) -> Result<()> {
         let (header, mut fields) = self.token_record()?;
         match value {

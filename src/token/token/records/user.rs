@@ -1,6 +1,6 @@
 //! The user record. Its fields have numeric tags, and are encoded like an object's attributes.
 //!
-//! User records and the token record share one space of tags. 19, 21, 29 and all from 33 up are free.
+//! User records and the token record share one range of field tags. Tags 19, 21, 29, and 33 and above are unused.
 
 use crate::store::{BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::records::earlier_keys::EarlierKeys;
@@ -30,20 +30,21 @@ const PASSES: u64 = 5;
 const KEYS: u64 = 6;
 /// The X25519 public key.
 const PUBLIC: u64 = 7;
-/// The user keys under the reset key: as [`KEYS`] with "user keys for reset" (92 bytes), or by HPKE (112 bytes). Empty for
-/// officers, and with policy `destroys`.
+/// The user keys, escrowed under the reset key. They are encrypted either like [`KEYS`] with the associated data "user
+/// keys for reset" (92 bytes), or with HPKE (112 bytes). The field is empty for officers, and under reset policy
+/// `destroys`.
 const ESCROWED_KEYS: u64 = 8;
-/// An officer's copy of the reset key of policy `keeps`, by HPKE.
+/// An officer's copy of the token's reset key (reset policy `keeps`), encrypted to the officer with HPKE.
 const RESET_KEY: u64 = 9;
 const FAILURES: u64 = 10;
-/// The credential version. It is incremented with each new password, so that verification of an earlier password is not
-/// accepted for the current one.
+/// The credential version, which is incremented with each new password. It ensures that a successful check of an
+/// earlier password does not count for the current one.
 const CREDENTIAL_VERSION: u64 = 11;
 // 12, 13 and 15 are fields of the token record (`token.rs`). 14 used to count password attempts in progress; old
 // records may have it, and it is ignored.
 /// Shares of the user's reset key, each encrypted for an officer.
 const RESET_SHARES: u64 = 16;
-/// The pending request for a reset; absent for none.
+/// The pending password reset request. The field is absent if there is none.
 const REQUEST: u64 = 17;
 /// An officer's [`ShareholderStatus`], as a number. Absent for a shareholder.
 const SHAREHOLDER_STATUS: u64 = 18;
@@ -51,26 +52,31 @@ const SHAREHOLDER_STATUS: u64 = 18;
 pub const AUDIT_KEY: u64 = 20;
 /// Present when the user chose the password. (22 and 27 are fields of the token's own record: `resets.rs`.)
 const OWN_PASSWORD: u64 = 23;
-/// Links to earlier keys, and unlinked keys (`earlier_keys.rs`). Absent for none.
+/// The links to the user's earlier keys; the next field holds the unlinked keys (`earlier_keys.rs`). Each field is
+/// absent when empty.
 const EARLIER_KEY_LINKS: u64 = 24;
 const UNLINKED_KEYS: u64 = 25;
-/// Which reset key of the token (policy `keeps`) fields 8 and 9 belong to. Absent for the first one.
+/// The id of the token's reset key (policy `keeps`) that `ESCROWED_KEYS` and `RESET_KEY` refer to. The field is absent
+/// for the token's first reset key.
 const RESET_KEY_ID: u64 = 26;
-/// Up to 16 earlier reset keys that an officer received, each as fields 26 and 9. Absent for none.
+/// Up to 16 earlier reset keys that an officer received, each stored as its id and its HPKE ciphertext. The field is
+/// absent if there are none.
 const FORMER_RESET_KEYS: u64 = 28;
 /// A 16-byte tag for each wrong password counted in [`FAILURES`] (`accounts/failures.rs`). Absent if there are none.
 const FAILURE_TAGS: u64 = 31;
-/// When an officer last locked the user, in milliseconds since 1970; 0 for never. Builds up to 02bb76b drop it.
+/// When an officer last locked the user, in Unix milliseconds, or 0 for never. Builds up to commit 02bb76b drop this
+/// field when they rewrite the record.
 const LAST_LOCK: u64 = 32;
 
-/// Identifies a wrong password that was counted.
+/// Identifies one wrong password that was counted as a failed login.
 pub type FailureTag = [u8; 16];
 
 /// The failure count that marks a user as locked by an officer. Wrong passwords can never reach it.
 const LOCKED_BY_OFFICER: u32 = u32::MAX;
 
-/// How much a key renewal by the user raises the record's strictness. It outweighs any concurrent changes by officers
-/// on other hosts: each password reset or unlock adds 2, and a lock adds 1 while it lasts.
+/// How much the record's strictness (its priority in replication conflicts) rises when the user gets new keys. The
+/// value is large enough to beat any concurrent changes by officers on other hosts: each password reset or unlock adds
+/// 2, and a lock adds 1 while it lasts.
 const KEY_RENEWAL_STRICTNESS: u32 = 1 << 10;
 
 /// A decrypted user record.
@@ -93,10 +99,11 @@ pub struct User {
     /// The number of wrong passwords since the last correct one.
     pub failures: u32,
     pub failure_tags: Vec<FailureTag>,
-    /// The time of the last lock by an officer that this version knows of. `None` if an older build wrote it.
+    /// When an officer last locked the user, as far as this version of the record knows. It is `None` if an older build
+    /// wrote the record.
     pub last_lock: Option<u64>,
     pub credential_version: u64,
-    /// Whether the password is temporary: someone else set it, or may know the keys that it protects.
+    /// Whether the password is temporary, because someone else set it or may know the keys that it protects.
     pub has_temporary_password: bool,
 }
 
@@ -190,7 +197,7 @@ impl User {
         })
     }
 
-    /// Writes the next version.
+    /// Increments the record's version and writes the record.
     pub fn save(&mut self, change: &mut WriteTransaction<'_>) -> Result<()> {
         self.header.version += 1;
         let bytes = |bytes: &[u8]| Value::Bytes(bytes.to_vec());
@@ -259,8 +266,8 @@ impl User {
         Ok(())
     }
 
-    /// Clears the failures and raises the record's strictness to the next even number (odd means locked). This version
-    /// then wins a conflict against one in which another host counted failures concurrently.
+    /// Clears the failed logins, and raises the record's strictness (its priority in replication conflicts) to the next
+    /// even number; odd means locked. The unlock then wins over failed logins that another host counted concurrently.
     pub fn unlock(&mut self) {
         self.clear_failures();
         self.header.set_strictness((self.header.strictness() | 1) + 1);
@@ -271,8 +278,8 @@ impl User {
         self.failure_tags.clear();
     }
 
-    /// Raises the strictness after the user chose a password and got new keys. This version then wins a conflict
-    /// against any password that an officer set concurrently on another host.
+    /// Raises the record's strictness (its priority in replication conflicts) after the user chose a password and got
+    /// new keys. That password then wins over any that an officer set concurrently on another host.
     pub fn mark_keys_renewed(&mut self) {
         self.header.set_strictness(self.header.strictness() + KEY_RENEWAL_STRICTNESS);
     }
@@ -305,13 +312,14 @@ impl User {
         self.failures == LOCKED_BY_OFFICER
     }
 
-    /// Makes the strictness odd, so that a lock wins over failures that another host counted below the limit.
+    /// Marks the record as locked by making its strictness (its priority in replication conflicts) odd. The lock then
+    /// wins over a concurrent version in which another host counted too few failed logins to lock the user.
     pub fn lock(&mut self) {
         self.header.set_strictness(self.header.strictness() | 1);
     }
 }
 
-/// Reads users from the token's file, or as a transaction sees them.
+/// Reads user records, either from the store or within a write transaction.
 pub(in crate::token) trait ReadUsers: ReadRecords {
     fn user(&self, id: Id) -> Result<Option<User>> {
         self.load(RecordKind::User, id)?.map(|record| self.decrypt_user(&record)).transpose()

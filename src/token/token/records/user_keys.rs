@@ -21,9 +21,10 @@ const RESET_SHARE_INFO: &[u8] = b"strongroom share of a reset key";
 const SHARED_DATA_KEY_INFO: &[u8] = b"strongroom shared data key";
 const ESCROW_INFO: &[u8] = b"strongroom user keys for reset";
 const EARLIER_KEYS_INFO: &[u8] = b"strongroom earlier user keys";
-/// The length of a data key wrapped under U. A longer one is an HPKE ciphertext.
+/// The length in bytes of a data key that is wrapped under the user's own wrapping key. A longer value is an HPKE
+/// ciphertext.
 pub const OWN_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + TAG_LENGTH;
-/// The length of user keys wrapped under a reset key. Longer ones are an HPKE ciphertext.
+/// The length in bytes of user keys that are wrapped under a reset key. A longer value is an HPKE ciphertext.
 const WRAPPED_USER_KEYS_LENGTH: usize = NONCE_LENGTH + 64 + TAG_LENGTH;
 
 /// Returns whether a data key was wrapped by the user who holds it. Otherwise someone else may have encrypted it to the
@@ -32,13 +33,14 @@ pub fn is_self_wrapped(wrapped: &[u8]) -> bool {
     wrapped.len() == OWN_DATA_KEY_LENGTH
 }
 
-/// Returns whether escrowed keys were wrapped with the reset key itself. Anyone can encrypt to its public key, so that
-/// form does not authenticate the keys.
+/// Returns whether escrowed keys were wrapped with the secret reset key, rather than encrypted to its public key. Only
+/// the first form proves that the keys are authentic, because anyone can encrypt to a public key.
 pub fn is_under_reset_key(wrapped: &[u8]) -> bool {
     wrapped.len() == WRAPPED_USER_KEYS_LENGTH
 }
 
-/// Encrypts a key under another one, bound to `purpose`. The result is nonce, ciphertext and tag.
+/// Encrypts a key with AES-GCM, using `purpose` as the associated data. The result consists of nonce, ciphertext and
+/// tag.
 pub fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
     let mut wrapped = vec![0; NONCE_LENGTH + plain.len() + TAG_LENGTH];
     let (nonce, sealed) = wrapped.split_at_mut(NONCE_LENGTH);
@@ -113,7 +115,7 @@ impl KdfParams {
 /// The secrets of a user.
 #[derive(Clone)]
 pub struct UserKeys {
-    /// U: encrypts the data keys of the user's own objects.
+    /// The user's symmetric wrapping key (U), which encrypts the data keys of the user's own objects.
     pub wrapping_key: Secret,
     /// The X25519 private key, which decrypts what others encrypt for this user.
     pub private: Secret,
@@ -126,7 +128,7 @@ impl UserKeys {
         Ok(UserKeys { wrapping_key: Secret::random(32)?, private, public })
     }
 
-    /// Encrypts both secrets together under the KEK.
+    /// Encrypts the wrapping key and the private key together under the password-derived KEK.
     pub fn wrap(&self, kek: &Secret) -> Result<Vec<u8>> {
         wrap(kek, b"user keys", &self.secret_bytes())
     }
@@ -142,7 +144,7 @@ impl UserKeys {
         unwrap(kek, b"user keys", wrapped).is_ok()
     }
 
-    /// Like `unwrap`, for a ciphertext whose public key was computed earlier.
+    /// Decrypts the keys like `unwrap`, but takes a public key that was computed earlier instead of recomputing it.
     pub fn unwrap_with_public_key(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
         Self::with_public(&unwrap(kek, b"user keys", wrapped)?, |_| Ok(public))
     }
@@ -155,7 +157,8 @@ impl UserKeys {
         Self::with_public(secret_bytes, hpke::public_key)
     }
 
-    /// Builds the keys from both secrets, using `public` to obtain the public key.
+    /// Builds the keys from the concatenated wrapping key and private key. The callback `public` returns the public key
+    /// for the private key.
     fn with_public(secret_bytes: &Secret, public: impl Fn(&Secret) -> Result<[u8; 32]>) -> Result<UserKeys> {
         let (wrapping_key, private) = secret_bytes.split_at_checked(32).ok_or(Error::EncryptedDataInvalid)?;
         let private = Secret::from(private);
@@ -167,7 +170,7 @@ impl UserKeys {
         if self.public == *public { Ok(self) } else { Err(Error::EncryptedDataInvalid) }
     }
 
-    /// Encrypts the data key of an object for the user whose keys these are.
+    /// Wraps an object's data key under this user's own wrapping key.
     pub fn wrap_data_key(&self, object: Id, grantee: Id, data_key: &Secret) -> Result<Vec<u8>> {
         wrap(&self.wrapping_key, &data_key_purpose(object, grantee), data_key)
     }
@@ -182,12 +185,12 @@ impl UserKeys {
         }
     }
 
-    /// Encrypts both secrets under the reset key.
+    /// Escrows the wrapping key and the private key by encrypting them under the secret reset key.
     pub fn wrap_for_reset(&self, reset: &Secret) -> Result<Vec<u8>> {
         wrap(reset, b"user keys for reset", &self.secret_bytes())
     }
 
-    /// Escrows both secrets using only the reset key's public key.
+    /// Escrows the wrapping key and the private key by encrypting them to the public key of the reset key.
     pub fn encrypt_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
         hpke::seal(reset, ESCROW_INFO, &self.public, &self.secret_bytes())
     }
@@ -202,7 +205,7 @@ impl UserKeys {
         Self::from_secret_bytes(&secret_bytes?)?.check_public_key(&public)
     }
 
-    /// Encrypts these keys for later ones of the same user.
+    /// Encrypts these keys to a later public key of the same user, so that the user can still decrypt older data.
     pub fn encrypt_for_successor(&self, user: Id, later: &[u8; 32]) -> Result<Vec<u8>> {
         hpke::seal(later, EARLIER_KEYS_INFO, &[&user.0[..], &self.public].concat(), &self.secret_bytes())
     }

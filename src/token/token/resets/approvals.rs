@@ -164,7 +164,7 @@ impl Token {
         })
     }
 
-    /// Withdraws a request, with its approvals. Any officer may.
+    /// Withdraws a reset request together with its approvals. Any officer may do this.
     pub fn cancel_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         self.change_request(officer, name, Event::ResetCanceled, |_, user, _| {

@@ -52,8 +52,9 @@ impl ResetKey {
         Ok(())
     }
 
-    /// Escrows a user's keys under this reset key. Keys that were escrowed to a public key keep that form, because
-    /// nothing proves that they are the user's.
+    /// Escrows a user's keys under this reset key. Keys that were previously encrypted to a reset public key are again
+    /// encrypted to the public key. Wrapping them with the secret key would mark them as authentic, and nothing proves
+    /// that they are the user's.
     pub fn escrow(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
         let is_authenticated =
             user.escrowed_keys.is_empty() || user_keys::is_under_reset_key(&user.escrowed_keys);
@@ -86,7 +87,8 @@ impl Login {
     /// Decrypts a reset key that was encrypted for this officer.
     fn decrypt_stored_reset_key(&self, record: &User, sealed: &[u8]) -> Option<Secret> {
         let take = |keys: &UserKeys| keys.decrypt_reset_key(sealed).ok();
-        // A host that had not received the officer's new keys encrypted it for the old ones.
+        // Try the officer's earlier keys too: a host that had not yet received the officer's new keys may have
+        // encrypted the reset key for the old ones.
         take(&self.keys).or_else(|| record.earlier_keys.open(self.user, &self.keys).iter().find_map(take))
     }
 
@@ -104,7 +106,8 @@ impl Login {
 }
 
 impl User {
-    /// Whether one of these reset keys proves that the present keys are the user's.
+    /// Returns whether the user's current keys were wrapped with one of these secret reset keys, which proves that they
+    /// are authentic.
     pub(in crate::token) fn is_authenticated_by(&self, reset: &[ResetKey]) -> bool {
         let opens = |reset: &ResetKey| {
             UserKeys::unwrap_for_reset(&reset.secret, &self.escrowed_keys, self.public).is_ok()
@@ -112,14 +115,15 @@ impl User {
         user_keys::is_under_reset_key(&self.escrowed_keys) && reset.iter().any(opens)
     }
 
-    /// Like [`User::link_by_reset_key`], but only if a reset key authenticates the user's current keys. Otherwise
-    /// linking is left to the user's next login.
+    /// Adds recoverable earlier keys to the user's key history like [`User::link_by_reset_key`], but only if a reset
+    /// key authenticates the user's current keys. Otherwise this is left to the user's next login.
     pub(in crate::token) fn link_if_authenticated(&mut self, reset: &[ResetKey]) -> Result<bool> {
         if self.is_authenticated_by(reset) { self.link_by_reset_key(reset) } else { Ok(false) }
     }
 
-    /// Links the unlinked keys that one of these reset keys decrypts, and returns whether there were any. Use it only
-    /// on an officer's explicit request: anyone who can write the file could have replaced the user's current keys.
+    /// Decrypts the user's unlinked earlier keys with these reset keys, and re-encrypts them for the user's current
+    /// keys. Returns whether any were decrypted. Call this only on an officer's explicit request, because anyone who
+    /// can write the file could have replaced the user's current keys.
     pub(in crate::token) fn link_by_reset_key(&mut self, reset: &[ResetKey]) -> Result<bool> {
         let open = |one: &UnlinkedKeys| {
             let with = |reset: &ResetKey| {
@@ -132,7 +136,7 @@ impl User {
         Ok(!found.is_empty())
     }
 
-    /// Keeps an earlier reset key beside an officer's present one.
+    /// Stores an earlier reset key in an officer's record, in addition to the current one.
     pub fn keep_former_reset_key(&mut self, key_id: ResetKeyId, sealed: Vec<u8>) {
         let known =
             key_id == self.reset_key_id || self.former_reset_keys.iter().any(|(one, _)| *one == key_id);

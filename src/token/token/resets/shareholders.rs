@@ -92,7 +92,8 @@ pub fn request_shareholder_status(
     }
 }
 
-/// Adds an approval. The last one that is needed makes the officer a shareholder.
+/// Records a shareholder's approval of a new shareholder. Once the threshold is reached, `officer` becomes a
+/// shareholder.
 pub fn approve(
     change: &mut WriteTransaction<'_>,
     approving: &Arc<Login>,

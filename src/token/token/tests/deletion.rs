@@ -20,7 +20,7 @@ fn deleted_user_is_logged_out_in_every_process() {
     let kept = session_key(&there, &alice);
     assert!(there.key(access(&alice), kept).is_ok() && there.key(access(&alice), stored).is_ok());
 
-    // She owns objects, so deleting her requires `destroy`.
+    // Alice owns objects, so she can only be deleted together with them.
     assert_eq!(here.delete_user(access(&officer), "alice", false), Err(Error::ActionProhibited));
     assert!(there.key(access(&alice), stored).is_ok());
     assert_eq!(here.delete_user(access(&officer), "alice", true), Ok(1));
@@ -64,7 +64,7 @@ fn last_officer_cannot_be_deleted() {
     here.create_user(access(&first), "second", Role::Officer, b"pw-second").unwrap();
     let second = there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
     assert_eq!(there.delete_user(access(&second), "so", false), Ok(0));
-    // This process has not seen it yet.
+    // This process has not yet seen that its officer was deleted, but its writes must fail anyway.
     assert_eq!(here.delete_user(access(&first), "second", false), Err(Error::UserNotLoggedIn));
     assert_eq!(here.create_user(access(&first), "x", Role::User, b"pw-x"), Err(Error::UserNotLoggedIn));
     let user = there.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();

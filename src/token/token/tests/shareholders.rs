@@ -17,8 +17,8 @@ pub fn officer(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::Officer, name)
 }
 
-/// Has `by` create an officer, who then replaces the temporary password with the same text, so the attacker still knows
-/// it.
+/// Creates an officer on behalf of `by`. The new officer then "changes" the temporary password to the same text, so
+/// `by` still knows it.
 fn create_officer(token: &Token, by: &Arc<Login>, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}");
     token.create_user(access(by), name, Role::Officer, password.as_bytes()).unwrap();
@@ -47,8 +47,8 @@ fn single_officer_cannot_form_a_quorum() {
     let fixture = fixture_with_objects(QUORUM, &["other", "third"]);
     let token = fixture.open_token();
     let so = officer(&token, "so");
-    // The officer `so` creates two more, who choose passwords. They can manage users, but await approval as
-    // shareholders.
+    // The officer `so` creates two more officers, who choose their own passwords. They can manage users, but need
+    // approval to become shareholders.
     let made: Vec<_> = ["eve", "mallory"].map(|name| create_officer(&token, &so, name)).into();
     for name in ["eve", "mallory"] {
         assert_eq!(shareholder_status(&token, name), Some(ShareholderStatus::AwaitingApproval));
@@ -57,7 +57,8 @@ fn single_officer_cannot_form_a_quorum() {
             assert_eq!(token.approve_reset(access(by), name).err(), REFUSED, "{name} by {}", by.name);
         }
     }
-    // They request and approve for themselves and each other, which still yields only one approval by a shareholder.
+    // The three officers request and approve for each other, but only the approval of `so`, the one shareholder,
+    // counts.
     token.request_reset(access(&made[0]), "eve").unwrap();
     token.approve_reset(access(&so), "eve").unwrap();
     assert_eq!(token.approve_reset(access(&so), "eve").err(), REFUSED);
@@ -122,7 +123,7 @@ fn deleting_or_resetting_an_officer_cancels_their_approvals() {
         token.request_reset(access(&officer(&token, leaving)), "eve").unwrap();
         token.request_reset(access(&so), "alice").unwrap();
         approve(leaving, "alice").unwrap();
-        // The officer is deleted, or gets a password from `so`.
+        // `so` either deletes the officer or resets the officer's password.
         if leaving == "third" {
             token.delete_user(access(&so), leaving, false).unwrap();
         } else {
@@ -207,7 +208,8 @@ fn deleted_officer_cannot_decrypt_later_objects() {
     insert(&token, access(&late), key("late's", true)).unwrap();
     attacker.reload();
     assert_eq!(attacker.decryptable_objects(), (2, 3), "what he could open before");
-    // The users whose keys the former officer copied get new ones, and a later reset does not expose these either.
+    // The users whose keys the former officer copied get new keys. A later password reset must not expose the new keys
+    // to that officer either.
     for name in ["alice", "user"] {
         let password = format!("pw-{name}");
         token.set_pin(access(&login(&token, Role::User, name)), password.as_bytes(), b"her-own").unwrap();

@@ -31,7 +31,7 @@ fn grantee_can_only_find_and_use_a_shared_key() {
     insert(&here, access(&alice), key("unshared", true)).unwrap();
     assert!(there.find(access(&bob), &label_template("hers")).unwrap().is_empty());
     here.share(access(&alice), hers, &["bob"]).unwrap();
-    // By label, by an attribute that every key has, and without any attribute.
+    // The grantee can find the key by its label, by its class, and with an empty template.
     let found = there.find(access(&bob), &label_template("hers")).unwrap();
     assert_eq!(found.len(), 1);
     let class = vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];

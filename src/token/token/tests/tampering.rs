@@ -11,9 +11,9 @@ use strongroom_model::config::ResetPolicy;
 /// What the attacker changes in a user's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attack {
-    /// Only the public key. The user's password remains valid.
+    /// The attacker replaces only the public key. The user's password remains valid.
     PublicKey,
-    /// The keys and the password, as a compromised cluster member could replace them.
+    /// The attacker replaces the user's keys and password, as a compromised cluster member could.
     Everything,
 }
 
@@ -56,7 +56,7 @@ impl Attacker {
     }
 }
 
-/// The user chooses a password, which brings new keys.
+/// Changes the user's temporary password, which generates new keys for the user.
 fn choose_password(token: &Token, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}").into_bytes();
     token.set_pin(access(&login(token, Role::User, name)), &password, &password).unwrap().expect("new keys")
@@ -121,7 +121,8 @@ fn forged_public_key_exposes_only_newly_shared_objects() {
         can_use_key(&again, &alice, "early")
             && can_use_key(&again, &login(&again, Role::User, "bob"), "hers")
     );
-    // A known gap in the threat model: bob cannot detect that her record is forged.
+    // This is a known gap in the threat model: when bob shares a key, he cannot detect that alice's public key is
+    // forged.
     let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
     assert!(!attacker.can_decrypt_anything(&token));
     token.share(access(&bob), late, &["alice"]).unwrap();
@@ -142,8 +143,8 @@ fn compromised_member_cannot_obtain_user_keys() {
     assert_eq!(there.user("alice").unwrap().unwrap().failures, 0);
     let officer = there.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert!(!attacker.can_decrypt_anything(&token));
-    // Recovery: a new password generates keys that only alice has, and the former password then unlocks the earlier
-    // ones.
+    // To recover, alice chooses a new password, which generates keys that only she has. Her former password then
+    // unlocks her earlier keys.
     there.reset_password(access(&officer), "alice", b"pw-reset").unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-reset").unwrap();
     assert_eq!(
@@ -173,8 +174,8 @@ fn pin_with_unknown_user_name_locks_no_account() {
         let user = token.user(name).unwrap().unwrap();
         assert_eq!((user.failures, user.locked), (0, false));
     }
-    // A password may itself look like `name:password`. It is accepted until too many such PINs have failed, and always
-    // when prefixed with the user's name.
+    // A password may itself look like `name:password`. Such a password is accepted on its own until too many PINs of
+    // that form have failed. It is always accepted when prefixed with the user's name.
     let user = login(&token, Role::User, "user");
     token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
     let guess =
@@ -243,7 +244,8 @@ fn search_returns_callers_own_objects_first() {
         |token: &Token, login: &Arc<Login>| token.find(access(login), &label_template("backup")).unwrap()[0];
     assert_eq!(first(&there, &alice), hers);
     assert!(there.is_created_by_caller(access(&alice), hers).unwrap());
-    // Key renewal re-encrypts everything, but transferred objects must not become the user's own creations.
+    // Renewing alice's keys re-encrypts all her objects. Objects that were transferred to her must still not count as
+    // created by her.
     let alice = there.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
     let found = there.find(access(&alice), &label_template("backup")).unwrap();
     let own =

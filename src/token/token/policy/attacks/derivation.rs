@@ -10,9 +10,9 @@ use strongroom_model::config::AllowedSwitches;
 use strongroom_model::mechanism::{self, Key, Mechanism, ParamShape, tls12};
 use strongroom_model::object::{Template, Value};
 
-/// Adds the required protection to a derived key's template. If the secret base key's value is hidden, the new key is
-/// sensitive. If the base key is not extractable, or only under trusted keys, the new key can be wrapped only under
-/// trusted keys. These rules do not apply to key agreement, which yields a new secret.
+/// Adds the required protection to a derived key's template. If the base key is a sensitive or non-extractable secret
+/// key, the new key is made sensitive. If the base key is non-extractable or has CKA_WRAP_WITH_TRUSTED, the new key can
+/// be wrapped only under trusted keys. These rules do not apply to key agreement, which yields a new secret.
 pub fn derived_key_template(allowed: AllowedSwitches, base: &Key, template: Template) -> Result<Template> {
     let from = base.object();
     if from.class() != CKO_SECRET_KEY {
@@ -30,8 +30,8 @@ pub fn derived_key_template(allowed: AllowedSwitches, base: &Key, template: Temp
 }
 
 /// Restricts the template of an intermediate key: the output of HKDF-Extract, or the digest that HMAC substitutes for a
-/// long key. Such a key may only derive, because any other usage would reveal what its base key derives in a single
-/// call.
+/// long key. Such a key may only be used for derivation. With any other usage, an attacker could use it to compute the
+/// keys that are derived directly from the base key.
 pub fn intermediate_key_template(
     allowed: AllowedSwitches,
     base: &Key,
@@ -52,15 +52,16 @@ pub fn intermediate_key_template(
     merge_required_attributes(template, &imposed)
 }
 
-/// Minimum length in bytes (112 bits). A shorter key can be brute-forced, with CKA_CHECK_VALUE confirming the guess.
+/// The minimum length of a derived key, in bytes (112 bits). An attacker could brute-force a shorter key, and use
+/// CKA_CHECK_VALUE to confirm the guess.
 const MIN_DERIVED_KEY_LENGTH: usize = 14;
 
 /// Checks that a key of `length` bytes may be derived from `source`. The length must be a multiple of `unit`; `None`
 /// means the mechanism's full output.
 ///
-/// A short output is a prefix of a long one, so short keys would reveal a long key byte by byte. So would two keys
-/// whose lengths differ by one byte: the attacker derives again from the longer key, and compares the result with that
-/// from the shorter key plus a guessed byte.
+/// A short derived key is a prefix of a longer one, so very short keys would reveal a long key byte by byte. Two keys
+/// whose lengths differ by one byte are unsafe too. The attacker appends a guessed byte to the shorter key, derives
+/// from both keys, and knows that the guess is right when the results match.
 pub fn check_derived_length(
     allowed: AllowedSwitches,
     source: &Key,
@@ -78,8 +79,8 @@ pub fn check_derived_length(
     reject_if_enforced(allowed, Rule::LongDerived, Error::KeySizeRange, reason)
 }
 
-/// Checks that this key may key the cipher or HMAC of a derivation. It may not if its other usages would reveal the
-/// result.
+/// Checks that a key may be used as the cipher or HMAC key of a derivation. This is rejected if the key's other usages
+/// would let the caller compute the derived value.
 pub fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
     // TLS uses different labels for derivation and for MACs, so these MACs reveal nothing.
     let is_domain_separated =

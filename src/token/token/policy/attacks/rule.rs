@@ -18,7 +18,7 @@ pub(super) fn is_enforced(allowed: AllowedSwitches, rule: Rule) -> bool {
 thread_local! {
     /// The rule that the attack search has disabled.
     pub static DISABLED_RULE: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
-    /// A bit for each rule that was consulted.
+    /// A bit mask of the rules that `is_enforced` was called for.
     pub static CONSULTED_RULES: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
 }
 

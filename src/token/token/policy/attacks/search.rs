@@ -40,7 +40,7 @@ use kinds::SearchGrid;
 use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::{self, Mechanism};
 
-/// The key sizes in bits that the attacker is assumed to brute-force: none, or up to 128.
+/// The two attacker strengths that are searched: no brute force at all, and brute force of keys of up to 128 bits.
 const BRUTE_FORCE_BITS: [u64; 2] = [0, 128];
 
 /// Searches until a key is compromised or a fixed point is reached. Also returns the shortest attack, if any.
@@ -102,8 +102,8 @@ fn default_rules_leak_no_key_with_individual_usages() {
     assert_no_attack(SearchGrid::Fine, &BRUTE_FORCE_BITS);
 }
 
-/// Two switches are exempt: weak RSA keys and triple DES are broken by offline computation, which the search does not
-/// model.
+/// Checks that the search finds an attack for each `[slot.allow]` switch. The switches for weak RSA keys and triple DES
+/// are exempt, because those keys are broken by offline computation, which the search does not model.
 #[test]
 #[ignore = "15 s without optimisation: ci/test"]
 fn each_switch_enables_an_attack() {
@@ -115,7 +115,7 @@ fn each_switch_enables_an_attack() {
     }
 }
 
-/// Simulates a new mechanism whose table row omits the switch that it requires.
+/// Simulates the mistake of adding a mechanism to the table without the `[slot.allow]` switch that should guard it.
 #[test]
 #[ignore = "2 s without optimisation: ci/test"]
 fn mechanism_without_its_switch_enables_an_attack() {

@@ -16,10 +16,11 @@ pub struct DerivationSources<K> {
     pub base: K,
     pub inputs: Vec<K>,
     mechanism: &'static Mechanism,
-    /// Whether the new key contains its sources verbatim ([`contains_source_bytes`]). It then inherits the restrictions
-    /// of each (§6.43).
+    /// Whether the new key contains bytes of its source keys verbatim ([`contains_source_bytes`]). If so, it inherits
+    /// the restrictions of every source key (§6.43).
     contains_sources: bool,
-    /// Whether the new key is an intermediate value, from which keys follow that the base key also derives in one call.
+    /// Whether the new key is an intermediate value, such as the output of HKDF-Extract. Its holder could compute keys
+    /// that are otherwise derived directly from the base key.
     is_intermediate: bool,
     /// Whether SP 800-108's rules apply (§6.42): the new key is always-sensitive, or never-extractable, if any source
     /// is.
@@ -62,9 +63,10 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     ) -> Result<DerivationSources<K>> {
         let is_intermediate = match params {
             Params::Hkdf { extract, expand, .. } => *extract && !expand,
-            // These mechanisms compute digests.
+            // These mechanisms hash the base key. For a long key, that digest is what HMAC uses in its place.
             Params::None | Params::MacLength(_) => base.value().len() > MIN_HMAC_BLOCK_SIZE,
-            // An attacker who knows the cipher's key can choose data that cancels out.
+            // With a cipher-based MAC, an attacker who knows the cipher key can choose data that cancels out, leaving a
+            // value that depends on the source key alone.
             _ => params.prf_key_input().is_some_and(|over| over.keys_only || over.is_cipher_mac),
         };
         let (contains_sources, inherits_from_any) =
@@ -91,15 +93,15 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         std::iter::once(&self.base).chain(&self.inputs)
     }
 
-    /// Returns the keys that key the cipher or HMAC of the derivation.
+    /// Returns the source keys that the derivation uses as its cipher or HMAC key.
     fn prf_keys(&self, params: &Params) -> &[K] {
         match params {
             _ if self.contains_sources => &[],
-            // The salt, if it is a key.
+            // HKDF-Extract uses the salt as its HMAC key, and `inputs` holds the salt if it is a key object.
             Params::Hkdf { extract: true, .. } => &self.inputs,
             Params::Ike(ike) if ike.data_as_key => &[],
-            // These mechanisms compute digests. That matters only for a long key, which HMAC replaces with the same
-            // digest.
+            // These mechanisms only hash the base key. That matters only for a long key, because HMAC replaces such a
+            // key with the same digest.
             Params::None | Params::MacLength(_) if !self.is_intermediate => &[],
             _ => std::slice::from_ref(&self.base),
         }
@@ -157,10 +159,12 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
             return Ok(());
         }
         let unit = match key_count {
-            // Further keys can be derived from it, either directly or after it is exported and unwrapped again.
+            // The new key can be the base of further derivations, either directly or after it is wrapped and unwrapped
+            // again.
             _ if new.flag(CKA_DERIVE) || new.flag(CKA_EXTRACTABLE) => 8,
             1 => 1,
-            // Its length determines where the next key starts. TLS derives two keys of each length.
+            // When one call derives several keys, each key's length determines where the next starts in the output. TLS
+            // derives two keys of each length, so a unit of 4 shifts the later keys by 8 bytes.
             _ if tls12::is_tls_derivation(self.mechanism) => 4,
             _ => 8,
         };
@@ -177,7 +181,8 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         self.all().any(|key| imposed(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty()))
     }
 
-    /// Describes the derivation as a service for FIPS approval, using an unapproved source if there is one.
+    /// Describes the derivation for the FIPS approval check. If one of the source keys is not approved, the description
+    /// names that key.
     pub fn service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
         let service = |key| FipsService {
             mechanism: self.mechanism,

@@ -12,7 +12,8 @@ use strongroom_model::mechanism::{Key, Params, strength};
 use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin};
 use strongroom_model::object::{AttributeType, Object, Template, Value, search};
 
-/// Checks that a key may wrap sensitive keys or unwrap, which requires that it has no data usages as well.
+/// Checks that a key may unwrap, or wrap sensitive keys. A key may do so only if it cannot also encrypt, decrypt, sign
+/// or verify.
 fn check_key_management_only(allowed: AllowedSwitches, key: &Key) -> Result<()> {
     if !has_mixed_usages(key) {
         return Ok(());
@@ -35,8 +36,9 @@ pub fn check_extractable(key: &Key) -> Result<()> {
     Ok(())
 }
 
-/// Returns the maximum security strength of a key's bytes, in bits. An AES-XTS key counts half its length, since it is
-/// two keys. But one that was not generated here may hold a single key's bytes, unwrapped or derived a second time.
+/// Returns the maximum security strength of a key's bytes, in bits. An AES-XTS key normally counts half its length,
+/// since it consists of two keys. If it was not generated in the token, it counts in full: its bytes may be those of an
+/// ordinary key that was unwrapped or derived again as AES-XTS.
 fn max_strength_bits(key: &Key) -> u64 {
     let may_be_one = key.key_type() == Some(CKK_AES_XTS) && !key.flag(CKA_LOCAL);
     if may_be_one { strength::of_secret(key.size()) } else { strength::bits(key) }
@@ -102,8 +104,9 @@ pub fn check_wrap_params(allowed: AllowedSwitches, params: &Params) -> Result<()
     reject_if_enforced(allowed, Rule::LongTag, Error::MechanismParamInvalid, reason)
 }
 
-/// Adds the required protection to an unwrapped key's template. Its earlier protection is unknown, so it gets the most
-/// that an extractable key can have. A key unwrapped under a trusted key can be wrapped again only under trusted keys.
+/// Adds the required protection to an unwrapped key's template. The token cannot tell how the key was protected before
+/// it was wrapped, so an extractable key is made sensitive. A key unwrapped under a trusted key can be wrapped again
+/// only under trusted keys.
 fn protect_unwrapped_template(
     allowed: AllowedSwitches,
     unwrapping: &Key,
@@ -134,7 +137,8 @@ fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &
         let template = imposed(unwrapping, CKA_UNWRAP_TEMPLATE).filter(|_| only_from_outside);
         template.is_some_and(|template| template.contains(&(*usage, Value::Bool(false))))
     };
-    // A key with data usages cannot unwrap, and cannot derive anything that those usages would reveal.
+    // A key that can also encrypt, decrypt, sign or verify needs no protection here: other rules already stop it from
+    // unwrapping, and from deriving values that those operations would reveal.
     let unwraps = new.flag(CKA_UNWRAP) && has_cipher_mechanisms(new) && !has_any(new, &DATA_USAGES);
     let restricted =
         matches!(new.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if !list.is_empty());

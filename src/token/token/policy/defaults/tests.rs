@@ -146,8 +146,8 @@ fn only_rejected_defaults_are_skipped() {
     assert!(!has_attribute(&completed, CKA_WRAP), "a sensitive key that wraps could not leave");
 }
 
-/// The option is part of the policy summary, so that `cluster status` reports hosts on which a program would get
-/// different keys.
+/// The `defaults` option is part of the policy summary. This lets `cluster status` report hosts that would create keys
+/// with different attributes from the same template.
 #[test]
 fn defaults_option_appears_in_policy_summary() {
     let own = SlotConfig::for_test(std::path::Path::new("/nowhere"));

@@ -19,16 +19,18 @@ use strongroom_model::object::template::{self, CallerRole, Origin};
 /// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueOrigin {
-    /// Generated in the token, with a first handle of this shape.
+    /// Generated in the token. The field is the index of the `KeyShape` (the attribute set) that the key was generated
+    /// with.
     Generated(usize),
-    /// Chosen by the attacker.
+    /// The attacker chose the key value.
     Own,
-    /// Sent by a partner, wrapped under another value.
+    /// An external partner sent the key, wrapped under another key.
     Sent,
     Derived(usize, Derivation),
 }
 
-/// How a value was wrapped: the shapes of the wrapping handle and of the wrapped one. `None` if a partner wrapped it.
+/// Records how a key was wrapped, as the `KeyShape` indices of the wrapping key and of the wrapped key. It is `None` if
+/// an external partner did the wrapping.
 pub type WrapShapes = Option<(usize, usize)>;
 
 /// How the attacker obtained a handle.
@@ -38,9 +40,10 @@ pub enum HandleOrigin {
     Create,
     /// By modifying or copying an existing handle.
     Change,
-    /// By unwrapping under this value, using its handle of this shape.
+    /// By unwrapping. The fields are the unwrapping key's value index, its `KeyShape` index, and how the key was
+    /// wrapped.
     Unwrap(usize, usize, WrapShapes),
-    /// By deriving from this value, using its handle of this shape.
+    /// By derivation. The fields are the base key's value index, its `KeyShape` index, and the kind of derivation.
     Derive(usize, usize, Derivation),
 }
 
@@ -50,16 +53,19 @@ pub enum Disclosure {
     Own,
     /// By brute force, because the key is short enough.
     BruteForce,
-    /// By C_GetAttributeValue, with the handle of this shape.
+    /// By reading CKA_VALUE with C_GetAttributeValue. The field is the `KeyShape` index of the handle used.
     Read(usize),
-    /// It was wrapped under this value, which the attacker knows, or can decrypt with.
+    /// By decrypting the wrapped key. The first field is the index of the wrapping key, which the attacker either knows
+    /// or can use for decryption.
     Open(usize, WrapShapes),
-    /// Another usage of its base key is an oracle for it. The fields are the base key's value and shape.
+    /// By computing a derived key through another usage of its base key, such as signing. The fields are the base key's
+    /// value index and `KeyShape` index.
     Oracle(usize, usize),
     DerivedOffline(usize),
-    /// A mechanism leaks it, using a handle of this value and shape.
+    /// Through a leak in a mechanism. The numbers are the value index and `KeyShape` index of the key passed to the
+    /// mechanism.
     Leak(MechanismLeak, usize, usize),
-    /// A mechanism leaks it after it was wrapped under this value.
+    /// Through a leak in a wrapping mechanism. The number is the value index of the wrapping key.
     WrapLeak(MechanismLeak, usize, WrapShapes),
 }
 
@@ -75,11 +81,13 @@ pub struct KeyValue {
     derived: Vec<(Derivation, usize)>,
     wrapping: ShapeSet,
     unwrapping: ShapeSet,
-    /// The shape of a handle that can decrypt what was wrapped under this value.
+    /// The `KeyShape` index of a handle to this key that can decrypt the keys wrapped under it, if the attacker has
+    /// such a handle.
     pub decrypting_shape: Option<usize>,
 }
 
-/// What the attacker can do with handles of a set of shapes. Cached, because many values have the same set.
+/// What the attacker can do with a set of handles to one key. This depends only on the handles' attributes, so it is
+/// cached for the many keys that have the same set.
 #[derive(Default)]
 struct Capabilities {
     reachable_shapes: ShapeSet,
@@ -90,7 +98,7 @@ struct Capabilities {
     signs: Option<usize>,
     enciphers: Option<usize>,
     deriving: ShapeSet,
-    /// The shapes derivable from the handles in `deriving`, for each kind of derivation.
+    /// For each kind of derivation, the attribute sets that a key derived from a handle in `deriving` can have.
     derives: Vec<(Derivation, ShapeSet)>,
     faults: Vec<(Derivation, MechanismLeak, usize)>,
 }
@@ -105,13 +113,14 @@ pub enum TrustedKeyUsage {
 pub struct AttackSearch {
     pub shapes: ShapeTable,
     pub secrets: Vec<KeyValue>,
-    /// Pairs of values that partners sent: the second one is wrapped under the first.
+    /// The keys that external partners sent, as pairs of value indices (wrapping key, wrapped key).
     sent: Vec<(usize, usize)>,
     faults: MechanismLeaks,
     /// The largest key size in bits that the attacker can brute-force.
     brute_force_bits: u64,
     uses: HashMap<ShapeSet, Rc<Capabilities>>,
-    /// For each wrapping shape: how many shapes have been tested against it, and which of them it can wrap.
+    /// A cache, by the `KeyShape` index of a wrapping key: how many `KeyShape`s have been tested so far, and which of
+    /// them that key can wrap.
     wrappable_by: HashMap<usize, (usize, ShapeSet)>,
 }
 
@@ -200,7 +209,8 @@ impl AttackSearch {
         }
     }
 
-    /// A partner sends a secret under each key that only unwraps, and another one under that secret.
+    /// Models keys received from an external partner. For each unwrap-only key, the partner sends one key wrapped under
+    /// it, and a second key wrapped under the first.
     fn add_partner_keys(&mut self) {
         for parent in 0..self.secrets.len() {
             let ValueOrigin::Generated(shape) = self.secrets[parent].source else { continue };
@@ -386,8 +396,8 @@ impl AttackSearch {
             .collect()
     }
 
-    /// Returns whether the rules must keep a value secret. This covers hidden keys, keys from a partner once unwrapped,
-    /// and keys derived from a hidden key that the attacker does not know.
+    /// Returns whether the rules must keep a key value secret. This covers sensitive or non-extractable keys, a
+    /// partner's keys once they are unwrapped, and keys derived from such a key if the attacker does not know it.
     fn must_stay_secret(&self, value: usize) -> bool {
         let (mut root, mut direct) = (value, None);
         while let ValueOrigin::Derived(base, derivation) = self.secrets[root].source {

@@ -20,7 +20,7 @@ use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params};
 use strongroom_model::object::template::{self, CallerRole, ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 
-/// The flags that distinguish shapes, with their names in an attack trace.
+/// The boolean attributes that distinguish one `KeyShape` from another, with their names in an attack trace.
 const SHAPE_FLAGS: [(u64, &str); 14] = [
     (CKA_SENSITIVE, "SENSITIVE"),
     (CKA_EXTRACTABLE, "EXTRACTABLE"),
@@ -97,13 +97,13 @@ pub fn mechanism_row(mechanism: u64) -> &'static Mechanism {
 /// The ways in which one value can be derived from another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Derivation {
-    /// The HMAC of chosen data, as in HKDF-Expand.
+    /// The derived key is the HMAC of caller-chosen data, as in HKDF-Expand.
     Expand,
     /// HKDF-Extract, or another function that computes the same from a key alone.
     Extract,
-    /// The encryption of chosen data.
+    /// The derived key is the encryption of caller-chosen data.
     Cipher,
-    /// A copy of the same bytes.
+    /// The derived key is a copy of the base key's bytes.
     Copy,
     /// The digest that HMAC substitutes for a long key.
     Digest,
@@ -210,21 +210,24 @@ fn calls(derivation: Derivation) -> Vec<DerivationCall> {
     }
 }
 
-/// A query to the rules: which shapes can result from this one, with any template?
+/// A question to the key-protection rules: which attribute sets can a call produce from a given key, with any template?
+/// Keys are identified by their `KeyShape` index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum ShapeQuery {
     /// The results of C_SetAttributeValue and C_CopyObject.
     Change(usize),
-    /// The results of unwrapping a value of this kind (the first of its compatible kinds) under this shape.
+    /// The results of unwrapping. The fields are the unwrapping key, and the kind of the wrapped key (the first of its
+    /// compatible kinds).
     Unwrap(usize, KeyKind),
-    /// The results of deriving from this shape with one of the [`calls`].
+    /// The results of a derivation. The fields are the base key, the kind of derivation, and an index into its
+    /// [`calls`].
     Derive(usize, Derivation, usize),
 }
 
-/// The identity of a shape: its kind, its flags, and the sizes of its constraint attributes.
+/// What makes a `KeyShape` unique: the key kind, the boolean attributes, and the sizes of the constraint attributes.
 type ShapeIdentity = (KeyKind, u32, [usize; 3]);
 
-/// All shapes seen so far, with memoised rule results for them.
+/// Every `KeyShape` (a key's attributes without its value) seen so far, with memoised results of the rules.
 pub struct ShapeTable {
     pub allowed: AllowedSwitches,
     /// The token's mechanisms.
@@ -233,7 +236,7 @@ pub struct ShapeTable {
     material: HashMap<KeyKind, KeyMaterial>,
     pub all: Vec<KeyShape>,
     indices: HashMap<ShapeIdentity, usize>,
-    /// Each template begins with CKA_CLASS and CKA_KEY_TYPE.
+    /// The templates to try for each kind of key. Each begins with CKA_CLASS and CKA_KEY_TYPE.
     templates: HashMap<KeyKind, Rc<Vec<Template>>>,
     calls: HashMap<Derivation, Rc<Vec<DerivationCall>>>,
     memo: RuleMemo<ShapeQuery, Rc<ShapeSet>>,
@@ -300,8 +303,8 @@ impl ShapeTable {
         Some(self.intern(kind, object))
     }
 
-    /// Returns the shape that C_GenerateKey, C_GenerateKeyPair or C_CreateObject creates from a template, if the rules
-    /// accept it.
+    /// Returns the index of the `KeyShape` that C_GenerateKey, C_GenerateKeyPair or C_CreateObject creates from a
+    /// template, if the rules accept the template.
     pub fn create_shape(&mut self, kind: KeyKind, origin: Origin, mut template: Template) -> Option<usize> {
         let (class, key_type) = kind.class_and_type();
         match (origin, kind) {
@@ -341,23 +344,25 @@ impl ShapeTable {
         self.memo.insert(query, Rc::new(query_result))
     }
 
-    /// Returns the shapes reachable from this one by one C_SetAttributeValue or C_CopyObject with any attributes, or by
-    /// being retired in a rotation.
+    /// Returns the attribute sets that a key can have after one C_SetAttributeValue or C_CopyObject call, or after it
+    /// is retired by a rotation.
     pub fn shapes_after_change(&mut self, shape_index: usize) -> Rc<ShapeSet> {
         self.query_result(ShapeQuery::Change(shape_index))
     }
 
-    /// Returns whether one change or copy is known to turn shape `from` into `to`.
+    /// Returns whether a single C_SetAttributeValue or C_CopyObject call is known to turn the `KeyShape` at index
+    /// `from` into the one at `to`.
     pub fn is_copy(&self, from: usize, to: usize) -> bool {
         self.memo.get(ShapeQuery::Change(from)).is_some_and(|copies| copies.contains(to))
     }
 
-    /// The shapes that a value of this kind can get when it is unwrapped under a key of this shape.
+    /// Returns the attribute sets that a key of this kind can get when it is unwrapped under a key with the `KeyShape`
+    /// index `by`.
     pub fn unwraps(&mut self, by: usize, kind: KeyKind) -> Rc<ShapeSet> {
         self.query_result(ShapeQuery::Unwrap(by, kind.compatible_kinds()[0]))
     }
 
-    /// The shapes that can be derived from a key of this shape.
+    /// Returns the attribute sets that a key can get when it is derived from a key with the `KeyShape` index `base`.
     pub fn derives(&mut self, base: usize, derivation: Derivation) -> ShapeSet {
         let mut all = ShapeSet::default();
         for call in 0..self.calls[&derivation].len() {
@@ -366,7 +371,7 @@ impl ShapeTable {
         all
     }
 
-    /// The call that is known to derive the shape `to` from the shape `from`.
+    /// Returns the call that is known to derive a key with the `KeyShape` index `to` from one with the index `from`.
     pub fn call(&self, from: usize, derivation: Derivation, to: usize) -> Option<&DerivationCall> {
         let derives = |call: usize| {
             let answer = self.memo.get(ShapeQuery::Derive(from, derivation, call));
@@ -380,7 +385,8 @@ impl ShapeTable {
         let mut all = ShapeSet::default();
         for template in Rc::clone(&self.templates[&kind]).iter() {
             let flags = &template[2..];
-            // Skip templates without protection attributes: they leave those unchanged, which another template covers.
+            // Skip templates that omit the protection attributes. They leave the protection unchanged, and so does the
+            // template that repeats the current values.
             let lacks_protection = kind != RsaPublic && kind != EcPublic && flags[0].0 != CKA_SENSITIVE;
             if lacks_protection || flags.iter().any(|(_, value)| !matches!(value, Value::Bool(_))) {
                 continue;
@@ -401,7 +407,8 @@ impl ShapeTable {
         all
     }
 
-    /// Returns whether a key of shape `by` can wrap one of shape `shape_index`.
+    /// Returns whether one key can wrap another. `by` and `shape_index` are the `KeyShape` indices of the wrapping key
+    /// and the wrapped key.
     pub fn wraps(&self, by: usize, shape_index: usize) -> bool {
         let (by, key) = (&self.all[by], &self.all[shape_index]);
         by.wraps
@@ -461,8 +468,8 @@ impl ShapeTable {
         DerivationSources::new(self.allowed, mechanism, params, Some(32), base, inputs).ok()
     }
 
-    /// Returns a leak by which an attacker learns this shape's derived output piece by piece: as a data object, as a
-    /// key short enough to guess, or through two derivation keys whose lengths differ by one byte.
+    /// Returns a leak by which an attacker can learn, piece by piece, a value derived from the key `base`. The attacker
+    /// may derive a data object, a key short enough to guess, or two derivation keys whose lengths differ by one byte.
     pub fn piecewise_leak(&mut self, base: usize) -> Option<MechanismLeak> {
         if let Some(known) = self.piecewise_leaks.get(base) {
             return known;

@@ -13,9 +13,9 @@ pub enum KeyKind {
     Aes256,
     Aes128,
     Generic,
-    /// 96 bytes, long enough that HMAC replaces the key with its digest.
+    /// A generic secret of 96 bytes, long enough that HMAC replaces the key with its digest.
     LongGeneric,
-    /// 32 bytes: two keys of 128 bits.
+    /// An AES-XTS key of 32 bytes, which consists of two 128-bit keys.
     Xts,
     Rsa,
     RsaPublic,
@@ -28,10 +28,10 @@ use KeyKind::*;
 /// How finely the search enumerates templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchGrid {
-    /// Only whole groups of related usages.
+    /// Tries related usage flags only together, as whole groups.
     Coarse,
-    /// Each usage, each pair, one usage from each group, and whole groups. Also covers retired keys, keys passed as
-    /// parameters, and templates without protection attributes.
+    /// Tries each usage flag alone, each pair of flags, one flag from each group, and whole groups. Also covers retired
+    /// keys, keys passed as parameters, and templates without protection attributes.
     Fine,
 }
 
@@ -51,7 +51,7 @@ impl KeyKind {
         }
     }
 
-    /// The kinds as which the same bytes can be unwrapped or derived.
+    /// Returns the kinds of key that the bytes of a key of this kind can be unwrapped or derived as.
     pub fn compatible_kinds(self) -> &'static [KeyKind] {
         match self {
             Aes256 | Generic | Xts => &[Aes256, Generic, Xts],
@@ -90,7 +90,7 @@ impl KeyKind {
         }
     }
 
-    /// The sets of uses that the search tries, among all uses of the kind.
+    /// Returns the combinations of usage flags that the search tries for this kind of key.
     fn usage_combinations(self, grid: SearchGrid) -> Vec<Vec<(u64, bool)>> {
         let groups = self.usage_groups();
         let all = groups.concat();
@@ -174,7 +174,7 @@ pub fn templates(kind: KeyKind, grid: SearchGrid) -> Vec<Template> {
     all
 }
 
-/// The attributes that a mechanism adds to a key of this kind.
+/// Returns dummy key material (the value or key components) for a key of this kind.
 pub fn material(kind: KeyKind) -> KeyMaterial {
     let secret = |length: usize| {
         vec![(CKA_VALUE, Value::Secret(vec![7; length].into())), (CKA_VALUE_LEN, Value::Ulong(length as u64))]

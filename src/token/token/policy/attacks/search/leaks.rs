@@ -96,7 +96,8 @@ fn derivation_probes(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Pa
     })
 }
 
-/// Returns whether the first probe copies the base key. The rules cover the other probes.
+/// Returns whether a derivation copies bits of its base key when called with the first accepted test parameters. The
+/// key-protection rules handle copying with other parameters.
 fn copies(row: &Mechanism) -> Option<bool> {
     derivation_probes(row, CKK_GENERIC_SECRET).next().map(|(.., copies)| copies)
 }
@@ -179,7 +180,8 @@ fn derivation_that_copies_base_key_counts_as_copy() {
     assert!(copied > 0, "the test is blind");
 }
 
-/// This is why the search omits KEMs: like ECDH, they only produce a key shared between two parties.
+/// The attack search omits KEMs because, like ECDH, they only produce a key shared between two parties. This test
+/// checks that assumption.
 #[test]
 fn kem_keys_neither_wrap_nor_derive() {
     for kem in mechanism::all().filter(|row| row.encapsulate.is_some()) {

@@ -1,5 +1,6 @@
 //! Memoises rule evaluations for the attack search. The searches in one test differ only in the attacker's brute-force
-//! strength, or in the one disabled rule. A result that never consulted that rule is valid without it too.
+//! strength, or in which rule is disabled. A cached result stays valid with a rule disabled if its evaluation never
+//! consulted that rule.
 //!
 //! Part of a test (`#[cfg(test)]`).
 

@@ -12,7 +12,7 @@ Each rule of the token, its switch, and the shortest attack without it. A test s
 key in all calls. `LongGeneric` is a secret of 96 bytes, which HMAC replaces by its digest.
 ";
 
-/// The text for a rule without which the search still finds no attack.
+/// The text shown for a rule if the search finds no attack even with that rule disabled.
 const NO_ATTACK_TEXT: &str =
     "No value is revealed. The first key's owner wants it to leave under trusted keys only.";
 

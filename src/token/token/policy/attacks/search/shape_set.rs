@@ -1,4 +1,5 @@
-//! A bit set of shape indices, used for the shapes in which the attacker holds handles to a value.
+//! A bit set of `KeyShape` indices. The attack search uses it to record the attribute sets with which the attacker
+//! holds handles to a key.
 //!
 //! Part of a test (`#[cfg(test)]`).
 

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 pub struct AttackTrace<'a> {
     search: &'a AttackSearch,
     lines: Vec<String>,
-    /// The handles obtained so far in the trace, as (value, shape).
+    /// The handles obtained so far in the trace, as pairs of value index and `KeyShape` index.
     obtained: HashSet<(usize, usize)>,
     wrapped: HashSet<(usize, usize)>,
 }
@@ -60,7 +60,7 @@ impl AttackTrace<'_> {
         self.search.shapes.all[shape].describe()
     }
 
-    /// Starts the trace with the handle that should have been protected: the one with which the value was created.
+    /// Starts the trace with the call that creates the key under attack.
     fn add_target_key(&mut self, value: usize) {
         match self.search.secrets[value].source {
             ValueOrigin::Generated(shape) => self.add_handle_steps(value, shape),

@@ -7,22 +7,22 @@ use crate::token::policy::attacks::search::kinds::KeyKind;
 use crate::token::policy::attacks::search::shape_set::ShapeSet;
 use std::collections::BTreeMap;
 
-/// Values, grouped by their kind and handles.
+/// The indices of key values, grouped by key kind and by the handles that the attacker has to them.
 pub(super) type WrappableValues = BTreeMap<(KeyKind, ShapeSet), Vec<usize>>;
 
 /// How a value behaves as a wrapping key. Of several values that behave alike, only one needs to be explored.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct WrappingBehavior {
-    /// The shapes of handles that can be wrapped under the value.
+    /// The attribute sets of the keys that this key can wrap.
     wrappable_shapes: ShapeSet,
-    /// The shapes that a key can get when unwrapped under the value, for each of [`KeyKind::SECRET`].
+    /// For each kind in [`KeyKind::SECRET`], the attribute sets that a key can get when it is unwrapped under this key.
     unwrapped_shapes: Vec<ShapeSet>,
     can_decrypt: bool,
     kind: KeyKind,
 }
 
 impl AttackSearch {
-    /// The shapes that a handle of the shape `by` can wrap.
+    /// Returns the attribute sets of all keys that can be wrapped by a key with the `KeyShape` index `by`.
     fn shapes_wrappable_by(&mut self, by: usize) -> &ShapeSet {
         let (from, mut all) = self.wrappable_by.remove(&by).unwrap_or_default();
         for shape in from..self.shapes.all.len() {
@@ -51,7 +51,7 @@ impl AttackSearch {
         wrapping_behavior
     }
 
-    /// Returns the values worth wrapping, grouped by their handles.
+    /// Returns the keys that the attacker has a handle to but does not know yet, grouped by their handles.
     pub(super) fn wrappable_values(&self, known: &[bool]) -> WrappableValues {
         let mut values = WrappableValues::new();
         for (value, secret) in self.secrets.iter().enumerate() {
@@ -62,7 +62,8 @@ impl AttackSearch {
         values
     }
 
-    /// Wraps these values under each value that wraps, and unwraps them.
+    /// Tries to wrap each of `values` under each available wrapping key, and to unwrap the result. Returns whether the
+    /// attacker gained anything new.
     pub(super) fn wrap_and_unwrap(&mut self, values: &WrappableValues, known: &[bool]) -> bool {
         let mut keys: BTreeMap<(ShapeSet, ShapeSet, bool), usize> = BTreeMap::new();
         for (value, secret) in self.secrets.iter().enumerate() {
@@ -104,7 +105,8 @@ impl AttackSearch {
             .find_map(|by| self.shapes_wrappable_by(by).first_common(handles).map(|shape| (by, shape)))
     }
 
-    /// Applies the consequences of `value` having been wrapped under `wrapping_value`.
+    /// Records what the attacker gains once `value` has been wrapped under `wrapping_value`. Returns whether any of it
+    /// is new.
     fn deduce_from_wrapped(
         &mut self,
         wrapping_value: usize,
