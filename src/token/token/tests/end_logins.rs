@@ -84,7 +84,7 @@ fn password_reset_ends_logins_on_request() {
             (0, left),
             "{policy:?}"
         );
-        // A later reset still works, and so does replacing its temporary password.
+        // A later password reset still works, and alice can then replace the temporary password as usual.
         let so = officer_approved_for_reset(&here, policy);
         here.reset_password(access(&so), "alice", b"pw-alice").unwrap();
         let own = here.set_pin(access(&alice(&here)), b"pw-alice", b"pw-alice").unwrap().unwrap();
@@ -92,7 +92,8 @@ fn password_reset_ends_logins_on_request() {
     }
 }
 
-/// An officer holds shares of users' reset keys, which are encrypted for the officer's keys.
+/// An officer's shares of users' reset keys are encrypted for the officer's keys. They must remain usable after those
+/// keys are replaced.
 #[test]
 fn officer_keeps_shares_after_ending_own_logins() {
     let fixture = fixture_with_objects(QUORUM, &["other"]);
@@ -118,7 +119,7 @@ fn officer_lock_takes_effect_immediately_and_loses_no_keys() {
         assert_eq!(here.lock_user(access(&hers), "user"), Err(Error::UserNotLoggedIn));
         assert_eq!(here.lock_user(access(&so), "so"), Err(Error::ActionProhibited));
         here.lock_user(access(&so), "alice").unwrap();
-        // Her writes are rejected even before her process polls the file.
+        // Alice's writes are rejected even before her process has noticed the lock.
         assert_eq!(insert(&there, access(&hers), key("late", true)), Err(Error::UserNotLoggedIn));
         refresh(&there);
         assert!(hers.has_ended() && usable_key_count(&there, &hers) == 0, "{policy:?}");
@@ -132,7 +133,8 @@ fn officer_lock_takes_effect_immediately_and_loses_no_keys() {
     }
 }
 
-/// Two hosts changed alice's record independently, and the version without the lock won.
+/// Simulates a replication conflict: one host locked alice while another changed her password, and the password change
+/// won.
 #[test]
 fn officer_lock_survives_conflicting_password_change() {
     use crate::token::cluster::reconciliation::inherit;

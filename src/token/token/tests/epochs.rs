@@ -68,7 +68,8 @@ fn removed_member_cannot_decrypt_later_epochs() {
     assert!(
         sent.iter().any(|row| row.record.header.kind == RecordKind::Gone && row.record.header.id == other)
     );
-    // The remaining member obtains the new secret. The removed one does not, and can tell that it was removed.
+    // The remaining member obtains the new epoch's secret. The removed member does not, and detects that it was
+    // removed.
     for token in [&two, &out] {
         deliver_records(token, &sent);
         deliver_records(token, std::slice::from_ref(&new.row));
@@ -117,7 +118,7 @@ fn removed_member_cannot_decrypt_later_epochs() {
     let (_folder, three) = join_new_host(&one, "three");
     assert_eq!(three.store().unwrap().ring().epochs.keys().collect::<Vec<_>>(), [&2]);
     assert_eq!(as_member(&three, import_epoch_secrets), EpochScan::default());
-    // The removed host still serves what it had.
+    // The removed host still serves the data that it had before its removal.
     out.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert!(!out.users().unwrap().is_empty());
 }

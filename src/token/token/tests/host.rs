@@ -36,7 +36,7 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
     assert_eq!(token.unlock(au, "alice").err(), forbidden);
     assert_eq!(token.init_pin(au, b"new-password").err(), forbidden);
     assert_eq!(token.audit_lines(au, 1, |_, _| true).err(), forbidden);
-    // Its keys are random for each login, so they decrypt no record.
+    // The appliance user gets random keys at each login, so it cannot decrypt any record.
     for object in
         store.list(RecordKind::Object).unwrap().into_iter().filter(|header| header.owner != Id::NONE)
     {
@@ -44,7 +44,7 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
         assert!(host.keys.open_data_key(object.id, object.owner, &wrapped).is_err());
     }
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty(), "and this is what it may");
-    // Nobody can log in as it, delete it, or take its name.
+    // Nobody can log in as the appliance user, delete it, or create a user with its name.
     for role in [Role::User, Role::Officer, Role::Appliance] {
         for pin in [&b"pw-alice"[..], OFFICER_PIN, b""] {
             assert_eq!(token.log_in(role, Some(NAME), pin).err(), Some(Error::PinIncorrect));
@@ -79,8 +79,8 @@ fn host_identity_is_bound_to_its_token_file() {
         events
     };
     assert_eq!(identity_events(), [("token-initialized".into(), here.fingerprint())]);
-    // A file that Strongroom 0.1.0 restored has no identity. The next officer's login makes one, once, and the log
-    // records it.
+    // A file restored by Strongroom 0.1.0 has no host identity. The next login of an officer generates one, exactly
+    // once, and the audit log records that.
     let store = token.store().unwrap();
     let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
     let row = || {

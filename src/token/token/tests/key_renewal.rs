@@ -24,7 +24,7 @@ fn has_temporary_password(token: &Token, name: &str) -> bool {
     token.user(name).unwrap().unwrap().has_temporary_password
 }
 
-/// The versions of all objects, which show what was encrypted again.
+/// Returns the record version of every object. A higher version shows that the object was re-encrypted.
 fn versions(token: &Token) -> BTreeMap<Id, u64> {
     objects(&token.store().unwrap()).into_iter().map(|header| (header.id, header.version)).collect()
 }
@@ -37,7 +37,7 @@ fn wrapped_data_keys(token: &Token) -> Vec<Vec<u8>> {
     pairs.map(|(id, holder)| store.load_key(id, holder).unwrap().unwrap()).collect()
 }
 
-/// How many of these are anywhere in the file or in SQLite's write-ahead log.
+/// Counts how many of these byte strings occur anywhere in the token file or in SQLite's write-ahead log.
 fn count_in_file(fixture: &TokenFixture, of: &[Vec<u8>]) -> usize {
     let path = &fixture.config.path;
     let log = path.with_file_name(format!("{}-wal", path.file_name().unwrap().to_str().unwrap()));
@@ -69,12 +69,13 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
         let late = insert(&token, access(&alice), key("late", true)).unwrap();
         token.share(access(&alice), late, &["user"]).unwrap();
         thief.reload();
-        // The attacker can decrypt none of alice's objects, but still has the data key of bob's until he modifies it.
+        // The attacker can no longer decrypt any of alice's objects. The attacker still has the data key of the object
+        // that bob shared with her, until bob modifies that object.
         assert_eq!(thief.decryptable_objects(), (1, 4), "{policy:?}");
         token.modify(access(&bob), his, label_template("renamed")).unwrap();
         assert_eq!(thief.decryptable_objects(), (0, 4), "{policy:?}");
         assert_eq!(count_in_file(&fixture, &before), 0, "{policy:?}: no old wrapping is left in the file");
-        // Everybody still has their objects.
+        // The owners and grantees can still use all their objects.
         for (name, labels) in
             [("alice", vec!["hers", "shared", "late", "renamed"]), ("user", vec!["shared", "late"])]
         {
@@ -119,8 +120,8 @@ fn key_escrow_still_works_after_key_renewal() {
     choose_password(&token, &user(&token, "alice"), b"pw-alice");
     let store = token.store().unwrap();
     assert_eq!(OfflineAttacker::new(&store, &[&officer(&token, "other")]).decryptable_objects(), (2, 2));
-    // The same with the library's own functions: a reset keeps what alice has, and the next password that she chooses
-    // brings new keys again.
+    // Key escrow also works through the normal API: a password reset preserves alice's objects, and the next password
+    // that she chooses generates new keys again.
     let so = officer(&token, "so");
     token.reset_password(access(&so), "alice", b"pw-alice").unwrap();
     assert!(has_temporary_password(&token, "alice"));
@@ -128,8 +129,8 @@ fn key_escrow_still_works_after_key_renewal() {
     assert_eq!(token.find(access(&alice), &label_template("hers")).unwrap().len(), 1);
     let next = choose_password(&token, &alice, b"pw-alice");
     assert_ne!(alice.keys.public, next.keys.public);
-    // After an officer replaces a temporary password, they can still reset passwords, and the officer who created them
-    // cannot decrypt later reset keys.
+    // A new officer who has replaced the temporary password can still reset passwords. Later reset keys cannot be
+    // decrypted with the keys from the temporary password, which the creating officer knew.
     token.create_user(access(&so), "late", Role::Officer, b"pw-late").unwrap();
     let former = officer(&token, "late");
     let late = choose_password(&token, &former, b"pw-late");

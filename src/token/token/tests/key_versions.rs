@@ -47,7 +47,7 @@ impl VersionedKey {
         (0..self.versions.len()).filter(uses).collect()
     }
 
-    /// Returns an access for alice whose changes apply to a single version only.
+    /// Returns an `Access` for a session of alice in which a change affects only one key version.
     fn single_version_access(&self) -> Access<'_> {
         self.token.limit_changes_to_one_version(2);
         Access { session: 2, ..access(&self.alice) }

@@ -114,7 +114,8 @@ fn concurrent_logins_share_one_key_derivation() {
         all.into_iter().map(|one| one.join().unwrap()).collect()
     });
     assert_eq!(results, vec![Ok(()); 100]);
-    // One derivation is enough. A thread that came a moment too late may have made another.
+    // The threads should share one key derivation. A few extra ones are tolerated, because a thread that starts just
+    // too late runs its own.
     let derivations = computed(&salt) - before;
     assert!((1..=4).contains(&derivations), "{derivations}");
 }
@@ -146,7 +147,8 @@ fn login_retries_if_password_changes_during_key_derivation() {
     assert_eq!(record(&here, "alice").failures, 1, "it counts once");
 }
 
-/// Earlier builds counted an attempt in field 14 before checking it, and left the count behind if they were killed.
+/// Earlier builds counted each login attempt in field 14 of the user record before checking the password. A process
+/// that was killed in between left that count behind.
 #[test]
 fn legacy_attempt_counter_is_ignored() {
     const ATTEMPTS: u64 = 14;
@@ -161,7 +163,7 @@ fn legacy_attempt_counter_is_ignored() {
         change.put(next, BodyKey::Seal, &fields.encode(), &[])
     };
     store.write(with_attempts).unwrap();
-    // The record was written without its terms, so it is found only by its id.
+    // The record was written without index terms, so the user can be found only by id, not by name.
     let log_in = |password: &[u8]| token.log_in(Role::User, Some(&id.to_string()), password).err();
     for number in 0..4 {
         assert_eq!(log_in(&guess(number)), Some(Error::PinIncorrect));
@@ -169,7 +171,8 @@ fn legacy_attempt_counter_is_ignored() {
     assert_eq!(log_in(b"pw-bob"), None);
 }
 
-/// Another connection holds the file, like a process that was stopped in the middle of a change.
+/// Another connection holds the write lock on the token file, like a process that was stopped in the middle of a
+/// transaction.
 #[test]
 fn failures_are_counted_later_if_the_file_is_busy() {
     let fixture = TokenFixture::new();

@@ -90,7 +90,7 @@ fn host_joins_with_officer_approval_and_confirmation_code() {
     assert_eq!(two.member_id().unwrap(), Some(request.member.id));
     assert_eq!(two.host_identity().unwrap().map(|host| host.id), Some(request.member.id));
     assert_eq!(two.store().unwrap().pending_count().unwrap(), 0);
-    // The second member gets what the first one sends, byte for byte, and can open it.
+    // The second member receives the first member's records byte for byte, and can decrypt them.
     let store = two.store().unwrap();
     let pass_on = || {
         let sent = drain_outbox(&token);
@@ -177,7 +177,7 @@ fn quorum_write_reports_its_outcome() {
     let count = || token.find(access(&alice), &Vec::new()).unwrap().len();
     let before = count();
     let make = |label: &str| insert(&token, access(&alice), key(label, true));
-    // With no agent, or a partitioned one, nothing is changed.
+    // If no replication agent is running, or the agent cannot reach etcd, the write fails and changes nothing.
     assert_eq!(make("alone").err(), Some(Error::TokenWriteProtected));
     let sync_lock = SyncLock::try_acquire(token.path()).unwrap().unwrap();
     let partitioned =
@@ -185,7 +185,8 @@ fn quorum_write_reports_its_outcome() {
     sync_lock.publish_status(&partitioned).unwrap();
     assert_eq!(make("cut off").err(), Some(Error::TokenWriteProtected));
     assert_eq!(count(), before);
-    // The majority is lost after the change began: the change is stored here, and waits.
+    // If the majority becomes unreachable after the write has begun, the change is stored locally and reported as
+    // pending.
     sync_lock.publish_status(&ReplicationStatus { connected: true, ..ReplicationStatus::default() }).unwrap();
     assert_eq!(make("pending").err(), Some(Error::Pending));
     assert_eq!(count(), before + 1);

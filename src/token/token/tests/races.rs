@@ -4,7 +4,8 @@ use super::*;
 use crate::token::records::user::ReadUsers;
 use strongroom_model::config::ResetPolicy;
 
-/// The officer acts while the user's C_SetPIN is running the KDF on the new password.
+/// An officer resets the password or deletes the user while the user's C_SetPIN call is still running the KDF on the
+/// new password.
 #[test]
 fn reset_or_deletion_wins_over_concurrent_password_change() {
     for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
@@ -17,7 +18,7 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
             let alice = here.log_in(Role::User, Some(name), old.as_bytes()).unwrap();
             insert(&here, access(&alice), key(name, true)).unwrap();
             let named = [format!("{name}:{old}"), format!("{name}:her-own")];
-            // In a session of the user, and in a public one.
+            // Test this both in a session where the user is logged in, and in a public session.
             for session in [access(&alice), ANONYMOUS] {
                 let proved = here.verify_old_password(session, named[0].as_bytes(), named[1].as_bytes());
                 let Ok((login, new)) = proved else { continue };
@@ -36,7 +37,7 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
             assert!(log_in(b"her-own").is_err() && log_in(old.as_bytes()).is_err());
             assert_eq!(log_in(b"the officer's").is_ok(), !deleted);
         }
-        // In the reverse order the user changes it first, and the officer's later password wins.
+        // In the reverse order, the user changes the password first, and the officer's later reset wins.
         let user = here.log_in(Role::User, Some("user"), b"pw-user").unwrap();
         here.set_pin(access(&user), b"pw-user", b"her-own").unwrap();
         there.reset_password(access(&so), "user", b"the officer's").unwrap();

@@ -1,4 +1,4 @@
-//! Copying keys and users between two clones.
+//! Tests of copying keys and users between a token and its clone.
 
 use super::*;
 use crate::store::RecordRow;
@@ -34,14 +34,14 @@ impl Clones {
         self.here.replicate_user(access(&here), name, &self.there, access(&there))
     }
 
-    /// The owner copies the key.
+    /// Copies a key to the clone, logged in as the key's owner.
     fn key(&self, name: &str, label: &str) -> Result<ImportOutcome> {
         let (here, there) = (log_in_user(&self.here, name), log_in_user(&self.there, name));
         let handle = self.here.find(access(&here), &label_template(label)).unwrap()[0];
         one(self.here.replicate(access(&here), &[handle], &self.there, access(&there)))
     }
 
-    /// An officer copies an object.
+    /// Copies an object to the clone by its id, logged in as an officer.
     fn copy_record(&self, id: Id) -> Result<ImportOutcome> {
         let (here, there) = (officer(&self.here), officer(&self.there));
         one(self.here.replicate_records(access(&here), &[id], &self.there, access(&there)))
@@ -113,7 +113,7 @@ fn copied_key_keeps_owner_grantees_and_version() {
     clones.there.modify(access(&her), there, label_template("newest of all")).unwrap();
     assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
     assert!(value(&clones.there, &her, "newest of all").is_some());
-    // Nor does copying restore a destroyed key.
+    // Copying does not restore a key that was destroyed at the clone.
     clones.there.destroy(access(&her), there).unwrap();
     assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
     let counts = [events(&clones.here, "replicated-out"), events(&clones.there, "replicated-in")];
@@ -131,7 +131,7 @@ fn only_owners_and_officers_can_copy_keys() {
     let shared = clones.here.find(access(&bob), &label_template("hers")).unwrap()[0];
     let refused = clones.here.replicate(access(&bob), &[shared], &clones.there, access(&his));
     assert_eq!(refused, Err(Error::ActionProhibited), "a sharer");
-    // The same applies to copying by id. The caller must be the owner or an officer at both tokens.
+    // A grantee cannot copy the key by id either. The caller must be the owner or an officer on both tokens.
     let hers = log_in_user(&clones.there, "alice");
     let (boss, chief) = (officer(&clones.here), officer(&clones.there));
     for (login, there) in [(&bob, &his), (&bob, &hers), (&bob, &chief), (&alice, &his), (&boss, &his)] {
@@ -205,14 +205,15 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
         assert_eq!(clones.key("alice", "by her"), Ok(ImportOutcome::Imported), "{policy:?}");
         assert_eq!(clones.key("alice", "by her"), Ok(ImportOutcome::Unchanged), "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
-        // With policy `keeps`, an officer can rewrap the data key for them.
+        // With reset policy `keeps`, an officer can rewrap the data key for users whose keys differ between the two
+        // tokens.
         let alice = log_in_user(&clones.here, "alice");
         let handle = clones.here.find(access(&alice), &label_template("by an officer")).unwrap()[0];
         let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
         let keeps = policy == ResetPolicy::Keeps;
         let taken = if keeps { Ok(ImportOutcome::Imported) } else { Err(Error::ActionProhibited) };
         assert_eq!((clones.copy_record(id), opens("by an officer")), (taken, [keeps; 2]));
-        // Alice's record with her new keys is copied only if they can decrypt all her objects at the clone.
+        // Alice's user record, which has new keys, is copied only if all her objects at the clone remain decryptable.
         assert_eq!(clones.copy_user("alice"), taken, "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
         assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
@@ -294,7 +295,7 @@ fn copied_user_is_escrowed_under_the_clones_reset_key() {
     }
     assert_eq!(clones.copy_user("twice"), Err(Error::ActionProhibited));
     assert_eq!(clones.copy_user("nobody"), Err(Error::ArgumentsBad));
-    // A user who was deleted there stays deleted.
+    // A user who was deleted at the clone is not restored by copying.
     clones.there.delete_user(access(&officer(&clones.there)), "bob", true).unwrap();
     assert_eq!(clones.copy_user("bob"), Err(Error::ActionProhibited));
     // A copied officer can reset passwords at the clone immediately.

@@ -134,7 +134,7 @@ pub fn login(token: &Token, role: Role, name: &str) -> Arc<Login> {
     token.log_in(role, Some(name), &password).unwrap()
 }
 
-/// Alice has two private objects and shares one of them with `user`; bob has none.
+/// Creates a fixture in which alice has two private objects and shares one of them with `user`. Bob has no objects.
 pub fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixture {
     let fixture = TokenFixture::with_policy(policy, officers);
     let token = fixture.open_token();
@@ -313,7 +313,7 @@ fn reset_without_escrow_destroys_the_users_objects() {
     let hers = there.find(access(&alice), &label_template("hers")).unwrap()[0];
     let shared = insert(&there, access(&user), key("of user", true)).unwrap();
     there.share(access(&user), shared, &["alice"]).unwrap();
-    // A lock can be ended without a reset.
+    // An officer can unlock a locked-out user without resetting the password.
     for _ in 0..5 {
         assert!(there.log_in(Role::User, Some("alice"), b"guess").is_err());
     }
@@ -338,7 +338,7 @@ fn reset_without_escrow_destroys_the_users_objects() {
     assert_eq!(here.delete_user(access(&so), "alice", true), Ok(1));
     assert!(there.find(access(&user), &label_template("mine")).unwrap().is_empty());
     assert!(there.log_in(Role::User, Some("alice"), b"new-password").is_err());
-    // Her name is free again, and a new user with it gets nothing of hers.
+    // The name "alice" is available again, and a new user with that name gets no access to the deleted user's objects.
     here.create_user(access(&so), "alice", Role::User, b"pw-alice").unwrap();
     let alice = login(&there, Role::User, "alice");
     assert!(there.find(access(&alice), &label_template("of user")).unwrap().is_empty());
@@ -387,6 +387,7 @@ fn user_lookup_scales_to_ten_thousand_users() {
     println!("find one: {few:?} of 4, {many:?} of 10,004; list all: {list_few:?} of 2,004, {list_many:?}");
     assert!(many < few * 3, "{few:?} of 4, {many:?} of 10,004");
     assert!(list_many < list_few * 15, "five times the users, squared is 25: {list_few:?}, {list_many:?}");
-    // The performance target is one second, which a debug build also meets. The rest is margin for a busy machine.
+    // The performance target is one second, which a debug build also meets. The three-second limit leaves a margin for
+    // a busy machine.
     assert!(list_many < std::time::Duration::from_secs(3), "{list_many:?}");
 }

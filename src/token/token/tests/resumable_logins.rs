@@ -99,7 +99,8 @@ fn lock_or_key_renewal_invalidates_resumable_login() {
     assert!(!file.exists() && is_resume_rejected(&token, &secret, None));
 }
 
-/// The service of 02bb76b wrote no logout counter into the file.
+/// The service built from commit 02bb76b saved resumable logins without a logout counter. Such files must still be
+/// accepted.
 #[test]
 fn login_saved_by_previous_release_survives_upgrade() {
     let fixture = TokenFixture::new();

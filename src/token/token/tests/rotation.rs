@@ -65,7 +65,7 @@ fn rotation_replaces_the_active_version() {
     let before = object(&here, &alice, private);
     let rotated = here.rotate(access(&alice), private).unwrap();
     assert_eq!(rotated.version, 2);
-    // The new version has the label at once, also in other processes.
+    // The new version takes over the label immediately, in other processes too.
     assert_eq!(
         there
             .find(
@@ -122,7 +122,7 @@ fn rotation_replaces_the_active_version() {
     assert!(
         labels.contains(&(b"signing".to_vec(), true)) && labels.contains(&(b"signing.v1".to_vec(), false))
     );
-    // A second rotation.
+    // Rotate the key a second time.
     let third = here.rotate(access(&alice), rotated.key).unwrap();
     assert_eq!(third.version, 3);
     assert_eq!(here.versions(access(&alice), private).unwrap(), [private, rotated.key, third.key]);
@@ -164,7 +164,7 @@ fn retired_version_cannot_regain_usages() {
     assert!(!stored.flag(CKA_ENCRYPT) && stored.flag(CKA_DECRYPT) && version::is_retired(&stored));
     assert_eq!(token.versions(access(&alice), copy).unwrap(), [copy]);
     assert_eq!(token.versions(access(&alice), handle).unwrap(), [handle, next.key]);
-    // The remaining usages can be removed and the label changed, but a retired version cannot be rotated again.
+    // The owner can remove a retired version's remaining usages and change its label, but cannot rotate it again.
     token.modify(access(&alice), handle, set(CKA_DECRYPT, Value::Bool(false))).unwrap();
     token.modify(access(&alice), handle, label_template("old")).unwrap();
     assert_eq!(token.rotate(access(&alice), handle).err(), Some(Error::ActionProhibited));
@@ -188,7 +188,7 @@ fn invalid_rotations_are_rejected() {
     session_key.set(CKA_TOKEN, Value::Bool(false));
     let session_key = insert(&token, access(&alice), session_key).unwrap();
     assert_eq!(token.rotate(access(&alice), session_key).err(), Some(Error::ActionProhibited));
-    // An unmodifiable key can still be rotated: that is the owner's decision, not the template's.
+    // A key with CKA_MODIFIABLE false can still be rotated, because only ownership decides who may rotate a key.
     let mut fixed = key("fixed", true);
     fixed.set(CKA_MODIFIABLE, Value::Bool(false));
     let fixed = insert(&token, access(&alice), fixed).unwrap();

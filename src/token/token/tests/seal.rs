@@ -88,8 +88,8 @@ fn failed_seal_rotation_is_rolled_back() {
     assert_eq!(events(&token, &officer).last().unwrap(), "seal-removed provider=key seal=2");
 }
 
-/// The new key is installed, and then everything fails, even reading it back. Its seal must be kept, because nothing
-/// else can unlock the token later.
+/// The rotation installs the new key and then fails, and the key cannot even be read back. The rollback must keep the
+/// new key's seal, because the old key is gone and nothing else can unlock the token.
 #[test]
 fn installed_but_unreadable_key_keeps_its_seal() {
     let fixture = TokenFixture::new();
@@ -119,8 +119,8 @@ fn installed_but_unreadable_key_keeps_its_seal() {
     assert_eq!(token.rotate_seal(access(&officer), None).unwrap().removed, [1, 2]);
 }
 
-/// Whether or not an interrupted rotation installed its new key, the next complete rotation leaves only its own seal
-/// and the explicitly added ones.
+/// A complete rotation removes the seals left by interrupted rotations, whether or not those installed their new key.
+/// Only the new seal and the explicitly added seals remain.
 #[test]
 fn next_rotation_cleans_up_interrupted_rotations() {
     let fixture = TokenFixture::new();
