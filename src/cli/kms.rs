@@ -29,7 +29,7 @@ use strongroom_xks::store::{UserView, XksKeyStore};
 pub enum Command {
     /// Serve requests from KMS over HTTPS, until SIGTERM.
     Serve(serve::Serve),
-    /// Make a key store, and write the file that KMS's console takes.
+    /// Create a key store, and write the file to upload in the KMS console.
     CreateStore {
         /// The key store's name: letters, digits, - and _.
         #[arg(value_parser = store_name)]
@@ -65,7 +65,7 @@ pub enum Command {
         /// The external key id that KMS asks for: letters, digits, - . and _.
         #[arg(value_parser = key_id)]
         key_id: String,
-        /// A key of the token, by its label or id, in place of a new one.
+        /// Use this existing key, named by its label or id, instead of generating one.
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
     },
@@ -76,7 +76,7 @@ pub enum Command {
         /// The external key id, as `kms list` shows it.
         key_id: String,
     },
-    /// The key stores and their keys.
+    /// List the key stores and their keys.
     List,
     /// Delete a key store and its credentials. Its keys stay in the token.
     DeleteStore {
@@ -112,7 +112,7 @@ fn prefix(text: &str) -> Result<String, String> {
     if text.contains("//") {
         return Err("AWS treats // as /; remove one slash".into());
     }
-    // The whole path, up to `v1`, has at most 128 characters.
+    // The whole URI path, up to `v1`, may have at most 128 characters, which leaves 116 for the prefix.
     parse_identifier(text, 116, "/-_")
 }
 
@@ -210,7 +210,8 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
     ))
 }
 
-/// Returns the reason and the remedy if KMS cannot use this key, or could not be its only user.
+/// Checks whether a key is suitable for KMS. Returns the reason and the remedy if KMS cannot use the key, or if the key
+/// could be exported and used elsewhere.
 fn unsuitable_reason(
     view: &UserView,
     key: Handle,

@@ -18,7 +18,7 @@ const LIBRARY: Option<&[u8]> = Some(include_bytes!(env!("LIBRARY")));
 #[cfg(strongroom_workspace)]
 const LIBRARY: Option<&[u8]> = None;
 
-/// Put the PKCS#11 library where programs find it, if `cargo install` made this command.
+/// Install the PKCS#11 library where programs find it. Needed after `cargo install`.
 #[derive(clap::Args)]
 pub struct InstallLibrary {
     /// Install below this directory. Default: /usr/local for root, ~/.local for others.

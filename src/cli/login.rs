@@ -19,7 +19,7 @@ pub struct LogIn {
     /// The role of the user.
     #[arg(long, value_enum, ignore_case = true)]
     role: Option<RoleName>,
-    /// How long this terminal stays logged in: up to 12h. The interactive mode stays so until `logout`.
+    /// How long this terminal stays logged in, up to 12h. The interactive mode stays logged in until `logout`.
     #[arg(long = "for", value_name = "TIME", default_value = "15m", value_parser = time)]
     time: Duration,
     /// Cache the login read from standard input. Used internally by `strongroom login`.

@@ -159,20 +159,20 @@ macro_rules! commands {
 }
 
 commands! {
-    /// Make a token with an officer and a user, and say what to do first.
+    /// Create a token with an officer and a user, and show the next steps.
     Init(init::Init) if unix,
     /// Show what the token is and what state it is in.
     Status(status::Status),
     /// Check every record of the token's file.
     Verify(token::Verify) if unix,
-    /// Keep one token on several hosts.
+    /// Replicate a token across several hosts.
     #[command(subcommand)]
     Cluster(cluster::Command) if unix,
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent) if unix,
     /// Run the service that isolates keys from programs, which connect over a socket or from other machines.
     Serve(serve::Serve) if unix,
-    /// Look at the hosts that have the token.
+    /// Show the status of the hosts that serve the token.
     #[command(subcommand)]
     Serve(serve::Command) if windows,
     /// Make this machine a client of a token on other hosts.
@@ -180,7 +180,7 @@ commands! {
     /// Let AWS KMS use keys of the token.
     #[command(subcommand)]
     Kms(kms::Command) if unix,
-    /// Users and officers, their passwords and locks.
+    /// Manage users and officers, their passwords and locks.
     #[command(subcommand)]
     User(user::Command) if unix,
     /// Make, import, share, rotate and delete keys.
@@ -189,13 +189,13 @@ commands! {
     /// Make, sign, import and show certificates.
     #[command(subcommand)]
     Certificate(certificate::Command),
-    /// Reset a user's password by several officers together (reset policy `quorum`).
+    /// Reset a user's password with the approval of several officers (reset policy `quorum`).
     #[command(subcommand)]
     Reset(reset::Command) if unix,
-    /// Manage what opens the token's file: key files, credentials, passphrases.
+    /// Manage the key files, credentials and passphrases that unlock the token's file.
     #[command(subcommand)]
     Seal(seal::Command) if unix,
-    /// Log in once for several commands, for a while in this terminal.
+    /// Log in for a limited time, so that commands in this terminal need no password.
     Login(login::LogIn) if unix,
     /// End the login of this terminal, or of the interactive mode.
     Logout(login::LogOut) if unix,
@@ -246,7 +246,8 @@ fn main() -> ExitCode {
     completion::complete_if_requested();
     // Argument errors must be shown as JSON too, so look for the flag before parsing.
     let json = std::env::args_os().any(|word| word == "--json");
-    // Never freed: the allocator wipes freed memory, which would take as long as a short command.
+    // The clap command tree is never freed: the allocator wipes freed memory, and wiping the tree would take as long as
+    // running a short command.
     let mut description = ManuallyDrop::new(Arguments::command());
     match Arguments::parse_args(&mut description, std::env::args_os()) {
         Ok(arguments) => {
@@ -267,7 +268,7 @@ fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    /// Adds each command and argument below `command` that has no help text.
+    /// Recursively adds to `found` each subcommand and argument of `command` that has no help text.
     fn collect_missing_help(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         let path = format!("{path} {}", command.get_name());
         if command.get_about().is_none() {

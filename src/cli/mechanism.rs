@@ -9,13 +9,13 @@ use strongroom_model::mechanism::{Mechanism, all, table};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Every mechanism and what it can do.
+    /// List every mechanism and the operations that it supports.
     List {
-        /// As the table of docs/reference/mechanisms.md.
+        /// Print the Markdown table of docs/reference/mechanisms.md.
         #[arg(long)]
         markdown: bool,
     },
-    /// One mechanism.
+    /// Show the details of one mechanism.
     Info {
         /// Its name, with or without CKM_.
         name: String,
@@ -89,10 +89,11 @@ const KEY_TYPES: [(&str, u64); 31] = [
     ("blake2b-512-hmac", CKK_BLAKE2B_512_HMAC),
 ];
 
-/// The names of the larger curve, for key types that cover two curves.
+/// Additional key type names. The Edwards and Montgomery key types each cover two curves, and these are the names of
+/// the 448-bit curves.
 const LARGER_CURVES: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
 
-/// Returns the names of a key type. The larger curve comes last.
+/// Returns the names of a key type. If the type covers two curves, the name of the larger curve comes last.
 pub fn key_type_names(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
     let words = KEY_TYPES.iter().chain(&LARGER_CURVES).filter(move |(_, known)| *known == number);
     words.map(|(word, _)| *word)

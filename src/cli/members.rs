@@ -30,10 +30,11 @@ pub enum Command {
         #[arg(long)]
         name: Option<String>,
     },
-    /// Bring a cluster's token to this host, which has none yet. An officer on a member approves it.
+    /// Join a cluster and copy its token to this host, which must not have a token yet. An officer on a member must
+    /// approve.
     ///
-    /// Waits for the approval. Then the code that `cluster approve` showed is asked for, or read from
-    /// standard input: without it, somebody else may have answered.
+    /// Waits for the approval, then prompts for the code that `cluster approve` showed, or reads it from standard
+    /// input. The code proves that the response came from that member.
     Join {
         /// This host's name among the members [default: the host's].
         #[arg(long)]
@@ -42,9 +43,9 @@ pub enum Command {
         #[arg(long, default_value_t = 900, value_name = "SECONDS")]
         wait: u64,
     },
-    /// Let a host join, which gets all that the token holds. Needs an officer.
+    /// Approve a host's request to join. The host receives the token's entire contents. Needs an officer.
     Approve {
-        /// As `cluster join` (or `clone`) shows it on the new host: compare all of it.
+        /// The fingerprint that `cluster join` (or `clone`) shows on the new host. Compare it in full.
         fingerprint: String,
         /// The host ran `cluster clone`: it copies everything to a separate cluster, and does not become a member of
         /// this one.
@@ -66,13 +67,13 @@ pub enum Command {
     List,
     /// Show each member's replication state and lag. Needs no login.
     ///
-    /// REVISION: up to which revision of etcd the member has everything; LAG: how many it lacks, and how long ago it
-    /// was in sync. DIGEST: whether its records are the same as here. OUTBOX: records that etcd does not have yet.
-    /// EPOCH grows when a host is removed. REFUSED: values in etcd that the member did not accept.
+    /// REVISION: the etcd revision up to which the member has all changes. LAG: how many revisions it is behind, and
+    /// how long ago it was in sync. DIGEST: whether its records are the same as this host's. OUTBOX: records that etcd
+    /// does not have yet. EPOCH increases when a host is removed. REFUSED: values in etcd that the member rejected.
     Status(status::Status),
     /// Compare this host's records with etcd's, one by one, and its digest with each member's. Needs no login.
     Verify(records::Verify),
-    /// Read everything from etcd again, and send what it lacks. Needs no login.
+    /// Read all records from etcd again, and send the records that etcd lacks. Needs no login.
     Resync(records::Resync),
 }
 
@@ -249,8 +250,9 @@ fn initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> CommandRe
     Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
 }
 
-/// Prints this host's fingerprint, and waits until an officer approves it on a member, with `option`. The confirmation
-/// code that the officer reads out then proves that the response came from that member.
+/// Prints this host's fingerprint and the `cluster approve` command, with `option` appended, and waits until an officer
+/// runs that command on a member. Then asks for the confirmation code, which proves that the response came from that
+/// member.
 pub fn await_approval<'a>(
     joining: &'a PendingJoin,
     etcd: &ClusterConfig,
@@ -314,8 +316,8 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandR
     };
     let waiting = join::pending_requests(&etcd_config).map_err(failed)?;
     let token = context.ready_token()?;
-    // An approved host has no pending request any more. Search the members too, because the officer may have missed the
-    // code.
+    // An approved host no longer has a pending request. Search the members too, so that an officer who missed the
+    // confirmation code can repeat the command to see it again.
     let approved = token.members()?.into_iter().map(JoinRequest::from_member);
     let mut requests = waiting.into_iter().chain(approved);
     let request = requests.find(|request| hex_digits_match(&request.fingerprint(), fingerprint));
@@ -325,8 +327,8 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandR
              requests.",
         )
     })?;
-    // An approved host may get the response again if it was lost. A member that has published its status already has
-    // it.
+    // Approving a host again resends the response, in case it was lost. A member that has published its status must
+    // have received the response, so its request is stale.
     let here = ClusterObserver::new(token, &etcd_config)
         .and_then(|mut observer| observer.overview())
         .map_err(not_a_member_error)?

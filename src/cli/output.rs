@@ -35,7 +35,7 @@ pub struct Output {
 }
 
 enum Layout {
-    /// A line for each field.
+    /// Prints one line for each field.
     Record,
     /// A table of the rows in this JSON field, with their field names as headings.
     Rows(String),
@@ -64,7 +64,7 @@ impl Output {
 
     /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
     pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
-        // `json!` would copy them.
+        // Build the map by hand, because `json!` would copy the rows.
         let named = serde_json::Map::from_iter([(name.to_owned(), data(rows))]);
         Output { data: Value::Object(named), shape: Layout::Rows(name.into()) }
     }
@@ -100,7 +100,7 @@ impl Output {
         self
     }
 
-    /// A text, shown without additions.
+    /// Creates an output that prints `text` unchanged.
     pub fn text(text: impl Into<String>) -> Output {
         let text = text.into();
         Output { data: Value::from(text.as_str()), shape: Layout::Text(text) }
@@ -111,7 +111,7 @@ impl Output {
         Output { data: data(value), shape: Layout::Bytes(bytes) }
     }
 
-    /// For a command that has printed everything itself.
+    /// Creates an empty output, for a command that has already printed everything itself.
     pub fn silent() -> Output {
         Output { data: Value::Null, shape: Layout::Silent }
     }
@@ -190,7 +190,7 @@ fn table(rows: &[Value]) -> String {
 /// The --config and --slot options of this invocation, which every suggested command must repeat.
 static TOKEN_OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
-/// Suggested commands that do not get those options, because they are for another slot or host.
+/// Suggested commands to which --config and --slot are not added, because they are meant for another slot or host.
 const OTHER_TOKEN_COMMANDS: [&str; 2] = ["cluster join", "cluster clone"];
 
 /// Sets the configuration and slot that suggested commands refer to from now on.
@@ -224,7 +224,7 @@ pub struct Failure {
     problem: Problem,
     /// Output to show along with the failure.
     shown: Option<Box<Output>>,
-    /// Whether that output replaces the error message, unless --json is set.
+    /// Whether `shown` is printed instead of the error message. Has no effect with --json.
     replaces_message: bool,
 }
 
@@ -238,7 +238,7 @@ impl Failure {
         Problem::usage(what).into()
     }
 
-    /// Only an exit code, for a command that has shown its failures itself.
+    /// Creates a failure with an exit code but no message, for a command that has already printed its errors.
     #[cfg(unix)]
     pub fn reported() -> Failure {
         Failure::new("")
@@ -270,7 +270,7 @@ impl Failure {
         Failure { replaces_message: true, ..self.with_output(output) }
     }
 
-    /// The same failure, with the name of the file that it is about.
+    /// Adds the name of the affected file to the failure.
     pub fn about(self, file: &str) -> Failure {
         Failure { problem: self.problem.about(file), ..self }
     }
@@ -306,7 +306,7 @@ impl Failure {
         if let Some(shown) = &self.shown {
             object["shown"] = shown.data.clone();
         }
-        // The library's lines begin with the error's name.
+        // Messages logged by the library begin with the name of the PKCS#11 error, followed by a colon.
         let mut named = reasons.iter().filter_map(|reason| reason.split_once(':')).map(|(name, _)| name);
         let name = self.problem.pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
         if let Some(name) = name {
@@ -386,20 +386,21 @@ pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCo
     exit_code(error.exit_code() as u8)
 }
 
-/// Prints JSON as a line. Returns what [`check_written`] does.
+/// Prints JSON as one line on standard output. Returns whether the write succeeded (see [`check_written`]).
 pub fn show_line(json: impl Display) -> bool {
     print(escape_json(&format!("{json}\n")).as_bytes())
 }
 
-/// Writes to standard output. Returns what [`check_written`] does.
+/// Writes to standard output. Returns whether the write succeeded (see [`check_written`]).
 pub fn print(bytes: &[u8]) -> bool {
     let mut out = std::io::stdout().lock();
     check_written(out.write_all(bytes).and_then(|()| out.flush()))
 }
 
-/// The first error of standard output that was not reported yet.
+/// The first error in writing to standard output that has not been reported yet.
 static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
-/// Stays set after such an error, so that the interactive mode also exits with a failure.
+/// Set when a write to standard output fails. It is never cleared, so that the interactive mode also exits with a
+/// failure.
 static OUTPUT_INCOMPLETE: AtomicBool = AtomicBool::new(false);
 
 /// Records the result of a write to standard output, and returns whether it succeeded. An error makes the command fail
@@ -413,7 +414,8 @@ pub fn check_written(written: std::io::Result<()>) -> bool {
     false
 }
 
-/// Reports an error of standard output. After one, the exit code is never 0.
+/// Reports any pending error in writing to standard output, and returns the exit code. After a write error, the exit
+/// code is never 0.
 fn exit_code(code: u8) -> ExitCode {
     if let Some(error) = locked(&WRITE_ERROR).take() {
         print_stderr(format_args!("strongroom: The output is not complete: standard output: {error}.\n"));
@@ -428,7 +430,8 @@ pub fn print_part(bytes: &[u8]) -> Result<(), Failure> {
         .map_err(|error| Failure::new(format!("The result is not complete: standard output: {error}.")))
 }
 
-/// Whether standard output may have colours (<https://no-color.org>). Windows' classic console would show their codes.
+/// Returns whether standard output may use colours (<https://no-color.org>). The classic Windows console is excluded,
+/// because it would print the escape codes literally.
 pub fn has_colours() -> bool {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let is_capable = std::env::var("TERM").is_ok_and(|name| name != "dumb") || is_set("WT_SESSION");

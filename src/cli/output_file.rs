@@ -14,7 +14,7 @@ use tempfile::{Builder, NamedTempFile};
 /// What a file holds, which decides the permissions of a new one.
 #[derive(Clone, Copy)]
 pub enum Contents {
-    /// Public keys, certificates, requests, signatures and ciphertexts: the umask decides.
+    /// Public data: public keys, certificates, requests, signatures and ciphertexts. The permissions follow the umask.
     Public,
     /// Only the owner may read the file.
     Secret,
@@ -73,7 +73,8 @@ pub fn check_output(context: &mut Context, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// The configuration and the files of all its slots, each with a description.
+/// Returns the files that must not be overwritten, each with a description: the configuration file and the files of all
+/// its slots.
 fn protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
     let mut files = Vec::new();
     let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
@@ -140,7 +141,7 @@ impl PendingFile {
         PendingFile::with_contents(path, contents).map_err(|error| write_failure(path, &error))
     }
 
-    /// A file that exists keeps its owner and its permissions, whatever the new contents are.
+    /// Starts writing a file. If the file already exists, it keeps its owner and permissions, regardless of `contents`.
     fn with_contents(path: &Path, contents: Contents) -> io::Result<PendingFile> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();

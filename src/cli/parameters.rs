@@ -11,25 +11,26 @@ use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 
 #[derive(clap::Args)]
 pub struct Parameters {
-    /// The IV or counter block in hex, which is then not part of the ciphertext [default: a random one before it].
+    /// The IV or counter block in hex. It is then not stored in the ciphertext [default: a random IV, prepended to the
+    /// ciphertext].
     #[arg(long, value_name = "HEX", value_parser = hex)]
     iv: Option<Bytes>,
     /// AES-GCM, AES-CCM, ChaCha20-Poly1305: additional data that is authenticated, as text.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     aad: String,
-    /// RSA-PSS and OAEP: the hash, where the mechanism's name has none.
+    /// RSA-PSS and OAEP: the hash function, unless the mechanism's name specifies one.
     #[arg(long, value_name = "NAME", default_value = "sha256", value_parser = hash)]
     hash: Hash,
-    /// RSA-PSS: bytes of salt [default: as many as the hash has].
+    /// RSA-PSS: the salt length in bytes [default: the length of the hash].
     #[arg(long, value_name = "BYTES")]
     salt_length: Option<usize>,
-    /// Mechanisms called GENERAL: bytes of the MAC.
+    /// Mechanisms with GENERAL in their name: the MAC length in bytes.
     #[arg(long, value_name = "BYTES")]
     mac_length: Option<usize>,
     /// ML-DSA, SLH-DSA: the context, as text.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     context: String,
-    /// ML-DSA, SLH-DSA: the same signature each time.
+    /// ML-DSA, SLH-DSA: sign deterministically.
     #[arg(long)]
     deterministic: bool,
 }
@@ -38,7 +39,7 @@ pub struct Parameters {
 #[derive(Clone)]
 pub struct Bytes(pub Vec<u8>);
 
-/// Hex with or without colons and `0x`.
+/// Parses a hex string, which may contain colons and begin with `0x`.
 pub fn hex(text: &str) -> Result<Bytes, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text).replace(':', "");
     match from_hex(&digits) {
@@ -135,7 +136,7 @@ impl Parameters {
         Ok(PreparedParams { params: self.params(mechanism, iv, length)?, fresh_iv })
     }
 
-    /// Notes the options for which the mechanism has no parameter.
+    /// Warns about each option that was given but does not apply to the mechanism.
     fn note_ignored(&self, mechanism: &Mechanism) {
         let (name, shape) = (mechanism.name, mechanism.params);
         let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);

@@ -22,7 +22,7 @@ impl Progress {
     pub fn new(what: impl Into<Cow<'static, str>>) -> Progress {
         let bar = ProgressBar::no_length().with_message(what);
         let template = "{wide_bar} {pos} of {len} {msg}{left}";
-        // The template is valid. If it were not, indicatif would use its own.
+        // The template is valid, so the fallback to indicatif's default style is never used.
         let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         bar.set_style(style.with_key("left", write_time_left));
         Progress { bar }

@@ -16,16 +16,16 @@ const PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
 /// The destination token, and the user who logs in to it.
 #[derive(clap::Args)]
 pub struct Destination {
-    /// The number of its slot [default: 0, in another configuration].
+    /// The destination's slot number [default: 0, with --to-config].
     #[arg(long, value_name = "NUMBER", required_unless_present = "to_config")]
     to_slot: Option<u64>,
-    /// The configuration that has its slot [default: the present one].
+    /// The configuration file that defines the destination's slot [default: the current configuration].
     #[arg(long, value_name = "CONFIG")]
     to_config: Option<PathBuf>,
     /// The user at the destination [default: the same name as at the source].
     #[arg(long, value_name = "NAME")]
     to_user: Option<String>,
-    /// A file with the password there [default: STRONGROOM_DESTINATION_PIN, `name:password`; or it is asked for].
+    /// A file with the password at the destination [default: STRONGROOM_DESTINATION_PIN, `name:password`; or a prompt].
     #[arg(long, value_name = "FILE")]
     to_password_file: Option<PathBuf>,
 }

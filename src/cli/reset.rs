@@ -12,9 +12,9 @@ use strongroom_token::{Access, ShareholderStatus, Token, UserInfo};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Ask the other officers to approve a reset of a user's password, or a new officer's part in resets.
+    /// Ask the other officers to approve a user's password reset, or to admit a new officer to the reset quorum.
     ///
-    /// When enough of them approved the reset, `user set-password` finishes it.
+    /// When enough officers have approved a reset, `user set-password` completes it.
     Request {
         /// The name of the user or the new officer.
         name: String,

@@ -24,7 +24,7 @@ pub enum Command {
     Remove {
         /// The seal's number in `seal status`.
         number: u32,
-        /// Also the one that this configuration opens the token with.
+        /// Remove the seal even if this configuration uses it to open the token.
         #[arg(long)]
         force: bool,
     },
@@ -43,13 +43,13 @@ pub enum Command {
 #[derive(clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct SealSource {
-    /// A key file; made, with mode 0600, if it is not there.
+    /// A key file. It is created with mode 0600 if it does not exist.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// A file with a passphrase.
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// A credential that systemd handed to this process; it holds what a key file holds.
+    /// A systemd credential of this process, with the same contents as a key file.
     #[arg(long, value_name = "NAME")]
     credential: Option<String>,
 }
@@ -126,8 +126,8 @@ fn status(context: &mut Context) -> CommandResult {
 }
 
 fn add(context: &mut Context, config: &SealConfig) -> CommandResult {
-    // The token reads the file itself. Read it here too, to reject an empty one and warn about white space. Skip pipes,
-    // which can be read only once.
+    // The token layer reads the passphrase file itself. Read it here too, to reject an empty passphrase and warn about
+    // white space. Skip pipes, which can be read only once.
     if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
         && path.is_file()
     {

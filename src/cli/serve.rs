@@ -56,14 +56,14 @@ enum Subcommand {
     /// Show who is connected and logged in. For root, and the account that the service runs as. On a client: show which
     /// hosts respond, and their latency.
     Status(status::Status),
-    /// End the logins of a user in all programs, which have to give the PIN again. For root, and the account that the service
+    /// Log a user out of all programs, which must then enter the PIN again. For root, and the account that the service
     /// runs as.
     Logout(status::Logout),
     /// Print the line that enrols another machine as a client of the token. It is valid for an hour, and works once.
     Enroll(clients::Enroll),
     /// List the machines that are clients of the token, or invited to be.
     Clients,
-    /// Print the line by which clients learn this host's key. With --renew, make a new key first.
+    /// Print the command that makes clients trust this host's key. With --renew, generate a new key first.
     HostKey(host_key::HostKey),
     /// Revoke a client on all hosts. Its connections are closed.
     Revoke {
@@ -98,7 +98,8 @@ impl Run for Serve {
         let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(misconfigured)?;
         let config = self.config(context).map_err(misconfigured);
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
-        // A missing account may appear soon, so leave clients waiting for the next start.
+        // A missing account may be created soon. So do not reject the queued clients on this error: they wait for the
+        // service to restart.
         let accounts = accounts(&config)?;
         let is_activated = !sockets.is_empty();
         if !is_activated {
@@ -188,7 +189,8 @@ fn prepare(server: &Server) {
     }
 }
 
-/// How many threads run TLS handshakes. At least two, so that health probes are answered while one reads the token.
+/// Returns the number of threads that run TLS handshakes. There are at least two, so that health probes are answered
+/// while one thread is reading the token.
 fn handshake_threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4)
 }

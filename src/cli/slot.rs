@@ -18,13 +18,13 @@ pub enum Command {
     /// Show one slot's token.
     #[cfg(unix)]
     Info {
-        /// The slot's number; without it --slot.
+        /// The slot's number [default: the value of --slot].
         number: Option<u64>,
     },
     /// Give the slot's token another label. Needs an officer.
     #[cfg(unix)]
     Rename {
-        /// What programs then call the token; at most 32 bytes.
+        /// The new token label, at most 32 bytes.
         #[arg(value_parser = crate::cluster::label)]
         label: String,
     },
@@ -45,7 +45,7 @@ struct Row {
     serial: String,
     file: String,
     seal: String,
-    /// The switches that are on in [slot.allow].
+    /// The `[slot.allow]` options that are enabled.
     loosened: String,
 }
 

@@ -101,7 +101,7 @@ pub fn add_suggestion(error: &mut Error, line: &[String]) {
         }
         _ => return,
     };
-    // Windows lacks some commands.
+    // Do not suggest a command that this platform lacks (Windows has only some of them).
     let description = Arguments::command();
     if !command
         .split(' ')

@@ -27,8 +27,8 @@ pub fn private_file() -> OpenOptions {
     options
 }
 
-/// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account may
-/// not.
+/// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account is
+/// not allowed to set that owner.
 pub fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
     let own = temporary.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
@@ -66,8 +66,8 @@ pub fn usual_configuration() -> PathBuf {
     Config::default_path().or(own).unwrap_or(for_all)
 }
 
-/// Whether standard error goes to systemd's journal. systemd names the device and inode of the stream that it
-/// reads; standard error may have been redirected since.
+/// Returns whether standard error goes to the systemd journal. `JOURNAL_STREAM` holds the device and inode of the
+/// journal's stream. They are compared with those of standard error, which may have been redirected.
 pub fn goes_to_journal() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     std::fs::metadata("/proc/self/fd/2").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))

@@ -17,8 +17,8 @@ use strongroom_base::text::{needs_escape, printable};
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
 use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_supervised};
 
-/// A path or another word in a unit file: in quotes if it needs them (systemd.syntax(7)), and with `%` doubled, which begins
-/// a specifier (systemd.unit(5)).
+/// Escapes a path or another word for a unit file. Adds quotes if needed (systemd.syntax(7)), and doubles `%`, which
+/// would begin a specifier (systemd.unit(5)).
 pub fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%$".contains(c);
     let text = word.replace('%', "%%");
@@ -28,7 +28,8 @@ pub fn quoted(word: &str) -> String {
     }
 }
 
-/// The command line for `ExecStart=`, where `$` begins a variable, but not in the program's path (systemd.service(5)).
+/// Formats a command line for `ExecStart=`. Doubles `$` in the arguments, where it would begin a variable, but not in
+/// the program's path (systemd.service(5)).
 pub fn exec_start(words: &[String]) -> String {
     let word = |(index, word): (usize, &String)| match index {
         0 => quoted(word),
@@ -60,8 +61,9 @@ pub fn token_directories(context: &mut Context, prefix: &str) -> Result<String, 
     Ok(token_directories.collect::<Vec<_>>().join(" "))
 }
 
-/// Returns the `[Unit]` lines common to all services. Dependencies may become available late: accounts, the disks with
-/// tokens and configuration, and things that systemd does not track. So restarts are unlimited.
+/// Returns the `[Unit]` lines common to all services. The number of restarts is unlimited, because dependencies may
+/// become available late: accounts, the disks that hold the tokens and the configuration, and others that systemd does
+/// not track.
 pub fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
     let mut mounts = format!("RequiresMountsFor={}\n", token_directories(context, "")?);
     let config = context.options.config.clone().or_else(Config::default_path);
@@ -89,7 +91,8 @@ pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
     addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
 }
 
-/// The lines that load the seal keys which are systemd credentials. Warns of a passphrase that the service will not have.
+/// Returns the unit lines that load seal keys stored as systemd credentials. Warns if a slot takes its passphrase from
+/// the environment, because the service will not have that variable.
 pub fn seal_credentials(slots: &[SlotConfig]) -> String {
     let mut lines = BTreeSet::new();
     for slot in slots {
@@ -145,9 +148,11 @@ pub fn hidden_directories(context: &mut Context, command: &UnitCommand) -> Resul
     Ok(unused.map(|(line, _)| line).collect())
 }
 
-/// Returns the `User=` line for the owner of the token file. If the service ran as root, nobody else could open the
-/// files that it creates next to the token. Empty if the service runs as root, with a warning unless root owns the
-/// token.
+/// Returns the `User=` line that runs the service as the owner of the token file. Running as root instead would create
+/// files next to the token that its owner cannot open.
+///
+/// The line is empty if root owns the token, or if there is no token yet and its owner is guessed to be root, which
+/// prints a warning.
 pub fn user_line(file: &Path) -> Result<String, Failure> {
     let owner = match std::fs::metadata(file) {
         Ok(metadata) => metadata.uid(),

@@ -22,17 +22,17 @@ struct Description {
     version: &'static str,
     seal: String,
     writable: bool,
-    /// The fingerprint of this host's identity (AU).
+    /// The fingerprint of this host's identity, the appliance user (AU).
     appliance: String,
     officers: usize,
     users: usize,
     locked: usize,
     reset_policy: String,
-    /// The switches that are on in [slot.allow].
+    /// The `[slot.allow]` options that are enabled.
     loosened: String,
     approved_only: bool,
     token_ivs: bool,
-    /// The token whose defaults this slot gives to programs.
+    /// The name of the other token product whose defaults this slot applies for programs, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     defaults: Option<&'static str>,
     password_bytes: String,

@@ -24,15 +24,15 @@ use strongroom_token::records::host;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Everyone who can log in, and this host (AU). Needs no login.
+    /// List all users, including this host's appliance user (AU). Needs no login.
     ///
     /// PASSWORD is `given` if an officer or `strongroom init` set it, and `own` once the user has changed it.
     List,
-    /// Make a user. Needs an officer.
+    /// Create a user. Needs an officer.
     ///
-    /// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file, the new
-    /// user's from --new-password-file, --password-file, STRONGROOM_NEW_PASSWORD or STRONGROOM_PASSWORD, in this order.
-    /// What is not there is asked for.
+    /// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file. The new user's
+    /// password comes from --new-password-file, --password-file, STRONGROOM_NEW_PASSWORD or STRONGROOM_PASSWORD, in
+    /// this order. The command prompts for a password that is not supplied.
     Create {
         /// The user's name: 1 to 64 letters, digits and . _ - @
         name: String,
@@ -47,7 +47,7 @@ pub enum Command {
     Delete {
         /// The user's name or id.
         name: String,
-        /// Destroy the user's private objects too: without the user nobody can open them.
+        /// Also destroy the user's private objects, which nobody can decrypt without the user.
         #[arg(long)]
         destroy_objects: bool,
     },
@@ -62,9 +62,10 @@ pub enum Command {
         /// The new name: 1 to 64 letters, digits and . _ - @
         name: String,
     },
-    /// Lock a user now, and end all their logins: for a stolen password. Needs an officer.
+    /// Lock a user and end all their logins, for example if the password was stolen. Needs an officer.
     ///
-    /// The user's password and keys stay, and others go on using the keys that are shared with them. `user unlock` or a new password ends the lock.
+    /// The user's password and keys are kept, and other users can still use the keys that are shared with them. `user
+    /// unlock` or a new password ends the lock.
     Lock {
         /// The user's name or id.
         name: String,
@@ -89,7 +90,7 @@ pub enum Command {
         #[arg(long, value_name = "FILE")]
         former_password_file: Option<PathBuf>,
     },
-    /// Change your own password, or give somebody a new one as an officer. It also ends that user's lock.
+    /// Change your own password, or as an officer set another user's password, which also unlocks that user.
     #[command(visible_alias = "set-password")]
     ChangePassword {
         /// The user who gets the new password [default: yourself].
@@ -97,7 +98,7 @@ pub enum Command {
         /// A file with the new password.
         #[arg(long, value_name = "FILE")]
         new_password_file: Option<PathBuf>,
-        /// With reset policy `destroys`: destroy the user's private objects, as an officer's new password does.
+        /// With reset policy `destroys`: confirm that setting the password destroys the user's private objects.
         #[arg(long)]
         destroy_objects: bool,
         /// Log the user out of all programs, on all hosts: for a password that somebody else may know.
@@ -151,7 +152,7 @@ fn list(context: &mut Context) -> CommandResult {
     let token = context.ready_token()?;
     let quorum = matches!(token.reset_policy()?, ResetPolicy::Quorum { .. });
     let all = token.users()?;
-    // If two users have the same name, the one with the lower id is found by it.
+    // If two users have the same name, the name resolves to the user with the lower id.
     let mut first: HashMap<&str, Id> = HashMap::new();
     for user in &all {
         let id = first.entry(&user.name).or_insert(user.id);
@@ -382,7 +383,8 @@ fn password_target(context: &mut Context, name: Option<&str>) -> Result<Password
     let Some(name) = name else { return context.any_user().map(PasswordTarget::Own) };
     let logged_in = context.logged_in()?.map(|login| login.name.clone());
     let acting = logged_in.or_else(|| context.options.identity.explicit_user_name());
-    // An explicitly supplied password belongs to someone else: a terminal login already has its password.
+    // If a password was supplied explicitly, ignore the terminal's cached login. That login needs no password, so the
+    // supplied one must belong to another user.
     let is_given = context.options.identity.has_password(None, false);
     let held = if is_given { None } else { context.terminal() };
     let acting = acting.or_else(|| Some(held?.name.clone()));
@@ -392,7 +394,7 @@ fn password_target(context: &mut Context, name: Option<&str>) -> Result<Password
     }
 }
 
-/// Changes the user's own password as C_SetPIN does: it needs the present one, and no officer.
+/// Changes the user's own password, as C_SetPIN does. This needs the current password, but no officer.
 fn change_own_password(
     context: &mut Context,
     person: &LocalLogin,
@@ -406,7 +408,7 @@ fn change_own_password(
         logged_out::confirm(&name, &logged_out::programs(context))?;
     }
     let new = identity.new_password(&context.slot()?, file, &name, true)?;
-    // With the name in front, a colon in a password belongs to the password.
+    // Prefix the password with `name:`, so that a colon inside the password is not mistaken for the separator.
     let named = |password: &Secret| Secret::from([name.as_bytes(), b":", password].concat());
     let ended =
         context.library()?.change_password(person.session, &named(&old), &named(&new), end_logins).map_err(

@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod admin;
-// These calls carry the C structures of Linux.
+// Unix only, because the requests carry PKCS#11 structures in their Linux C layout.
 #[cfg(unix)]
 pub mod pkcs11;
 pub mod protocol;

@@ -14,8 +14,8 @@ pub const VERSION: u8 = 0x81;
 /// protocol.
 const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
-/// The first byte of a connection that ends all logins of a user, whose name follows. The response is the number of
-/// logins ended, in decimal.
+/// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number
+/// of logins ended, in decimal.
 pub const LOG_OUT: u8 = 0xfe;
 
 /// Negotiates the protocol version with a client: the older of the two. Returns `None` if the client speaks another
@@ -35,7 +35,8 @@ pub fn check_version(version: u8) -> std::result::Result<(), &'static str> {
     }
 }
 
-/// Takes the place of the return value in a change notice. It is followed by the write token for what the call changed.
+/// Marks a message as a change notice. The marker takes the place of the return value, and is followed by the write
+/// token for what the call changed.
 pub const CHANGE_NOTICE: [u8; 8] = [0xff; 8];
 
 /// The maximum length of the write token in a change notice, in bytes.
@@ -73,8 +74,8 @@ pub struct Request<'a> {
     pub words: Vec<u64>,
     pub memory: Vec<MemoryRegion<'a>>,
     pub idempotency_key: Option<IdempotencyKey>,
-    /// Another host received this idempotency key and did not respond. This host must not create token objects under
-    /// it.
+    /// Whether the request was already sent to another host, which did not respond. That host may have executed it, so
+    /// this host must not create token objects with the same idempotency key.
     pub was_sent_elsewhere: bool,
     pub wants_trailer: bool,
 }
@@ -109,7 +110,7 @@ impl Writer {
         while let Ok(length) = Reader(rest).count() {
             let (message, others) = rest.split_at_mut((PREFIX_LENGTH + length).min(rest.len()));
             let name = Reader(&message[PREFIX_LENGTH..]).bytes().map_or(0, <[u8]>::len);
-            // Before the first argument are the lengths of message and name, the name, and the number of arguments.
+            // The first argument follows the message length, the name's length, the name and the argument count.
             if let Some(place) =
                 message.get_mut(PREFIX_LENGTH + 4 + name + 4..).and_then(|rest| rest.first_chunk_mut::<8>())
             {
@@ -143,7 +144,7 @@ impl Writer {
         self.bytes[self.last..].rotate_right(PREFIX_LENGTH + message.len());
     }
 
-    /// All messages.
+    /// Returns the bytes of all messages written so far.
     pub fn written(&self) -> &[u8] {
         &self.bytes
     }
@@ -292,7 +293,8 @@ impl<'a> Request<'a> {
         to.end();
     }
 
-    /// Parses a request. Output buffers are not allocated here: `space` checks whether there is memory for them.
+    /// Parses a request. Output buffers are not allocated here; the server checks later whether there is memory for
+    /// them.
     pub fn read(message: &'a [u8]) -> Result<Request<'a>> {
         let mut reader = Reader(message);
         let name = std::str::from_utf8(reader.bytes()?).map_err(|_| Error::DataInvalid)?;
@@ -322,7 +324,7 @@ impl ReceiveBuffer {
         if !self.fill_to(&mut from, PREFIX_LENGTH)? {
             return Ok(None);
         }
-        // Where usize has 32 bits, a plain sum would overflow.
+        // Use a saturating addition, because the sum could overflow on 32-bit platforms.
         let length = self.announced_length().saturating_add(PREFIX_LENGTH);
         let is_received = self.fill_or_discard(from, length, max_length.saturating_add(PREFIX_LENGTH))?;
         Ok(Some(if is_received { Ok(&self.take(length)[PREFIX_LENGTH..]) } else { Err(Error::HostMemory) }))

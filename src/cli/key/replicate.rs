@@ -20,7 +20,7 @@ use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome};
 pub struct ReplicateKeyOptions {
     #[command(flatten)]
     to: Destination,
-    /// Only this version, without the key's other versions.
+    /// Copy only this version, without the key's other versions.
     #[arg(long)]
     only: bool,
 }
@@ -90,7 +90,7 @@ pub fn key(
     key: &str,
     ReplicateKeyOptions { to, only }: &ReplicateKeyOptions,
 ) -> CommandResult {
-    // Fails early if the token is behind a service.
+    // Fail early if the slot is remote: replication needs the token's file.
     context.slot()?;
     let other = to.token(context)?;
     let person = context.any_user()?;

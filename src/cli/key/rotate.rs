@@ -26,16 +26,16 @@ use strongroom_model::token::{Handle, RotatedKey};
 pub struct Rotate {
     /// The key's label or its id.
     key: String,
-    /// Activate the pending version now: its certificate is there, or it needs none.
+    /// Activate the pending version now, because it has its certificate or needs none.
     ///
-    /// For a certificate in a file outside the token; one that you bring into the token does this by itself. For a secret key: when no
-    /// program needs what the old version encrypted. The old version works until the end of the next day (UTC), for programs
-    /// that have it open.
+    /// Use this if the certificate is in a file outside the token; importing a certificate into the token activates the
+    /// version automatically. For a secret key, use it once no program needs the data that the old version encrypted.
+    /// The old version works until the end of the next day (UTC), for programs that have it open.
     #[arg(long)]
     finish: bool,
-    /// Retire the old version at once, whatever certificate it has: for a stolen key.
+    /// Retire the old version at once, even if it has a certificate. Use this for a stolen key.
     ///
-    /// A secret key's CKA_ID stays with the old version, so that programs still decrypt by it.
+    /// A secret key's CKA_ID stays with the old version, so that programs can still find it for decryption.
     #[arg(long, conflicts_with = "finish")]
     retire_now: bool,
 }
@@ -68,7 +68,8 @@ impl Rotate {
             Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
                 return Err(self.already_pending(&describe_key(session, next)?.label));
             }
-            // It stays pending even if the token has a certificate for it, because any user can create one.
+            // The new version stays pending even if the token has a certificate for it, because any user can create a
+            // certificate.
             Some(_) => Session::prepare_rotation,
             None if self.needs_pending_version(session, found)? => Session::prepare_rotation,
             None => rotate_routinely,
@@ -77,7 +78,8 @@ impl Rotate {
         rotation_output(session, found, &rotated, true)
     }
 
-    /// The newest retired version can be rotated if the active one was deleted. The token refuses any other.
+    /// Rotates a retired version. The token allows this only for the newest version, and only if the active version was
+    /// deleted.
     fn rotate_retired(&self, session: &Session, retired: Handle) -> CommandResult {
         let rotated = match self {
             Rotate { finish: true, .. } => Err(Error::ActionProhibited),
@@ -96,8 +98,8 @@ impl Rotate {
         }
     }
 
-    /// The failure for a secret key with a pending version. A timer that repeats the command must notice that it rotates
-    /// nothing.
+    /// Builds the error for a secret key that already has a pending version. This is an error so that a scheduled job
+    /// that repeats the command notices that nothing was rotated.
     fn already_pending(&self, pending: &str) -> Failure {
         let key = &self.key;
         Failure::new(format!("{key} has a pending version already, {pending}; nothing was changed.")).next(format!(

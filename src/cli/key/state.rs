@@ -19,7 +19,8 @@ pub fn text(session: &Session, key: Handle, kind: AttributeType) -> Result<Strin
     Ok(String::from_utf8_lossy(&text_bytes(session, key, kind)?).into_owned())
 }
 
-/// Returns advice for a suspended key. Resuming one that a restore suspended could put a stolen key back into use.
+/// Returns advice for a suspended key. The advice is to rotate first if a restore suspended the key, because resuming
+/// it could put a stolen key back into use.
 pub fn suspension_advice(key: &str) -> String {
     let key = argument(key);
     format!(

@@ -124,7 +124,7 @@ impl WrapFor {
         }
     }
 
-    /// The key to wrap: PKCS#8 for a private key, the bytes alone for a secret one.
+    /// Reads the key to wrap. Returns PKCS#8 for a private key, and the raw bytes for a secret key.
     fn payload(&self) -> Result<Secret, Failure> {
         if self.secret {
             return Ok(read::secret(&self.key, self.encoding.map(Into::into))?);

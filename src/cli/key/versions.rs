@@ -13,7 +13,7 @@ use strongroom_model::token::Handle;
 
 #[derive(Clone, Copy, clap::Args)]
 pub struct VersionScope {
-    /// Only this version of the key, and none of the others.
+    /// Apply the command only to this version of the key.
     #[arg(long)]
     only: bool,
 }
@@ -26,7 +26,8 @@ pub struct SelectedVersions {
     unselected: Vec<String>,
 }
 
-/// Returns `otherwise` if the service is too old for the call. Such a service always changes a single version.
+/// Returns the fallback value `otherwise` if the server is too old to support the call. An old server always changes
+/// only one key version.
 fn or_if_unsupported<T>(result: Result<T, Error>, otherwise: T) -> Result<T, Error> {
     match result {
         Err(Error::FunctionNotSupported) => Ok(otherwise),

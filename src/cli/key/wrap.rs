@@ -57,7 +57,7 @@ pub struct Unwrap {
 
 impl Run for Wrap {
     fn run(&self, context: &mut Context) -> CommandResult {
-        // Fails before the key leaves the token and the audit log records it.
+        // Check the output path first, so that the command fails before the key is exported and the export is audited.
         if let Some(path) = self.path.as_deref().filter(|path| path.exists()) {
             return Err(crate::output_file::write_failure(path, &std::io::ErrorKind::AlreadyExists.into()));
         }

@@ -15,7 +15,7 @@ pub enum ProxyPassword {
 }
 
 impl LoginPasswordSource for ProxyPassword {
-    /// Reads the password. Fails if others can read its file, too.
+    /// Reads the password. Fails if other accounts can read the password file.
     fn read(&self) -> Result<Secret, Problem> {
         match self {
             ProxyPassword::Known(password) => Ok(password.clone()),

@@ -36,13 +36,13 @@ pub struct Serve {
     /// Where KMS connects [default: as the configuration says, or 0.0.0.0:443].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     address: Option<SocketAddr>,
-    /// The server's certificate and those up to its CA, as PEM.
+    /// A PEM file with the server's certificate chain.
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
     /// The certificate's key, as PEM.
     #[arg(long, value_name = "FILE")]
     private_key: Option<PathBuf>,
-    /// Ask for client certificates of the CAs in this file.
+    /// Require client certificates issued by the CAs in this file.
     #[arg(long, value_name = "FILE")]
     client_ca: Option<PathBuf>,
     /// The name that a client certificate must have, such as cks.kms.eu-central-1.amazonaws.com; may be given again.
@@ -92,7 +92,8 @@ impl Serve {
             // The token's disk may be mounted late, so this failure is worth a retry.
             context.ready_token()?;
         }
-        // Without [[kms.user]] this logs in, and retries with a wrong password would lock the user.
+        // Without `[[kms.user]]`, this call logs in. Treat a failure as a configuration error, so that systemd does not
+        // restart the service: repeating a wrong password would lock the user.
         let proxy_users = proxy_users(context, &config).map_err(misconfigured)?;
         // From here on, each user is a separate PKCS#11 application.
         context.close();
@@ -147,7 +148,7 @@ fn log_in_accounts(
     proxy_users: Vec<(String, ProxyPassword)>,
     allowed: &[KmsAccessRule],
 ) -> Result<Vec<XksAccount>, Failure> {
-    // Leaked, because threads use it until the process exits.
+    // The host is leaked deliberately, because threads use it until the process exits.
     let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(vec![slot.clone()])?));
     undumpable::spawn_deleted_wal_watcher(host.tokens());
     let mut accounts = Vec::new();
@@ -180,7 +181,7 @@ fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let local_address =
         listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    // One thread per CPU, each with its own connections, so that no thread has to wake another.
+    // Start one thread per CPU. Each thread handles its own connections, so that no thread has to wake another.
     for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
         let (runtime, listener) = (runtime().map_err(failed)?, listener.try_clone().map_err(failed)?);
         let (proxy, permits) = (Arc::clone(&proxy), Arc::clone(&permits));

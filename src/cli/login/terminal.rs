@@ -23,7 +23,8 @@ use strongroom_crypto::{Hash, Secret};
 
 /// The read timeout on both ends of the socket.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait while the listen backlog is full. The real cache process never has a full backlog for long.
+/// How long to wait for a connection while the listen backlog is full. Our own cache process accepts promptly, so a
+/// longer wait means that another process has taken the socket name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The request byte for fetching the login.
@@ -98,7 +99,7 @@ pub fn cached_login(token: &str) -> Option<TerminalLogin> {
     Some(TerminalLogin { name, password: Secret::from(&response[end + 1..]) })
 }
 
-/// Reads to the end, into guarded memory only.
+/// Reads until end of file, keeping the data only in guarded memory.
 fn read_secret(mut from: impl Read) -> io::Result<Secret> {
     let (mut all, mut length) = (Secret::zeroed(4096), 0);
     loop {
@@ -136,7 +137,7 @@ pub fn hold(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Fa
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
-            // Control-C is for the command in the foreground.
+            // Use a separate process group, so that Ctrl-C in the terminal does not kill the cache process.
             .process_group(0)
             .spawn()?;
         if let Some(mut input) = child.stdin.take() {

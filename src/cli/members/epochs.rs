@@ -13,8 +13,8 @@ use strongroom_replication::{ReplicationError, epochs};
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::MemberSyncState;
 
-/// The id and name of the member with this name or id. If its removal was interrupted, a member that is no longer
-/// listed is found, too.
+/// Looks up a member by name or id, and returns both. Also finds the most recently removed member, so that an
+/// interrupted removal can be repeated.
 fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
     let is_wanted = |(id, name): &(Id, String)| name == wanted || id.to_string() == wanted;
     let members = token.members()?.into_iter().map(|member| (member.id, member.name));
@@ -68,7 +68,8 @@ pub fn remove(context: &mut Context, name: &str) -> CommandResult {
          cluster rotate`, to begin it."
     );
     let epoch = epoch_or_failure(result, &what)?;
-    // As a member, the host could let others in, and add a recovery key of its own to the scheduled backups.
+    // While it was a member, the removed host could have admitted other hosts, or added its own recovery key to the
+    // scheduled backups. List the members and recipients so that the officer can check them.
     let members: Vec<_> = token.members()?.into_iter().map(|member| member.name).collect();
     let recipients = token.schedule()?.map_or_else(Vec::new, |schedule| schedule.recipients);
     let backups = match &recipients[..] {

@@ -17,7 +17,7 @@ use strongroom_token::store::sync_lock::MemberSyncState;
 #[derive(clap::Args)]
 pub struct Verify {}
 
-/// Read everything again, and send what etcd lacks.
+/// Read all records from etcd again, and send the records that etcd lacks.
 #[derive(clap::Args)]
 pub struct Resync {}
 

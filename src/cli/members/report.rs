@@ -20,7 +20,8 @@ struct MemberJson {
     name: String,
     here: bool,
     state: String,
-    /// By this host's clock if a process replicates this host, otherwise by the member's clock.
+    /// When the member was last seen. The time is from this host's clock if replication is running on this host, and
+    /// otherwise from the member's clock.
     last_seen: String,
     revision: i64,
     lag: Option<i64>,
@@ -33,17 +34,18 @@ struct MemberJson {
     to_seal_anew: u64,
     refused: u64,
     last_error: String,
-    /// The settings in the member's configuration that affect all its users. `same_policy`: whether they are the
-    /// same as here.
+    /// The settings in the member's configuration that affect all its users. `same_policy` says whether they match this
+    /// host's settings.
     policy: String,
     same_policy: bool,
     /// Entries in the member's own audit log.
     audit_entries: u64,
     #[serde(rename = "peer")]
     id: String,
-    /// `None` if the member publishes none.
+    /// The member's software version, or `None` if it does not publish one.
     version: Option<String>,
-    /// What the member enforces: 0 for a build that publishes no level, `None` without a status.
+    /// The member's feature level, which determines the restrictions that it enforces. It is 0 for a build that
+    /// publishes no level, and `None` if the member has published no status.
     feature_level: Option<u32>,
 }
 
@@ -114,8 +116,8 @@ impl ClusterReport {
         self.problems.iter().map(|(level, _)| *level).max()
     }
 
-    /// The data without fields that change even when nothing happens, such as times: `--watch --json` prints only
-    /// real changes.
+    /// Returns the JSON data without the fields that change constantly, such as timestamps, so that `--watch --json`
+    /// prints only real changes.
     pub fn without_time(&self) -> Value {
         let mut data = self.data.clone();
         for row in data["members"].as_array_mut().into_iter().flatten() {
@@ -137,7 +139,7 @@ impl ClusterReport {
             true => format!("{in_step} of {} members in step{others}", self.rows.len()),
             false => self.problems.iter().map(|(_, what)| what.as_str()).collect::<Vec<_>>().join("; "),
         };
-        // It does not raise the level: a rolling update must not trigger alerts.
+        // An outdated member does not raise the alert level, because a rolling update must not trigger alerts.
         let outdated = outdated_warning(&self.rows).map(|warning| format!("; {warning}")).unwrap_or_default();
         let here = self.rows.iter().find(|row| row.here);
         let number = |of: fn(&MemberJson) -> u64| here.map(of).unwrap_or_default();
@@ -182,7 +184,7 @@ fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> Me
         (Some(agent), true) => agent.last_error.clone(),
         (None, true) => "nobody keeps this host in step: start `strongroom agent`".into(),
     };
-    // This host's agent may be older than this command, so its published status counts.
+    // This host's agent may be an older build than this command, so report the version that the agent published.
     let build =
         if row.this_host && overview.agent.is_none() { Some(&overview.local) } else { row.status.as_ref() };
     MemberJson {
@@ -210,7 +212,7 @@ fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> Me
     }
 }
 
-/// The names of the members that enforce less than this build.
+/// Returns the names of the members whose feature level is lower than this build's.
 fn outdated(rows: &[MemberJson]) -> Vec<&str> {
     let older = rows.iter().filter(|row| row.feature_level.is_some_and(|level| level < FEATURE_LEVEL));
     older.map(|row| row.name.as_str()).collect()
@@ -221,7 +223,8 @@ fn outdated_warning(rows: &[MemberJson]) -> Option<String> {
     (!names.is_empty()).then(|| format!("too old to enforce all restrictions: {}", names.join(", ")))
 }
 
-/// A member that reports no settings does not count as different.
+/// Returns whether a member has the same policy settings as this host. A member that reports no settings counts as
+/// matching.
 fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
     let published = row.status.as_ref().map(|published| published.policy.as_str()).unwrap_or_default();
     row.this_host || published.is_empty() || published == overview.local.policy
@@ -280,10 +283,10 @@ fn minority_digest_warning(overview: &ClusterOverview) -> Option<String> {
 /// Returns for how many seconds a member has been in its current state, as observed by the local replication process.
 fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
     match &row.seen {
-        // Without such a process the duration is unknown. Treat it as long enough to alert.
+        // No replication process is running locally, so the duration is unknown. Treat it as long enough to alert.
         None => u64::MAX,
         Some(seen) if Some(seen.standing) == row.standing => now.saturating_sub(seen.since),
-        // That process has not noticed the new state yet.
+        // The local replication process has not noticed the new state yet.
         Some(_) => 0,
     }
 }

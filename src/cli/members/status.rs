@@ -22,8 +22,9 @@ pub struct Status {
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
         value_parser = clap::value_parser!(u32).range(1..=86_400))]
     watch: Option<u32>,
-    /// For a monitor: one line, and the exit code of Nagios: 0 all is well, 1 a member is silent or behind for
-    /// a minute, 2 this host is cut off, nobody keeps it in step, or digests differ, 3 not known.
+    /// Print one line for monitoring, and exit with a Nagios code: 0 if all is well; 1 if a member is silent, or behind
+    /// for a minute; 2 if this host is partitioned, replication is not running, or digests differ; 3 if the state is
+    /// unknown.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
 }

@@ -43,7 +43,7 @@ pub fn warn_after(command: &str, context: &mut Context, mut answer: Output) -> O
     answer
 }
 
-/// `None` unless the slot's token is on this host, in a cluster, and readable.
+/// Returns the outdated members, or `None` unless the slot's token is local, in a cluster, and readable.
 fn outdated_members(context: &mut Context) -> Option<OutdatedMembers> {
     context.slot().ok()?.cluster?;
     outdated(context.ready_token().ok()?).ok()

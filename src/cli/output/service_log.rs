@@ -16,13 +16,14 @@ use strongroom_token::audit::AuditProcess;
 /// How many lines of one kind are written in each [`WINDOW`].
 const MAX_LINES_PER_WINDOW: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
-/// How many kinds of lines have their own limit at a time. Further ones share that of [`OVERFLOW_KIND`].
+/// The maximum number of message kinds that have a separate rate limit. Further kinds share the limit of
+/// [`OVERFLOW_KIND`].
 const MAX_KINDS: usize = 256;
 const OVERFLOW_KIND: &str = "other messages";
 
 type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
 
-/// Set only if this process runs as a service.
+/// Formats each log line. It is set only if this process runs as a service.
 static FORMATTER: OnceLock<Formatter> = OnceLock::new();
 static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
 /// Wakes the thread that reports suppressed lines.
@@ -36,7 +37,7 @@ pub fn start_service_log() {
 /// Like [`start_service_log`], with `format` producing the text of each line.
 pub fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
     if FORMATTER.set(Box::new(format)).is_ok() {
-        // Without this thread, the counts are reported when the service ends.
+        // If the thread cannot be started, the counts of suppressed lines are still reported when the service ends.
         let _ = std::thread::Builder::new()
             .name("log".into())
             .stack_size(256 << 10)
@@ -112,13 +113,13 @@ fn rate_limit_key(record: &log::Record<'_>) -> String {
     }
 }
 
-/// A fixed window for each kind of line.
+/// A fixed-window rate limiter, with one window for each kind of log line.
 struct RateLimiter(BTreeMap<String, Window>);
 
 struct Window {
     start: Instant,
     written: u32,
-    /// Since the last report.
+    /// The number of lines suppressed since the last report.
     suppressed: u64,
 }
 

@@ -18,11 +18,11 @@ use strongroom_token::{Client, Token};
 pub struct Enroll {
     /// The client's name, such as web1.
     name: String,
-    /// The token's users whom it may log in as. A PIN without a name is the first one's [default: anybody].
+    /// The users that the client may log in as. A PIN without a user name applies to the first user [default: anybody].
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     users: Vec<String>,
-    /// Where it reaches the token's hosts, this one among them [default: the names of the cluster's members, with the port of
-    /// `listen`].
+    /// The addresses at which the client reaches the token's hosts, including this one [default: the names of the
+    /// cluster's members, with the port of `listen`].
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address)]
     hosts: Vec<Address>,
     /// How long its certificate is valid, such as 90d [default: until it is revoked].
@@ -101,7 +101,7 @@ fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Addres
 struct Row {
     name: String,
     state: &'static str,
-    /// Empty means any user.
+    /// The users that the client may log in as. Empty means any user.
     users: String,
     /// When the invitation or the certificate ends.
     until: String,

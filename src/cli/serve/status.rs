@@ -29,7 +29,7 @@ pub struct Client {
     pub process: u32,
     pub program: String,
     calls: u64,
-    /// Who is logged in.
+    /// The users that are logged in on this connection.
     users: String,
 }
 
@@ -55,8 +55,8 @@ impl Logout {
             ))
             .next("`strongroom doctor` shows why the token cannot be written."),
         })?;
-        // Wait, so that once this command has ended, C_GetSessionInfo in an idle program no longer returns cached
-        // state.
+        // Idle programs cache their session state for `IDLE_CHECK_INTERVAL`. Wait that long, so that C_GetSessionInfo
+        // reports the logout once this command has ended.
         std::thread::sleep(strongroom_client::pkcs11::IDLE_CHECK_INTERVAL);
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
@@ -72,15 +72,15 @@ impl Logout {
     }
 }
 
-/// Whether the configuration's tokens can be read here, and none has this user.
+/// Returns true if all configured tokens are readable locally and none of them has this user.
 fn is_unknown_user(context: &mut Context, name: &str) -> bool {
     let (Ok(library), Ok(config)) = (context.library(), context.config()) else { return false };
     let lacks = |id| library.token(id).and_then(|token| token.user(name)).is_ok_and(|user| user.is_none());
     !config.slots.is_empty() && config.slots.iter().all(|slot| lacks(slot.id))
 }
 
-/// Returns the service's socket path: the explicit one, else the one that clients with this configuration use, else the
-/// one that a service with it listens on.
+/// Returns the service's socket path. An explicit path takes precedence, then the socket of the configuration's remote
+/// slot, and finally the socket in `[service]`.
 fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
     let config = context.config()?;
     let remote =

@@ -18,7 +18,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// `config` has the options of `command` applied to it.
+    /// Returns the text of the unit file. The options of `command` must already be applied to `config`.
     pub fn text(
         self,
         context: &mut Context,
@@ -35,7 +35,7 @@ impl Unit {
 fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
     let path = listen_stream(&service.socket)?;
     let owner = user_line(&context.slot()?.path)?;
-    // The service's account owns the socket, so that it can query who is connected.
+    // Make the service's account the owner of the socket, so that this account can run `serve status`.
     let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
     Ok(format!(
         "[Unit]\nDescription=Strongroom: programs that use its keys connect here\n\n[Socket]\n\

@@ -1,5 +1,7 @@
-//! `slot share`: shares a token among the Unix users of a group. Files created later are shared too: those next to the
-//! token through the directory's setgid bit, and a rotated seal because it keeps its mode.
+//! `slot share`: shares a token among the Unix users of a group.
+//!
+//! Files created later are shared too. New files next to the token get the group from the directory's setgid bit, and a
+//! rotated seal key file keeps its mode.
 
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
@@ -22,7 +24,7 @@ fn group_id(group: &str) -> Option<u32> {
 fn set_ownership(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    // The group changes first: the old group never gets the new mode.
+    // Change the group before the mode, so that the old group never gets the new permissions.
     fchown(&file, owner, Some(group))?;
     file.set_permissions(Permissions::from_mode(mode))
 }

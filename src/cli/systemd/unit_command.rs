@@ -43,7 +43,8 @@ impl clap::Args for TypedOptions {
 pub struct UnitCommand(Vec<String>);
 
 impl UnitCommand {
-    /// The present command, such as `kms serve`, with all its options except `--print-unit`.
+    /// Builds a command line that repeats the current command, such as `kms serve`, with all its options except
+    /// `--print-unit`.
     pub fn repeat(context: &mut Context, command: &[&str], typed: &TypedOptions) -> Result<Self, Failure> {
         let mut line = UnitCommand::for_token(context)?;
         line.add_identity(&context.options.identity)?;
@@ -52,7 +53,8 @@ impl UnitCommand {
         Ok(line)
     }
 
-    /// Another command for the same token. It does not log in, so it gets no user and no password.
+    /// Builds the command line of another command for the same token. That command does not log in, so the user and
+    /// password options are omitted.
     pub fn without_login(context: &mut Context, command: &[&str]) -> Result<Self, Failure> {
         let mut line = UnitCommand::for_token(context)?;
         line.add_words(command);
@@ -63,9 +65,9 @@ impl UnitCommand {
         &self.0
     }
 
-    /// The program, and the options that select the token.
+    /// Starts a command line with the program's path and the options that select the token.
     fn for_token(context: &mut Context) -> Result<Self, Failure> {
-        // --json is the format in which the unit is printed.
+        // --json is not copied: it only selects how the unit itself is printed.
         let Options { config, slot, durability, json: _, identity: _ } = context.options.clone();
         let mut line = UnitCommand(Vec::new());
         if let Some(directory) = data_home(context) {
@@ -163,10 +165,10 @@ impl UnitCommand {
     }
 }
 
-/// The value of XDG_DATA_HOME, if a token is below it.
+/// Returns the value of XDG_DATA_HOME if a token is stored below that directory.
 ///
-/// A slot without `path` has its token below XDG_DATA_HOME or HOME, which services and cron do not set. The
-/// configuration that packages install has no slot at all, so that is the usual case.
+/// A slot without `path` keeps its token below XDG_DATA_HOME or HOME. Services and cron do not set these variables, so
+/// the command line has to. This is the common case, because the configuration that packages install defines no slot.
 fn data_home(context: &mut Context) -> Option<String> {
     let directory =
         std::path::absolute(strongroom_model::config::base_directory("XDG_DATA_HOME", ".local/share")?)

@@ -1,5 +1,5 @@
-//! Finds references to a user in the configuration. These are by name, not id, so after a rename or deletion they match
-//! nobody, or the next user with that name.
+//! Finds references to a user in the configuration. The configuration refers to users by name, not by id. After a
+//! rename or deletion, a reference therefore matches nobody, or the next user who gets that name.
 
 use crate::context::Context;
 use crate::output::Failure;

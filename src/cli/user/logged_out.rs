@@ -7,7 +7,7 @@ use crate::output::Failure;
 use crate::serve::status;
 use strongroom_token::store::other_processes_using;
 
-/// The name of this command, which is also that of the service.
+/// The process name of the service, which is the same executable as this command.
 const SERVICE: &str = "strongroom";
 
 /// Lists the other programs that have the token file open, and the service's clients, such as `nginx (process 812)`.
@@ -24,7 +24,7 @@ pub fn programs(context: &mut Context) -> Vec<String> {
         let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
         all.extend(here.map(|client| (client.program, client.process)));
     }
-    // A client's programs may be connected to any host.
+    // List every enrolled client, because its programs may be connected to another host, where we cannot see them.
     let clients =
         token.clients().unwrap_or_default().into_iter().map(|client| format!("programs on {}", client.name));
     all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect()

@@ -112,12 +112,12 @@ fn includes_ordinary_users(Account { sid, .. }: &Account) -> bool {
     ORDINARY_USER_GROUPS.contains(&&**sid) || sid.starts_with("S-1-5-21-") && sid.ends_with("-513")
 }
 
-/// The accounts to which the ACL of a file or directory grants access. Deny entries are ignored, so the lists may be too
-/// long.
+/// The accounts to which the ACL of a file or directory grants access. Deny entries are ignored, so the lists may
+/// include accounts that are in fact denied.
 pub struct EffectiveAccess {
     path: PathBuf,
     readers: Vec<Account>,
-    /// Includes the owner, who can always change the ACL.
+    /// The accounts with write access. They include the owner, who can always change the ACL.
     writers: Vec<Account>,
 }
 

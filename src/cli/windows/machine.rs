@@ -44,7 +44,7 @@ pub fn not_enrolled() -> Failure {
         .next("run `strongroom enroll --machine LINE` as an administrator.")
 }
 
-/// Returns the slot that the provider uses: the first one on remote hosts.
+/// Returns the slot that the key storage provider uses: the first remote slot that is reached over TLS.
 pub fn provider_slot(config: &Config) -> Option<&RemoteSlot> {
     config.remote.iter().find(|slot| slot.uses_tls())
 }

@@ -316,7 +316,7 @@ pub fn create_directory(directory: &Path, sddl: &str) -> Result<()> {
     }
 }
 
-/// SECURITY_MAX_SID_SIZE.
+/// The maximum size of a SID in bytes (`SECURITY_MAX_SID_SIZE`).
 const MAX_SID_BYTES: usize = 68;
 /// The buffer size for an account or domain name, in UTF-16 code units. Such names have at most 256 characters.
 const MAX_NAME_LENGTH: usize = 512;
@@ -326,7 +326,8 @@ struct LocalMemory(*mut c_void);
 
 impl Drop for LocalMemory {
     fn drop(&mut self) {
-        // SAFETY: guaranteed by the type's invariant. `LocalFree` ignores null.
+        // SAFETY: the pointer is null, which `LocalFree` ignores, or points to memory that this value owns and that
+        // must be freed with `LocalFree`.
         unsafe { LocalFree(self.0) };
     }
 }

@@ -122,7 +122,8 @@ calls! {
 
     fn transfer as "transfer"(key as "key": Handle, to as "to": String) -> ();
 
-    /// Marks a secret key as trusted or untrusted. The key is identified by its ID, because only its user can see it.
+    /// Marks a secret key as trusted or untrusted. The key is identified by its ID rather than a handle, because the
+    /// officer who makes this call cannot see another user's key.
     fn trust as "trust"(key as "key": Id, trusted as "trusted": bool) -> ();
 
     fn public_keys_of as "public_halves"(key as "key": Handle) -> Vec<Handle>;

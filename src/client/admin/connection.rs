@@ -15,7 +15,7 @@ use strongroom_base::codec::{
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// The reason why a session could not be opened at a service.
+/// The reason why a session could not be opened on a remote slot.
 #[derive(Debug)]
 pub enum ConnectError {
     /// Connecting failed with this error from [`Dialer::dial`].
@@ -173,7 +173,7 @@ impl Connection {
     }
 }
 
-/// Decodes a response into its value, or into its error. The service's reasons for an error are recorded.
+/// Decodes a response into its value or its error. For an error, also logs the reasons that the server sent.
 fn decode_response<T: Field>(response: &[u8], room_for: AllocationCheck) -> Outcome<Result<T>> {
     let limits = DecodeLimits::new(usize::MAX, room_for);
     let mut fields = Fields::read(&mut Reader::new(response, &limits))?;

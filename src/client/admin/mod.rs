@@ -1,10 +1,11 @@
 //! The administration protocol: the typed calls of the `strongroom` command and the Windows provider.
 //!
-//! Callers use a [`Session`], and need not know whether its token is in this process or at a service. A service runs each request
-//! with the rights of the client's own application. No request names a file of the service's host.
+//! Callers use a [`Session`], and need not know whether its token is local or remote. The server runs each request with
+//! the rights of the client's own PKCS#11 application. No request names a file on the server.
 //!
-//! A connection begins with the byte [`ADMIN_PROTOCOL_BYTE`] from each side. Requests and responses follow, each prefixed by its length. They
-//! are CBOR (RFC 8949) with named fields, so client and service may have different versions: an unknown name is reported.
+//! A connection begins with the byte [`ADMIN_PROTOCOL_BYTE`] from each side. Requests and responses follow, each
+//! prefixed by its length. They are CBOR (RFC 8949) with named fields, so client and server may have different
+//! versions: an unknown name is reported as an error.
 
 mod calls;
 mod connection;

@@ -1,4 +1,4 @@
-//! A session for typed calls, whether the token is in this process or at a service.
+//! A session for administration calls, on either a local or a remote token.
 
 use super::{Calls, ConnectError, Connection};
 use strongroom_base::error::{Error, Result};
@@ -28,7 +28,8 @@ pub trait Backend: Calls + Send {
 
 impl Backend for Connection {
     fn max_data_length(&self) -> usize {
-        // The output may be longer than the input, and has to fit into a response.
+        // Allow only half the request limit, because the output may be longer than the input and must fit into a
+        // response.
         self.max_request_length() / 2
     }
 
@@ -47,7 +48,7 @@ impl Session {
         Session { backend: Box::new(backend) }
     }
 
-    /// Opens a session on a slot at a service.
+    /// Opens a session on a remote slot.
     pub fn connect(slot: &RemoteSlot) -> std::result::Result<Session, ConnectError> {
         Connection::open(slot, heap::check_allocation).map(Session::new)
     }

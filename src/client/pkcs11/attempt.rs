@@ -1,7 +1,8 @@
-//! One attempt of a call at one host: a single round trip, and what its responses mean for the client's state.
+//! Sends a call to one host in a single round trip, without retrying, and updates the client's state from the
+//! responses.
 //!
-//! The round trip has, in this order: cancellations of stale operations, the replay of the call's operation, the call itself,
-//! and its follow-up request.
+//! The round trip contains these requests, in order: cancellations of stale operations, the replay of the call's
+//! operation, the call itself, and its follow-up request.
 
 use crate::pkcs11::connection::{CallError, CallOptions};
 use crate::pkcs11::function::{Class, Function, Retry};
@@ -124,7 +125,8 @@ impl Slot {
         messages.set_first_argument(first_argument);
         let count = exchange.cancellations + exchange.replay.expected.len() + 1 + call.follow_up.iter().len();
         let options = CallOptions {
-            // An unsent request is always safe to retry, so check that the connection is still open before sending.
+            // For a call that must not run twice, check that the connection is still open before sending. If it is
+            // closed, the request was never sent, and is safe to retry.
             at_most_once: match call.retry() {
                 Retry::Always => false,
                 Retry::WithSameKey => self.config.uses_tls(),
@@ -157,8 +159,8 @@ impl Slot {
         Ok(code)
     }
 
-    /// Restores the session's state at the host, and writes the requests that precede the call. Returns the application
-    /// and the handle of the server-side session.
+    /// Restores the session's state on the host, and writes the requests that precede the call. Returns the server-side
+    /// application and session handle.
     fn prepare_session(
         &self,
         call: &Call<'_>,

@@ -36,13 +36,14 @@ const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a new connection may take after a long outage, once the service has passed a health probe.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After an additional connection fails, the pool does not grow for this multiple of the time lost, within the bounds
-/// below.
+/// If opening an additional connection fails, the pool stops growing for a while. The pause is the duration of the
+/// failed attempt times this factor, clamped to the bounds below.
 const GROWTH_BACKOFF_FACTOR: u32 = 60;
 const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
 const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
-/// Returns the index, among the slot's hosts, of the host that has this application.
+/// Returns the index of the host on which this server-side application exists. Application numbers encode the index as
+/// their remainder modulo `MAX_HOSTS`.
 pub fn host_of(application: u64) -> usize {
     application as usize % MAX_HOSTS
 }
@@ -50,7 +51,7 @@ pub fn host_of(application: u64) -> usize {
 pub struct ConnectionPool {
     dialer: Arc<Dialer>,
     breaker: CircuitBreaker,
-    /// Its index among the slot's hosts.
+    /// The index of this pool's host among the slot's hosts.
     host: usize,
     address: Address,
     room_for: AllocationCheck,
@@ -71,7 +72,8 @@ struct PoolState {
     in_use: usize,
     /// The network address of the application's host, if it is remote.
     peer: Option<SocketAddr>,
-    /// A thread is connecting, which may take long. Others wait for its result, or for a free connection.
+    /// Whether a thread is opening a connection, which can be slow. Meanwhile, other threads wait for the result or for
+    /// a free connection.
     is_connecting: bool,
     /// The number of threads that are waiting for a connection.
     waiting: usize,
@@ -109,7 +111,8 @@ impl From<Error> for CallError {
 pub struct CallOptions {
     /// The call must not be executed twice, so check before sending that the service has not closed the connection.
     pub at_most_once: bool,
-    /// The call makes a login resumable. A service on a Unix socket keeps it until this connection closes.
+    /// Whether the call creates a resumable login. A server on a Unix socket keeps that login only while the connection
+    /// that created it stays open.
     pub keeps_login: bool,
     /// Another host is available for failover.
     pub can_fail_over: bool,
@@ -122,15 +125,16 @@ pub struct CallOutcome {
     pub write_token: Vec<u8>,
 }
 
-/// A pooled connection. If the program has closed its file descriptor, and perhaps reused the number, the descriptor is
-/// not touched again.
+/// A pooled connection. The calling program may close the connection's file descriptor, and may even reuse its number
+/// for another file. In that case we never touch the descriptor again.
 struct PooledConnection {
     entry: DescriptorRegistration,
     stream: Stream,
     incoming: ReceiveBuffer,
     /// The generation (see `PoolState::login_generation`) of the resumable login that this connection keeps alive.
     login_generation: Option<u64>,
-    /// A [`ConnectionPool::query`] timed out. Its response is still outstanding and must be discarded.
+    /// Whether a [`ConnectionPool::query`] timed out on this connection. Its late response must be read and discarded
+    /// before the next response.
     has_abandoned_response: bool,
 }
 
@@ -146,7 +150,7 @@ impl PooledConnection {
         matches!(came, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
-    /// Sends one request, and abandons its response unless that begins to arrive within `timeout`.
+    /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
     fn query(
         &mut self,
         message: &[u8],
@@ -234,10 +238,10 @@ impl PoolState {
     }
 }
 
-/// Counts a connection as in use until it is dropped, even by a panic.
+/// A guard that counts one connection as in use until the guard is dropped, even during a panic.
 struct Lease<'a> {
     service: &'a ConnectionPool,
-    /// The number of the application.
+    /// The number of the server-side application that the connection belongs to.
     number: u64,
 }
 
@@ -262,7 +266,7 @@ impl Lease<'_> {
         if state.is_current(self.number) {
             state.in_use -= 1;
         }
-        // A notification costs a system call even if no thread is waiting.
+        // Notify only if a thread is waiting, because every notification costs a system call.
         if state.waiting > 0 {
             self.service.changed.notify_one();
         }
@@ -341,7 +345,8 @@ impl ConnectionPool {
             self.breaker.record_accepted_connection();
             return true;
         };
-        // Log here: a program that first checks for tokens never makes a call that would log the failure.
+        // Log the failure here. A program that checks for a token first, and finds none, makes no later call that would
+        // log it.
         match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {place} is not trusted: {error}"),
             _ if has_logged_failure => {}
@@ -361,8 +366,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Returns the timeouts for a new connection. During an outage they are capped at the time for which calls still
-    /// wait.
+    /// Returns the timeouts for a new connection. During an outage they are capped at the time left until calls stop
+    /// waiting for the service.
     fn timeouts(&self, has_application: bool, options: CallOptions) -> ConnectionTimeouts {
         let timeouts = match &self.address {
             Address::Tls(_) if options.can_fail_over && !has_application => {
@@ -375,7 +380,8 @@ impl ConnectionPool {
                 health::SERVICE_START_TIMEOUT
             }),
         };
-        // If a socket was missing and now accepts, systemd may be starting its service.
+        // If the Unix socket refused connections earlier, systemd may now be starting the service on demand, so allow
+        // the full startup timeout.
         let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
         match self.breaker.time_left() {
             Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_TIMEOUT)),
@@ -501,7 +507,7 @@ impl ConnectionPool {
         ) {
             Ok((same, connection)) if same == application => lease.release(connection, false),
             Ok(_) => {}
-            // The service accepts no further connection.
+            // The service accepts no further connection, so keep using the old one.
             Err(_) => lease.release(last, false),
         }
     }
@@ -586,7 +592,8 @@ impl ConnectionPool {
             }
             Err(error) => (&self.address, health::clarify_timeout(error)),
         };
-        // If the service has ended, the other connections will show it.
+        // Other connections are still open, so only stop the pool from growing. If the service has exited, those
+        // connections will fail too.
         if state.has_connection() {
             let pause = (start.elapsed() * GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
             state.no_growth_until = Some(Instant::now() + pause);
@@ -605,8 +612,8 @@ impl ConnectionPool {
         Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
     }
 
-    /// Opens a connection that joins this application. The service creates a new application if it does not know this
-    /// one.
+    /// Opens a connection that joins the server-side `application`. If the service does not know that application, it
+    /// creates a new one.
     fn connect(
         &self,
         application: ApplicationCredential,

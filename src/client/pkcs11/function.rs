@@ -5,7 +5,8 @@ use cryptoki_sys::*;
 /// A set of a session's operations: the flags of C_SessionCancel, and [`VERIFY_SIGNATURE`].
 pub type OperationSet = CK_FLAGS;
 
-/// The operation of C_VerifySignatureInit. It can run beside one of C_VerifyInit, and CKF_VERIFY cancels both.
+/// The flag for the operation started by C_VerifySignatureInit. It has a separate bit because it can be active at the
+/// same time as a C_VerifyInit operation. CKF_VERIFY cancels both.
 pub const VERIFY_SIGNATURE: OperationSet = 1 << 31;
 
 /// The operations that process many messages. An error ends only the current message.
@@ -18,11 +19,11 @@ pub enum Step {
     Init,
     /// Adds data and has no output, so it can be deferred.
     Absorb,
-    /// Any other call that later calls depend on.
+    /// Any other call that changes the operation's state, so that later calls depend on it.
     Update,
     /// Processes a whole message, and leaves the operation as it was.
     Message,
-    /// Ends the operation, unless it only asks for the length of its output.
+    /// Returns output and ends the operation, unless the call only queries the output length.
     Output,
     /// Ends the operation, and has no output.
     Final,
@@ -51,15 +52,16 @@ pub enum Class {
 /// What the client does if a service may have executed a request, and the response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Sends it again. Operations are first replayed in a new session, so nothing is applied twice.
+    /// Resends the request. Active operations are first replayed in a new session, so nothing is applied twice.
     Always,
-    /// Sends it again with the same idempotency key.
+    /// Resends the request with the same idempotency key.
     WithSameKey,
-    /// Sends it again, and treats CKR_OBJECT_HANDLE_INVALID as success.
+    /// Resends the request, and treats CKR_OBJECT_HANDLE_INVALID as success, because the first request may have
+    /// destroyed the object.
     UnlessGone,
-    /// Sends it once more if there is another host. A wrong PIN may then count twice.
+    /// Resends the request once, if there is another host. A wrong PIN may then count twice.
     OnceElsewhere,
-    /// Returns CKR_DEVICE_ERROR.
+    /// Does not resend the request, and returns CKR_DEVICE_ERROR.
     Never,
 }
 
@@ -192,7 +194,8 @@ impl Function {
         matches!(self.class(), Class::Create | Class::Change | Class::Login)
     }
 
-    /// Whether a program that has lost its login would get a misleading result, such as that its key does not exist.
+    /// Returns whether the client must fail this call if the program's login was lost. Running it without the login
+    /// would give a misleading result, such as that a private key does not exist.
     pub const fn needs_login(self) -> bool {
         match self.class() {
             Class::Read | Class::Create | Class::Change => true,

@@ -18,7 +18,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// A failed host is skipped for this multiple of the time that it cost a call, within the bounds below.
+/// A failed host is skipped for a backoff period: the time that a call wasted on the host times this factor, clamped to
+/// the bounds below.
 const BACKOFF_FACTOR: u32 = 60;
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -77,7 +78,7 @@ impl LoadBalancer {
         LoadBalancer::with_dialer(Arc::new(Dialer::new(slot)), breaker, room_for, random() as u16 as usize)
     }
 
-    /// The same hosts for a forked child, without connections.
+    /// Returns a load balancer for a forked child, with the same hosts but no connections.
     pub fn for_child(&self) -> LoadBalancer {
         LoadBalancer::with_dialer(
             Arc::clone(&self.dialer),
@@ -122,12 +123,14 @@ impl LoadBalancer {
         self.breaker.has_responded()
     }
 
-    /// Whether C_GetSlotInfo and C_GetSlotList report the token: it is present for as long as calls wait for its service.
+    /// Returns whether C_GetSlotInfo and C_GetSlotList report the token as present. During an outage, the token counts
+    /// as present for as long as calls still wait for the service.
     ///
-    /// NSS and Java never ask again about a token that cannot be removed, so they keep their keys through a longer outage. A
-    /// program that initializes during one must see the token as absent, or NSS disables the slot for good.
+    /// NSS and Java check a non-removable token only once, so they keep their keys through a longer outage. A program
+    /// that initializes during a long outage must see the token as absent, or NSS disables the slot permanently.
     pub fn is_present(&self) -> bool {
-        // Programs ask often, and an unreachable host would delay them each time.
+        // Avoid probing remote hosts if possible: programs check for the token often, and an unreachable host would
+        // delay every check.
         self.dialer.slot.uses_tls() && self.should_wait_for_service()
             || self.is_any_reachable()
             || self.should_wait_for_service() && !self.breaker.has_failed_for_long()
@@ -156,7 +159,8 @@ impl LoadBalancer {
             || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
     }
 
-    /// While the circuit breaker is open: the hosts that calls may connect to. Probes them if that is due.
+    /// Returns the hosts that calls may connect to while the circuit breaker is open, or `None` if it is closed. Probes
+    /// the hosts if a probe is due.
     fn reachable(&self) -> Option<HostSet> {
         let timeout = match self.breaker.admit() {
             Admission::All => return None,
@@ -272,7 +276,8 @@ impl LoadBalancer {
             self.record_health(host, true);
         } else {
             self.start_backoff(host, start.elapsed());
-            // Calls may never get to this host, and the breaker opens only when every host has failed.
+            // Report the failed probe to the circuit breaker. The breaker opens only when every host has failed, and no
+            // call may ever reach this host to report it.
             if self.breaker.is_failing() {
                 self.breaker.record_failure(host, start, service.is_local());
             }
@@ -287,8 +292,8 @@ impl LoadBalancer {
         }
     }
 
-    /// Puts a host into backoff after it cost a call the time `wasted`. Jitter keeps programs from all retrying at
-    /// once.
+    /// Puts a host into backoff. `wasted` is the time that a call lost on this host. Jitter keeps programs from all
+    /// retrying at once.
     fn start_backoff(&self, host: usize, wasted: Duration) {
         let time = (wasted * BACKOFF_FACTOR).clamp(MIN_BACKOFF, MAX_BACKOFF);
         let time = time - time * u32::from(random() as u8) / 1024;

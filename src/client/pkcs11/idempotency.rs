@@ -38,8 +38,8 @@ impl IdempotencyKeyGenerator {
     }
 
     pub fn next(&self) -> Option<IdempotencyKey> {
-        /// This many consecutive keys share a prefix. Their records are then adjacent in the token's file, which speeds
-        /// up commits.
+        /// The number of consecutive idempotency keys that share a prefix. Records with the same prefix are adjacent in
+        /// the token's file, which speeds up commits.
         const KEYS_PER_PREFIX: u64 = 32;
         let Seed { prefix, start } = (*self.seed.get_or_init(|| self.new_seed()))?;
         let count = self.count.fetch_add(1, Ordering::Relaxed);
@@ -57,7 +57,8 @@ impl IdempotencyKeyGenerator {
         let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
         let (prefix, offset) = random.split_first_chunk().filter(|_| filled == Ok(random.len()))?;
         let offset = u64::from_le_bytes(offset.try_into().ok()?);
-        // A handle has 61 bits of the counter. Starting below 2^60 leaves room for thousands of generations of children.
+        // An object handle contains 61 bits of the counter. Each forked child skips ahead by up to 2^48, so starting
+        // below 2^60 allows thousands of nested forks before the counter overflows those bits.
         let start = self.inherited.map_or(offset >> 4, |counter| counter + (offset >> 16));
         Some(Seed { prefix: *prefix, start })
     }

@@ -1,7 +1,8 @@
-//! The requests that built a session's active operations. Replaying them in a new session at any host rebuilds those
-//! operations after a restart, a failover or a fork. Deferred requests wait here until their operation's next call.
+//! The operation journal: the requests that built a session's active operations. Replaying them in a new session on any
+//! host rebuilds those operations after a restart, a failover or a fork. Deferred requests also wait here until their
+//! operation's next call.
 //!
-//! Each entry belongs to one operation, and each operation is replayed on its own, when the program next uses it.
+//! Each entry belongs to one operation. Each operation is replayed separately, when the program next uses it.
 
 use crate::pkcs11::function::OperationSet;
 
@@ -27,8 +28,8 @@ pub struct JournalEntry {
     total: usize,
 }
 
-/// A checksum of a response, to compare it with the response to a replayed request. With another initialisation vector, for
-/// example, the replayed operation would be a different one.
+/// Returns a checksum of a response, to compare it with the response to a replayed request. A mismatch means that the
+/// replay did not rebuild the same operation, for example because the token chose a different IV.
 pub fn fingerprint(body: &[u8]) -> u64 {
     let (words, rest) = body.as_chunks::<8>();
     let words = words.iter().map(|word| u64::from_le_bytes(*word));
@@ -86,7 +87,8 @@ impl Journal {
         self.truncated &= !self.keep_init(operation);
     }
 
-    /// Removes all but the first entry (the Init request) of these operations. Returns the operations that have one.
+    /// Removes all but the first entry (the Init request) of these operations. Returns the operations for which an
+    /// entry was kept.
     fn keep_init(&mut self, operations: OperationSet) -> OperationSet {
         let mut found = 0;
         self.entries.retain(|entry| {

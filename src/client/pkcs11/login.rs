@@ -33,10 +33,11 @@ pub(crate) struct Login {
 
 /// C_GetSessionInfo checks the login at the service if no response has arrived for this long.
 pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// A busy program checks less often, because its private-key calls already fail when the login has ended.
+/// The interval between login checks for a program that keeps making calls. It can be longer, because calls that use a
+/// private key already fail when the login has ended.
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a check gets no response, the next one is delayed by this multiple of the time lost.
+/// If a login check gets no response, the next check is delayed by the time spent waiting times this factor.
 const CHECK_BACKOFF_FACTOR: u32 = 16;
 
 /// Determines when C_GetSessionInfo next checks with a host whether the login has ended.
@@ -73,7 +74,7 @@ impl ClientSlotState {
         self.login.as_ref().map(|login| login.user_type)
     }
 
-    /// Whether an application's login state matches the program's: the same login, or both logged out.
+    /// Returns whether the server-side application has the same login as the program, or both are logged out.
     pub(crate) fn is_login_in_sync(&mut self, application: u64) -> bool {
         let own = self.login.as_ref().map(|login| login.number);
         self.application(application).and_then(|application| application.login) == own
@@ -108,7 +109,7 @@ impl ClientSlotState {
 }
 
 impl Slot {
-    /// C_Login and C_LoginUser.
+    /// Implements C_Login and C_LoginUser.
     pub(crate) fn log_in(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         if call.function.is_context_login(&call.request.words) {
             let code = self.call(call, deliver)?;
@@ -126,7 +127,8 @@ impl Slot {
         self.call_and_store_login_secret(call, deliver, user_type, None)
     }
 
-    /// Makes the checks that depend on the client's sessions. They need no PIN, so they can be retried.
+    /// Checks that the client's sessions and login state allow this login. These checks do not send the PIN, so they
+    /// are safe to retry.
     fn check_may_log_in(&self, session: Option<u64>, user_type: CK_USER_TYPE) -> Result<()> {
         self.verify_login(session, None)?;
         let mut state = locked(&self.state);
@@ -229,7 +231,7 @@ impl Slot {
         let mut state = locked(&self.state);
         match code {
             CKR_OK => state.set_login_at(id, Some(login.number)),
-            // The login continues there under its new PIN.
+            // The host is already logged in from before a PIN change, and that login continues under the new PIN.
             CKR_USER_ALREADY_LOGGED_IN => {
                 state.application(id).into_iter().for_each(|there| there.login = Some(login.number));
             }
@@ -257,7 +259,7 @@ impl Slot {
         let _recovery = locked(&self.recovery);
         let applications = locked(&self.state).applications;
         for application in applications.into_iter().flatten().filter(|one| one.login.is_some()) {
-            // If this fails, the application has ended.
+            // Ignore errors: a failure means that the server-side application has ended, and its login with it.
             let _ = self.sync_login(application.id);
         }
         self.hosts.services().for_each(ConnectionPool::forget_login);
@@ -320,7 +322,8 @@ impl Slot {
                 read(&Response::parse(answer?)?)
             });
         }
-        // After a restart or a fork, restoring the login shows whether it is valid.
+        // No connected host has the login, as after a restart or a fork. Restore it on a healthy host, which shows
+        // whether it is still valid.
         if !connected.as_ref().is_some_and(is_usable)
             && let Some(host) = self.hosts.find_healthy_host()
         {

@@ -35,7 +35,7 @@ pub fn is_session_object(handle: u64) -> bool {
 
 #[derive(Clone, Default)]
 pub(crate) struct SessionObjects {
-    /// By handle, which is the order of creation.
+    /// The objects, keyed by handle. Handles ascend in creation order.
     all: BTreeMap<u64, SessionObject>,
     /// An index of (session, object handle) pairs.
     by_session: BTreeSet<(u64, u64)>,
@@ -43,7 +43,7 @@ pub(crate) struct SessionObjects {
     complete: [Option<u64>; MAX_HOSTS],
     /// Incremented whenever an entry of `complete` may become invalid.
     version: u64,
-    /// A host has refused to restore an object.
+    /// Whether any host has refused to restore an object.
     has_refused: bool,
 }
 
@@ -119,7 +119,7 @@ impl SessionObject {
 }
 
 impl SessionObjects {
-    /// The same objects in a forked child, whose applications have none of them.
+    /// Returns a copy for a forked child, with every object marked as not yet restored on any host.
     pub fn for_child(&self) -> SessionObjects {
         let mut copy = SessionObjects { complete: Default::default(), ..self.clone() };
         copy.all.values_mut().for_each(|object| object.replicas.clear());
@@ -130,7 +130,8 @@ impl SessionObjects {
         self.all.is_empty() || self.complete[host_of(application)] == Some(application)
     }
 
-    /// Records an object that this application has just created for `session`, or changed if that is `None`.
+    /// Records an object that was just created or changed in `application`. `session` is the owning session for a new
+    /// object, and `None` for a changed one.
     fn store(&mut self, application: u64, session: Option<u64>, reported: ReportedObject) {
         let ReportedObject { handle, is_private, restore } = reported;
         let was_complete = self.are_all_restored_in(application);
@@ -180,8 +181,9 @@ impl SessionObjects {
         self.version += 1;
     }
 
-    /// A call could not find an object. If this application refused to restore it, the next call tries again: the original of a
-    /// copy may have been replicated by then.
+    /// Makes the next call retry the objects that this application refused to restore. Called when a call could not
+    /// find an object. A retry can succeed if the object is a copy of a key that has since been replicated to that
+    /// host.
     pub fn retry_refused(&mut self, application: u64) {
         if self.has_refused {
             self.complete[host_of(application)] = None;
@@ -238,7 +240,7 @@ impl Slot {
         else {
             return;
         };
-        // If this fails, the application has ended.
+        // Ignore errors: a failure means that the server-side application has ended, and the object with it.
         let _ = self.send_request(
             Destination::Application(id),
             &request(Function::C_DestroyObject, vec![anchor, handle], 0),
@@ -299,7 +301,8 @@ impl Slot {
             |message| {
                 let response = Response::parse(message?)?;
                 codes.push(response.code);
-                // A request that is too long for the service is discarded without a trailer, and always will be.
+                // A response without a trailer means that the service discarded the request as too long. That would
+                // happen again, so it is not a transient error.
                 if response.trailer.is_some() && TRANSIENT_ERRORS.contains(&response.code) {
                     transient = Some(Error::of(response.code));
                 }
@@ -317,7 +320,8 @@ impl Slot {
                 self.destroy_replica(*handle, application);
             }
         }
-        // An older host cannot restore them. From now on, calls that need them go to the host that has them.
+        // This host runs an older release that cannot restore objects. From now on, route calls that need session
+        // objects to the host that has them.
         if codes.contains(&CKR_FUNCTION_NOT_SUPPORTED)
             && !std::mem::replace(&mut locked(&self.state).objects_are_pinned, true)
         {

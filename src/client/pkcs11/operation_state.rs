@@ -1,7 +1,8 @@
-//! C_GetOperationState and C_SetOperationState, which pkcs11-provider calls for each signature.
+//! Implements C_GetOperationState and C_SetOperationState for remote slots. OpenSSL's pkcs11-provider calls them for
+//! each signature.
 //!
-//! A saved state can be restored only in the application that saved it. The client therefore keeps the journals of the
-//! most recent states, so that another application can replay them and save the state again.
+//! A saved state can be restored only in the server-side application that saved it. The client therefore keeps the
+//! journals of the most recent states, so that another application can replay them and save the state again.
 
 use crate::pkcs11::connection::host_of;
 use crate::pkcs11::function::Function;
@@ -33,7 +34,7 @@ impl SavedState {
 }
 
 impl Slot {
-    /// C_GetOperationState.
+    /// Implements C_GetOperationState.
     pub(crate) fn save_state(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let number = call.session.ok_or(Error::SessionHandleInvalid)?;
         let (address, mut bytes) = (call.request.words.get(1).copied().unwrap_or_default(), None);
@@ -56,7 +57,7 @@ impl Slot {
         Ok(code)
     }
 
-    /// C_SetOperationState.
+    /// Implements C_SetOperationState.
     pub(crate) fn restore_state(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let number = call.session.ok_or(Error::SessionHandleInvalid)?;
         let input = call.request.first_input();
@@ -92,8 +93,8 @@ impl Slot {
         }
     }
 
-    /// Replays saved operations in a session, and saves them there. Returns the host and the new state. The session keeps its own
-    /// operations.
+    /// Replays the saved operations in session `number` and saves their state again, on the current host. Returns that
+    /// host and the new state. The session's own operations are preserved.
     fn save_again(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
         const LENGTH_ADDRESS: u64 = 8;
         let (function, capacity) = (Function::C_GetOperationState, STATE_BUFFER_SIZE.to_le_bytes());
@@ -113,7 +114,7 @@ impl Slot {
         locked(&self.state).session(number)?.replace_operations(own);
         match returned? {
             CKR_OK => Ok((host_of(call.application), bytes)),
-            // The key handle was valid when the state was saved.
+            // The key handle was valid when the state was saved, so report that the key has changed.
             CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
             CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),
             code => Err(Error::of(code)),

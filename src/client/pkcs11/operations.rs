@@ -1,13 +1,13 @@
 //! The client's view of one session's cryptographic operations.
 //!
 //! The service decides what a call does to an operation, and reports the result in each response ([`OperationStatus`]).
-//! The client keeps that status and the [`Journal`]. An active operation either exists at the session's host, or is
-//! pending: its journaled requests are then sent together with its next call.
+//! The client keeps that status and the [`Journal`]. An active operation either exists on the session's host, or is
+//! pending. A pending operation's journaled requests are sent together with its next call.
 //!
-//! Two kinds of call are deferred, and return CKR_OK without a round trip, because only another process could make them
-//! fail: an Init that repeats the last accepted one, and input for a digest, signature or verification. Both require
-//! that the slot's generation is unchanged. Deferred calls are sent before the program itself changes or destroys a
-//! key.
+//! Two kinds of call are deferred, which means that they return CKR_OK without a round trip: an Init that repeats the
+//! last accepted one, and input for a digest, signature or verification. This is safe because only another process
+//! could make them fail. Both require that the slot's generation is unchanged. Deferred calls are sent before the
+//! program itself changes or destroys a key.
 
 use crate::pkcs11::function::{Class, Function, MESSAGE_OPERATIONS, OperationSet, Step, VERIFY_SIGNATURE};
 use crate::pkcs11::journal::Journal;
@@ -26,14 +26,14 @@ pub struct InitArguments {
     pub function: Function,
     pub mechanism: CK_MECHANISM_TYPE,
     pub parameter: Vec<u8>,
-    /// 0 for a digest.
+    /// The key's handle, or 0 for a digest.
     pub key: CK_OBJECT_HANDLE,
 }
 
 #[derive(Clone, Default)]
 pub struct Operations {
     status: OperationStatus,
-    /// The active operations that are not pending.
+    /// The active operations that exist on the session's host. The others are pending replay.
     at_host: OperationSet,
     journal: Journal,
     /// Whether a request of an active operation refers to a session object.
@@ -86,7 +86,7 @@ impl Call<'_> {
 }
 
 impl Operations {
-    /// The operations that the session's host has.
+    /// Returns the operations that exist on the session's host.
     pub fn at_host(&self) -> OperationSet {
         self.at_host
     }
@@ -99,7 +99,8 @@ impl Operations {
         self.journal.has_deferred()
     }
 
-    /// Marks operations as pending, so that they are replayed. Returns those that the host had.
+    /// Marks operations as pending, so that their next call replays them. Returns those of them that existed on the
+    /// host.
     pub fn make_pending(&mut self, operations: OperationSet) -> OperationSet {
         self.journal.entries(operations).for_each(|entry| entry.is_sent = false);
         let left = self.at_host & operations;
@@ -107,7 +108,7 @@ impl Operations {
         left
     }
 
-    /// Ends operations in the client. Returns those of them that the host had.
+    /// Ends operations in the client. Returns those of them that still exist on the host.
     pub fn end(&mut self, operations: OperationSet) -> OperationSet {
         let left = self.at_host & operations;
         if operations & self.status.active != 0 {
@@ -120,7 +121,7 @@ impl Operations {
         left
     }
 
-    /// A copy of the operations, all pending.
+    /// Returns a copy in which all operations are pending replay.
     pub fn snapshot(&self) -> Operations {
         let mut copy = Operations { accepted: None, confirmed: 0, ..self.clone() };
         copy.make_pending(!0);
@@ -137,7 +138,7 @@ impl Operations {
 
     /// Returns the call's operations if the call can be deferred, or `None` if it needs a round trip now.
     pub fn deferrable(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
-        /// An upper bound on the size of such a request without its data, in bytes.
+        /// An upper bound on the size in bytes of a deferred request, excluding its data.
         const OVERHEAD: usize = 256;
         let Class::Operation(operations, step) = call.function.class() else { return None };
         let is_certain = match step {
@@ -199,8 +200,8 @@ impl Operations {
         self.at_host |= replayed;
         let (kinds, step) = call.step();
         let is_step = step.is_some_and(|step| step != Step::Init);
-        // A replay cannot recreate the replaceable state, so a replaceable operation stays pending until a call
-        // continues it.
+        // A replaceable operation is one that a new Init may replace. A replay would not recreate that property on the
+        // host, so such an operation stays pending until a call continues it.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
         if replay.error.is_some() {
             self.accepted = None;
@@ -253,7 +254,8 @@ impl Operations {
         let advances = succeeded && matches!(step, Some(Step::Init | Step::Absorb | Step::Update));
         let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(Step::Init);
         let refused = if was_refused { continuing & reported.awaiting_pin } else { 0 };
-        // Even a length query makes a replaceable operation an ordinary one.
+        // Any call, even a length query, makes an operation no longer replaceable. So journal the call if the operation
+        // was replaceable.
         let mut recorded = continuing
             & affected_operations(call, outcome.code)
             & if advances { !0 } else { before.replaceable };
@@ -310,7 +312,8 @@ impl Operations {
             (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
         }
         let status = self.status.restricted_to(kinds);
-        // An older service does not say whether an operation waits for a PIN.
+        // Confirm the keys only if the service reported a status. An older service does not say whether an operation is
+        // waiting for a PIN.
         if outcome.status.is_some() {
             self.confirmed |= kinds;
         }

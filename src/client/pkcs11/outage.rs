@@ -16,15 +16,17 @@ use strongroom_model::config::RemoteSlot;
 /// How long calls wait for a service that restarts.
 pub const MAX_OUTAGE_WAIT: Duration = Duration::from_secs(30);
 
-/// The pause after a failed probe is a multiple of the time that it took. The factor doubles from the first to the second value.
+/// The initial and the maximum backoff factor. The pause after a failed probe is the probe's duration times the factor,
+/// which doubles after each failure.
 const BACKOFF_FACTORS: (u32, u32) = (4, 16);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An occasional probe has a longer timeout, or a host behind a slow link would never pass.
+/// The timeout of an occasional long probe. Without it, a host behind a slow link would never pass a probe.
 const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A leaf lock, which calls take only after a failure. A fork holds it (`fork::guard`).
+/// The circuit breaker state of all slots. Calls take this lock only after a failure, and take no other lock while
+/// holding it. It is held during a fork (`fork::guard`).
 static SLOTS: Mutex<Vec<BreakerRecord>> = Mutex::new(Vec::new());
 
 pub(crate) struct BreakerRecord {
@@ -45,7 +47,7 @@ struct Flags {
 /// A set of a slot's hosts: one bit for each index.
 pub type HostSet = u32;
 
-/// The failures since a service last responded.
+/// The state of an ongoing outage, which covers all failures since a service last responded.
 struct Outage {
     since: Instant,
     last_failure: Instant,
@@ -53,8 +55,8 @@ struct Outage {
     is_open: bool,
     /// The hosts that passed the last probe, and have not failed since.
     reachable: HostSet,
-    /// The last failure was an immediate refusal on this machine. Such an attempt costs no time, so every call may
-    /// retry.
+    /// Whether the last failure was an immediately refused connection on this machine. Such an attempt costs no time,
+    /// so every call may retry.
     is_local_refusal: bool,
     backoff_factor: u32,
     next_probe: Instant,
@@ -91,7 +93,7 @@ impl Outage {
 
 /// The circuit breaker's decision for one call.
 pub enum Admission {
-    /// The breaker is closed.
+    /// The breaker is closed, so the call may connect to any host.
     All,
     /// Connect to these hosts only, which may be none.
     Only(HostSet),
@@ -198,7 +200,8 @@ impl CircuitBreaker {
             (outage.next_probe, outage.next_long_probe) = (now, now + LONG_PROBE_INTERVAL);
         } else if outage.reachable & 1 << host != 0 {
             outage.reachable &= !(1 << host);
-            // A host that passes probes and then hangs costs seconds each time.
+            // Allow a longer pause here, because a host that passes probes and then hangs wastes seconds on each
+            // attempt.
             outage.back_off(now - since, MAX_OUTAGE_WAIT);
         }
     }
@@ -215,9 +218,9 @@ impl CircuitBreaker {
             if outage.is_local_refusal {
                 return Admission::Probe(PROBE_TIMEOUT);
             }
-            // Keep other threads from probing. This is a time and not a flag, because a forked child lacks the probing
-            // thread. After a long idle period the outage may be over, so concurrent calls then all probe instead of
-            // failing.
+            // Postpone the next probe, so that other threads do not probe at the same time. We use a time rather than a
+            // flag, because in a forked child no thread would clear the flag. After a long idle period the outage may
+            // be over, so skip this and let all concurrent calls probe instead of failing.
             if now < outage.next_probe + MAX_PROBE_INTERVAL {
                 outage.next_probe = now + MAX_PROBE_INTERVAL;
             }

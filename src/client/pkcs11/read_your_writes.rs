@@ -81,7 +81,7 @@ impl Slot {
             return Err(CallError::ApplicationEnded);
         }
         let changes = &mut locked(&self.state).changes;
-        // No reachable host has the changes, so failing over would not help.
+        // The host is behind and no other host is available, so stop waiting for these changes.
         if is_behind {
             changes.abandoned = count.max(changes.abandoned);
         }

@@ -24,8 +24,8 @@ pub(crate) type AttemptResult<T> = std::result::Result<T, CallError>;
 #[derive(Clone, Copy)]
 pub(crate) struct RemoteApplication {
     pub id: u64,
-    /// A server-side session that stays open while the program has any session. Without it, closing the last other
-    /// session would end the login at that host.
+    /// A server-side session that stays open while the program has any session. PKCS#11 logs an application out when
+    /// its last session closes, so this session keeps the login alive on that host.
     pub anchor_session: u64,
     /// The sequence number of the application's login (see [`crate::pkcs11::login::Login`]).
     pub login: Option<u64>,
@@ -130,7 +130,7 @@ impl Slot {
             }
             state.session(number)?.flags
         };
-        // The host failed while this thread waited for the lock.
+        // Fail over if the host failed while this thread was waiting for the `recovery` lock.
         if self.hosts.is_in_backoff(host) && self.hosts.can_fail_over(host) {
             return Err(CallError::ApplicationEnded);
         }
@@ -164,7 +164,7 @@ impl Slot {
             let words = vec![self.config.service_slot, flags, 0, 0, SCRATCH_ADDRESS];
             Request { wants_trailer: true, ..request(Function::C_OpenSession, words, 8) }
         };
-        // An officer's login allows read-write sessions only.
+        // Open the anchor session as read-write, because an officer cannot log in while a read-only session exists.
         let anchor = known.is_none().then(|| open(CKF_SERIAL_SESSION | CKF_RW_SESSION));
         let requests: Vec<_> = anchor.into_iter().chain([open(flags)]).collect();
         let mut handles = Vec::new();

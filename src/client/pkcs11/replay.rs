@@ -9,9 +9,11 @@ use crate::protocol::Request;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
-/// The requests that end exactly these operations, or the search (CKF_FIND_OBJECTS). The caller fills in the session.
+/// Returns the requests that cancel exactly the operations in `flags`, which may include the search (CKF_FIND_OBJECTS).
+/// The caller fills in the session handle.
 pub fn cancellations(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
-    // CKF_VERIFY would end both kinds of verification. An Init without a mechanism ends one.
+    // C_SessionCancel with CKF_VERIFY would cancel both the C_VerifyInit and the C_VerifySignatureInit operation. To
+    // cancel only one, call its Init function with a null mechanism.
     let others = flags & !(CKF_VERIFY | VERIFY_SIGNATURE);
     let request = |flags: CK_FLAGS, function: Function, words: &[u64]| {
         (flags != 0).then(|| Request::new(function.name(), words.to_vec(), Vec::new()))

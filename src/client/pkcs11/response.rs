@@ -34,7 +34,7 @@ pub struct Trailer<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationStatus {
     pub active: OperationSet,
-    /// The operations that a logout ends.
+    /// The operations that use a private object, which a logout ends.
     pub private: OperationSet,
     /// The operations that a new one of the same kind may replace.
     pub replaceable: OperationSet,
@@ -49,7 +49,7 @@ pub struct OperationStatus {
 pub struct SealedObject<'a> {
     pub handle: u64,
     pub is_private: bool,
-    /// Empty if the service could not seal it.
+    /// The encrypted object. Empty if the service could not seal it.
     pub sealed: &'a [u8],
 }
 
@@ -87,7 +87,7 @@ impl<'a> Response<'a> {
         Ok(Response { code, body, trailer })
     }
 
-    /// The output: each piece with its address in the client's memory.
+    /// Iterates over the output segments, each with its destination address in the client's memory.
     pub fn output(&self) -> impl Iterator<Item = (u64, &'a [u8])> + use<'a> {
         let mut reader = Reader(self.body.get(8 + 4..).unwrap_or_default());
         std::iter::from_fn(move || reader.word().ok().zip(reader.bytes().ok()))
@@ -204,7 +204,7 @@ mod tests {
         }
     }
 
-    /// Older services write each handle of a search result as a piece of its own.
+    /// Older services send each handle of a search result as a separate output segment.
     #[test]
     fn output_may_have_many_segments() {
         let message = body(20_000);

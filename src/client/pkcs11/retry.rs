@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The circuit breaker normally ends the retries. This limit covers a call that keeps failing while other requests
-/// succeed.
+/// The maximum time for which one call is retried. Normally the circuit breaker ends the retries first. This limit is
+/// for a call that keeps failing while other requests succeed and keep the breaker closed.
 const MAX_RETRY_TIME: Duration = MAX_OUTAGE_WAIT.saturating_add(Duration::from_secs(1));
 
 pub struct RetryBackoff<'a> {

@@ -13,14 +13,14 @@ use strongroom_base::lock::locked;
 #[derive(Clone, Copy)]
 pub(crate) struct Route {
     pub host: usize,
-    /// The host must have the program's session objects.
+    /// Whether the program's session objects must be restored on the host before the call.
     pub needs_objects: bool,
 }
 
 impl Slot {
     pub(crate) fn route(&self, call: &Call<'_>) -> Result<Route> {
-        // A mechanism parameter may refer to further keys. After a PIN change, the host seals the private objects
-        // again.
+        // Calls that create objects always need the session objects, because a mechanism parameter may refer to further
+        // keys. C_SetPIN needs them because the host reseals the private objects after a PIN change.
         let mut needs_objects = call.uses_session_object
             || call.function.class() == Class::Create
             || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
@@ -51,7 +51,8 @@ impl Slot {
         Ok(Route { host, needs_objects })
     }
 
-    /// Returns the home host. If that has failed, another host replaces it permanently.
+    /// Returns the home host, which gets all calls that need session objects. If it has failed, another host becomes
+    /// the home host permanently.
     fn home_host(&self) -> usize {
         let before = locked(&self.state).home;
         if let Some(home_host) = before.filter(|home_host| !self.hosts.is_in_backoff(*home_host)) {

@@ -15,7 +15,8 @@ use strongroom_base::lock::locked;
 /// The fictitious address at which C_FindObjects returns the number of results.
 const COUNT_ADDRESS: u64 = 8;
 
-/// How many results come in the first round trip. Each further one fetches 16 times as many, up to `MAX_BATCH`.
+/// The number of search results fetched in the first round trip. Each further round trip fetches 16 times as many, up
+/// to `MAX_BATCH_SIZE`.
 const FIRST_BATCH: usize = 256;
 const MAX_BATCH: usize = 1 << 16;
 const MAX_RESULTS: usize = 1 << 28;
@@ -31,7 +32,7 @@ fn find_objects_request(session: u64, batch: usize) -> Request<'static> {
 }
 
 impl Slot {
-    /// C_FindObjectsInit.
+    /// Implements C_FindObjectsInit.
     pub(crate) fn search(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let number = call.session.ok_or(Error::SessionHandleInvalid)?;
         if locked(&self.state).session(number)?.search_results.is_some() {
@@ -114,7 +115,7 @@ impl Slot {
         found.map(|found| found.len().min(limit)).ok_or(Error::OperationNotInitialized)
     }
 
-    /// C_FindObjects.
+    /// Implements C_FindObjects, from the results that the client has already fetched.
     pub fn search_results(&self, number: u64, limit: usize) -> Result<Vec<u64>> {
         let mut state = locked(&self.state);
         let search_results =
@@ -123,7 +124,7 @@ impl Slot {
         Ok(search_results.drain(rest..).rev().collect())
     }
 
-    /// C_FindObjectsFinal.
+    /// Implements C_FindObjectsFinal.
     pub fn end_search(&self, number: u64) -> Result<()> {
         locked(&self.state)
             .session(number)?

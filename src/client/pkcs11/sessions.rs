@@ -30,16 +30,18 @@ pub(crate) struct Session {
     pub flags: CK_FLAGS,
     /// The server-side sessions, at most one per host.
     pub remotes: Vec<RemoteSession>,
-    /// The host where its operations run.
+    /// The index of the host on which this session's operations run.
     pub host: usize,
     /// The host that responded to the session's last call.
     pub last_host: usize,
     pub operations: Operations,
     /// The search results that the program has not fetched yet, in reverse order.
     pub search_results: Option<Vec<u64>>,
-    /// An older service may have session objects of this session that the client does not know.
+    /// Whether this session may own session objects that the client does not know about, because an older service does
+    /// not report them.
     pub has_unknown_objects: bool,
-    /// Each running call holds a reference. Operation and search calls also lock it, as with an in-process token.
+    /// The session's call lock. Each running call holds a reference to it, so the reference count shows whether the
+    /// session is in use. Operation and search calls also lock it, as they do with an in-process token.
     pub calls: Arc<Mutex<()>>,
 }
 
@@ -65,7 +67,7 @@ impl Session {
         }
     }
 
-    /// The same session in a forked child.
+    /// Returns a copy of this session for a forked child, without server-side sessions.
     pub fn for_child(&self) -> Session {
         let (operations, found) = (self.operations.snapshot(), self.search_results.clone());
         Session { operations, search_results: found, ..Session::new(self.flags, None) }
@@ -98,7 +100,8 @@ impl Session {
         self.cancel_at_host(left);
     }
 
-    /// Replaces the operations by pending ones. Returns the earlier ones, now pending too.
+    /// Replaces the session's operations with `pending`. Returns the previous operations, which are marked as pending
+    /// replay.
     pub fn replace_operations(&mut self, pending: Operations) -> Operations {
         let left = self.operations.make_pending(!0);
         self.cancel_at_host(left);
@@ -113,7 +116,8 @@ impl Session {
         }
     }
 
-    /// Whether another session may reuse this one's server-side sessions, provided that it has no objects.
+    /// Returns whether a new session may reuse this session's server-side sessions. The caller must also check that
+    /// this session has no objects.
     fn is_reusable(&self) -> bool {
         let has_stale_operations = self.remotes.iter().any(|remote| remote.stale & !CKF_FIND_OBJECTS != 0);
         let is_in_call = Arc::strong_count(&self.calls) > 1;
@@ -147,8 +151,8 @@ impl Slot {
                 return state.add_session(number, flags, None);
             }
         }
-        // Held until the session is added, so that a concurrent close of the last session does not close the new
-        // server-side session.
+        // Hold the lock until the session is added. Otherwise another thread that closes the last session could also
+        // close our new server-side session.
         let _recovery = locked(&self.recovery);
         let mut failures = 0;
         let remote = loop {
@@ -165,7 +169,7 @@ impl Slot {
         added.inspect_err(|_| remote.into_iter().for_each(|remote| self.close_remote(remote)))
     }
 
-    /// C_CloseSession.
+    /// Implements C_CloseSession.
     pub fn close_session(&self, number: u64) -> Result<()> {
         let may_destroy_shared_keys = {
             let state = &mut *locked(&self.state);
@@ -202,18 +206,20 @@ impl Slot {
         }
         drop(state);
         session.remotes.iter().for_each(|remote| self.close_remote(*remote));
-        // Another thread may have used one of its keys until now.
+        // Increment the generation again, because another thread may have used one of the session's keys before the
+        // server-side sessions were closed.
         locked(&self.state).generation += 1;
         Ok(())
     }
 
-    /// Closes a session at a service. If that fails, its application has ended.
+    /// Closes a server-side session. Errors are ignored, because a failure means that its application has already
+    /// ended.
     pub(crate) fn close_remote(&self, remote: RemoteSession) {
         let close = request(Function::C_CloseSession, vec![remote.handle], 0);
         let _ = self.send_request(Destination::Application(remote.application), &close);
     }
 
-    /// C_CloseAllSessions.
+    /// Implements C_CloseAllSessions.
     pub fn close_all_sessions(&self) {
         let _recovery = locked(&self.recovery);
         self.end_all_sessions(locked(&self.state));
@@ -232,7 +238,7 @@ impl Slot {
         }
     }
 
-    /// C_GetSessionInfo.
+    /// Implements C_GetSessionInfo.
     pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
         let flags = locked(&self.state).session(number)?.flags;
         self.refresh_login(number);

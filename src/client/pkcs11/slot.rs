@@ -1,7 +1,7 @@
-//! A remote slot: the program's state for a token at a service, and the retry loop around each call.
+//! A remote slot: the program's state for a remote token, and the retry loop around each call.
 //!
-//! Programs do not recover from the loss of a service, so the client hides it from them. It owns their sessions, login,
-//! session objects and operations. A host has only state that the client can rebuild (see `recovery`).
+//! Programs do not recover from the loss of a server, so the client hides it from them. The client owns their sessions,
+//! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
 use crate::pkcs11::connection::CallError;
 use crate::pkcs11::function::{Class, Function, Retry, Step};
@@ -25,16 +25,16 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{MAX_HOSTS, RemoteSlot};
 
-/// A slot whose token is at a service.
+/// A slot whose token is accessed through a server.
 ///
 /// Lock order: a session's `calls`, `login_change`, `recovery`, `state`.
 pub struct Slot {
     pub config: RemoteSlot,
     pub(crate) room_for: AllocationCheck,
     pub(crate) hosts: LoadBalancer,
-    /// Never held during a round trip.
+    /// The client-side state. This lock is never held during a round trip.
     pub(crate) state: Mutex<ClientSlotState>,
-    /// Held while a host is brought up to date, so that one thread does it for all.
+    /// Held during session recovery on a host, so that one thread does the work while the others wait.
     pub(crate) recovery: Mutex<()>,
     /// Held during a login, a logout or a PIN change, which could otherwise succeed at two hosts at once.
     pub(crate) login_change: Mutex<()>,
@@ -50,11 +50,12 @@ pub struct ClientSlotState {
     pub(crate) login: Option<Login>,
     /// How many logins the program has had.
     pub(crate) logins: u64,
-    /// The login was lost, and the program has not logged in or out since. Calls must report this, or existing keys
-    /// would appear to be destroyed.
+    /// Whether the login was lost, and the program has not logged in or out since. Calls must then report
+    /// CKR_USER_NOT_LOGGED_IN, or private keys would appear to have been destroyed.
     pub(crate) has_lost_login: bool,
     pub(crate) objects: SessionObjects,
-    /// A host is of an older release, so session objects cannot be restored everywhere.
+    /// Whether session objects must stay on their current host, because a host runs an older release that cannot
+    /// restore them.
     pub(crate) objects_are_pinned: bool,
     /// The host that gets the calls with session objects (`routing`). `None` until there is such a call.
     pub(crate) home: Option<usize>,
@@ -81,9 +82,9 @@ pub struct Call<'a> {
     pub(crate) affects_operations: bool,
     /// The arguments of an Init call, if they can be compared with those of the next one.
     pub init: Option<InitArguments>,
-    /// One of its arguments is a session object.
+    /// Whether one of the call's arguments is a session object.
     pub uses_session_object: bool,
-    /// The error that its arguments cause, whatever the state of its session.
+    /// An error in the call's arguments, which applies regardless of the session's state.
     pub argument_error: Option<Error>,
     /// The host that should get the next attempt.
     pub(crate) host: Option<usize>,
@@ -114,14 +115,16 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Whether the call uses the state of its session at the host, and so excludes other such calls.
+    /// Returns whether the call uses its session's operation or search state on the host. Only one such call may run at
+    /// a time in a session.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.affects_operations || self.function == Function::C_FindObjectsInit
     }
 
     pub(crate) fn retry(&self) -> Retry {
         match self.function.retry() {
-            // The operation that awaits this PIN exists at only one host.
+            // A context-specific login cannot be retried on another host, because the operation that awaits the PIN
+            // exists on only one.
             Retry::OnceElsewhere if self.affects_operations => Retry::Never,
             retry => retry,
         }
@@ -185,20 +188,22 @@ impl Slot {
         }
     }
 
-    /// Held during a fork, so that the child finds the sessions complete and unlocked.
+    /// Locks the slot's state. The guard is held during a fork, so that the child gets a consistent state that no other
+    /// thread has locked.
     pub fn fork_guard(&self) -> MutexGuard<'_, ClientSlotState> {
         locked(&self.state)
     }
 
-    /// Whether the token is present. It stays so while its service is restarted.
+    /// Returns whether the token is present. The token stays present while its service restarts.
     pub fn is_present(&self) -> bool {
         let is_present = self.hosts.is_present();
         locked(&self.state).was_initially_present.get_or_insert(is_present);
         is_present
     }
 
-    /// Whether to report the token as removable, which is so only if it was absent when the program started. NSS and
-    /// Java check again only for a removable token, but discard their keys when it is removed.
+    /// Returns whether to report the token as removable, which is true only if it was absent when the program started.
+    /// NSS and Java check again for a token only if it is removable, but they also discard their keys when such a token
+    /// is removed.
     pub fn is_removable(&self) -> bool {
         locked(&self.state).was_initially_present == Some(false)
     }
@@ -276,7 +281,7 @@ impl Slot {
             // A session with a call in progress sends its deferred calls itself.
             let Ok(_exclusive) = calls.try_lock() else { continue };
             let cancel_nothing = request(Function::C_SessionCancel, vec![0, 0], 0);
-            // After an error they stay deferred.
+            // Ignore errors: the calls then stay deferred.
             let _ = self
                 .call(&mut Call::new(Function::C_SessionCancel, cancel_nothing, Some(number)), &mut |_| {
                     Ok(())

@@ -52,7 +52,7 @@ impl ConnectionTimeouts {
         }
     }
 
-    /// The same timeouts, but a new connection takes no longer than `limit`.
+    /// Returns these timeouts with the connect and handshake timeouts capped at `limit`.
     #[cfg(unix)]
     pub fn capped_at(self, limit: Duration) -> ConnectionTimeouts {
         ConnectionTimeouts { connect: self.connect.min(limit), handshake: self.handshake.min(limit), ..self }
@@ -63,7 +63,8 @@ impl ConnectionTimeouts {
 #[derive(Clone, Copy, Debug)]
 pub enum AddressChoice {
     Any(LookupUrgency),
-    /// Only this one: another address may lead to another service, which does not know the application.
+    /// Connect only to this address. Another address of the same name may lead to a different server, which does not
+    /// know our application.
     #[cfg_attr(windows, allow(dead_code))]
     Pinned(SocketAddr),
 }
@@ -77,8 +78,8 @@ pub struct Dialer {
 impl Dialer {
     pub fn new(slot: RemoteSlot) -> Dialer {
         let dialer = Dialer { slot, enrolment_host_key: None };
-        // Read the key now, before the process may drop its privileges. Any error is reported when a connection is
-        // needed.
+        // Read and cache the client's key now, before the process may drop its privileges. Any error is reported when a
+        // connection is needed.
         let _ = dialer.identity();
         dialer
     }
@@ -144,7 +145,8 @@ impl Dialer {
     /// Connects to a host name's cached addresses. If they fail and failover is not possible, resolves the name again.
     fn host(&self, host: &str, need: LookupUrgency, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
         let mut addresses = resolver::addresses(host, need)?;
-        // The address of a host that has moved is often silent. Do not spend the whole timeout on it before the lookup.
+        // If the host has moved, its old address often drops packets instead of refusing. So use a short connect
+        // timeout first, to leave time for a DNS lookup.
         let first = match need == LookupUrgency::Urgent && resolver::is_lookup_due(host, need) {
             true => timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect),
             false => timeouts.connect,
@@ -171,7 +173,8 @@ impl Dialer {
         Err(error)
     }
 
-    /// A TLS connection to one of these addresses. Removes those that fail in the handshake, and returns the first such error.
+    /// Opens a TLS connection to one of `addresses`. Addresses whose handshake fails are removed from the list. If all
+    /// fail, returns the first handshake error.
     fn connect_to_any(
         &self,
         host: &str,
@@ -194,7 +197,7 @@ impl Dialer {
                 return Ok(stream);
             };
             resolver::demote(host, peer);
-            // Health probes during the handshake may have found a better order.
+            // Reload the addresses, because health probes during the handshake may have reordered them.
             *addresses = resolver::cached_addresses(host)
                 .into_iter()
                 .filter(|one| *one != peer && addresses.contains(one))

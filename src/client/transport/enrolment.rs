@@ -68,7 +68,8 @@ impl Invitation {
                     let (certificate, hosts) = response.map_err(ConnectError::Refused)?;
                     return Ok(ClientIdentity { key, certificate, hosts });
                 }
-                // Expected: only the issuing host's key is pinned, and the cluster's other hosts have different keys.
+                // A TLS authentication error is expected here: only the issuing host's key is pinned, and the cluster's
+                // other hosts have different keys.
                 Err(ConnectError::NoService(error))
                     if index > 0 && TlsAuthError::from_io_error(&error).is_some() => {}
                 Err(reason) => failure = reason,

@@ -123,10 +123,12 @@ impl HealthMonitor {
     }
 }
 
-/// Whether this address of a host responds within the timeout. It gets only [`FAILOVER_TIMEOUT`] if another address of
-/// the same name responds. That must be checked, because both may belong to the same stalled machine.
+/// Returns whether this address of a host responds within the timeout.
+///
+/// If another address of the same name responds, this address gets only [`FAILOVER_TIMEOUT`], so that we fail over
+/// quickly. The other addresses must be probed first, because they may belong to the same stalled machine.
 fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
-    // Twice, because a packet may be lost.
+    // Probe twice, because a packet may be lost.
     let responds = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
     let mut others = resolver::cached_addresses(host);
     others.retain(|other| *other != address);
@@ -134,7 +136,7 @@ fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) 
         if responds(FAILOVER_TIMEOUT) {
             return true;
         }
-        // Probe it once more together with the others, in case the machine has just resumed.
+        // Probe this address once more together with the others, in case the machine has just resumed.
         let responsive = probe(&[&others[..], &[address]].concat(), PROBE_TIMEOUT);
         if responsive.contains(&address) {
             return true;

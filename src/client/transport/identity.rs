@@ -30,8 +30,9 @@ struct CachedIdentity {
 }
 
 impl ClientIdentity {
-    /// Reads the identity file. If that fails, returns what this process or its parent last read from it: servers start
-    /// as root, and their workers cannot read the file, even if they call C_Initialize again.
+    /// Reads the identity file. If that fails, returns the identity that this process or its parent last read from that
+    /// path. Servers often start as root, and their unprivileged workers cannot read the file, even if they call
+    /// C_Initialize again.
     pub(crate) fn read_or_cached(path: &Path) -> Result<ClientIdentity> {
         let (mut end, mut last) = (&IDENTITY_CACHE, None);
         while let Some(read) = end.get() {

@@ -54,7 +54,8 @@ impl ConnectAttempt {
     }
 }
 
-/// Removes the next attempt that is ready, has failed or has timed out. `None` if there is no attempt, or at `until`.
+/// Waits for the next attempt that is ready, has failed or has timed out, and removes it from the list. Returns `None`
+/// if the list is empty, or if the time `until` is reached first.
 pub(crate) fn next_finished(
     attempts: &mut Vec<ConnectAttempt>,
     until: Option<Instant>,

@@ -14,7 +14,7 @@ use strongroom_base::lock::locked;
 #[cfg(unix)]
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Never held during a lookup. A fork holds it (`fork::guard`).
+/// The process-wide DNS cache. Its lock is never held during a lookup, and is held during a fork (`fork::guard`).
 static CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
 
 /// Runs a lookup with a shorter timeout than the system's.
@@ -50,7 +50,7 @@ impl LookupUrgency {
 
 #[derive(Default)]
 pub(crate) struct DnsCacheEntry {
-    /// `HOST:PORT`.
+    /// The host name and port, as `HOST:PORT`.
     host: String,
     /// The cached addresses, in the order in which to try them.
     addresses: Vec<SocketAddr>,
@@ -58,7 +58,7 @@ pub(crate) struct DnsCacheEntry {
     last_lookup: Option<(Instant, Duration)>,
     /// The error of the last lookup, if it failed.
     error: Option<String>,
-    /// [`prefetch`] has tried this name, or skipped it because DNS was down.
+    /// Whether [`prefetch`] has tried this name, or skipped it because DNS was down.
     #[cfg(unix)]
     is_prefetched: bool,
 }
@@ -128,7 +128,8 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
             let start = Instant::now();
             let found = look_up(host, true);
             is_dns_down = found.is_err() && start.elapsed() >= SLOW_LOOKUP_THRESHOLD;
-            // A failure does not count as a lookup: the first call may still wait for the system's timeout.
+            // Record only a successful lookup. After a failure, the first call may then look the name up again, with
+            // the system's longer timeout.
             if found.is_ok() {
                 with_name(host, |name| {
                     name.last_lookup = Some((Instant::now(), start.elapsed()));
@@ -144,7 +145,7 @@ pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
     with_name(host, |name| name.addresses.clone())
 }
 
-/// The cached addresses, or else the result of a lookup. A failed lookup is not repeated at once.
+/// Returns the cached addresses, or looks the name up if there are none. A failed lookup is not repeated immediately.
 pub(crate) fn addresses(host: &str, urgency: LookupUrgency) -> Result<Vec<SocketAddr>> {
     if with_name(host, |name| name.addresses.is_empty() && name.is_lookup_due(LookupUrgency::Urgent)) {
         resolve(host, urgency == LookupUrgency::Optional);
@@ -167,7 +168,8 @@ pub(crate) fn is_lookup_due(host: &str, urgency: LookupUrgency) -> bool {
 pub(crate) fn refresh(host: &str, urgency: LookupUrgency) -> bool {
     let claim = |name: &mut DnsCacheEntry| {
         let is_due = name.is_lookup_due(urgency);
-        // Other threads keep using the cached addresses in the meantime.
+        // Record a lookup now, so that other threads keep using the cached addresses instead of starting their own
+        // lookups.
         if is_due && !name.addresses.is_empty() {
             name.last_lookup = Some((Instant::now(), Duration::from_secs(1)));
         }

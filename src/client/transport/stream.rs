@@ -62,7 +62,8 @@ impl TimedSocket {
             match (result, &self.monitor) {
                 (Err(error), _) if error.kind() == ErrorKind::Interrupted => must_poll = true,
                 (Err(error), Some(monitor)) if is_timeout(&error) => {
-                    // This connection may work although the probe's new one does not.
+                    // The health check opens a new connection, which can fail while this connection still works. So
+                    // give up only if this socket is not ready either.
                     if let Err(error) = monitor.check(self.deadline)
                         && !is_ready(&self.socket, events, Some(Instant::now()))?
                     {

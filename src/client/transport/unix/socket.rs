@@ -34,7 +34,7 @@ pub fn open(path: &Path, timeout: Duration) -> Result<UnixStream> {
 /// directory could replace the socket, and would receive the PINs of programs that connect. The error kind is `Other`.
 pub(crate) fn check_peer_account(stream: &UnixStream, wanted: &str) -> Result<()> {
     let peer_uid = socket_peercred(stream)?.uid.as_raw();
-    // systemd opens the sockets of the services that it starts, as root.
+    // Accept root too: with socket activation, systemd opens the socket as root on behalf of the service.
     if peer_uid == 0 || resolve_uid(wanted) == Some(peer_uid) {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Stubs for Unix sockets, which are not supported on Windows. It can only use tokens on other hosts.
+//! Stubs for Unix sockets, which are not supported on Windows. A Windows client can only use tokens on other hosts.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::TcpStream;
