@@ -1,7 +1,8 @@
-//! Shortens the timeout of one name lookup. getaddrinfo takes none, and the library may not start a thread to wait for it.
+//! Shortens the timeout of one DNS lookup. `getaddrinfo` has no timeout parameter, and the library is not always
+//! allowed to start a thread for the lookup.
 //!
-//! glibc keeps the `timeout` and `attempts` of resolv.conf in `_res`, which belongs to the calling thread and which callers may
-//! change (resolver(3)). This covers its DNS module. Other sources of nsswitch.conf keep their own timeouts.
+//! glibc keeps the `timeout` and `attempts` options of resolv.conf in the thread-local `_res`, which callers may change
+//! (resolver(3)). This affects only glibc's DNS module. Other sources in nsswitch.conf keep their own timeouts.
 
 use libc::{c_char, c_int, hostent};
 use std::mem::MaybeUninit;
@@ -11,9 +12,9 @@ use std::ptr::null_mut;
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Timeouts {
-    /// Seconds for each name server.
+    /// The timeout for each name server, in seconds.
     retrans: c_int,
-    /// Attempts for each name server.
+    /// The number of attempts for each name server.
     retry: c_int,
 }
 
@@ -33,19 +34,22 @@ unsafe extern "C" {
 pub fn with_short_timeout(lookup: &mut dyn FnMut()) {
     load_configuration();
     let state = __res_state();
-    // SAFETY: this thread's resolver state, which begins with these fields and lives as long as the thread.
+    // SAFETY: `state` points to this thread's resolver state, which begins with these fields and lives as long as the
+    // thread.
     let before = unsafe { state.replace(Timeouts { retrans: 1, retry: 1 }) };
     lookup();
-    // SAFETY: as above.
+    // SAFETY: `state` still points to this thread's resolver state.
     unsafe { state.write(before) };
 }
 
-/// Makes glibc read resolv.conf if that is new or has changed, which it does not do while `_res` is modified. A numeric address
-/// needs no query. Unlike res_init, this keeps the program's own changes to `_res`.
+/// Makes glibc load resolv.conf now if the file is unread or has changed, because glibc skips the reload once `_res`
+/// has been modified. Looking up a numeric address triggers the load without sending a DNS query. Unlike `res_init`,
+/// this keeps the program's own changes to `_res`.
 fn load_configuration() {
     let (mut entry, mut buffer) = (MaybeUninit::uninit(), [0usize; 64]);
     let (name, length) = (c"127.0.0.1".as_ptr(), size_of_val(&buffer));
-    // SAFETY: a C string, and writable memory of the stated sizes. The results are not read.
+    // SAFETY: `name` is a C string, and the other pointers refer to writable memory of the stated sizes. The results
+    // are not read.
     unsafe {
         gethostbyname_r(name, entry.as_mut_ptr(), buffer.as_mut_ptr().cast(), length, &mut null_mut(), &mut 0)
     };

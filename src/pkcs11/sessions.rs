@@ -114,7 +114,7 @@ c_functions! {
         hEncryptionKey: CK_OBJECT_HANDLE,
         hAuthenticationKey: CK_OBJECT_HANDLE,
     ) |library| {
-        // Copied, so that no other thread can change the state between its check and its use.
+        // Copy the saved state, so that another thread cannot change it between validation and use.
         let state = Secret::from(bytes(pState, ulStateLen.min(MAX_SAVED_STATE_LENGTH + 1))?);
         library.restore_state(hSession, &state, hEncryptionKey, hAuthenticationKey)
     }

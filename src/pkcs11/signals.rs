@@ -8,15 +8,15 @@ use std::ptr::null_mut;
 const SYNCHRONOUS_SIGNALS: [libc::c_int; 6] =
     [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
 
-/// Blocks all other signals in this thread until dropped. Threads started in the meantime inherit the mask. Signals
-/// that arrive stay pending.
+/// Blocks all signals except the synchronous ones in this thread, until the guard is dropped. Threads started in the
+/// meantime inherit the mask. Signals that arrive stay pending.
 pub struct SignalBlockGuard(Option<libc::sigset_t>);
 
 impl SignalBlockGuard {
     pub fn new() -> SignalBlockGuard {
         let (mut all, mut before) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-        // SAFETY: sigfillset writes the set that the other calls change and read. `before` is read only if it was
-        // written.
+        // SAFETY: `sigfillset` initialises `all` before the other calls use it. `before` is read only if
+        // `pthread_sigmask` succeeded and so initialised it.
         unsafe {
             libc::sigfillset(all.as_mut_ptr());
             for signal in SYNCHRONOUS_SIGNALS {

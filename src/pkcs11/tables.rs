@@ -92,7 +92,7 @@ const fn interface<T>(list: &'static T) -> CK_INTERFACE {
     }
 }
 
-/// The newest comes first, because it is the default.
+/// The supported interfaces. The newest version comes first, because it is the default.
 static INTERFACES: Interfaces = Interfaces([
     (interface(&LIST_3_2), CK_VERSION { major: 3, minor: 2 }),
     (interface(&LIST_3_0), CK_VERSION { major: 3, minor: 0 }),

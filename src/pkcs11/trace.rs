@@ -80,8 +80,8 @@ struct Note {
 }
 
 thread_local! {
-    // The notes of the running call. This has no destructor, because other libraries may still call this one while a
-    // thread exits.
+    // The trace annotations of the running call. The variable has no destructor, because other libraries may still call
+    // into this library while a thread exits.
     static NOTES: RefCell<ManuallyDrop<Option<Vec<Note>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
@@ -155,7 +155,7 @@ fn line(
     micros: u128,
 ) -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // SAFETY: only returns a number.
+    // SAFETY: the `gettid` system call takes no arguments and accesses no memory.
     let thread = unsafe { libc::syscall(libc::SYS_gettid) };
     let mut text =
         format!("{}.{:06} {}.{thread} {name}(", since.as_secs(), since.subsec_micros(), std::process::id());
@@ -183,7 +183,7 @@ fn line(
     text
 }
 
-/// The notes for an address, if there are any.
+/// Returns the trace annotations that were recorded for an address, if there are any.
 fn notes_at(notes: &[Note], address: usize, result: bool) -> Option<String> {
     let here = |note: &&Note| note.address == address && note.result == result;
     let texts: Vec<&str> = notes.iter().filter(here).map(|note| note.text.as_str()).collect();

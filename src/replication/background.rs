@@ -34,7 +34,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long C_Finalize waits for the thread. A thread that is still writing exits by itself later.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This lock has no rank, because no ranked lock is taken while it is held.
+/// This process's replication threads. The mutex is outside the lock ordering (it has no rank), because no ranked lock
+/// is taken while it is held.
 static THREADS: Mutex<ThreadRegistry> =
     Mutex::new(ThreadRegistry { all: Vec::new(), spare_tokens: Vec::new() });
 
@@ -45,15 +46,16 @@ struct ThreadRegistry {
 }
 
 struct ReplicationThread {
-    /// Never freed: a thread that C_Finalize did not wait for may still use it, and its locks are held during a fork.
+    /// The thread's token. It is never freed, because a thread that outlives C_Finalize may still use it, and because
+    /// the fork handlers hold the token's locks.
     token: &'static Token,
     state: Mutex<ThreadState>,
     changed: Condvar,
     handle: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Like [`ReplicationThread::changed`], for async code. It belongs to one runtime, and writes to one of its file
-/// descriptors.
+/// Wakes the thread while it runs async code, as [`ReplicationThread::changed`] does for blocking code. A waker belongs
+/// to one tokio runtime, and writes to one of that runtime's file descriptors.
 #[derive(Default)]
 struct Waker {
     notify: Notify,
@@ -196,9 +198,11 @@ impl ReplicationThread {
     /// the program.
     fn abandon(self: &Arc<Self>) -> ! {
         log::warn!("cluster: the program closed the descriptors of the background thread");
-        // Unregister the descriptors: a forked child must not close whatever has these numbers now.
+        // Unregister the file descriptors. The program may have reused them for its own files, which a forked child
+        // must not close.
         drop(strongroom_base::descriptors::take_inherited());
-        // This thread keeps its store, so the new one opens another.
+        // The abandoned thread still holds the open store, so the new thread first closes the token and then opens the
+        // store again.
         if let Err(error) = self.spawn(ReplicationThread::close) {
             log::warn!("cluster: no thread could be started for {}: {error}", self.token.path().display());
         }
@@ -265,7 +269,7 @@ impl ReplicationThread {
             return Ok(IDLE_POLL_INTERVAL);
         };
         // Open the token file before checking the locks. Opening fails if another copy of this library in the process
-        // has the file open (`store::one_copy`), and this copy must then not touch the locks either.
+        // has the file open (`store::library_claim`), and this copy must then not touch the locks either.
         if self.token.member_id()?.is_none() {
             self.token.close();
             return Ok(IDLE_POLL_INTERVAL);

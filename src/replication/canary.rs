@@ -1,9 +1,9 @@
 //! Detects that the program has closed a tokio runtime's file descriptors, as daemons do when they close all
 //! descriptors.
 //!
-//! Such a runtime can be neither used nor dropped: it would write to, and close, whatever has those numbers now. tokio
-//! does not expose its descriptors, so one canary socket is opened before them and one after. Closing a range closes
-//! the canaries too.
+//! Such a runtime can be neither used nor dropped: the program may have reused the descriptors for its own files, which
+//! the runtime would then write to and close. tokio does not expose its descriptors, so one canary socket is opened
+//! before them and one after. A program that closes a range of descriptors closes the canaries too.
 
 use std::os::unix::net::UnixDatagram;
 use std::sync::OnceLock;
@@ -26,7 +26,7 @@ pub fn build(builder: &mut Builder) -> Result<Runtime> {
         )),
         None => {
             let (canary, runtime) = DescriptorCanary::around(build)?;
-            // A forked child keeps tokio's pair, too.
+            // tokio's signal socket pair stays open in a forked child, so its canaries must stay open too.
             canary.0.iter().for_each(|(entry, _)| entry.keep_open_in_children());
             let _ = FIRST_RUNTIME_CANARY.set(canary);
             Ok(runtime)

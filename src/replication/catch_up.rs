@@ -20,14 +20,14 @@ impl Replica<'_> {
     /// Reads and applies the changes in etcd since this host's position.
     ///
     /// Does a full resync if there is no position, if etcd is a different cluster or was restored from an older
-    /// snapshot, or if `read_again` is set. A full resync also sends the records that etcd lacks. `progress` receives
-    /// the number of records read, and the total.
+    /// snapshot, or if `needs_full_resync` is set. A full resync also sends the records that etcd lacks. `progress`
+    /// receives the number of records read, and the total.
     pub async fn catch_up(
         &mut self,
         engine: &mut EtcdClient,
         progress: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<(), ReplicationError> {
-        // By now, etcd may accept what it refused before.
+        // Retry the records that etcd rejected earlier, because it may accept them now.
         self.etcd.unsendable.clear();
         let first = engine.get_prefix(&self.member.etcd_keys.members()).await?;
         let epochs = engine.get_prefix(&self.member.etcd_keys.epochs()).await?;
@@ -97,8 +97,9 @@ impl Replica<'_> {
         seen: &mut HashSet<Id>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<u64, ReplicationError> {
-        // Start at the value that `etcd_state` checked, if that is older than the position. There are no records in
-        // between, unless etcd was restored from a snapshot and has been written to since.
+        // Start after the revision of the newest value known to be in etcd, if that revision is older than the
+        // position. Normally no records lie between the two. Some do if etcd was restored from a snapshot and has been
+        // written to since.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
         let first_revision = self.etcd.position.revision.min(upto) + 1;
         let mut pages = Paginator::new(self.member.etcd_keys.records(), PAGE_SIZE)

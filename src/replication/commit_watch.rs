@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Waits for local commits. Contains `None` if no inotify instance is available.
 pub struct CommitWatch(Option<InotifyWatch>);
 
-/// The field order matters: the entry must be dropped before its descriptor.
+/// An inotify instance that watches the lock file. The field order matters: the registration must be dropped before the
+/// file descriptor is closed.
 struct InotifyWatch {
     _entry: DescriptorRegistration,
     events: Receiver,
@@ -29,7 +30,7 @@ impl InotifyWatch {
         let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         inotify::add_watch(&events, sync_lock::lock_path(path), inotify::WatchFlags::ATTRIB)?;
         let _entry = DescriptorRegistration::register(&events)?;
-        // Not a pipe, but read in the same way.
+        // An inotify descriptor is not a pipe, but tokio's pipe reader can read it.
         Ok(InotifyWatch { _entry, events: Receiver::from_owned_fd_unchecked(events)? })
     }
 }
@@ -62,7 +63,7 @@ impl CommitWatch {
                 _ => break,
             }
         }
-        // One return covers all commits until now, so their events are discarded.
+        // The caller handles all commits so far at once, so discard the remaining events.
         while watch.try_read(&mut events).is_ok_and(|length| length > 0) {}
     }
 }

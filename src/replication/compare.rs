@@ -46,7 +46,7 @@ pub enum RecordDifference {
 /// A record that differs between this host and etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparisonFinding {
-    /// The record's id, or its whole key in etcd if that has no id.
+    /// The record's id, or the whole etcd key if the key contains no id.
     pub record: String,
     pub kind: Option<RecordKind>,
     pub difference: RecordDifference,
@@ -127,7 +127,7 @@ async fn compare_all_records(
     Ok(Comparison { revision, compared, findings })
 }
 
-/// Compares the records with differences again.
+/// Compares the records that differed once more, and returns the findings that remain.
 async fn recheck_findings(
     membership: &Membership<'_>,
     engine: &mut EtcdClient,

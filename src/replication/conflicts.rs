@@ -108,7 +108,8 @@ fn user_chosen_password_wins_over_concurrent_reset() {
         let alice = replace_temporary_password(host_a, "alice", "pw-0", "hers");
         create_key(host_a, &alice, "here");
         let officer = hosts.officer(1);
-        // However many resets there are, the password that came with new keys wins.
+        // The password change that also replaced the user's keys wins the conflict, however many resets the other host
+        // made.
         for _ in 0..3 {
             host_b.reset_password(access(&officer), "alice", b"reset").unwrap();
         }
@@ -122,11 +123,11 @@ fn user_chosen_password_wins_over_concurrent_reset() {
             hosts.replicate_all();
             let alice = log_in_user(token, "alice", "hers");
             assert_decryptable(token, &alice, &["here", "there"]);
-            // With policy `destroys`, the reset made the old object useless.
+            // Under the reset policy `destroys`, the object from before the reset can no longer be decrypted.
             let old = token.find(access(&alice), &text(CKA_LABEL, "old")).unwrap();
             assert_eq!(old.len(), usize::from(policy == ResetPolicy::Keeps), "{policy:?}");
         }
-        // A reset after that replaces the user's own password.
+        // A reset made after the partition has healed does replace the password that the user chose.
         host_c.reset_password(access(&hosts.officer(2)), "alice", b"again").unwrap();
         hosts.replicate_all();
         assert_login_rejected(host_a, "alice", "hers");
@@ -215,7 +216,7 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
         if both {
             rotate_reset_key(&hosts, 1);
         }
-        // Many logins make the users' and the token's records there the newer ones.
+        // Each login updates a record, so these logins give host B the newer versions of the user and token records.
         for _ in 0..3 {
             assert_login_rejected(host_b, "alice", "wrong");
             log_in_user(host_b, "alice", "pw-0");
@@ -225,7 +226,7 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
         let bob = replace_temporary_password(host_b, "bob", "pw-0", "his-own");
         create_key(host_b, &bob, "his");
         hosts.replicate_all();
-        // Bob's own keys are wrapped under the earlier reset key. Officers still have that one, too.
+        // Bob's new keys are wrapped under the previous reset key, which officers can still use.
         for (host, token) in hosts.tokens.iter().enumerate() {
             for (name, label) in [("alice", "hers"), ("bob", "his")] {
                 let password = format!("reset-{host}");

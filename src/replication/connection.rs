@@ -67,7 +67,7 @@ impl TrafficCounters {
     }
 }
 
-/// A TCP connection. The field order matters: the entry must be dropped before its descriptor.
+/// A TCP connection to etcd. The field order matters: the registration must be dropped before the socket is closed.
 pub struct EtcdStream {
     _entry: DescriptorRegistration,
     stream: TcpStream,

@@ -125,7 +125,8 @@ impl<'a> Simulation<'a> {
         match self.rng.below(44) {
             0 => self.wrong_passwords(host, name),
             1 => {
-                // The user's record may have arrived before the officer's, with another reset key.
+                // The reset may be refused: the user's record may have arrived before the officer's record, and use a
+                // different reset key.
                 let reset = self.officer_resets(host, name, &format!("reset-{}", self.revision));
                 assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
             }
@@ -180,7 +181,7 @@ impl<'a> Simulation<'a> {
         let (officer, name) = (self.officer(host), format!("deputy-{}-{host}", self.messages.len()));
         let token = &self.tokens[host];
         if token.create_user(access(&officer), &name, Role::Officer, b"pw-0").is_ok() {
-            // The token's record may have arrived before the officer's.
+            // The deletion may be refused, because the token record may have arrived before the officer's record.
             let deleted = token.delete_user(access(&officer), &name, false);
             assert!(matches!(deleted, Ok(0) | Err(Error::ActionProhibited)), "{deleted:?}");
         }

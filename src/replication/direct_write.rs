@@ -33,7 +33,8 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
 /// How long etcd may take to respond on a reused connection before a new one is opened.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks that a change can reach the majority: `MajorityWriter::ready`.
+/// Checks that a change can reach a majority of etcd, and returns the write that will send it. Implements
+/// `MajorityWriter::prepare_write`.
 pub fn ready<'a>(
     token: &'a Token,
     cluster: &'a ClusterConfig,
@@ -66,8 +67,8 @@ fn is_within_start_timeout(woken_at: &mut Option<Instant>) -> bool {
     woken_at.get_or_insert_with(Instant::now).elapsed() < BACKGROUND_START_TIMEOUT
 }
 
-/// A write that another process or thread of this host sends. If that exits before the change is in etcd, the caller
-/// takes over.
+/// A write that is sent by whichever process or thread replicates the token on this host. If that sender exits before
+/// the change is in etcd, the caller takes over.
 struct DelegatedWrite<'a> {
     token: &'a Token,
     cluster: &'a ClusterConfig,
@@ -111,7 +112,7 @@ impl Connection {
             return std::mem::forget(self);
         }
         drop(self.client);
-        // Does not wait for the runtime's tasks.
+        // Shut the runtime down without waiting for its tasks.
         self.runtime.shutdown_background();
     }
 }
@@ -156,7 +157,7 @@ pub fn close_idle_connection() {
 /// A write that the caller's thread sends itself.
 struct DirectWrite<'a> {
     host: Replica<'a>,
-    /// `None` only while this is dropped.
+    /// The connection to etcd. It is `None` only during `drop`.
     connection: Option<Connection>,
     /// Whether etcd responded to every request. Only then is the connection reused.
     is_healthy: bool,
@@ -241,7 +242,8 @@ async fn send(
         let failure = match send_batch(host, client).await {
             Ok(more) => match store.replication_outcome(changed)? {
                 ReplicationOutcome::Pending if more => continue,
-                // etcd does not accept the record. The log says why.
+                // The outcome is final, or is still pending because etcd rejects the record. The reason for a rejection
+                // is in the log.
                 fate => return Ok(fate),
             },
             Err(ReplicationError::Local(error)) => return Err(error),

@@ -178,14 +178,14 @@ pub fn rotate(
     let mut host = Replica::new(token, &config.prefix)?;
     block_on(async {
         let mut client = EtcdClient::connect(config).await?;
-        // Checked first: an officer who cannot begin an epoch must not remove a member either.
+        // Check membership first, so that no member is removed if the new epoch could not be started afterwards.
         recognition::check_members(&mut host, &mut client).await?;
         if let Some(member) = remove {
             token.remove_member(access, member)?;
             host.revoke_member(member)?;
         }
-        // Send these before the epoch begins, whatever durability is configured: hosts that see the new epoch must know
-        // the current members.
+        // Send the member records before the epoch begins, whatever durability is configured: hosts that see the new
+        // epoch must know the current members.
         host.send_members(&mut client).await?;
         for _ in 0..MAX_ROTATE_ATTEMPTS {
             host.read_members(&mut client).await?;

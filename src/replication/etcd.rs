@@ -200,7 +200,7 @@ pub struct WatchResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Event {
-    /// 0: put, 1: deleted.
+    /// The event type: 0 for a put, 1 for a delete.
     #[prost(int32, tag = "1")]
     pub kind: i32,
     #[prost(message, optional, tag = "2")]
@@ -231,7 +231,8 @@ pub struct StatusRequest {}
 pub struct StatusResponse {
     #[prost(int64, tag = "3")]
     pub size: i64,
-    /// Zero means etcd's default, or a version before 3.6, which does not report it. A negative value means no limit.
+    /// The database quota in bytes. Zero means that etcd uses its default, or is older than 3.6 and does not report the
+    /// quota. A negative value means no limit.
     #[prost(int64, tag = "12")]
     pub quota: i64,
 }

@@ -84,7 +84,7 @@ impl EtcdClient {
         Self::connect_with(config, LookupMode::HelperThread).await
     }
 
-    /// Like `connect`. `names` selects the thread that resolves host names.
+    /// Like `connect`, but `lookup_mode` selects the thread that resolves host names.
     pub async fn connect_with(config: &ClusterConfig, names: LookupMode) -> Result<EtcdClient> {
         let mut last = EtcdError::Unavailable("no endpoint".into());
         for endpoint in &config.endpoints {
@@ -364,8 +364,8 @@ fn split_last_revision(mut changes: Vec<KeyChange>) -> (Vec<KeyChange>, Vec<KeyC
     (changes, partial_revision)
 }
 
-/// Waits for a response as long as bytes keep arriving. It counts idle intervals instead of elapsed time, because this
-/// thread may have been busy while the response arrived.
+/// Waits for a response as long as bytes keep arriving. The timeout counts idle intervals instead of elapsed time,
+/// because this thread may have been busy while the response arrived.
 async fn with_idle_timeout<T>(
     traffic: &TrafficCounters,
     response: impl Future<Output = Result<T>>,

@@ -85,7 +85,7 @@ pub fn error_class(status: &Status) -> ErrorClass {
 
 fn classify_by_code(code: Code) -> ErrorClass {
     match code {
-        // The limit that this host sets for a message.
+        // tonic returns this code when a response exceeds this host's message size limit.
         Code::OutOfRange => ErrorClass::OversizedResponse,
         Code::Unauthenticated => ErrorClass::LoginRequired,
         Code::InvalidArgument | Code::FailedPrecondition | Code::PermissionDenied => {

@@ -25,8 +25,9 @@ pub struct EtcdView {
     pub saw_unknown_signer: bool,
     /// A value of an unknown epoch was skipped. When the epoch's secret arrives, a full resync follows.
     pub saw_unknown_epoch: bool,
-    /// A value was skipped for one of the two reasons above, or because its format is from a newer version. The token
-    /// file records this until the next full resync, since another process may be able to accept the value.
+    /// Whether a value was skipped because its signer or epoch is unknown, or because its format is from a newer
+    /// version. The token file stores this flag until the next full resync, since another process may be able to accept
+    /// the value.
     pub has_skipped_values: bool,
     pub needs_full_resync: bool,
     /// A later epoch whose secret this host has not received.

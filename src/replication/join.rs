@@ -81,7 +81,7 @@ pub fn pending_requests(config: &ClusterConfig) -> ReplicationResult<Vec<JoinReq
     })?;
     let request = |kv: super::etcd::KeyValue| {
         let request = JoinRequest::decode(&kv.value)?;
-        // A request under another host's fingerprint is not valid.
+        // Ignore a request that is stored under an etcd key that does not match its fingerprint.
         (wire::join_request_key(&config.prefix, &request.fingerprint()) == kv.key).then_some(request)
     };
     Ok(found.kvs.into_iter().filter_map(request).collect())

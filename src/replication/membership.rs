@@ -40,7 +40,8 @@ impl<'a> Membership<'a> {
             && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))
     }
 
-    /// Runs a write transaction for replication: it stores other members' records, or what they are known to have.
+    /// Runs a write transaction for replication. Such a transaction stores records received from other members, or
+    /// tracks which records they already have.
     pub fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
         self.token.write_from_members((&self.store, self.signer.id), f)
     }

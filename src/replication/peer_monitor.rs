@@ -51,8 +51,8 @@ struct PeerState {
     public: MemberSyncStatus,
 }
 
-/// A snapshot taken when a member fell behind. A member that gets past it is keeping up with ongoing writes, and is not
-/// logged as lagging.
+/// A snapshot of the cluster's progress, taken when a member fell behind. A member that reaches this checkpoint is
+/// keeping up with ongoing writes, and is not logged as lagging.
 #[derive(Clone, Default)]
 struct LagCheckpoint {
     newest: i64,
@@ -62,8 +62,8 @@ struct LagCheckpoint {
 }
 
 impl LagCheckpoint {
-    /// Returns whether the member has read everything up to the checkpoint, and whether it has made progress with its
-    /// outbox, if it has one.
+    /// Returns two flags: whether the member has read everything up to the checkpoint, and whether its outbox is empty
+    /// or has changed since the checkpoint.
     fn is_passed(&self, status: &HostStatus) -> (bool, bool) {
         let sends = status.pending == 0 || status.pending != self.pending || status.digest != self.digest;
         (status.revision >= self.newest, sends)
@@ -74,7 +74,7 @@ impl LagCheckpoint {
 #[derive(Default)]
 pub struct PeerMonitor(BTreeMap<Id, PeerState>);
 
-/// How long a state must persist before it is logged, so that transient states are not.
+/// Returns how long a sync state must persist before it is logged. The delay keeps transient states out of the log.
 fn log_delay(standing: MemberSyncState) -> Duration {
     Duration::from_secs(match standing {
         MemberSyncState::InStep | MemberSyncState::Silent | MemberSyncState::Unheard => 0,
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(judge(&status(9, "two", 0)), MemberSyncState::Behind);
         assert_eq!(judge(&status(10, "two", 3)), MemberSyncState::Behind);
         assert_eq!(judge(&status(10, "two", 0)), MemberSyncState::Differs);
-        // Here, this host is the one that is behind.
+        // The digests differ, but this host is the one that is behind, so the member still counts as in sync.
         assert_eq!(
             classify_member(Some(&status(10, "two", 0)), false, &status(9, "one", 0), 10),
             MemberSyncState::InStep

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of this host's past statuses in etcd's history: a day's worth, or five hours' at one change per
-/// second. An etcd that is set up as in docs/cluster.md keeps at most two hours.
+/// The maximum number of this host's past statuses that etcd's history should hold. That is one day of statuses from an
+/// idle host, or five hours from a host that publishes every second. An etcd that is set up as in docs/cluster.md keeps
+/// at most two hours.
 const MAX_RETAINED_STATUSES: i64 = 24 * 60 * 60 / 5;
 /// The share of its quota, in percent, at which etcd's database size causes a warning.
 const WARNING_THRESHOLD_PERCENT: i64 = 75;
@@ -58,7 +59,8 @@ impl QuotaMonitor {
 async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i64) -> Result<bool> {
     let version = |status: Option<KeyValue>| status.map_or(0, |status| status.version);
     let published = version(client.get(key).await?);
-    // Other changes take revisions between the statuses, so search backwards in doubling steps.
+    // Other writes also consume revisions, so the revision of an old status is unknown. Search backwards in doubling
+    // steps.
     let mut back = MAX_RETAINED_STATUSES;
     while published >= MAX_RETAINED_STATUSES && back < 2 * revision {
         let then = match client.get_at(key, (revision - back).max(1)).await {
@@ -76,7 +78,8 @@ async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i
 fn quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
     let (limit, whose) =
         if quota == 0 { (DEFAULT_QUOTA, "etcd's usual quota") } else { (quota, "its quota") };
-    // A database that exceeds the default quota must have a larger one.
+    // If etcd reports no quota and its database already exceeds the default, the real quota must be larger, and is
+    // unknown.
     let is_known = quota > 0 || (quota == 0 && size < DEFAULT_QUOTA);
     (is_known && size / WARNING_THRESHOLD_PERCENT >= limit / 100).then(|| {
         format!(

@@ -65,7 +65,7 @@ impl Replica<'_> {
             } else if let Ok(RecordRow { record: taken, .. }) = &record
                 && taken.header.kind == RecordKind::Member
             {
-                // This member may have signed the values that follow.
+                // Trust the member immediately, because it may have signed later values in this batch.
                 self.trust_member(record.as_ref().ok());
             }
             let is_barrier = record.as_ref().is_ok_and(|whole| changes_trust_or_epoch(&whole.record.header));
@@ -77,7 +77,8 @@ impl Replica<'_> {
             }
             incoming.push(IncomingRecord { id, revision, record, is_self_signed });
             if is_barrier {
-                // The values that follow may be of the new epoch, or signed by the removed member.
+                // Apply the records so far before continuing, because later values may use the new epoch, or be signed
+                // by the removed member.
                 self.apply(std::mem::take(&mut incoming))?;
             }
         }
@@ -94,7 +95,8 @@ impl Replica<'_> {
                 .insert_new_remote_records(incoming.iter().filter_map(|one| one.record.as_ref().ok()))?;
             let (mut discarded, mut taken) = (Vec::new(), new.len() as u64);
             for one in &incoming {
-                // The first version of a new record is stored already. Another version may follow.
+                // Skip the first version of each new record, which the bulk insert has stored. Later versions are
+                // merged.
                 if one.record.is_err() || !new.remove(&one.id) {
                     taken += u64::from(merge_record(change, one, &mut discarded)?);
                 }
@@ -170,8 +172,8 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// Stops accepting a removed member's signatures. This host re-signs the member records that it had signed;
-    /// otherwise hosts that were offline would not accept those members.
+    /// Stops accepting a removed member's signatures. This host re-signs the member records that the removed member had
+    /// signed. Otherwise hosts that were offline would reject those records.
     pub fn revoke_member(&mut self, member: Id) -> Result<()> {
         self.etcd.removed |= member == self.member.signer.id;
         if self.member.signers.remove(&member).is_some() {
@@ -262,8 +264,8 @@ fn merge_record(
     }
 }
 
-/// Countersigns another member's record if it is only self-signed. Hosts that do not know the member yet reject its own
-/// signature.
+/// Queues a self-signed record of another member to be sent again with this host's signature. Hosts that do not know
+/// the new member yet would reject the self-signed record.
 fn countersign(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> Result<()> {
     let of_another = change.member_id() != Some(incoming.id);
     if incoming.is_self_signed && of_another { change.add_to_outbox(incoming.id) } else { Ok(()) }

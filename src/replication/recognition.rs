@@ -1,8 +1,8 @@
-//! Checks that the other members accept this host as a member. A member that does not rejects all its writes, so no
-//! local write may then be reported as replicated.
+//! Checks that the other members recognise this host as a member. A member that does not recognise this host rejects
+//! all its writes, so in that case no local write may be reported as replicated.
 //!
-//! Each member lists the members that it knows in its status. Members that run the first release (08adc2c) list none;
-//! instead, their last error names the host that they last rejected.
+//! Each member's status lists the members that it knows. Members that run the first release (08adc2c) publish no such
+//! list; instead, their last error names the host that they last rejected.
 
 use super::etcd::KeyValue;
 use super::etcd_client::EtcdClient;

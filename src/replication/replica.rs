@@ -25,8 +25,8 @@ impl<'a> Replica<'a> {
         Ok(Replica { etcd: EtcdView::new(&member.store)?, member, report: ReplicationReport::default() })
     }
 
-    /// Requests a full resync if an earlier process on this host skipped a value. That process may have been an older
-    /// version, or was killed before it could accept the value.
+    /// Requests a full resync if an earlier process on this host skipped a value. This process may be able to accept
+    /// the value, because the earlier one may have been an older version, or was killed too soon.
     pub fn resume(&mut self) -> Result<()> {
         // The disk space reserve is normally created by the first login, which may never have happened on this host.
         self.member.store.renew_reserve();

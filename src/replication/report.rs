@@ -133,8 +133,9 @@ impl ReplicationReport {
     }
 }
 
-/// Returns why a full resync is needed, or `None`. `requested`: one was requested. `position`: which etcd cluster was
-/// read, and how far. `cluster_id` and `revision` describe the etcd that is connected now.
+/// Returns why a full resync is needed, or `None` if it is not. `requested` says whether a resync was requested
+/// explicitly. `position` says which etcd cluster this host last read, and how far. `cluster_id` and `revision`
+/// describe the etcd that is connected now.
 pub fn full_resync_reason(
     requested: bool,
     position: strongroom_token::store::ReplicationPosition,

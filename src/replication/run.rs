@@ -70,7 +70,8 @@ pub fn run(token: &Token, config: &ClusterConfig, agent: &impl AgentHooks, stand
     })?
 }
 
-/// Acquires the agent lock and then the replication lock. Holding the first makes other processes release the second.
+/// Acquires the agent lock and then the replication lock. Other processes release the replication lock when they see
+/// that the agent lock is held.
 async fn acquire_agent_locks(
     path: &Path,
     agent: &impl AgentHooks,
@@ -216,10 +217,11 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.host.etcd.needs_full_resync |= self.sync_lock.pending_resync_request().is_some();
         loop {
             match self.stay_in_sync(&mut client).await {
-                // The connection still works, so programs that write on this host notice nothing.
+                // etcd has compacted the revisions that we need. The connection still works, so keep it, and local
+                // writers are not interrupted.
                 Err(ReplicationError::Etcd(fault @ EtcdError::Compacted)) => {
-                    // If the host is not marked as connected yet, it has just done a full resync, during which etcd
-                    // compacted its history. It continues from there.
+                    // A host that is not marked as connected yet has just finished a full resync, during which etcd
+                    // compacted its history. Such a host continues from its position without a second resync.
                     if self.host.report.condition.connected {
                         self.host.request_full_resync(fault.to_string());
                     }

@@ -157,8 +157,8 @@ impl<'a> ClusterObserver<'a> {
         let published = members.iter().find(|row| row.this_host).and_then(|row| row.status.as_ref());
         let is_older_copy =
             !published.map_or(Ok(true), |status| status.matches_audit_log(&membership.store))?;
-        // The published revision is more recent than the position in the file, but it is ignored if another copy of the
-        // file published it.
+        // This host's published revision is more recent than the position in the token file, so use it, unless a
+        // different copy of the file published it.
         let published = published.filter(|_| !is_older_copy);
         local.revision = published.map_or(0, |status| status.revision).max(local.revision);
         local.refused = agent.as_ref().map_or(0, |agent| agent.refused);

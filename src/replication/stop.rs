@@ -12,7 +12,8 @@ pub enum ReplicationError {
     Removed,
     /// These members do not recognise this host, and reject its writes.
     NotRecognised(String),
-    /// The cluster's epoch, and the latest epoch whose secret this host has.
+    /// This host lacks the secret of the cluster's epoch. Holds the cluster's epoch number, then the latest epoch whose
+    /// secret this host has.
     WrongEpoch(u32, u32),
     /// The etcd at this endpoint has no data of this token.
     WrongCluster(String),

@@ -12,7 +12,8 @@ use strongroom_base::error::{Result, quietly};
 use strongroom_token::Token;
 use strongroom_token::store::{ReadRecords, Store};
 
-/// What this build enforces. Raise it when a build begins to enforce a restriction that earlier ones ignore.
+/// The feature level of this build, which says what restrictions it enforces. Raise it when a build begins to enforce a
+/// restriction that earlier builds ignore.
 ///
 /// | level | enforces |
 /// |---|---|
@@ -28,13 +29,14 @@ type Levels = BTreeMap<String, u32>;
 /// The names of the other members that may not enforce a restriction.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OutdatedMembers {
-    /// Their last status had a lower level than this build's.
+    /// Members whose last status had a lower feature level than this build's.
     pub older: Vec<String>,
-    /// This host has never seen their status.
+    /// Members whose status this host has never seen.
     pub unknown: Vec<String>,
 }
 
-/// Reads the cache, and opens no connection. Empty for a token that is not a member of a cluster.
+/// Returns the members that may not enforce restrictions, from the cached feature levels and without contacting etcd.
+/// The result is empty if the token is not a member of a cluster.
 pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
     let mut outdated = OutdatedMembers::default();
     let Some(own) = token.member_id()? else { return Ok(outdated) };
@@ -61,7 +63,8 @@ pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) 
             let id = member.to_string();
             let published =
                 HostStatus::find_published(own, statuses, *member).map(|(_, status)| status.feature_level);
-            // A status cannot be read for a moment while the epoch changes.
+            // Keep the cached level if the member's status cannot be read, which happens briefly during an epoch
+            // change.
             levels.extend(published.or(before.get(&id).copied()).map(|level| (id, level)));
         }
         if levels == before {

@@ -32,9 +32,9 @@ const MIN_PARALLEL_VERIFY: usize = 200;
 /// The reason why a value from etcd is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueRejection {
-    /// The value is corrupt or forged: no member wrote it like this under this key.
+    /// The value is corrupt or forged: no member wrote this value under this etcd key.
     Invalid(&'static str),
-    /// The signer is not known here as a member, or not yet.
+    /// This host does not know the signer as a member. The signer's member record may still arrive.
     UnknownSigner(Id),
     /// Signed by a host that was removed.
     RemovedSigner(Id),
@@ -174,8 +174,8 @@ pub fn pack(store: &Store, signer: &MemberSigner, key: &[u8], plain: &[u8]) -> R
     Ok([&signer.id.0[..], &signature, &tail].concat())
 }
 
-/// Parses the epoch number at the start of `tail`. Returns `None` if it cannot be one; values of epoch 1 have no
-/// number.
+/// Parses the epoch number at the start of `tail`. Returns `None` if `tail` is too short or the number is below 2,
+/// because values of epoch 1 carry no number.
 fn epoch_number(tail: &[u8]) -> Option<u32> {
     tail.first_chunk().map(|number| u32::from_le_bytes(*number)).filter(|number| *number > 1)
 }
@@ -381,8 +381,8 @@ mod tests {
                 "{length} bytes"
             );
         }
-        // Rejected: under another key, as another kind, from an unknown signer, in a newer format, and of another
-        // token.
+        // The value must be rejected if it is under another etcd key, poses as another record kind, has an unknown
+        // signer, has a newer format, or belongs to another token.
         let elsewhere = etcd_keys.key_for(RecordKind::Object, Id([6; 16]));
         assert!(matches!(take(&elsewhere, &value), Err(ValueRejection::Invalid(_))));
         let moved = pack(&store, &member, &elsewhere, &plain(&whole)).unwrap();

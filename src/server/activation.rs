@@ -19,7 +19,8 @@ pub fn listeners() -> Result<Vec<UnixListener>, i32> {
     let is_ours = number("LISTEN_PID") == Some(std::process::id()) && !TAKEN.swap(true, Ordering::Relaxed);
     let count = number("LISTEN_FDS").filter(|_| is_ours).and_then(|count| i32::try_from(count).ok());
     let listener = |index: i32| {
-        // SAFETY: systemd left this descriptor to this process, and nobody else here takes it.
+        // SAFETY: systemd passed this descriptor to this process, and the `TAKEN` flag ensures that it gets only one
+        // owner.
         let socket = unsafe { OwnedFd::from_raw_fd(LISTEN_FDS_START + index) };
         let is_unix_listener =
             socket_domain(&socket) == Ok(AddressFamily::UNIX) && socket_acceptconn(&socket) == Ok(true);

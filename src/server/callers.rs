@@ -35,9 +35,9 @@ impl std::fmt::Display for Account {
 pub struct Caller {
     pub account: Account,
     pub process: AuditProcess,
-    /// The users that it may log in as. Empty means any user.
+    /// The token users that this caller may log in as. An empty list allows any user.
     pub users: Vec<String>,
-    /// `None` for an account of this host.
+    /// The enrolled remote client, or `None` if the caller is a local Unix account.
     pub enrolled: Option<EnrolledClient>,
 }
 

@@ -44,7 +44,7 @@ pub struct ClientRegistry {
     /// The maximum number of connections per account. A quarter of the total is reserved for other accounts, if there
     /// are any.
     max_connections_per_account: usize,
-    /// How long a login lasts before the PIN is required again. `None` means as long as the client runs.
+    /// How long a login lasts before the PIN is required again. `None` means that it lasts as long as the client runs.
     max_login_age: Option<Duration>,
     /// The accounts that may connect to the socket, each with the users that it may log in as. `None` allows any
     /// account and any user.

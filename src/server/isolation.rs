@@ -1,5 +1,5 @@
-//! Isolation check: detects accounts that can both connect to the service and write to its token files. The service
-//! protects nothing against such accounts. Earlier packages gave one group both permissions.
+//! Isolation check: detects accounts that can both connect to the service and write to its token files. Such accounts
+//! can bypass the service entirely. Earlier packages gave one group both permissions.
 
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
@@ -22,7 +22,7 @@ enum ExposedTo {
     Everybody,
     /// The socket has the same group as the token's files.
     WholeGroup,
-    /// Individual accounts. Holds the shell commands that remove them from the group.
+    /// Only certain accounts have both permissions. Holds the shell commands that remove those accounts from the group.
     Accounts(Vec<String>),
 }
 
@@ -33,7 +33,8 @@ impl IsolationViolation {
             ExposedTo::Everybody => "everybody may connect: list the allowed accounts in [[service.client]], or give the socket mode 0660 \
              and a group of its own; or give the directory mode 0700"
                 .to_owned(),
-            // systemd does not change the group of an open socket when an update changes the unit.
+            // Suggest a restart, because systemd does not change the group of an open socket when a package update
+            // changes the unit.
             ExposedTo::WholeGroup => "`systemctl restart strongroom-serve.socket` if its unit now has another group \
              (SocketGroup=strongroom-clients), and restart the programs that connect; or give the directory mode \
              0700"

@@ -42,8 +42,8 @@ impl Admission {
     /// threads. The result is leaked, because threads use it until the process exits.
     pub fn new(config: &mut ServiceConfig) -> &'static Admission {
         let max_threads = usable_threads(STACK_SIZE);
-        // Keep a quarter of the threads in reserve. Root and the service's own account have a separate connection
-        // allowance of the same size, and must not use up every thread.
+        // Limit connections to three quarters of the threads. Root and the service's own account have a separate
+        // connection limit of the same size, and neither class of connections may use up every thread.
         let connections = u32::try_from(max_threads - max_threads / 4).unwrap_or(u32::MAX);
         if connections < config.connections {
             log::warn!(

@@ -4,8 +4,8 @@ use strongroom_model::config::Config;
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::logger::LogFile;
 
-/// Returns a function that gives the text of a line for standard error, and also writes it to the file that `log` names.
-/// Both sinks escape the text and bound its length.
+/// Returns the log formatter. It formats a record as a line for standard error, and also writes the line to the log
+/// file set by the `log` option. Both outputs escape the text and limit its length.
 pub fn formatter(config: &Config) -> impl Fn(&log::Record<'_>) -> String + Send + Sync + use<> {
     let file = LogFile::open(config);
     move |record| {

@@ -113,8 +113,9 @@ fn text(source: &dyn MetricsSource) -> Result<String, String> {
     Ok(escape_labels(&text))
 }
 
-/// The encoder escapes only newlines, quotes and backslashes in label values, and OpenMetrics has no other escapes. So other
-/// unsafe characters are spelled out, with an escaped backslash: ESC becomes `\\u{1b}`.
+/// Escapes unsafe characters in label values. The encoder escapes only newlines, quotes and backslashes, and
+/// OpenMetrics has no other escapes. Other unsafe characters are therefore written as an escaped backslash and their
+/// code point: ESC becomes `\\u{1b}`.
 fn escape_labels(metrics: &str) -> String {
     let spell_out = |c: char, out: &mut String| {
         out.push('\\');

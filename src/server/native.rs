@@ -40,7 +40,7 @@ pub struct Applications {
     abandoned_logins: Mutex<VecDeque<(Instant, PathBuf)>>,
 }
 
-/// Removes resumable login files. They cannot be decrypted without the clients' secrets.
+/// Removes resumable login files, ignoring errors. A leftover file cannot be decrypted without its client's secret.
 fn remove_login_files(login_files: impl IntoIterator<Item = PathBuf>) {
     login_files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
 }
@@ -110,9 +110,11 @@ impl Applications {
             // The service is shutting down. Keep the logins, so that any process on this connection, such as a forked
             // child, can resume them after the restart.
             _ if client.is_shutting_down() => {}
-            // The client logged out, and none of its children has this connection.
+            // The client logged out, and no forked child shares this connection, so the login files are no longer
+            // needed.
             true => remove_login_files(executor.login_files),
-            // The client closed all its descriptors, or was killed.
+            // The client closed all its descriptors or was killed while logged in. Keep its logins for a limited time,
+            // so that they can be resumed.
             false => self.retain_abandoned_logins(executor.login_files),
         }
         ended

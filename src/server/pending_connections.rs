@@ -20,8 +20,8 @@ const MAX_CAPACITY: usize = 10_000;
 const MIN_CAPACITY: usize = 16;
 /// Unauthenticated connections may use at most the service's memory divided by this number.
 const MEMORY_DIVISOR: u64 = 8;
-/// How long a connection is protected from eviction by its own source, so that a burst of legitimate clients gets
-/// through.
+/// How long a new connection is protected from eviction, unless its source has at least two more connections than the
+/// source that needs the capacity. This lets a burst of legitimate clients get through.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The origin of a connection: an IP address, or the UID of a Unix socket peer.
@@ -93,8 +93,8 @@ impl PendingState {
         Some(entry)
     }
 
-    /// Tries to evict a connection in favour of one from the source `new`. Returns the maximum time to wait before the
-    /// next attempt.
+    /// Tries to evict a connection to free capacity for a connection from `new_source`. Returns the maximum time to
+    /// wait before the next attempt.
     fn evict_for(&mut self, new: ConnectionSource) -> Duration {
         let own = self.by_source.get(&new).map_or(0, BTreeMap::len);
         let oldest = self.by_source.iter().filter_map(|(source, entries)| {

@@ -14,7 +14,7 @@ const CONCURRENT_CALLS_PER_CPU: usize = 8;
 
 pub struct AccountQuota {
     owner: QuotaOwner,
-    /// `None`: no limit.
+    /// Limits the account's concurrent calls. `None` means that there is no limit.
     permits: Option<Semaphore>,
 }
 
@@ -116,7 +116,7 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// The lowest limit on the memory that this process may map, in bytes. It also counts pages that are never used.
+/// Returns the lower of RLIMIT_DATA and RLIMIT_AS, in bytes. These limits also count mapped pages that are never used.
 fn mapping_limit() -> Option<u64> {
     [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current).min()
 }
@@ -132,7 +132,7 @@ pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
 pub fn usable_threads(stack_size: usize) -> usize {
     /// The buffers of an idle connection, and the part of its stack that is in use.
     const RESIDENT_BYTES_PER_CONNECTION: u64 = 80 << 10;
-    /// What a service has mapped without any client.
+    /// The memory that the service maps when no client is connected, in bytes.
     const BASE_MAPPED_BYTES: u64 = 48 << 20;
     const MIN_THREADS: u64 = 16;
     let mapped = mapping_limit().map(|limit| {

@@ -23,7 +23,7 @@ pub fn concerns_caller(error: Error) -> bool {
 pub fn for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a str)> {
     let shown = |(error, reason): &'a (Error, String)| match *error {
         error if caller.account.is_privileged() => Some((error, &**reason)),
-        // The details would reveal which users exist.
+        // Withhold the details of a failed login, because they would reveal which users exist.
         Error::PinIncorrect => None,
         error if concerns_caller(error) => Some((error, &**reason)),
         error => Some((error, "the service's log has the reason")),

@@ -17,7 +17,7 @@ use strongroom_token::{SealedObject, Token, boot_id, idempotency};
 pub struct RequestExecutor<'a> {
     application: &'a Application<'static>,
     client: &'a AdmittedClient<'a>,
-    /// What sealed session objects are bound to.
+    /// Identifies the caller when session objects are sealed, so that only the same caller can restore them.
     scope: Vec<u8>,
     /// Whether the previous request logged in or set a new PIN.
     pin_just_verified: bool,
@@ -73,7 +73,7 @@ impl<'a> RequestExecutor<'a> {
             let changed = match function {
                 _ if code != CKR_OK => Vec::new(),
                 C_SetAttributeValue => request.words[1..2].to_vec(),
-                // A new PIN may have given the user new keys.
+                // Setting a new PIN may have replaced the user's keys, so seal the private session objects again.
                 KeepLogin => library.private_session_objects(session).unwrap_or_default(),
                 _ => created,
             };
@@ -92,8 +92,9 @@ impl<'a> RequestExecutor<'a> {
         Ok(code)
     }
 
-    /// Seals those of these objects that are session objects. One that cannot be sealed is reported without content: it exists
-    /// here, and cannot be restored elsewhere.
+    /// Seals the session objects among `handles`, so that the client can restore them after a restart or failover. An
+    /// object that cannot be sealed is reported with empty content, which means that it exists on this server but
+    /// cannot be restored.
     fn seal(&self, session: u64, handles: &[u64]) -> Vec<SealedObject> {
         let seal = |&handle| {
             let unsealed = |_| Some(SealedObject { handle, is_private: false, bytes: Vec::new() });

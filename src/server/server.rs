@@ -98,7 +98,8 @@ impl Server {
         let is_privileged = Account::Unix(uid).is_privileged();
         let admitted = if is_privileged { None } else { admit() };
         if !is_privileged && admitted.is_none() {
-            // Closing with unread data would reset the connection, and end a program that uses p11-kit's client (SIGPIPE).
+            // Read the first byte before closing. Closing with unread data would reset the connection, which kills a
+            // program that uses p11-kit's client with SIGPIPE.
             let _ = stream.set_time_limit(Some(FIRST_BYTE_TIMEOUT)).and_then(|()| stream.read(&mut [0]));
             return Ok(());
         }
@@ -184,7 +185,7 @@ impl Server {
 
     /// Ends the logins of the user named by the client, and responds with their number.
     fn log_out(&self, stream: &mut Stream) -> io::Result<()> {
-        /// Exceeds the length of any valid name.
+        /// The maximum number of bytes read for the user name. Every valid name is shorter.
         const MAX_NAME_BYTES: u64 = 1024;
         let mut name = String::new();
         stream.take(MAX_NAME_BYTES).read_to_string(&mut name)?;
@@ -224,8 +225,8 @@ impl Server {
             let reason = if !known.contains(&client.id) || client.has_expired() {
                 "it is no longer a client of this host"
             } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
-                // A connection's allowlist holds user names, which another user could take over. The client reconnects
-                // automatically.
+                // The connection's allowlist holds user names, and another user could take a name that has become free.
+                // Disconnect the client, which then reconnects automatically with the current names.
                 "one of its users was renamed or deleted"
             } else {
                 continue;

@@ -132,7 +132,7 @@ impl LocalSession {
 
     fn update(&self, purpose: Purpose, part: &[u8]) -> Result<Vec<u8>> {
         let session = self.session()?;
-        // These produce no output until the final call, so skip the length query.
+        // Digests and signatures produce no output until the final call, so skip the length query.
         if matches!(purpose, Purpose::Digest | Purpose::Sign) {
             let mut nothing = OperationOutput { buffer: None, length: 0 };
             return self.library.update(session, purpose, part, &mut nothing).map(|()| Vec::new());
@@ -171,7 +171,7 @@ pub fn hosts_of(token: &Token) -> Result<HostsInfo> {
 /// Takes this host's import lock. It is released when the file is dropped or the process exits.
 fn lock_imports(token: &Token) -> Result<File> {
     let path = token.path().with_extension("import-lock");
-    // Every user who may write the token's file may import into it.
+    // Give the lock file the token file's permissions, because every user who may write the token may import into it.
     let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
     // Fails if the file exists, in which case it is simply opened.
     let _ = create_file(&path, mode, Some(token.path()));

@@ -1,4 +1,5 @@
-//! Forwards C calls for remote slots, whose tokens are at a service, to `strongroom-client`.
+//! Forwards C calls on remote slots to `strongroom-client`. A remote slot is one whose token is hosted by a Strongroom
+//! service.
 
 use super::record::{self, RecordedRegion};
 use super::{Argument, results, space};
@@ -32,7 +33,7 @@ struct RemoteClient {
 /// The number of forks between the process that loaded the library and this one.
 static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Called in a forked child.
+/// Increments the fork counter. Called in the child process after a fork.
 pub fn record_fork() {
     FORK_COUNT.fetch_add(1, Ordering::Relaxed);
 }
@@ -48,7 +49,7 @@ impl RemoteClient {
 
     /// Returns this process's client, if it has remote slots.
     fn current() -> Option<&'static RemoteClient> {
-        // SAFETY: NULL, or a client that is never freed.
+        // SAFETY: `CLIENT` is either NULL or points to a client that is never freed.
         let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() }?;
         if client.forks == FORK_COUNT.load(Ordering::Relaxed) {
             return Some(client);
@@ -70,7 +71,8 @@ impl RemoteClient {
     }
 }
 
-/// Replaces the client `before`. If another thread has already done so, returns that thread's client.
+/// Installs `client` in place of `before`, and returns it. If another thread has already replaced `before`, returns
+/// that thread's client.
 fn install(client: RemoteClient, before: *const RemoteClient) -> &'static RemoteClient {
     let pointer = Box::into_raw(Box::new(client));
     let put = CLIENT.compare_exchange(before.cast_mut(), pointer, Ordering::AcqRel, Ordering::Acquire);
@@ -94,13 +96,13 @@ thread_local! {
 
 /// Locks all slots before a fork, so that the child inherits a consistent session state.
 pub fn before_fork() {
-    // SAFETY: NULL, or a client that is never freed.
+    // SAFETY: `CLIENT` is either NULL or points to a client that is never freed.
     let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() };
     let held = client.into_iter().flat_map(|client| &client.slots).map(Slot::fork_guard).collect();
     FORK_GUARDS.with_borrow_mut(|guards| **guards = held);
 }
 
-/// Called after a fork, in the parent and in the child.
+/// Releases the locks that `before_fork` took. Called in both the parent and the child.
 pub fn after_fork() {
     FORK_GUARDS.with_borrow_mut(|guards| guards.clear());
 }
@@ -117,7 +119,7 @@ pub fn initialize(slots: Vec<RemoteSlot>) {
     }
 }
 
-/// Ends the applications at all services, with their sessions and logins, for C_Finalize.
+/// Disconnects from all services, which closes this process's sessions and logins there. Called by C_Finalize.
 pub fn finalize() {
     if let Some(client) = RemoteClient::current() {
         client.slots.iter().for_each(|slot| slot.disconnect());
@@ -203,7 +205,7 @@ fn call(
     if function == Function::C_GetTokenInfo && code == CKR_OK {
         let (all, can_write) = slot.session_counts();
         let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);
-        // SAFETY: the caller's structure, which was just written.
+        // SAFETY: `info` points to the caller's CK_TOKEN_INFO, into which the response was just copied.
         unsafe {
             (&raw mut (*info).ulSessionCount).write_unaligned(all as CK_ULONG);
             (&raw mut (*info).ulRwSessionCount).write_unaligned(can_write as CK_ULONG);
@@ -275,7 +277,8 @@ unsafe fn write_output<T>(address: u64, value: T) {
     unsafe { address.write_unaligned(value) }
 }
 
-/// The arguments of an Init call that may be deferred the next time. `None` if its parameter has pointers, such as to an IV.
+/// Extracts the arguments of an Init call such as C_SignInit, so that an identical call can be deferred the next time.
+/// Returns `None` if the mechanism parameter contains pointers, such as a pointer to an IV.
 fn init_arguments(
     function: Function,
     arguments: &[Argument],

@@ -35,16 +35,17 @@ use strongroom_base::error::Result;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryAccess {
     Read,
-    /// All of it is written.
+    /// The function writes the whole region.
     Write,
-    /// An output buffer, of which a part may be written. That part then gets an [`MemoryAccess::Write`].
+    /// The region is an output buffer that the function may fill only in part. The part that it fills is then accessed
+    /// with [`MemoryAccess::Write`].
     Output,
     /// Like [`MemoryAccess::Output`], for a part of the memory that the function also reads.
     InOut,
 }
 
-/// Translates a caller's address. It is unchanged in the caller's process; at a service it points into the copy of the
-/// client's memory.
+/// Translates an address that the caller passed. For a local call the address is returned unchanged. In the server, the
+/// result points into the server's copy of the client's memory.
 #[inline(always)]
 pub fn translate_address<T>(pointer: *const T, length: usize, access: MemoryAccess) -> Result<*mut T> {
     if !calls_are_intercepted() {
@@ -76,9 +77,9 @@ pub fn declare_in_out<T>(pointer: *const T, length: usize) {
     }
 }
 
-/// Declares that the function writes to `count` how many items it returns in `list`, which has space for `capacity`
-/// items of this size. A response may not claim more items than it contains. A size of 0 means that the items exist
-/// before the call, and may stay unchanged.
+/// Declares that `count` receives the number of items that the function returns in `list`. The list has space for
+/// `capacity` items of `size` bytes each. The client uses this to reject a response whose count exceeds the items
+/// actually sent. A `size` of 0 means that the items exist before the call, and may stay unchanged.
 #[inline(always)]
 pub fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {

@@ -11,7 +11,7 @@ use strongroom_client::protocol::MemoryRegion;
 /// What a region of the client's memory is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegionRole {
-    /// The function reads it, and its content goes to the service.
+    /// An input: the function reads the region, so its content is sent to the service.
     Read,
     /// An output: the function may write here, and does not read it.
     Output,
@@ -31,7 +31,7 @@ pub struct OutputList {
     pub address: u64,
     /// The maximum number of items.
     pub capacity: CK_ULONG,
-    /// The size of one item. With 0, the items may stay unchanged.
+    /// The size of one item in bytes, or 0 if the items exist before the call and need not be written.
     pub size: usize,
 }
 
@@ -68,7 +68,8 @@ impl RecordedRegion {
 }
 
 thread_local! {
-    // This has no destructor, because other libraries may still call this one while a thread exits.
+    // The regions recorded in this thread's dry run. The variable has no destructor, because other libraries may still
+    // call into this library while a thread exits.
     static REGIONS: RefCell<ManuallyDrop<Option<Vec<RecordedRegion>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 

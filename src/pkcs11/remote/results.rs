@@ -11,8 +11,8 @@ use strongroom_client::pkcs11::function::Function;
 use strongroom_client::pkcs11::response::Response;
 
 /// Copies a response into the caller's output buffers. Returns `DataInvalid`, possibly after a partial copy, if the
-/// response exceeds them. If it could overwrite other memory, such as a pointer in a structure, a service could read
-/// and alter anything in its clients.
+/// response does not fit those buffers. Without this check, a compromised service could overwrite other memory, such as
+/// a pointer in a structure, and so read and alter anything in its clients.
 pub fn deliver(function: Function, response: &Response<'_>, regions: &[RecordedRegion]) -> Result<()> {
     for (address, bytes) in response.output() {
         let end = address.checked_add(bytes.len() as u64).ok_or(Error::DataInvalid)?;
@@ -37,7 +37,8 @@ pub fn deliver(function: Function, response: &Response<'_>, regions: &[RecordedR
     if regions.iter().all(is_consistent) { Ok(()) } else { Err(Error::DataInvalid) }
 }
 
-/// Whether a response writes all of this range. Services write it in ascending order.
+/// Whether the response writes every byte of the range. This relies on the service listing its writes in ascending
+/// address order.
 fn covers(response: &Response<'_>, start: u64, length: u64) -> bool {
     let reached = response.output().fold(start, |reached, (address, bytes)| match address <= reached {
         true => reached.max(address + bytes.len() as u64),
@@ -48,7 +49,7 @@ fn covers(response: &Response<'_>, start: u64, length: u64) -> bool {
 
 /// Whether programs read the outputs of a call with this return value.
 fn has_valid_outputs(function: Function, code: CK_RV) -> bool {
-    // The other attributes are valid (§5.7.5).
+    // With these errors, C_GetAttributeValue still returns the attributes that it could read (§5.7.5).
     let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
     code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
 }

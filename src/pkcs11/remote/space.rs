@@ -28,7 +28,8 @@ struct ClientMemory {
 }
 
 thread_local! {
-    // This has no destructor, because other libraries may still call this one while a thread exits.
+    // The client memory of the call that this thread is executing. The variable has no destructor, because other
+    // libraries may still call into this library while a thread exits.
     static SPACE: RefCell<ManuallyDrop<Option<ClientMemory>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
@@ -47,7 +48,7 @@ impl ClientMemory {
         let padded_length = |one: &MemoryRegion<'_>| one.length.next_multiple_of(ALIGNMENT);
         let (mut bytes, mut end) = (heap::try_zeroed_vec(inputs.iter().map(padded_length).sum())?, 0);
         let mut regions = Vec::<CopiedRegion>::with_capacity(inputs.len());
-        // Memory that is both read and written is one region.
+        // Copy the inputs first, so that an output that lies inside an input shares the input's copy.
         for one in inputs.iter().filter(|one| one.content.is_some()).chain(inputs) {
             if regions.iter().any(|region| region.offset_of(one.address, one.length).is_some()) {
                 continue;
@@ -84,7 +85,7 @@ pub fn find(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*
     })
 }
 
-/// Whether this thread is executing a client's call at a service.
+/// Whether this is a server thread that is executing a remote client's call.
 pub fn is_serving_client() -> bool {
     calls_are_intercepted() && SPACE.with_borrow(|space| space.is_some())
 }
@@ -96,7 +97,7 @@ pub fn reply(function: Function, request: &Request<'_>, reply: &mut Writer) -> R
     let results = request.memory.iter().filter(|one| one.content.is_none());
     reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;
     SPACE.with_borrow_mut(|current| **current = Some(space));
-    // SAFETY: this thread's `SPACE` was set above.
+    // SAFETY: this thread's `CLIENT_MEMORY` was set above, so pointer arguments resolve to its copies.
     let code = unsafe { by_name::call(function, &request.words) };
     let space = SPACE.with_borrow_mut(|space| space.take()).unwrap_or_default();
     let code: CK_RV = code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);

@@ -273,7 +273,7 @@ fn long_ciphertext_is_verified_before_plaintext_is_released() {
         };
         check(body, tag).unwrap();
         assert_eq!(process_in_parts(session, Purpose::Decrypt, body).unwrap(), data);
-        // A tag or a byte that is wrong.
+        // Verification fails if the tag is wrong, or if one byte of the ciphertext is altered.
         let mut wrong = body.to_vec();
         wrong[MAX_REQUEST_LENGTH] ^= 1;
         assert_eq!(check(body, &[0; 16]), Err(Error::EncryptedDataInvalid));

@@ -125,7 +125,7 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.label()?; (value.as_mut_ptr()) ())
     };
 
-    // An argument that is the same in each call.
+    // A constant argument, which is the same in every call and is not read from the request.
     ($x:ident $name:ident ($($given:expr,)*) $told:tt () ([$fixed:expr] $($more:tt)*)) => {
         run!($x $name ($($given,)* $fixed,) $told () ($($more)*))
     };

@@ -24,7 +24,7 @@ enum WireFormat {
     Bytes,
 }
 
-/// IBM's attributes, which p11-kit knows since version 1.
+/// IBM's vendor-defined attributes with one-byte values, which p11-kit supports since protocol version 1.
 const IBM_BYTES: [CK_ATTRIBUTE_TYPE; 7] = [0x10001, 0x10002, 0x10003, 0x10004, 0x10008, 0x1000c, 0x1000d];
 const IBM_NUMBERS: [CK_ATTRIBUTE_TYPE; 3] = [0x10005, 0x1000a, 0xd0001];
 /// IBM's numeric attributes added in protocol version 2.
@@ -120,7 +120,7 @@ impl Template {
         Ok(Template { entries, memory })
     }
 
-    /// A template with values.
+    /// Reads a template whose attributes have values.
     pub fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
         Template::read_with(exchange, 0, read_value)
     }
@@ -198,7 +198,8 @@ fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_A
             if bytes.is_some_and(|bytes| bytes.len() != length) {
                 return Err(RequestError::Malformed);
             }
-            // These would be structures with pointers into the client's memory.
+            // Reject a nested template that arrives as raw bytes, because it would contain pointers into the client's
+            // memory.
             if attribute::shape(kind) == Some(AttributeShape::Template) {
                 return Err(Error::AttributeValueInvalid.into());
             }
@@ -210,15 +211,18 @@ fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_A
     Ok(attribute_with_storage(kind, memory))
 }
 
-/// Which output buffers for nested templates include a list of their attributes. This varies between clients with the
-/// same protocol version.
+/// When a client requests a nested template such as CKA_WRAP_TEMPLATE, its output buffer may be followed by a list of
+/// the nested attributes. This type says when that list is sent, which varies even between clients with the same
+/// protocol version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NestedListEncoding {
-    /// Buffers that are not NULL: since p11-kit 0.25.6.
+    /// The client sends the attribute list only for buffers that are not NULL. p11-kit does this since 0.25.6.
     NonNull,
-    /// All buffers, with an empty list for NULL: p11-kit 0.25.4 and 0.25.5.
+    /// The client sends the attribute list for every buffer, and the list is empty for a NULL buffer. p11-kit 0.25.4
+    /// and 0.25.5 do this.
     All,
-    /// No buffer: older versions, which cannot read templates.
+    /// The client never sends the attribute list. This applies to older p11-kit versions, which cannot read nested
+    /// templates.
     None,
 }
 

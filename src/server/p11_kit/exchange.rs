@@ -13,7 +13,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_pkcs11::LIST_3_2;
 use zeroize::Zeroizing;
 
-/// Stands for an empty buffer, because 0 stands for NULL.
+/// The length that encodes an empty buffer on the wire. A length of 0 cannot be used, because it encodes NULL.
 const EMPTY_BUFFER_LENGTH: u32 = u32::MAX;
 
 pub struct Exchange<'a, 'b, 'c> {
@@ -27,7 +27,7 @@ pub struct Exchange<'a, 'b, 'c> {
     /// has one.
     pub has_parameter: Option<bool>,
     pub call: &'static Call,
-    /// The first argument of all calls that have a mechanism.
+    /// The request's first argument. In every call that takes a mechanism, this is the session handle.
     pub session: CK_SESSION_HANDLE,
     pub client: &'b mut Client<'c>,
 }
@@ -73,8 +73,8 @@ impl Exchange<'_, '_, '_> {
         })
     }
 
-    /// Allocates a buffer that the call fills completely. Fails instead of capping it, because the client would treat a
-    /// shorter one as complete.
+    /// Allocates a buffer that the call fills completely. Fails if the buffer exceeds the memory budget, because the
+    /// client would mistake a shorter result for a complete one.
     pub fn exact_output_buffer(&mut self) -> Result<OutputBuffer> {
         let mut requested = self.request;
         let (requested, output_buffer) = (requested.uint32()?, self.output_buffer()?);
@@ -107,12 +107,13 @@ impl Exchange<'_, '_, '_> {
     /// Cancels the operation that C_EncryptInit started.
     pub fn cancel_encryption(&self) {
         if let ("C_EncryptInit", Some(start)) = (self.call.name, LIST_3_2.C_EncryptInit) {
-            // SAFETY: NULL in place of the mechanism ends the operation.
+            // SAFETY: C_EncryptInit accepts a NULL mechanism, which cancels the operation, and takes no other pointer.
             unsafe { start(self.session, null_mut(), 0) };
         }
     }
 
-    /// Writes the results of a call. An error code is sent without results, unless one of them accompanies that code.
+    /// Writes the results of a call. On an error only the return code is sent, unless one of the results is also
+    /// defined for that error, such as the length for `CKR_BUFFER_TOO_SMALL`.
     pub fn write_results(&mut self, code: CK_RV, results: &[&dyn CallResult]) -> Result<()> {
         if code != CKR_OK && !results.iter().any(|result| result.is_sent_with_error(code)) {
             return Err(RequestError::Rejected(code));

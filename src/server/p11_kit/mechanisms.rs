@@ -12,7 +12,7 @@ use std::ptr::{from_mut, null_mut};
 use strongroom_base::error::Error;
 use strongroom_model::mechanism::{self, ParamShape};
 
-/// Stands for a NULL mechanism, which ends an operation.
+/// The mechanism type that encodes a NULL mechanism pointer, with which a client cancels an operation.
 const NULL_MECHANISM: u32 = u32::MAX;
 
 /// A mechanism parameter in its C form. Its pointers refer to the request, or to fields of the enclosing `Mechanism`.

@@ -53,8 +53,9 @@ impl CallResult for FinalOutputBuffer {
     }
 }
 
-/// The key of C_DeriveKey since version 2. The return value comes first, and then the mechanism's parameter, which
-/// IBM's mechanisms change. No mechanism of ours does.
+/// The key handle that C_DeriveKey returns, as encoded since protocol version 2. The handle is preceded by the return
+/// value and by the mechanism parameter. The protocol sends the parameter back because IBM's mechanisms modify it;
+/// Strongroom's mechanisms do not.
 pub struct Derived(pub CK_OBJECT_HANDLE);
 
 impl CallResult for Derived {
@@ -112,7 +113,7 @@ impl Field for CK_VERSION {
     }
 }
 
-/// Text that is padded with blanks.
+/// Encodes a fixed-length text field that is padded with blanks.
 impl<const N: usize> Field for [CK_UTF8CHAR; N] {
     fn write(&self, response: &mut Writer) {
         response.array(Some(self));

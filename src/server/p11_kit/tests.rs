@@ -125,7 +125,7 @@ fn initialize_and_finalize_match_expected_bytes() {
 
 #[test]
 fn error_response_carries_the_return_code() {
-    // C_Logout before C_Initialize.
+    // Call C_Logout before C_Initialize, which must fail.
     let (result, responses) = exchange_bytes(
         &[&[0][..], &frame(1, b"\0\0\0\x13\0\0\0\x01u\0\0\0\0\0\0\0\x05")].concat(),
         &CountingApplication::default(),
@@ -223,10 +223,10 @@ fn complete_requests_are_executed_and_truncated_ones_rejected() {
 
 #[test]
 fn client_pointers_never_reach_a_function() {
-    // CKM_HKDF_DERIVE, whose structure p11-kit would send as it is.
+    // p11-kit would send the parameter of CKM_HKDF_DERIVE as raw bytes, including its pointers.
     let hkdf = request(42, &[&[0; 8][..], b"\0\0\x40\x2a\0\0\0\x08\0\0\0\0\0\0\0\x01", &[0; 8]].concat());
     assert_eq!(run(&hkdf, 1).unwrap().last(), Some(&(CKR_MECHANISM_INVALID as u8)));
-    // CKA_DERIVE_TEMPLATE, which old clients do not know.
+    // Old clients do not know CKA_DERIVE_TEMPLATE, and would send it as raw bytes, including its pointers.
     let template = [&b"\0\0\0\x01\x40\0\x02\x13\x01\0\0\0\x18\0\0\0\x18"[..], &[1; 24]].concat();
     let create = request(20, &[&[0; 8], &template[..]].concat());
     assert_eq!(run(&create, 0).unwrap().last(), Some(&(CKR_ATTRIBUTE_VALUE_INVALID as u8)));

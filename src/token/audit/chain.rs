@@ -147,7 +147,7 @@ impl ChainVerifier {
         Some(entry)
     }
 
-    /// Records a line that is there but cannot be read.
+    /// Records that the entry with this sequence number exists but cannot be read.
     pub fn record_unreadable(&mut self, sequence: u64) {
         self.report_fault(format!("entry {sequence} was altered"));
         self.report.tip = AuditTip { sequence, hash: [0; 32] };
@@ -240,7 +240,7 @@ mod tests {
         PrivateKey::new(&SEED).unwrap().public()
     }
 
-    /// Ten entries. The fifth and the last are checkpoints, signed with the key of this seed.
+    /// Builds a log of ten entries. The fifth and the last are checkpoints, signed with the key generated from `seed`.
     fn log(seed: &[u8; 32], object: &str) -> Vec<Vec<u8>> {
         let (mut lines, mut tip) = (Vec::new(), AuditTip::default());
         for number in 1..=10 {

@@ -7,8 +7,8 @@
 //! This module does no file I/O: `token` records entries and `store` persists them. `chain` verifies lines and signs
 //! checkpoints, and `syslog` forwards copies to the system logger.
 //!
-//! To add an event, add a row to `events!` and call `change.audit(access.login, Note::of(Event::…))` in the transaction
-//! that performs the action.
+//! To add an event, add a row to `events!` and call `change.audit(access.login, PendingAuditEntry::of(Event::…))` in
+//! the transaction that performs the action.
 
 pub mod chain;
 pub mod syslog;
@@ -192,7 +192,7 @@ pub struct AuditPrincipal {
     /// Empty if no user has this name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// CO, CU or AU; empty if unknown.
+    /// The role: CO (officer), CU (crypto user) or AU (a host). Empty if the role is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub role: String,
 }
@@ -214,9 +214,9 @@ pub struct AuditProcess {
 /// One audit log entry. The fields are in the order of its JSON line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
-    /// Starts at 1 and has no gaps.
+    /// The entry's sequence number. The numbers start at 1 and have no gaps.
     pub sequence: u64,
-    /// RFC 3339, UTC, microseconds.
+    /// The time of the event in RFC 3339 format, in UTC with microseconds.
     pub time: String,
     /// An [`Event::name`], possibly one from a newer version.
     pub event: String,
@@ -303,7 +303,8 @@ thread_local! {
     /// The client whose request this service thread is handling. Has no destructor, because other libraries may still
     /// call into this one during thread exit.
     static CLIENT: RefCell<ManuallyDrop<Option<AuditProcess>>> = const { RefCell::new(ManuallyDrop::new(None)) };
-    /// What [`with_details`] adds to entries. Without a destructor for the same reason.
+    /// The details that [`with_details`] adds to this thread's audit entries. The variable has no destructor, because
+    /// other libraries may still call into this library during thread exit.
     static DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 

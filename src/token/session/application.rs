@@ -50,14 +50,16 @@ impl ApplicationHost {
         all.into_iter().map(|library| library.end_logins(should_end)).sum()
     }
 
-    /// Ends the logins of a user in all programs and on all hosts. Returns how many there were at this service.
+    /// Ends a user's logins in all programs and on all hosts. Returns how many logins were ended in this server
+    /// process.
     pub fn log_out(&self, name: &str) -> Result<usize> {
-        // Do this first, because an ended login can no longer be made resumable.
+        // End the logins before storing the logout, so that none of them can be made resumable in between.
         let ended = self.end_logins(&|login| login.name == name);
         for token in &self.tokens {
             let Ok(Some(user)) = token.user(name) else { continue };
             match token.log_out_everywhere(user.id) {
-                // Without clients there are no tickets, so no login at this service can be restored.
+                // A token without enrolled clients has issued no login tickets, so no login in this server can be
+                // restored. A warning is therefore enough.
                 Err(error) if token.client_ids()?.is_empty() => log::warn!(
                     "the logout of {name} cannot be stored ({error}): programs that open the token's file stay logged in"
                 ),
@@ -73,7 +75,8 @@ impl ApplicationHost {
 
     /// Creates an application, not yet initialised.
     pub fn application(&self) -> Result<Application<'_>> {
-        /// Starts far above any fork count, so that [`Library::era`] values do not collide.
+        /// The next id for [`Library::lifetime_id`]. It starts far above any fork count, because the global library
+        /// uses the fork count as its id.
         static NEXT_LIFETIME_ID: AtomicU64 = AtomicU64::new(1 << 32);
         let free = self.free.lock().pop();
         let library = match free {
@@ -119,7 +122,7 @@ impl Application<'_> {
         self.library.slots.read().iter().for_each(|slot| slot.token.mark_client_privileged());
     }
 
-    /// C_Initialize.
+    /// Initialises the application, as C_Initialize does.
     pub fn initialize(&self) -> Result<()> {
         if self.library.is_open() {
             return Err(Error::CryptokiAlreadyInitialized);
@@ -128,7 +131,8 @@ impl Application<'_> {
         Ok(())
     }
 
-    /// C_Finalize: closes the sessions, and wipes what they and the login had in memory.
+    /// Finalises the application, as C_Finalize does: closes its sessions, and wipes the session and login state from
+    /// memory.
     pub fn finalize(&self) -> Result<()> {
         if !self.library.is_open() {
             return Err(Error::CryptokiNotInitialized);
@@ -146,7 +150,8 @@ impl Application<'_> {
 
 impl Drop for Application<'_> {
     fn drop(&mut self) {
-        // Also if the client never called C_Initialize: the next one must not have its rights.
+        // Reset the library even if the client never called C_Initialize, so that the next application does not inherit
+        // this client's rights.
         self.end();
         {
             let mut slots = self.library.slots.write();

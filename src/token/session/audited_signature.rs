@@ -35,7 +35,8 @@ pub(super) struct AuditedSignature {
 }
 
 impl AuditedSignature {
-    /// `note` comes from [`crate::token::UsableKey::note`].
+    /// Wraps `signer` so that `audit_entry` is written when the signature is complete. The entry comes from
+    /// [`crate::token::UsableKey::note`].
     pub fn wrap(
         signer: Box<dyn Transform>,
         mechanism: &'static Mechanism,

@@ -69,7 +69,8 @@ fn derive_public_key(
     template: Template,
 ) -> Result<DerivedKeys> {
     let extract_public = mechanism.public_half.ok_or(Error::MechanismInvalid)?;
-    // Usage 0 also means that extracting the public key is approved even if the key is too weak to protect new data.
+    // Require no usage flag. This also makes extracting the public key an approved operation, even if the key is too
+    // weak to protect new data.
     let base = session.key_for_use(login, base, &KeyUse::new(mechanism, 0, &Params::None))?;
     if base.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
@@ -116,8 +117,8 @@ impl Library {
             (CKA_VALUE_LEN, Value::Ulong(length)) => Some(*length),
             _ => None,
         });
-        // Anyone who can read such a derived key also knows the base key. So only the base key's owner may derive it,
-        // as with C_CopyObject.
+        // Some derivations reveal the base key to anyone who can read the derived key. These amount to a copy, so only
+        // the base key's owner may perform them, as with C_CopyObject.
         let copies = reveals_sources(mechanism, &params, requested_length);
         let look_up = |params: &Params, handle| {
             let key = session.key_for_use(&login, handle, &KeyUse::new(mechanism, CKA_DERIVE, params))?;
@@ -131,7 +132,7 @@ impl Library {
         let mut inputs = Vec::new();
         for input in params.inputs() {
             let BytesOrKey::Key(handle) = *input else { continue };
-            // The parameter was checked with the base key.
+            // The mechanism parameter was already checked together with the base key, so it is not passed again.
             let key = look_up(&Params::None, handle)?;
             *input = BytesOrKey::Value(key.value().into());
             inputs.push(key);

@@ -33,7 +33,8 @@ struct ForkLocks {
 }
 
 thread_local! {
-    // Has no destructor, because other libraries may still call into this one during thread exit.
+    // The locks that this thread holds during a fork. The variable has no destructor, because other libraries may still
+    // call into this library during thread exit.
     static FORK_LOCKS: RefCell<ManuallyDrop<Option<ForkLocks>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
@@ -53,7 +54,7 @@ impl Library {
         let (copies, locks) = (library_claim::fork_guard(), process_lock::fork_guard());
         let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
         let held = ForkLocks {
-            // No allocations from here on.
+            // The allocator is locked here, so nothing may allocate after this line.
             _memory: guarded::fork_guard(),
             _passwords: passwords,
             _claims: copies,

@@ -149,7 +149,8 @@ impl Library {
         let (mut origin, last_entry) = (operation.origin, operation.last_audited);
         let covered =
             operation.audits_at_end || !operation.uses_key() || is_within(AUDIT_ENTRY_INTERVAL, last_entry);
-        // Lock order: the login before the session (`lock.rs`).
+        // Release the session lock first, because the lock order requires the login to be locked before the session
+        // (`lock.rs`).
         drop(state);
         let outcome = revalidate_key(&session, &mut origin, last_entry, covered);
         let mut state = session.state()?;

@@ -111,8 +111,9 @@ fn unwrap_to_object(
     }
 }
 
-/// Applies safe defaults to a private key's template. If the public key can wrap, the private key cannot decrypt,
-/// derive or sign unless the template says so (CKM_RSA_X_509 signs by decrypting).
+/// Applies safe defaults to a private key's template. If the public key can wrap, the private key may not decrypt,
+/// derive or sign unless the template allows it. Signing is included because a raw RSA signature (CKM_RSA_X_509) is the
+/// same operation as decryption.
 fn with_wrapping_pair_defaults(public: &Template, mut private: Template) -> Template {
     let wraps = public.contains(&(CKA_WRAP, Value::Bool(true)));
     for usage in [CKA_DECRYPT, CKA_DERIVE, CKA_SIGN, CKA_SIGN_RECOVER] {

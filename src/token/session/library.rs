@@ -20,8 +20,8 @@ pub struct Library {
     open: AtomicBool,
     /// The fork count ([`SessionTable::forks`]) at the last C_Initialize.
     forks_at_initialize: AtomicU64,
-    /// Empty after C_Finalize, except in a forked child that finalises its parent's library: it keeps fresh slots with
-    /// the same configuration, for its own C_Initialize.
+    /// The local slots. The list is empty after C_Finalize, except in a forked child that finalises the library
+    /// inherited from its parent. That child keeps fresh slots with the same configuration for its own C_Initialize.
     pub(super) slots: RwLock<Vec<&'static Slot>>,
     pub(super) sessions: SessionTable<SessionState>,
     /// Slots whose tokens are served remotely. Calls for them never reach this module.
@@ -211,7 +211,8 @@ impl Library {
         }
     }
 
-    /// The slot with this number. `SlotIdInvalid` also if another thread finalises the library during the call.
+    /// Returns the slot with this ID. Returns `SlotIdInvalid` if there is none, or if another thread finalises the
+    /// library during the call.
     pub(super) fn slot(&self, id: u64) -> Result<&'static Slot> {
         let slots = self.slots.read();
         let found = slots.iter().find(|slot| slot.id == id && self.open.load(Ordering::Acquire));
