@@ -1,5 +1,5 @@
-//! ChaCha20 as a stream cipher, by RustCrypto in every build: AWS-LC has only one of the three lengths of nonces. All
-//! three count blocks of 64 bytes, and may begin at any block.
+//! The ChaCha20 stream cipher, with nonces of 8, 12 or 24 bytes. Every build uses RustCrypto, because AWS-LC supports
+//! only one of these lengths. All three variants count 64-byte blocks, and can start at any block.
 
 use chacha20::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
 use chacha20::{ChaCha20, ChaCha20Legacy, XChaCha20};
@@ -38,7 +38,8 @@ impl Stream {
         sought.map(|()| stream).map_err(|_| wrong)
     }
 
-    /// `input` and `out` have the same length. `DataLenRange` at the end of the counter.
+    /// Applies the key stream to `input`, and writes to `out` of the same length. Returns `DataLenRange` if the block
+    /// counter would overflow.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != out.len() {
             return Err(Error::GeneralError);

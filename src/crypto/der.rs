@@ -11,7 +11,8 @@ pub const UTC_TIME: u8 = 0x17;
 pub const GENERALIZED_TIME: u8 = 0x18;
 pub const SEQUENCE: u8 = 0x30;
 
-/// One element: tag, length, contents. Empty for contents of more than 256 MiB, which no key has.
+/// Encodes one element as tag, length and contents. Returns an empty vector if the contents exceed 256 MiB, which no
+/// key does.
 pub fn element(tag: u8, contents: &[&[u8]]) -> Vec<u8> {
     let contents = contents.concat();
     let tag = SliceReader::new(&[tag]).and_then(|mut byte| Tag::decode(&mut byte));
@@ -54,7 +55,7 @@ impl<'a> Reader<'a> {
         self.0.is_empty()
     }
 
-    /// What was not read yet.
+    /// Returns the bytes that have not been read yet.
     pub fn rest(&self) -> &'a [u8] {
         self.0
     }

@@ -6,8 +6,8 @@ use super::{Hash, Secret};
 use shake::{ExtendableOutput, Shake128, Shake256, Update};
 use strongroom_base::error::{Error, Result};
 
-/// HKDF-SHA-256, extract and expand. `length` is at most 8160 bytes: more would give zeros, but the lengths that
-/// callers ask for are constants far below.
+/// Derives a key with HKDF-SHA-256 (extract and expand). `length` must be at most 8160 bytes, or the output would be
+/// all zeros. All callers pass constants far below that limit.
 pub fn hkdf_sha256(salt: &[u8], key: &[u8], info: &[u8], length: usize) -> Secret {
     let mut out = Secret::zeroed(length);
     let derived = hkdf::Hkdf::<sha2::Sha256>::new(Some(salt), key).expand(info, &mut out);
@@ -56,7 +56,7 @@ pub fn hkdf_expand(keyed: &Hmac, info: &[u8], length: usize) -> Result<Secret> {
 #[cfg(feature = "aws-lc")]
 pub use super::aws_lc::kdf::pbkdf2;
 
-/// PBKDF2 with HMAC. `MechanismParamInvalid` for a hash that PKCS#11 has no number for.
+/// Derives a key with PBKDF2-HMAC. Returns `MechanismParamInvalid` for a hash that has no PRF identifier in PKCS#11.
 #[cfg(not(feature = "aws-lc"))]
 pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length: usize) -> Result<Secret> {
     let mut out = Secret::zeroed(length);
@@ -76,9 +76,9 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
 /// The KDF that is applied to the shared secret of a key agreement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgreementKdf {
-    /// [`x963`].
+    /// The ANSI X9.63 KDF; see [`x963`].
     X963(Hash),
-    /// [`one_step`].
+    /// The one-step KDF of SP 800-56C; see [`one_step`].
     OneStep(Hash),
 }
 

@@ -9,15 +9,17 @@ mod tests;
 use super::{Secret, power};
 use strongroom_base::error::{Error, Result};
 
-/// Bits of a private key: more than twice the strength of the largest group (SP 800-56A §5.6.1.1.1).
+/// The size of a private key in bits: more than twice the security strength of the largest group (SP 800-56A
+/// §5.6.1.1.1).
 pub const PRIVATE_BITS: usize = 512;
 
-/// A group by its prime.
+/// A Diffie-Hellman group, identified by its prime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group(Vec<u8>);
 
 impl Group {
-    /// From a prime and a generator without leading zeros; `DomainParamsInvalid` for a group that is not here.
+    /// Looks up a group by its prime and generator, both without leading zeros. Returns `DomainParamsInvalid` for an
+    /// unsupported group.
     pub fn new(prime: &[u8], generator: &[u8]) -> Result<Self> {
         let known = generator == [2] && groups::is_known(prime);
         if known { Ok(Self(prime.to_vec())) } else { Err(Error::DomainParamsInvalid) }
@@ -27,7 +29,7 @@ impl Group {
         &self.0
     }
 
-    /// Bytes of the prime, and of a shared secret.
+    /// Returns the length in bytes of the prime, which is also that of a shared secret.
     pub fn length(&self) -> usize {
         self.0.len()
     }
@@ -40,7 +42,8 @@ impl Group {
         Ok(private)
     }
 
-    /// The public value of a private one; `AttributeValueInvalid` for 0 and for one as large as p - 1.
+    /// Computes the public value for a private key. Returns `AttributeValueInvalid` if the private key is 0, or p - 1
+    /// or more.
     pub fn public(&self, private: &[u8]) -> Result<Vec<u8>> {
         let private = self.in_range(private, 0).ok_or(Error::AttributeValueInvalid)?;
         Ok(power::power(&[2], private, &self.0)?.to_vec())
@@ -50,7 +53,7 @@ impl Group {
     /// §5.6.2.3.1).
     pub fn validate_public(&self, public: &[u8]) -> Result<()> {
         let public = self.in_range(public, 1).ok_or(Error::PublicKeyInvalid)?;
-        // q: the prime, which is odd, without its last bit.
+        // Compute the subgroup order q = (p - 1) / 2. Because p is odd, this is p shifted right by one bit.
         let mut carry = 0;
         let half = |byte: &u8| std::mem::replace(&mut carry, byte << 7) | byte >> 1;
         let order: Vec<u8> = self.0.iter().map(half).collect();
@@ -60,7 +63,8 @@ impl Group {
         if rest.iter().all(|byte| *byte == 0) { Ok(()) } else { Err(Error::PublicKeyInvalid) }
     }
 
-    /// The shared secret, as long as the prime. `PublicKeyInvalid` for a peer's value that fails the check.
+    /// Computes the shared secret, which is as long as the prime. Returns `PublicKeyInvalid` if the peer's value fails
+    /// validation.
     pub fn agree(&self, private: &[u8], peer: &[u8]) -> Result<Secret> {
         self.validate_public(peer)?;
         power::power(strip_leading_zeros(peer), private, &self.0)
@@ -69,7 +73,7 @@ impl Group {
     /// Returns the number without leading zeros, if it is above `low` and below p - 1.
     fn in_range<'a>(&self, number: &'a [u8], low: u8) -> Option<&'a [u8]> {
         let number = strip_leading_zeros(number);
-        // p ends in ones: p - 1 differs from it in the last bit only.
+        // p is odd, so computing p - 1 changes only the last byte.
         let (last, first) = self.0.split_last()?;
         let below = (number.len(), number) < (self.0.len(), &[first, &[last - 1][..]].concat());
         let above = number.len() > 1 || number.first().is_some_and(|digit| *digit > low);

@@ -102,7 +102,7 @@ fn x25519_refuses_small_orders() {
     }
 }
 
-/// Random keys of each set that both implementations sign with: more would take minutes in a debug build.
+/// The number of random keys to test per ML-DSA parameter set. More would take minutes in a debug build.
 const ML_DSA_KEYS: usize = 30;
 
 #[test]
@@ -127,14 +127,14 @@ fn ml_dsa_agrees() {
                 assert_eq!(our_public.verify(&what, signature), Err(Error::SignatureInvalid));
                 assert_eq!(their_public.verify(&what, signature), Err(Error::SignatureInvalid));
             }
-            // Any byte of an expanded key except those of K, which may be anything.
+            // Corrupt one byte of the expanded key. The field K is skipped below, because any value of K is valid.
             let at = [0, 64, 128][number % 3] + number * 977 % (expanded.len() - 128);
             let mut wrong = expanded.clone();
             wrong[at] ^= 1 << (number % 8);
             if !(32..64).contains(&at) {
                 let refused = Some(Error::AttributeValueInvalid);
-                // RustCrypto notices changed bits of s2 and t0 only if they show in its trial signature, which they do
-                // not always. The `fips` build relies on RustCrypto here.
+                // RustCrypto detects a corrupted s2 or t0 only if its trial signature fails, which does not always
+                // happen. The `fips` build relies on RustCrypto for this check.
                 let shows = at < 128 + S1_LENGTHS[set as usize];
                 if shows || !cfg!(feature = "fips") {
                     assert_eq!(aws_lc::ml_dsa::PrivateKey::from_expanded(set, &wrong).err(), refused);
@@ -154,7 +154,7 @@ fn ml_dsa_agrees() {
 /// Length of s1 in an expanded ML-DSA key.
 const S1_LENGTHS: [usize; 3] = [4 * 96, 5 * 128, 7 * 96];
 
-/// Random keys of each ML-KEM set.
+/// The number of random keys to test per ML-KEM parameter set.
 const ML_KEM_KEYS: usize = 100;
 
 #[test]
@@ -238,7 +238,7 @@ fn rsa_agrees() {
     }
 }
 
-/// Only AES-256: AWS-LC has no other.
+/// Tests only AES-256, because AWS-LC has no AES-128-XTS.
 #[test]
 fn aes_xts_agrees() {
     for round in 0..1_000 {

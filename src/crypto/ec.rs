@@ -86,7 +86,8 @@ impl Curve {
         }
     }
 
-    /// From CKA_EC_PARAMS: the DER OID, or a PrintableString of its name (`secp256r1`, `prime256v1`).
+    /// Parses CKA_EC_PARAMS, which holds the curve's DER OID, or its name as a PrintableString (`secp256r1`,
+    /// `prime256v1`).
     pub fn from_params(der: &[u8]) -> Option<Curve> {
         Curve::ALL.into_iter().find(|curve| params_match_curve(der, curve.oid_der(), curve.names()))
     }
@@ -103,7 +104,7 @@ pub(super) fn params_match_curve(params: &[u8], oid: &[u8], names: &[&[u8]]) -> 
 }
 
 /// A parsed private key, ready to use.
-#[allow(clippy::large_enum_variant)] // One for each key in use; a `Box` would cost each signature more.
+#[allow(clippy::large_enum_variant)] // A `Box` would slow down every signature.
 pub enum PrivateKey {
     Chosen(chosen::PrivateKey),
     Portable(portable::ec::PrivateKey),

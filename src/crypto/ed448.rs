@@ -8,7 +8,7 @@ use ed448_goldilocks::shake::digest::Update;
 use ed448_goldilocks::{PreHasherXof, Signature, SigningKey, VerifyingKey};
 use strongroom_base::error::{Error, Result};
 
-/// Bytes of a seed and of a public key.
+/// The length in bytes of a seed, and of a public key.
 pub const KEY_LENGTH: usize = 57;
 pub const SIGNATURE_LENGTH: usize = 114;
 
@@ -29,7 +29,7 @@ fn is_canonical(point: &[u8; KEY_LENGTH]) -> bool {
 }
 
 impl PrivateKey {
-    /// From the seed; another length is `AttributeValueInvalid`.
+    /// Creates a key from a seed. Returns `AttributeValueInvalid` if the seed has the wrong length.
     pub fn new(seed: &[u8]) -> Result<Self> {
         SigningKey::try_from(seed).map(Self).map_err(|_| Error::AttributeValueInvalid)
     }
@@ -38,7 +38,7 @@ impl PrivateKey {
         self.0.verifying_key().to_bytes()
     }
 
-    /// A context of more than 255 bytes is `MechanismParamInvalid`.
+    /// Signs a message under the given scheme. Returns `MechanismParamInvalid` for a context of more than 255 bytes.
     pub fn sign_as(
         &self,
         scheme: &EdScheme,
@@ -78,7 +78,8 @@ impl PublicKey {
         let signature = Signature::from_bytes(signature);
         match scheme {
             EdScheme::Pure => self.0.verify_raw(&signature, message),
-            // The crate counts a context in one byte, and checks its length only when it signs.
+            // The crate stores the context's length in one byte, but checks the length only when signing, so check it
+            // here.
             EdScheme::Context(context) | EdScheme::Prehash(context) if context.len() > 255 => {
                 return Err(Error::MechanismParamInvalid);
             }

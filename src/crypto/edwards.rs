@@ -21,7 +21,7 @@ impl Edwards {
         }
     }
 
-    /// Bytes of a seed and of a public key: 32, 57.
+    /// Returns the length in bytes of a seed and of a public key: 32 or 57.
     pub const fn length(self) -> usize {
         match self {
             Edwards::Ed25519 => 32,
@@ -29,7 +29,7 @@ impl Edwards {
         }
     }
 
-    /// Bytes of a signature: 64, 114.
+    /// Returns the length of a signature in bytes: 64 or 114.
     pub const fn signature_length(self) -> usize {
         2 * self.length()
     }
@@ -42,7 +42,7 @@ impl Edwards {
         }
     }
 
-    /// From CKA_EC_PARAMS: the OID, or the curve's name as a PrintableString.
+    /// Parses CKA_EC_PARAMS, which holds the curve's OID, or its name as a PrintableString.
     pub fn from_params(params: &[u8]) -> Option<Edwards> {
         let names: [&[&[u8]]; 2] = [&[b"edwards25519", b"Ed25519"], &[b"edwards448", b"Ed448"]];
         let mut curves = Edwards::ALL.into_iter().zip(names);
@@ -52,7 +52,7 @@ impl Edwards {
     }
 }
 
-#[allow(clippy::large_enum_variant)] // One for each key in use: few, so the size costs little.
+#[allow(clippy::large_enum_variant)] // Few keys are in use at a time, so the size costs little.
 pub enum PrivateKey {
     Ed25519(ed25519::PrivateKey),
     Ed448(ed448::PrivateKey),
@@ -65,7 +65,7 @@ pub enum PublicKey {
 }
 
 impl PrivateKey {
-    /// From the seed; another length than the curve's is `AttributeValueInvalid`.
+    /// Creates a key from a seed. Returns `AttributeValueInvalid` if the seed has the wrong length for the curve.
     pub fn new(curve: Edwards, seed: &[u8]) -> Result<Self> {
         match curve {
             Edwards::Ed25519 => ed25519::PrivateKey::new(seed).map(Self::Ed25519),

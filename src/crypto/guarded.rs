@@ -78,8 +78,8 @@ pub struct ForkGuard {
 }
 
 pub fn fork_guard() -> ForkGuard {
-    // In this order, because a thread that has locked the arena may allocate. The locks are released in the opposite
-    // order.
+    // Lock the arena before the heap, because a thread that holds the arena's lock may allocate. The locks are released
+    // in the opposite order.
     let arena = locked(&ARENA);
     ForkGuard { _heap: heap::fork_guard(), _arena: arena }
 }
@@ -87,7 +87,7 @@ pub fn fork_guard() -> ForkGuard {
 /// Calls mlock again in a forked child, which does not inherit its parent's memory locks (mlock(2)).
 pub fn relock_after_fork() {
     for (start, length) in &locked(&ARENA).mapped {
-        // SAFETY: a mapping of ours, which stays as it is.
+        // SAFETY: this module owns the mapping, and `mlock` does not change its contents.
         unsafe { libc::mlock(std::ptr::without_provenance(*start), *length) };
     }
 }
@@ -100,7 +100,8 @@ fn class(size: usize) -> (usize, usize) {
 /// Maps new pages, locked and excluded from core dumps if the kernel allows.
 fn map(length: usize) -> Option<NonNull<u8>> {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: an anonymous mapping at an address of the kernel's choice; the advice touches it alone.
+    // SAFETY: the kernel chooses the address of the anonymous mapping, and `mlock` and `madvise` affect only that
+    // mapping.
     unsafe {
         let start = libc::mmap(null_mut(), length, protection, flags, -1, 0);
         if start == libc::MAP_FAILED {
@@ -113,7 +114,7 @@ fn map(length: usize) -> Option<NonNull<u8>> {
 }
 
 impl Block {
-    /// At least `size` zero bytes.
+    /// Allocates a zeroed block of at least `size` bytes.
     pub fn new(size: usize) -> Block {
         if size == 0 {
             return Block { start: NonNull::dangling(), capacity: 0, origin: Origin::Nothing };
@@ -161,7 +162,7 @@ impl Block {
 
     pub fn bytes_mut(&mut self, length: usize) -> &mut [u8] {
         let length = length.min(self.capacity);
-        // SAFETY: as above, and borrowed exclusively.
+        // SAFETY: the block has `capacity` initialised bytes, and `&mut self` guarantees exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), length) }
     }
 }
@@ -224,7 +225,7 @@ pub(crate) mod tests {
             let is_locked = || flags(block.start.as_ptr() as usize).contains(" lo");
             // RLIMIT_MEMLOCK may have prevented the locking.
             if is_locked() {
-                // SAFETY: the block's own pages, or a chunk's first.
+                // SAFETY: the range lies within the block, and `munlock` does not change its contents.
                 unsafe { libc::munlock(block.start.as_ptr().cast(), size) };
                 assert!(!is_locked());
                 relock_after_fork();

@@ -13,7 +13,7 @@ type Encapsulated = <Scheme as Kem>::EncappedKey;
 
 const ENCAPSULATED_LENGTH: usize = 32;
 
-/// A new key pair: (private key, public key of 32 bytes).
+/// Generates a key pair. Returns the private key and the 32-byte public key.
 pub fn key_pair() -> Result<(Secret, [u8; 32])> {
     Ok(key_pair_from_seed(&Secret::random(32)?))
 }

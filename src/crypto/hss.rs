@@ -7,10 +7,10 @@ use lms_signature::ots::{LmsOtsSha256N32W1, LmsOtsSha256N32W2, LmsOtsSha256N32W4
 use signature::Verifier;
 use strongroom_base::error::{Error, Result};
 
-/// Bytes of an LMS public key. An HSS key has the number of levels before it.
+/// The length of an LMS public key in bytes. An HSS public key is the number of levels, followed by an LMS public key.
 const LMS_PUBLIC_LENGTH: usize = 56;
 pub const PUBLIC_KEY_LENGTH: usize = 4 + LMS_PUBLIC_LENGTH;
-/// RFC 8554 §6.
+/// The maximum number of levels in an HSS hierarchy (RFC 8554 §6).
 const MAX_LEVELS: u32 = 8;
 
 /// Verifies an LMS signature, given the tree's public key, the message and the signature.
@@ -35,7 +35,7 @@ fn tree(lms_type: u32, lmots_type: u32) -> Option<(VerifyLms, usize)> {
             }
         };
     }
-    // Hashes in a one-time signature (§4.1), without the random value before them.
+    // The number of hash chains in a one-time signature (p in §4.1). The randomiser C before them is not counted.
     let chains = [265, 133, 67, 34][(lmots_type as usize).checked_sub(1).filter(|place| *place < 4)?];
     let (check, height): (VerifyLms, _) = match lms_type {
         5 => (with!(LmsSha256M32H5), 5),
@@ -49,7 +49,7 @@ fn read_u32(bytes: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*bytes.first_chunk()?))
 }
 
-/// A public key. Its numbers are in the form of the standard's attributes.
+/// An HSS public key. The numeric fields have the values of the corresponding PKCS#11 attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublicKey {
     pub levels: u32,
@@ -59,7 +59,8 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// `AttributeValueInvalid` for another length, and for types of trees that are not here.
+    /// Parses a public key. Returns `AttributeValueInvalid` for a wrong length, or an unsupported tree type or number
+    /// of levels.
     pub fn new(bytes: &[u8]) -> Result<Self> {
         let parse = || {
             let (levels, public): (_, [u8; LMS_PUBLIC_LENGTH]) =
@@ -71,7 +72,8 @@ impl PublicKey {
         parse().ok_or(Error::AttributeValueInvalid)
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange` for one whose length does not fit the types of its trees.
+    /// Verifies a signature. Fails with `SignatureInvalid`, or with `SignatureLenRange` if the signature's length does
+    /// not match the tree types.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<()> {
         let below = read_u32(signature).ok_or(Error::SignatureLenRange)?;
         if below != self.levels - 1 {

@@ -79,7 +79,7 @@ pub use portable::{aes, chacha20_poly1305, ed25519, power, random, rsa, x25519};
 /// Whether AWS-LC's FIPS module does the computing, and passed its self-tests when the library was loaded.
 #[cfg(feature = "fips")]
 pub use aws_lc::fips::in_fips_mode;
-/// No FIPS module is in this build.
+/// Always returns false, because this build has no FIPS module.
 #[cfg(not(feature = "fips"))]
 pub const fn in_fips_mode() -> bool {
     false

@@ -20,7 +20,7 @@ fn read_number(group: &Path, file: &str) -> Option<u64> {
     read_to_string(group.join(file)).ok()?.trim().parse().ok()
 }
 
-/// The lowest limit, in bytes. `None`: there is none.
+/// Returns the lowest cgroup memory limit in bytes, or `None` if there is no limit.
 pub fn limit() -> Option<u64> {
     let older = read_number(&Path::new(CGROUP_ROOT).join("memory"), "memory.limit_in_bytes");
     groups().iter().filter_map(|group| read_number(group, "memory.max")).chain(older).min()

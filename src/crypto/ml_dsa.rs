@@ -74,7 +74,7 @@ pub(super) fn key_hash(public: &[u8]) -> [u8; 64] {
 pub struct MuHasher(Shake256);
 
 impl MuHasher {
-    /// `MechanismParamInvalid` for a context that is too long.
+    /// Starts computing a message representative. Returns `MechanismParamInvalid` if the context is too long.
     fn begin(key_hash: &[u8; 64], domain: u8, context: &[u8]) -> Result<Self> {
         let length = u8::try_from(context.len()).map_err(|_| Error::MechanismParamInvalid)?;
         let mut state = Shake256::default();
@@ -147,7 +147,7 @@ pub struct PrivateKey {
 impl PrivateKey {
     messages!();
 
-    /// From the seed ξ, [`SEED`] bytes; another length is `AttributeValueInvalid`.
+    /// Creates a key from the seed ξ of [`SEED`] bytes. Returns `AttributeValueInvalid` for any other length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         Self::new(set, lattice::PrivateKey::from_seed(set, seed)?)
     }
@@ -170,7 +170,8 @@ impl PrivateKey {
         self.key.public()
     }
 
-    /// `signature` has [`Set::signature_length`] bytes. Hedged unless `deterministic`.
+    /// Signs a message representative into `signature`, which has [`Set::signature_length`] bytes. The signature is
+    /// hedged (randomised) unless `deterministic` is set.
     pub fn sign(&self, mu: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
         self.key.sign(mu, deterministic, signature)
     }

@@ -1,4 +1,4 @@
-//! ML-KEM (FIPS 203): the parameter sets, and keys of the build's implementation.
+//! ML-KEM (FIPS 203). Defines the parameter sets, and re-exports the key types of the backend that the build selects.
 
 #[cfg(feature = "aws-lc")]
 pub use super::aws_lc::ml_kem::{PrivateKey, PublicKey};
@@ -16,7 +16,7 @@ pub enum Set {
 impl Set {
     pub const ALL: [Set; 3] = [Set::MlKem512, Set::MlKem768, Set::MlKem1024];
 
-    /// Polynomials of a vector (k).
+    /// Returns the module rank k: the number of polynomials in a vector.
     const fn rank(self) -> usize {
         match self {
             Set::MlKem512 => 2,

@@ -1,5 +1,5 @@
-//! X25519, whose implementation the build chooses, and X448, which is always RustCrypto's because AWS-LC has none (RFC
-//! 7748).
+//! Key agreement with X25519 and X448 (RFC 7748). The build selects the backend for X25519. X448 always uses
+//! RustCrypto, because AWS-LC does not implement it.
 
 use super::ec::params_match_curve;
 use super::{Secret, x25519};
@@ -24,7 +24,7 @@ impl Montgomery {
         }
     }
 
-    /// Bytes of a private key, a public one and a shared secret: 32, 56.
+    /// Returns the length in bytes of a private key, a public key and a shared secret: 32 or 56.
     pub const fn length(self) -> usize {
         self.bits().div_ceil(8) as usize
     }
@@ -37,9 +37,9 @@ impl Montgomery {
         }
     }
 
-    /// From CKA_EC_PARAMS: the OID, or the curve's name as a PrintableString.
+    /// Parses CKA_EC_PARAMS, which holds the curve's OID, or its name as a PrintableString.
     pub fn from_params(params: &[u8]) -> Option<Montgomery> {
-        /// That name as OpenSC's pkcs11-tool 0.23 writes it: with a length that is one too great.
+        /// The name "curve25519" as OpenSC's pkcs11-tool 0.23 encodes it, with a length byte that is one too large.
         const OPENSC_CURVE25519: &[u8] = b"\x13\x0bcurve25519";
         if params == OPENSC_CURVE25519 {
             return Some(Montgomery::X25519);
@@ -51,7 +51,8 @@ impl Montgomery {
             .map(|(curve, _)| curve)
     }
 
-    /// The public key of any private one; another length is `AttributeValueInvalid`.
+    /// Computes the public key from a private key. Returns `AttributeValueInvalid` if the private key has the wrong
+    /// length.
     pub fn public(self, private: &[u8]) -> Result<Vec<u8>> {
         Ok(match self {
             Montgomery::X25519 => x25519::public(as_array(private)?).to_vec(),

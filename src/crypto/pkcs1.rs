@@ -36,7 +36,7 @@ pub fn unpad_implicit(
         good &= lengths.iter().fold(Choice::from(0), |fits, wanted| fits | wanted.ct_eq(&real_length));
     }
     let out_length = u32::conditional_select(&fake_length, &real_length, good);
-    // The message is at the end of either block: pick byte by byte, then cut.
+    // Both the real and the synthetic message end their blocks. Select one block in constant time, then take its tail.
     let mut picked = Secret::zeroed(length);
     for ((out, real), fake) in picked.iter_mut().zip(block.iter()).zip(fake.iter()) {
         *out = u8::conditional_select(fake, real, good);
@@ -63,7 +63,7 @@ fn synthetic_message(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secre
     (block, chosen)
 }
 
-/// EMSA-PKCS1-v1_5 (§9.2) around data as it is: 00 01 ff… 00 data.
+/// Pads `data` for signing with EMSA-PKCS1-v1_5 (§9.2), without hashing it: 00 01 ff… 00 data.
 pub fn pad_type_1(data: &[u8], length: usize) -> Result<Vec<u8>> {
     let start = data_start(data, length)?;
     let mut block = vec![0xff; length];
@@ -73,8 +73,8 @@ pub fn pad_type_1(data: &[u8], length: usize) -> Result<Vec<u8>> {
     Ok(block)
 }
 
-/// The data in a block of [`pad_type_1`]. Accepts the exact form only: at least eight bytes ff, and nothing else,
-/// before the 00 that ends them. Nothing here is secret.
+/// Extracts the data from a block that [`pad_type_1`] produced. Parsing is strict: the padding must be at least eight
+/// ff bytes, followed by 00. The block is public, so this need not take constant time.
 pub fn unpad_type_1(block: &[u8]) -> Option<&[u8]> {
     let padded = block.strip_prefix(&[0, 1])?;
     let (padding, data) = padded.split_at(padded.iter().position(|byte| *byte != 0xff)?);
@@ -97,7 +97,8 @@ pub fn pad_type_2(data: &[u8], length: usize) -> Result<Secret> {
     Ok(block)
 }
 
-/// Where data of this length starts in a block, `DataLenRange` when less than 11 bytes are left.
+/// Returns the offset of `data` in a padded block. Returns `DataLenRange` if fewer than 11 bytes remain for the
+/// padding.
 fn data_start(data: &[u8], length: usize) -> Result<usize> {
     length.checked_sub(data.len()).filter(|start| *start >= 11).ok_or(Error::DataLenRange)
 }
@@ -207,7 +208,8 @@ pub fn verify_pss(
     if padded && pss_hash(hash, digest, salt) == tail[..size] { Ok(()) } else { Err(Error::SignatureInvalid) }
 }
 
-/// The last emLen = ceil((bits - 1) / 8) bytes; one less than the block when bits = 1 mod 8.
+/// Returns the part of the block that holds the PSS encoding: the last emLen = ceil((bits - 1) / 8) bytes. This is one
+/// byte less than the whole block when bits = 1 mod 8.
 fn encoded_part(bits: usize, block: &mut [u8]) -> Result<&mut [u8]> {
     let length = (bits - 1).div_ceil(8);
     let leading = block.len().checked_sub(length).ok_or(Error::GeneralError)?;

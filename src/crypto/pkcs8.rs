@@ -32,12 +32,12 @@ pub enum PrivateKey {
 pub struct SeedAndValue {
     pub seed: Option<Secret>,
     pub value: Option<Secret>,
-    /// The public key that came with them.
+    /// The public key, if the encoding included one.
     pub public: Option<Vec<u8>>,
 }
 
 impl SeedAndValue {
-    /// Takes the parts that are not empty.
+    /// Creates a value from a seed and an expanded key. An empty slice means that the part is absent.
     pub fn of(seed: &[u8], value: &[u8]) -> Self {
         let there = |bytes: &[u8]| (!bytes.is_empty()).then(|| Secret::from(bytes));
         Self { seed: there(seed), value: there(value), public: None }
@@ -47,7 +47,7 @@ impl SeedAndValue {
 const RSA_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
 /// id-ecPublicKey (RFC 5480), DER.
 pub const EC_OID: &[u8] = &[0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
-/// PKCS #3's, as OpenSSL writes it.
+/// The OID dhKeyAgreement of PKCS #3, which OpenSSL uses for Diffie-Hellman keys.
 const DH_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x03, 0x01];
 const NULL: &[u8] = &[5, 0];
 
@@ -67,7 +67,7 @@ fn algorithm<'a>(parts: &[&'a [u8]]) -> ::der::Result<AlgorithmIdentifierRef<'a>
     Ok(AlgorithmIdentifierRef { oid, parameters: parts.get(1).map(|der| AnyRef::from_der(der)).transpose()? })
 }
 
-/// PrivateKeyInfo, DER.
+/// Encodes a private key as a DER PrivateKeyInfo.
 pub fn encode(key: &PrivateKey) -> Result<Secret> {
     encode_der(key).map_err(|_| Error::GeneralError)
 }
@@ -124,7 +124,7 @@ fn rsa_private(parts: &RsaParts) -> ::der::Result<Secret> {
     })
 }
 
-/// Reads a PrivateKeyInfo. `WrappedKeyInvalid` if it is not a key known here. Trailing bytes are refused.
+/// Parses a PrivateKeyInfo. Returns `WrappedKeyInvalid` for an unsupported key type, malformed DER or trailing bytes.
 pub fn decode(der: &[u8]) -> Result<PrivateKey> {
     parse(der).ok_or(Error::WrappedKeyInvalid)
 }
@@ -233,12 +233,13 @@ fn parse_octets(
     (bytes.len() == length && fits).then(|| Secret::from(bytes))
 }
 
-/// RSAPrivateKey (RFC 8017 §A.1.2), as in `BEGIN RSA PRIVATE KEY`; errors as [`decode`].
+/// Parses an RSAPrivateKey (RFC 8017 §A.1.2), as found in `BEGIN RSA PRIVATE KEY` files. Fails like [`decode`].
 pub fn decode_pkcs1(der: &[u8]) -> Result<PrivateKey> {
     parse_rsa(der).map(PrivateKey::Rsa).ok_or(Error::WrappedKeyInvalid)
 }
 
-/// ECPrivateKey (RFC 5915) that names its curve, as in `BEGIN EC PRIVATE KEY`; errors as [`decode`].
+/// Parses an ECPrivateKey (RFC 5915) with a named curve, as found in `BEGIN EC PRIVATE KEY` files. Fails like
+/// [`decode`].
 pub fn decode_sec1(der: &[u8]) -> Result<PrivateKey> {
     parse_ec(None, der).ok_or(Error::WrappedKeyInvalid)
 }
@@ -256,7 +257,7 @@ pub enum PublicKey {
     MlKem(ml_kem::Set, Vec<u8>),
 }
 
-/// Reads a SubjectPublicKeyInfo. `None` if it is not a key known here, or has trailing bytes.
+/// Parses a SubjectPublicKeyInfo. Returns `None` for an unsupported key type, malformed DER or trailing bytes.
 pub fn decode_public(der: &[u8]) -> Option<PublicKey> {
     let info = SubjectPublicKeyInfoRef::from_der(der).ok()?;
     let (algorithm, key) = (info.algorithm, info.subject_public_key.as_bytes()?);
@@ -311,7 +312,7 @@ fn parse_rsa(der: &[u8]) -> Option<RsaParts> {
     })
 }
 
-/// `curve`: the curve, if the surrounding structure names one.
+/// Parses an ECPrivateKey. `curve` is the curve that the enclosing structure names, if any.
 fn parse_ec(curve: Option<Curve>, der: &[u8]) -> Option<PrivateKey> {
     let key = EcPrivateKey::from_der(der).ok()?;
     let named_curve = match key.parameters.and_then(|parameters| parameters.named_curve()) {
@@ -349,7 +350,8 @@ fn parse_seed_and_value(der: &[u8]) -> Option<SeedAndValue> {
     }
 }
 
-/// DHParameter (PKCS #3 §9). It may also say how many bits a private key has, which matters only to new keys.
+/// Parses a DHParameter (PKCS #3 §9). The optional private value length is ignored, because it matters only for key
+/// generation.
 fn parse_dh(algorithm: AlgorithmIdentifierRef<'_>) -> Option<dh::Group> {
     let parameters = algorithm.parameters?.sequence(|parameters| -> ::der::Result<_> {
         let (prime, base) = (UintRef::decode(parameters)?, UintRef::decode(parameters)?);
@@ -369,8 +371,8 @@ pub fn dh_public_info(group: &dh::Group, public: &[u8]) -> Vec<u8> {
     public_info(&[DH_OID, &dh_parameters(group).unwrap_or_default()], &der::integer(public))
 }
 
-/// SubjectPublicKeyInfo of a public key. The algorithm is the DER of its OID and, if there is one, of its parameter.
-/// Empty for a key of more than 256 MiB.
+/// Encodes a SubjectPublicKeyInfo. `algorithm_parts` holds the DER of the algorithm's OID and of its optional
+/// parameter. Returns an empty vector for a key of more than 256 MiB.
 pub fn public_info(algorithm_parts: &[&[u8]], key: &[u8]) -> Vec<u8> {
     let info = || {
         let subject_public_key = BitStringRef::from_bytes(key)?;

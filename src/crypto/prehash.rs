@@ -60,7 +60,7 @@ impl PreHasher {
         }
     }
 
-    /// Its state, if it can be saved. SHAKE's cannot.
+    /// Returns the hash state if it can be saved, or `None` for SHAKE.
     pub fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         match self {
             PreHasher::Plain(context) => Some(context),

@@ -5,11 +5,11 @@ use strongroom_base::error::Result;
 use zeroize::Zeroizing;
 
 pub trait Resumable {
-    /// The running state as bytes, for [`Resumable::load`] of the same kind, key and build. They reveal something about
-    /// the key, and contain up to a block of the input as it is.
+    /// Serialises the running state for [`Resumable::load`] with the same algorithm, key and build. The bytes are
+    /// sensitive: they depend on the key, and contain up to one block of plaintext input.
     fn save(&mut self) -> Result<Zeroizing<Vec<u8>>>;
-    /// Continues from bytes that [`Resumable::save`] gave; `SavedStateInvalid` for bytes that cannot be such a state.
-    /// The caller must make sure that nobody forged them.
+    /// Restores a state that [`Resumable::save`] produced. Returns `SavedStateInvalid` if the bytes are malformed. The
+    /// caller must ensure that they are authentic.
     fn load(&mut self, saved: &[u8]) -> Result<()>;
 }
 

@@ -87,14 +87,14 @@ macro_rules! states {
                 }
             }
 
-            /// The running state as bytes, for [`Context::load`] of the same hash and build. They contain up to a block
-            /// of the input as it is. `StateUnsaveable` for BLAKE2b.
+            /// Serialises the running state for [`Context::load`] with the same hash and build. The bytes contain up to
+            /// one block of plaintext input. Returns `StateUnsaveable` for BLAKE2b.
             pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
                 match &self.state { $(DigestState::$name(state) => $saving::save(state),)* }
             }
 
-            /// Continues from bytes that [`Context::save`] gave; `SavedStateInvalid` for bytes that cannot be a state
-            /// of this hash. The caller must make sure that nobody forged them.
+            /// Restores a state that [`Context::save`] produced. Returns `SavedStateInvalid` if the bytes are not a
+            /// state of this hash. The caller must ensure that they are authentic.
             pub fn load(&mut self, saved: &[u8]) -> Result<()> {
                 match &mut self.state { $(DigestState::$name(state) => $saving::load(state, saved),)* }
             }
@@ -211,7 +211,7 @@ impl Hmac {
         self.inner.save()
     }
 
-    /// As [`Context::load`].
+    /// Restores a saved state, like [`Context::load`].
     pub fn load(&mut self, saved: &[u8]) -> Result<()> {
         self.inner.load(saved)
     }

@@ -23,7 +23,7 @@ impl Secret {
         Ok(secret)
     }
 
-    /// The first `length` bytes; the rest is wiped. No-op when already shorter.
+    /// Keeps the first `length` bytes and wipes the rest. Does nothing if the secret is already shorter.
     pub fn truncate(&mut self, length: usize) {
         if let Some(rest) = self.get_mut(length..) {
             rest.zeroize();

@@ -1,5 +1,5 @@
-//! SHA-512/t for any t (FIPS 180-4 §5.3.6) and its HMAC, by RustCrypto's compression function. RustCrypto's own types
-//! have only the two lengths with names, SHA-512/224 and SHA-512/256.
+//! SHA-512/t for any t (FIPS 180-4 §5.3.6) and its HMAC, built on RustCrypto's compression function. RustCrypto itself
+//! offers only SHA-512/224 and SHA-512/256.
 
 use super::running;
 use sha2::block_api::compress512;
@@ -22,20 +22,21 @@ const INITIAL: [u64; 8] = [
     0x5be0_cd19_137e_2179,
 ];
 
-/// A running digest of `bits` bits. In its last byte the highest bits count, and the others are zero.
+/// A running SHA-512/t digest of `bits` bits. If `bits` is not a multiple of 8, the unused low bits of the last byte
+/// are zero.
 #[derive(Clone)]
 pub struct Context {
     state: [u64; 8],
     buffer: [u8; BLOCK],
     buffered: usize,
-    /// Bytes so far.
+    /// The number of bytes hashed so far.
     length: u128,
     bits: usize,
 }
 
 impl Context {
-    /// `bits`: 1 to 511, but not 384: that is SHA-384, which has an initial value of its own. Else
-    /// `MechanismParamInvalid`.
+    /// Starts a digest of `bits` bits. Returns `MechanismParamInvalid` unless `bits` is from 1 to 511. The standard
+    /// also excludes 384, because SHA-384 has a different initial value.
     pub fn new(bits: usize) -> Result<Context> {
         if !(1..512).contains(&bits) || bits == 384 {
             return Err(Error::MechanismParamInvalid);
@@ -55,7 +56,7 @@ impl Context {
         self.buffered += bytes.len();
     }
 
-    /// The end of the message (§5.1.2): a bit, zeros, and its length.
+    /// Appends the message padding (§5.1.2): a one bit, zeros, and the message length.
     fn pad(&mut self) {
         let bits = 8 * self.length;
         self.update(&[0x80]);
@@ -109,7 +110,7 @@ impl Drop for Context {
 /// A running HMAC over SHA-512/t.
 pub type Hmac = running::Hmac<Context>;
 
-/// `bits` as for [`Context::new`].
+/// Starts an HMAC over SHA-512/t. `bits` has the same limits as in [`Context::new`].
 pub fn hmac(bits: usize, key: &[u8]) -> Result<Hmac> {
     Ok(Hmac::with_digest(&Context::new(bits)?, BLOCK, key))
 }
@@ -127,7 +128,7 @@ mod tests {
         out
     }
 
-    /// RustCrypto's own types give the same for the lengths with names.
+    /// For t = 224 and t = 256, the results equal those of the dedicated implementations.
     #[test]
     fn matches_sha512_224_and_sha512_256() {
         let data: Vec<u8> = (0..700u32).map(|n| (n * 7) as u8).collect();

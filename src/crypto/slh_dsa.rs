@@ -42,7 +42,7 @@ impl Set {
         Set::Shake256f,
     ];
 
-    /// n of the standard, in bytes, and the length of a signature.
+    /// Returns the security parameter n and the signature length, both in bytes.
     const fn lengths(self) -> (usize, usize) {
         match self {
             Set::Sha2_128s | Set::Shake128s => (16, 7856),
@@ -164,7 +164,7 @@ impl PrivateKey {
         if *key.bytes == *bytes { Ok(key) } else { Err(Error::AttributeValueInvalid) }
     }
 
-    /// From bytes that are known to be good; wrong lengths are `AttributeValueInvalid`.
+    /// Loads a key that has already been validated. Returns `AttributeValueInvalid` if it has the wrong length.
     pub fn from_checked(set: Set, bytes: &[u8]) -> Result<Self> {
         let key = with_set!(set, P => SigningKey::<P>::try_from(bytes).map(boxed_private));
         let key = key.map_err(|_| Error::AttributeValueInvalid)?;
@@ -175,7 +175,7 @@ impl PrivateKey {
         self.set
     }
 
-    /// The key as the standard writes it.
+    /// Returns the private key in the encoding of FIPS 205.
     pub fn bytes(&self) -> &Secret {
         &self.bytes
     }

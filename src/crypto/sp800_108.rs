@@ -56,7 +56,7 @@ pub struct IntegerFormat {
 }
 
 impl IntegerFormat {
-    /// Appends the number. `KeySizeRange` if it needs more bytes.
+    /// Appends the encoded number to `out`. Returns `KeySizeRange` if the number does not fit the field.
     fn encode(self, number: u64, out: &mut Vec<u8>) -> Result<()> {
         let bytes = number.to_be_bytes();
         let halves = 8usize.checked_sub(self.bytes).and_then(|zeros| bytes.split_at_checked(zeros));
@@ -109,7 +109,7 @@ fn build_prf_input(
     for field in fields {
         match (field, chain) {
             (Field::Counter(_) | Field::Chain, None) => {}
-            // Fails if there are more calls than the counter can number.
+            // Fails if the iteration number overflows the counter field.
             (Field::Counter(format), _) => format.encode(counter, buffer)?,
             (Field::Chain, Some(chain)) => buffer.extend_from_slice(chain),
             (Field::Length { format, segments }, _) => format.encode(bits[usize::from(*segments)], buffer)?,
@@ -178,7 +178,8 @@ mod tests {
         assert_eq!(encode(IntegerFormat { bytes: 9, ..COUNTER }, 1), Err(Error::KeySizeRange));
     }
 
-    /// The standard's example: 48 and 16 bytes by SHA-256 are three segments, 512 or 768 bits.
+    /// The example from PKCS#11: with SHA-256, keys of 48 and 16 bytes take three segments. The length field is 512
+    /// bits if it counts the keys, and 768 if it counts the segments.
     #[test]
     fn each_key_begins_with_a_segment() {
         let prf = Prf::Hmac(Hmac::new(Hash::Sha256, b"key"));

@@ -50,7 +50,8 @@ pub struct BlockCipher {
 }
 
 impl BlockCipher {
-    /// `iv` 8 bytes for CBC, none for ECB; there are no other modes (`MechanismParamInvalid`).
+    /// Starts a cipher. `iv` has 8 bytes for CBC, and is empty for ECB. Returns `MechanismParamInvalid` for any other
+    /// mode or IV.
     pub fn new(mode: Mode, direction: Direction, key: &Schedule, iv: &[u8]) -> Result<Self> {
         let chain = match mode {
             Mode::Ecb if iv.is_empty() => None,
@@ -60,7 +61,7 @@ impl BlockCipher {
         Ok(Self { cipher: key.0.clone(), direction, chain })
     }
 
-    /// Whole blocks; `input` and `out` have the same length.
+    /// Processes whole blocks from `input` into `out`, which has the same length.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         let (blocks, rest) = input.as_chunks::<BLOCK>();
         let (outs, other) = out.as_chunks_mut::<BLOCK>();

@@ -221,7 +221,7 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
     Some(match lengths[..] {
         _ if is_multi_prime(fields) => multi_prime_error(path),
         [0, _, _, _, _, _, _, _, _] => damaged_key(path),
-        // OpenSSL's formats: version, p, q, g, y, x; and y, p, q, g.
+        // OpenSSL's DSA formats: a private key is (version, p, q, g, y, x), and a public key is (y, p, q, g).
         [0, _, _, _, _, _] => unsupported_formats::block(path, DSA),
         [y, p, q, _] if q < y.min(p) && fields[3].tag == INTEGER && lengths[3] > q => {
             unsupported_formats::block(path, DSA)

@@ -68,8 +68,8 @@ fn strip_text(bytes: &[u8]) -> Option<Secret> {
 
 /// Whether the bytes of a file may be a key written as text, in hex or base64.
 pub fn is_text(bytes: &[u8]) -> bool {
-    /// Shorter input could be a random binary key that happens to look like text. The probability of that is below
-    /// 2^-31 for 16 bytes, and below 2^-55 for 32.
+    /// The minimum length of a key that is written as text. Shorter input could be a random binary key that happens to
+    /// look like text. The probability of that is below 2^-31 for 16 bytes, and below 2^-55 for 32.
     const MIN_CHARACTERS: usize = 16;
     let Some(text) = strip_text(bytes).filter(|text| text.len() >= MIN_CHARACTERS) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
@@ -305,7 +305,7 @@ fn pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     if certificates.tag != CERTIFICATES || signers.tag != ber::SET {
         return None;
     }
-    // The other choices are attribute certificates, which have no key.
+    // Skip the other kinds of CertificateChoices: they are attribute certificates, which contain no key.
     let certificates = certificates.children()?.into_iter().filter(|choice| choice.tag == SEQUENCE);
     certificates
         .map(|found| Some(KeyFileItem { kind: certificate(&ber::to_der(found.whole))?, name: None }))

@@ -103,7 +103,8 @@ const FORMATS: &[UnsupportedFormat] = &[
         OPENPGP,
         GNUPG_ADVICE,
     ),
-    // The MAC also covers the comment, whose encoding depends on the Windows system that wrote the file.
+    // This file cannot be converted to UTF-8 and then parsed: its MAC covers the comment, whose encoding depends on the
+    // Windows system that wrote the file.
     form(
         Predicate(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
         "a PuTTY key whose comment is not in UTF-8",

@@ -41,14 +41,14 @@ type ConfigResult<T> = std::result::Result<T, String>;
 /// Everything that can be configured.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `log`: where messages go: `stderr`, or a file's path. Absent: nowhere.
+    /// `log`: where log messages go: `stderr`, or a file's path. If absent, nothing is logged.
     pub log: Option<String>,
     /// `trace`, or the variable `STRONGROOM_TRACE`: a file that gets a line for each C call, without
     /// secrets; `stderr` for standard error. Absent: none.
     pub trace: Option<PathBuf>,
     /// `log_level`: `error`, `warn`, `info`, `debug` or `trace`. Default `warn`.
     pub log_level: log::LevelFilter,
-    /// `[[slot]]`: the slots with a token here.
+    /// `[[slot]]`: the slots whose tokens are local files.
     pub slots: Vec<SlotConfig>,
     /// Whether the file has no `[[slot]]`, so that `slots` contains only the default slot.
     pub has_default_slot: bool,
@@ -56,7 +56,7 @@ pub struct Config {
     pub remote: Vec<RemoteSlot>,
     /// `[service]`: what `strongroom serve` offers.
     pub service: ServiceConfig,
-    /// `[kms]`: where `strongroom kms serve` answers AWS KMS.
+    /// `[kms]`: the settings of `strongroom kms serve`, the proxy for AWS KMS.
     pub kms: KmsConfig,
 }
 
@@ -67,16 +67,16 @@ pub struct SlotConfig {
     pub id: u64,
     /// `path`: the token's SQLite file.
     pub path: PathBuf,
-    /// `one_host_only`: the file lies on a network file system (NFS, SMB, sshfs), and no other host uses it.
-    /// Default false: such a file is refused, because two hosts would destroy it.
+    /// `one_host_only`: confirms that the token file is on a network file system (NFS, SMB, sshfs) but is used by no
+    /// other host. Default false: a file on such a file system is rejected, because two hosts would corrupt it.
     pub one_host_only: bool,
     /// `seal`: where the seal key comes from.
     pub seal: SealConfig,
     /// `default_user`: the user who logs in if a PIN for CKU_USER has no `name:` in front. Default `user`.
     pub default_user: String,
-    /// `default_officer`: the same for CKU_SO. Default `so`.
+    /// `default_officer`: the officer who logs in if a PIN for CKU_SO has no `name:` in front. Default `so`.
     pub default_officer: String,
-    /// `max_failures`: different wrong PINs before a user is locked, 1..=1000. Default 5.
+    /// `max_failures`: the number of distinct wrong PINs after which a user is locked, 1..=1000. Default 5.
     pub max_failures: u32,
     /// `min_pin_length`: the shortest PIN, in bytes, 4..=255. Default 4.
     pub min_pin_length: usize,
@@ -89,21 +89,22 @@ pub struct SlotConfig {
     /// `audit_syslog`: the system logger's socket (`/dev/log`), which receives a copy of each entry of the audit
     /// log. Absent: none.
     pub audit_syslog: Option<PathBuf>,
-    /// `defaults`: `cloudhsm` or `softhsm2`: attributes that a template leaves out get the defaults of this other
-    /// token. Absent: Strongroom's own.
+    /// `defaults`: `cloudhsm` or `softhsm2`. Attributes that a template omits then get that product's default values.
+    /// If absent, Strongroom's defaults apply.
     pub defaults: Option<Defaults>,
-    /// `token_ivs`: if an AES-GCM encryption has an IV of 12 zeros, the token makes one and writes it over the
-    /// zeros, as AWS CloudHSM does. Default false: zeros are an IV like any other.
+    /// `token_ivs`: if an AES-GCM encryption is given an IV of 12 zero bytes, the token generates an IV and writes it
+    /// to the caller's buffer, as AWS CloudHSM does. Default false: an all-zero IV is used as given.
     pub token_ivs: bool,
-    /// `[slot.allow]`: the rules against known attacks that this slot loosens, by name. Absent: none. Also holds
-    /// `approved_only`: mechanisms, parameters and keys that FIPS 140-3 does not approve are refused, and
-    /// `token_ivs` is true. Default false.
+    /// `[slot.allow]`: the switches that relax this slot's rules against known attacks. All are off by default.
+    ///
+    /// This field also holds `approved_only` (default false), which rejects mechanisms, parameters and keys that FIPS
+    /// 140-3 does not approve, and implies `token_ivs`.
     pub allow: AllowedSwitches,
     /// `[slot.cluster]`: the etcd through which this token is replicated to the other cluster members. Absent: none.
     pub cluster: Option<ClusterConfig>,
 }
 
-/// The token that a slot's programs were written for.
+/// Another product whose default attribute values a slot emulates, for programs that were written for that product.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Defaults {
@@ -136,7 +137,7 @@ impl Defaults {
 pub struct ClusterConfig {
     /// `endpoints`: addresses of etcd's servers, `https://host:port`, tried in turn.
     pub endpoints: Vec<String>,
-    /// `ca`: the authority that signs the certificates of etcd's servers (PEM).
+    /// `ca`: the certificate of the CA that issued the etcd servers' certificates (PEM).
     pub ca: PathBuf,
     /// `certificate`, `key`: the certificate that this host shows to etcd, and its private key (PEM).
     pub certificate: PathBuf,
@@ -145,10 +146,10 @@ pub struct ClusterConfig {
     pub user: Option<(String, PathBuf)>,
     /// `prefix`: the beginning of this cluster's keys in etcd. Default `strongroom/`.
     pub prefix: String,
-    /// `durability`: `quorum` (default): a change is done when a majority of etcd's servers has it; `local`: when
-    /// this host's disk has it.
+    /// `durability`: when a change counts as committed. With `quorum` (default), a majority of etcd's servers must have
+    /// stored it. With `local`, only this host's disk must have it.
     pub durability: Durability,
-    /// `quorum_timeout_ms`: how long a call waits for that majority, 100..=600000. Default 5000.
+    /// `quorum_timeout_ms`: how long a call waits for a majority of etcd's servers, 100..=600000. Default 5000.
     pub quorum_timeout_ms: u64,
     /// `metrics`: the address at which `strongroom agent` serves its metrics (OpenMetrics). It must be a loopback
     /// address unless `metrics_from_network` is true. Absent: none.
@@ -239,19 +240,20 @@ pub struct KdfCost {
     pub passes: u32,
 }
 
-/// `[slot.seal]`: where the seal key comes from, which opens the token's file.
+/// `[slot.seal]`: the source of the seal key, which unlocks the token file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SealConfig {
     /// `key_file`: 32 random bytes in a file of mode 0600, made on C_InitToken if absent.
     KeyFile(PathBuf),
-    /// `credential`: the same text, which systemd gives to the service under this name
-    /// (`LoadCredentialEncrypted=`): the file of that name in `$CREDENTIALS_DIRECTORY`.
+    /// `credential`: a systemd credential with the same contents as a key file (`LoadCredentialEncrypted=`). It is read
+    /// from the file of this name in `$CREDENTIALS_DIRECTORY`.
     Credential {
         name: String,
         /// The value of `$CREDENTIALS_DIRECTORY`; `None` if it is not set.
         directory: Option<PathBuf>,
     },
-    /// `passphrase_file`, or the variable `STRONGROOM_SEAL_PASSPHRASE`: Argon2id of a passphrase.
+    /// `passphrase_file`, or the variable `STRONGROOM_SEAL_PASSPHRASE`: the seal key is derived from a passphrase with
+    /// Argon2id.
     Passphrase(PassphraseSource),
 }
 
@@ -283,9 +285,9 @@ pub enum PassphraseSource {
 }
 
 impl Config {
-    /// Finds and reads the configuration. `argument` is C_Initialize's reserved string: a path, or `config=PATH`.
-    /// Anything else is ignored, because NSS passes parameters of its own to every module. `ArgumentsBad` on any
-    /// error; the reason is in the log, or on standard error if no log is open yet.
+    /// Finds and reads the configuration. `argument` is C_Initialize's reserved string: a path, or `config=PATH`. Any
+    /// other string is ignored, because NSS passes its own parameters to every module. Returns `ArgumentsBad` on any
+    /// error, and writes the reason to the log, or to standard error if no log is open yet.
     pub fn load(argument: Option<&str>) -> Result<Config> {
         match find(argument) {
             Some(path) => Config::read(&path),
@@ -311,7 +313,7 @@ impl Config {
         File::parse(&text).and_then(|file| Config::from_file(file, directory)).map_err(|e| wrong(&e))
     }
 
-    /// The token that a user has without any configuration.
+    /// Returns the path of the token file that is used when there is no configuration.
     pub fn default_token_path() -> PathBuf {
         data_directory().join("token-0.db")
     }

@@ -15,7 +15,7 @@ pub struct Id(pub [u8; 16]);
 static PROCESS_PREFIX: AtomicU64 = AtomicU64::new(0);
 
 impl Id {
-    /// No one: the owner of public records.
+    /// The all-zero ID, used as the owner of public records, which belong to no user.
     pub const NONE: Id = Id([0; 16]);
 
     /// Reads an ID from stored data.
@@ -29,8 +29,8 @@ impl Id {
         Ok(Id(id))
     }
 
-    /// An id for an object that stays in this process's memory: a random number of the process, and a count. Sixteen
-    /// random bytes take longer than the rest of a new session key.
+    /// Generates an ID for an object that exists only in this process's memory, from a random per-process prefix and a
+    /// counter. This avoids drawing 16 random bytes, which would take longer than the rest of creating a session key.
     pub fn in_memory() -> Result<Id> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let mut own = PROCESS_PREFIX.load(Ordering::Relaxed);
@@ -58,7 +58,8 @@ impl Id {
     /// each record would touch ten separate pages.
     pub fn random_clustered() -> Result<Id> {
         const IDS_PER_PREFIX: u32 = 32;
-        /// The two bytes, and how many more ids get them.
+        /// The current two-byte prefix in the upper half, and the number of IDs that may still use it in the lower
+        /// half.
         static SHARED: AtomicU32 = AtomicU32::new(0);
         let mut id = Id::random()?;
         let own = u32::from(u16::from_be_bytes([id.0[0], id.0[1]]));
@@ -93,7 +94,7 @@ impl Id {
 
 /// Lower-case hex in the form of a UUID.
 impl Id {
-    /// As `Display` writes it.
+    /// Returns the ID as ASCII text, in the same format as `Display`.
     pub fn text(&self) -> [u8; 36] {
         unique_id::text(&self.0)
     }

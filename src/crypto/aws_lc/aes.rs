@@ -77,7 +77,7 @@ impl CipherContext {
 /// A running unpadded cipher. The caller takes care of padding and incomplete blocks.
 pub struct BlockCipher {
     context: CipherContext,
-    /// Bytes a CTR may still process before its counter would wrap.
+    /// In CTR mode, the number of bytes that can still be processed before the counter wraps.
     remaining: u128,
 }
 
@@ -87,7 +87,7 @@ impl BlockCipher {
         if iv.len() != if mode == Mode::Ecb { 0 } else { 16 } {
             return Err(Error::MechanismParamInvalid);
         }
-        // SAFETY: constant tables of AWS-LC.
+        // SAFETY: these functions only return pointers to AWS-LC's static cipher descriptions.
         let cipher = unsafe {
             match mode {
                 Mode::Ecb => select_by_key_length(
@@ -142,7 +142,7 @@ impl BlockCipher {
 
 /// A prepared AES-GCM key. Any number of threads can use it at once for one-shot calls.
 pub struct GcmKey {
-    /// For the full tag of 16 bytes.
+    /// The context for a full-length tag of 16 bytes.
     context: AeadContext,
     key: Secret,
 }
@@ -153,7 +153,7 @@ impl GcmKey {
     }
 
     fn context(key: &[u8], tag_length: usize) -> Result<AeadContext> {
-        // SAFETY: constant tables; the key has the length that the AEAD expects.
+        // SAFETY: the AEAD descriptions are static, and the key has the length that the selected AEAD expects.
         unsafe {
             let aeads =
                 [aws::EVP_aead_aes_128_gcm(), aws::EVP_aead_aes_192_gcm(), aws::EVP_aead_aes_256_gcm()];
@@ -222,7 +222,7 @@ impl GcmKey {
     /// Starts a multi-part encryption, which produces the same ciphertext as `seal`.
     pub fn start_seal(&self, iv: &[u8], aad: &[u8]) -> Result<GcmStream> {
         let mut stream = GcmStream { context: CipherContext::new()?, iv_length: 12 };
-        // SAFETY: constant tables; the key has the length that the cipher expects.
+        // SAFETY: the cipher descriptions are static, and the key has the length that the selected cipher expects.
         unsafe {
             let ciphers = [aws::EVP_aes_128_gcm(), aws::EVP_aes_192_gcm(), aws::EVP_aes_256_gcm()];
             let (raw, cipher) = (stream.context.get(), select_by_key_length(&self.key, ciphers)?);
@@ -237,7 +237,8 @@ impl GcmKey {
     /// [`GcmStream::seal`] are faster than `seal`.
     pub fn restart_seal(&self, stream: &mut GcmStream, iv: &[u8], aad: &[u8]) -> Result<()> {
         let (raw, failed) = (stream.context.get(), Error::MechanismParamInvalid);
-        // SAFETY: lengths are the slices' own; a NULL output means additional data.
+        // SAFETY: each pointer is passed with the length of its slice. A NULL output marks the input as additional
+        // data.
         unsafe {
             if iv.len() != stream.iv_length {
                 let length = i32::try_from(iv.len()).map_err(|_| failed)?;
@@ -301,7 +302,7 @@ pub struct Cmac {
 
 impl Cmac {
     pub fn new(key: &[u8]) -> Result<Self> {
-        // SAFETY: constant tables; the key has the length that the cipher expects.
+        // SAFETY: the cipher descriptions are static, and the key has the length that the selected cipher expects.
         unsafe {
             let ciphers = [aws::EVP_aes_128_cbc(), aws::EVP_aes_192_cbc(), aws::EVP_aes_256_cbc()];
             let cipher = select_by_key_length(key, ciphers)?;
@@ -312,7 +313,7 @@ impl Cmac {
         }
     }
     pub fn update(&mut self, data: &[u8]) -> Result<()> {
-        // SAFETY: the length is the slice's own.
+        // SAFETY: the pointer and the length come from the same slice.
         check(
             unsafe { aws::CMAC_Update(self.context.get(), data.as_ptr(), data.len()) },
             Error::FunctionFailed,
@@ -349,7 +350,7 @@ impl Schedule {
 
 impl Drop for Schedule {
     fn drop(&mut self) {
-        // SAFETY: plain data of exactly this size.
+        // SAFETY: the schedule is plain data, and exactly its size is overwritten.
         unsafe { aws::OPENSSL_cleanse(std::ptr::from_mut(&mut self.0).cast(), size_of::<aws::AES_KEY>()) }
     }
 }
@@ -357,7 +358,7 @@ impl Drop for Schedule {
 /// Encrypts a single block. For more, [`BlockCipher`] is faster.
 pub fn encrypt_block(key: &[u8], block: &[u8; 16]) -> Result<[u8; 16]> {
     let (schedule, mut out) = (Schedule::new(key, Direction::Encrypt)?, [0; 16]);
-    // SAFETY: both are a block long.
+    // SAFETY: the input and the output are each one AES block long.
     unsafe { aws::AES_encrypt(block.as_ptr(), out.as_mut_ptr(), &schedule.0) };
     Ok(out)
 }

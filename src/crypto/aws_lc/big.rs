@@ -14,7 +14,8 @@ owned!(
 
 impl Big {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
-        // SAFETY: the length is the slice's own; a NULL target allocates.
+        // SAFETY: the pointer and the length come from the same slice. With a NULL target, AWS-LC allocates a new
+        // BIGNUM.
         not_null(
             unsafe { aws::BN_bin2bn(bytes.as_ptr(), bytes.len(), std::ptr::null_mut()) },
             Error::HostMemory,
@@ -24,7 +25,7 @@ impl Big {
 
     pub fn from_hex(digits: &std::ffi::CStr) -> Result<Self> {
         let mut number = std::ptr::null_mut();
-        // SAFETY: the text ends with a zero; a NULL target allocates.
+        // SAFETY: the string is NUL-terminated. With a NULL target, AWS-LC allocates a new BIGNUM.
         unsafe { aws::BN_hex2bn(&mut number, digits.as_ptr()) };
         not_null(number, Error::HostMemory).map(Self)
     }
@@ -42,7 +43,7 @@ pub fn bytes(number: *const aws::BIGNUM) -> Secret {
     if number.is_null() {
         return Secret::default();
     }
-    // SAFETY: a live BIGNUM, and a buffer of exactly `BN_num_bytes` bytes.
+    // SAFETY: the BIGNUM is valid, and the buffer has exactly `BN_num_bytes` bytes.
     unsafe {
         let mut out = Secret::zeroed(aws::BN_num_bytes(number) as usize);
         aws::BN_bn2bin(number, out.as_mut_ptr());
@@ -52,6 +53,6 @@ pub fn bytes(number: *const aws::BIGNUM) -> Secret {
 
 /// Writes the value into `out`, left-padded with zeros.
 pub fn write_padded(number: *const aws::BIGNUM, out: &mut [u8]) -> Result<()> {
-    // SAFETY: a live BIGNUM; the length is the slice's own.
+    // SAFETY: the BIGNUM is valid, and the pointer and the length come from the same slice.
     check(unsafe { aws::BN_bn2bin_padded(out.as_mut_ptr(), out.len(), number) }, Error::GeneralError)
 }

@@ -23,7 +23,8 @@ unsafe impl Send for Group {}
 // SAFETY: as above.
 unsafe impl Sync for Group {}
 
-/// p, A, B, x and y of the generator, q.
+/// A curve's parameters in hexadecimal: the prime p, the coefficients A and B, the generator's x and y, and the order
+/// q.
 type DomainParameters = [&'static CStr; 6];
 
 const P256: DomainParameters = [
@@ -76,7 +77,7 @@ pub fn group(curve: Curve) -> Result<Option<&'static Group>> {
 fn build_group(parameters: DomainParameters) -> Result<Group> {
     let [p, a, b, x, y, order] = parameters.map(Big::from_hex);
     let (p, a, b, x, y, order, one) = (p?, a?, b?, x?, y?, order?, Big::from_bytes(&[1])?);
-    // SAFETY: live handles, and constants that belong together; the setters copy.
+    // SAFETY: the handles are valid, the parameters are those of one curve, and the setters copy their arguments.
     unsafe {
         let group = aws::EC_GROUP_new_curve_GFp(p.get(), a.get(), b.get(), null_mut());
         let group = Group(not_null(group, Error::HostMemory)?);

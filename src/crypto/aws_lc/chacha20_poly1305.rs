@@ -5,11 +5,11 @@ use super::{check, not_null};
 use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
 
-/// Bytes of a tag.
+/// The length of the authentication tag in bytes.
 pub const TAG: usize = 16;
 
 fn context(key: &[u8; 32]) -> Result<AeadContext> {
-    // SAFETY: a constant table; the key has the length that the AEAD expects.
+    // SAFETY: the AEAD description is static, and the key has the length that the AEAD expects.
     let made = unsafe { aws::EVP_AEAD_CTX_new(aws::EVP_aead_chacha20_poly1305(), key.as_ptr(), 32, TAG) };
     not_null(made, Error::HostMemory).map(AeadContext)
 }

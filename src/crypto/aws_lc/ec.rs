@@ -1,5 +1,5 @@
-//! P-224, P-256, P-384, P-521 and the brainpool curves by AWS-LC; secp256k1 is `CurveNotSupported` here (`portable` has
-//! it).
+//! ECDSA and ECDH through AWS-LC, on P-224, P-256, P-384, P-521 and the brainpool curves. For secp256k1, which the
+//! `portable` backend implements, this module returns `CurveNotSupported`.
 
 use super::big::{Big, write_padded};
 use super::{brainpool, check, not_null, owned};
@@ -35,7 +35,7 @@ unsafe impl Sync for Handle {}
 impl Handle {
     fn new(curve: Curve) -> Result<Self> {
         if let Some(group) = brainpool::group(curve)? {
-            // SAFETY: allocates; NULL is checked; the key takes a reference to the group.
+            // SAFETY: the new key is checked for NULL, and takes its own reference to the group.
             unsafe {
                 let key = Self(not_null(aws::EC_KEY_new(), Error::HostMemory)?);
                 check(aws::EC_KEY_set_group(key.get(), group.get()), Error::HostMemory)?;
@@ -49,12 +49,12 @@ impl Handle {
             Curve::P521 => aws::NID_secp521r1,
             _ => return Err(Error::CurveNotSupported),
         };
-        // SAFETY: allocates; NULL is checked.
+        // SAFETY: the call only allocates a key, and the result is checked for NULL.
         not_null(unsafe { aws::EC_KEY_new_by_curve_name(nid) }, Error::HostMemory).map(Self)
     }
 
     fn group(&self) -> *const aws::EC_GROUP {
-        // SAFETY: a live key; the group belongs to it.
+        // SAFETY: the key is valid, and owns the returned group.
         unsafe { aws::EC_KEY_get0_group(self.get()) }
     }
 
@@ -64,7 +64,8 @@ impl Handle {
         if matches!(encoded.first(), Some(6 | 7)) {
             return Err(error);
         }
-        // SAFETY: live handles; lengths are the slices' own. oct2point refuses what is not on the curve.
+        // SAFETY: the handles are valid, and the length is that of the slice. `EC_POINT_oct2point` rejects points that
+        // are not on the curve.
         unsafe {
             let point = Point(not_null(aws::EC_POINT_new(self.group()), Error::HostMemory)?);
             let (bytes, length) = (encoded.as_ptr(), encoded.len());
@@ -77,7 +78,7 @@ impl Handle {
     /// The public point, uncompressed.
     fn public_point(&self, curve: Curve) -> Vec<u8> {
         let mut out = vec![0; 1 + 2 * curve.field_length()];
-        // SAFETY: a live key with a public point; the buffer has the length of an uncompressed one.
+        // SAFETY: the key is valid and has a public point, and the buffer has the length of an uncompressed point.
         unsafe {
             let point = aws::EC_KEY_get0_public_key(self.get());
             let form = aws::point_conversion_form_t::POINT_CONVERSION_UNCOMPRESSED;
@@ -104,9 +105,9 @@ impl PrivateKey {
     pub fn generate(curve: Curve) -> Result<Secret> {
         let key = Handle::new(curve)?;
         let mut scalar = Secret::zeroed(curve.field_length());
-        // SAFETY: a live key, that has a private number once generated.
+        // SAFETY: the key is valid, and its private scalar is read only after generation has succeeded.
         unsafe {
-            // The `fips` function also tests the new pair, which the FIPS module wants.
+            // `EC_KEY_generate_key_fips` also runs the pairwise consistency test that FIPS requires.
             let fips = cfg!(feature = "fips") && brainpool::group(curve)?.is_none();
             let generate = if fips { aws::EC_KEY_generate_key_fips } else { aws::EC_KEY_generate_key };
             check(generate(key.get()), Error::FunctionFailed)?;
@@ -119,7 +120,7 @@ impl PrivateKey {
     pub fn new(curve: Curve, scalar: &[u8]) -> Result<Self> {
         let key = Handle::new(curve)?;
         let number = Big::from_bytes(scalar)?;
-        // SAFETY: live handles; the setters copy.
+        // SAFETY: the handles are valid, and the setters copy their arguments.
         unsafe {
             check(1 - aws::BN_is_zero(number.get()), Error::AttributeValueInvalid)?;
             check(aws::EC_KEY_set_private_key(key.get(), number.get()), Error::AttributeValueInvalid)?;
@@ -142,7 +143,7 @@ impl PrivateKey {
         if signature.len() != 2 * length {
             return Err(Error::GeneralError);
         }
-        // SAFETY: live key; the pair's numbers live as long as the pair.
+        // SAFETY: the key is valid, and r and s are read while the signature that owns them is alive.
         unsafe {
             let made = aws::ECDSA_do_sign(prehash.as_ptr(), prehash.len(), self.key.get());
             let pair = Pair(not_null(made, Error::FunctionFailed)?);
@@ -156,7 +157,7 @@ impl PrivateKey {
     pub fn agree(&self, peer: &[u8]) -> Result<Secret> {
         let point = self.key.point(peer, Error::PublicKeyInvalid)?;
         let mut shared = Secret::zeroed(self.curve.field_length());
-        // SAFETY: live handles; the output has the length of a field element.
+        // SAFETY: the handles are valid, and the output has the length of a field element.
         let written = unsafe {
             aws::ECDH_compute_key(shared.as_mut_ptr().cast(), shared.len(), point.get(), self.key.get(), None)
         };
@@ -171,12 +172,12 @@ impl PublicKey {
     pub fn new(curve: Curve, point: &[u8]) -> Result<Self> {
         let key = Handle::new(curve)?;
         let point = key.point(point, Error::AttributeValueInvalid)?;
-        // SAFETY: live handles; the setter copies.
+        // SAFETY: both handles are valid, and the setter copies the point.
         check(unsafe { aws::EC_KEY_set_public_key(key.get(), point.get()) }, Error::AttributeValueInvalid)?;
         Ok(Self { key, curve })
     }
 
-    /// Uncompressed (0x04 || x || y).
+    /// Returns the uncompressed point (0x04 || x || y).
     pub fn point(&self) -> Vec<u8> {
         self.key.public_point(self.curve)
     }

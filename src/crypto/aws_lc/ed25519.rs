@@ -15,13 +15,13 @@ impl PrivateKey {
     pub fn generate() -> Result<Secret> {
         Secret::random(32)
     }
-    /// From the 32-byte seed; another length is `AttributeValueInvalid`.
+    /// Creates a key from a 32-byte seed. Returns `AttributeValueInvalid` for any other length.
     pub fn new(seed: &[u8]) -> Result<Self> {
         if seed.len() != 32 {
             return Err(Error::AttributeValueInvalid);
         }
         let (mut public, mut private) = ([0; 32], Secret::zeroed(64));
-        // SAFETY: 32, 64 and 32 bytes, as documented.
+        // SAFETY: the public key has 32 bytes, the private key 64 and the seed 32, as AWS-LC requires.
         unsafe {
             aws_lc_sys::ED25519_keypair_from_seed(public.as_mut_ptr(), private.as_mut_ptr(), seed.as_ptr());
         }
@@ -39,7 +39,8 @@ impl PrivateKey {
     pub fn sign_as(&self, scheme: &EdScheme, message: &[u8], signature: &mut [u8; 64]) -> Result<()> {
         let (out, data, length, key) =
             (signature.as_mut_ptr(), message.as_ptr(), message.len(), self.0.as_ptr());
-        // SAFETY: the key has 64 bytes, the signature 64; lengths are the slices' own.
+        // SAFETY: the key and the signature have 64 bytes each, and every other pointer is passed with the length of
+        // its slice.
         let code = unsafe {
             match scheme {
                 EdScheme::Pure => aws_lc_sys::ED25519_sign(out, data, length, key),
@@ -66,13 +67,14 @@ impl PublicKey {
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<()> {
         self.verify_as(&EdScheme::Pure, message, signature)
     }
-    /// As [`PublicKey::verify`].
+    /// Verifies a signature under the given scheme, with the same errors as [`PublicKey::verify`].
     pub fn verify_as(&self, scheme: &EdScheme, message: &[u8], signature: &[u8]) -> Result<()> {
         if signature.len() != 64 {
             return Err(Error::SignatureLenRange);
         }
         let (data, length, sig, key) = (message.as_ptr(), message.len(), signature.as_ptr(), self.0.as_ptr());
-        // SAFETY: 64 and 32 bytes, as documented; lengths are the slices' own.
+        // SAFETY: the signature has 64 bytes and the key 32, and every other pointer is passed with the length of its
+        // slice.
         let code = unsafe {
             match scheme {
                 EdScheme::Pure => aws_lc_sys::ED25519_verify(data, length, sig, key),

@@ -4,14 +4,14 @@
 use aws_lc_sys as aws;
 use std::ffi::CStr;
 
-/// Whether the module is the FIPS one and passed its tests.
+/// Returns whether AWS-LC was built as the FIPS module and has passed its self-tests.
 pub fn in_fips_mode() -> bool {
     // SAFETY: reads a constant of the build.
     unsafe { aws::FIPS_mode() == 1 }
 }
 
-/// Its name and version, as AWS-LC reports them.
+/// Returns the module's name and version, as AWS-LC reports them.
 pub fn version() -> String {
-    // SAFETY: a constant string of C's.
+    // SAFETY: AWS-LC returns a static, NUL-terminated string.
     unsafe { CStr::from_ptr(aws::awslc_version_string()) }.to_string_lossy().into_owned()
 }

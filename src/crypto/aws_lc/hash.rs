@@ -49,7 +49,7 @@ enum DigestState {
     Blake2b(running::Context),
 }
 
-// SAFETY: the pointer is to a constant.
+// SAFETY: the raw pointer refers to a static digest description, which never changes.
 unsafe impl Send for DigestState {}
 // SAFETY: as above.
 unsafe impl Sync for DigestState {}
@@ -65,7 +65,7 @@ impl Clone for Context {
         let state = match &self.state {
             DigestState::Blake2b(state) => DigestState::Blake2b(state.clone()),
             DigestState::Module(from, kind) => {
-                // SAFETY: a new context, and a live one to copy.
+                // SAFETY: the target context is newly allocated, and the source context is valid.
                 let copy = unsafe {
                     let copy = Digesting(made(aws::EVP_MD_CTX_new()));
                     done(aws::EVP_MD_CTX_copy_ex(copy.get(), from.get()));
@@ -82,7 +82,7 @@ impl Context {
     pub fn new(hash: Hash) -> Self {
         let state = match kind(hash) {
             None => DigestState::Blake2b(running::Context::new(hash)),
-            // SAFETY: a new context, and a kind of digest.
+            // SAFETY: the context is newly allocated, and the digest description is static.
             Some(kind) => unsafe {
                 let context = Digesting(made(aws::EVP_MD_CTX_new()));
                 done(aws::EVP_DigestInit_ex(context.get(), kind, null_mut()));
@@ -99,7 +99,7 @@ impl Context {
     pub fn update(&mut self, data: &[u8]) {
         match &mut self.state {
             DigestState::Blake2b(state) => state.update(data),
-            // SAFETY: a live context; the length is the slice's own.
+            // SAFETY: the context is valid, and the pointer and the length come from the same slice.
             DigestState::Module(context, _) => unsafe {
                 done(aws::EVP_DigestUpdate(context.get(), data.as_ptr().cast(), data.len()));
             },
@@ -111,7 +111,7 @@ impl Context {
         assert_eq!(out.len(), self.hash.length(), "a digest's length");
         match &mut self.state {
             DigestState::Blake2b(state) => state.finish(out),
-            // SAFETY: a live context; `out` has the digest's length.
+            // SAFETY: the context is valid, and `out` has the digest's length.
             DigestState::Module(context, kind) => unsafe {
                 done(aws::EVP_DigestFinal_ex(context.get(), out.as_mut_ptr(), null_mut()));
                 done(aws::EVP_DigestInit_ex(context.get(), *kind, null_mut()));
@@ -145,7 +145,7 @@ impl Clone for Hmac {
     fn clone(&self) -> Self {
         let state = match &self.state {
             HmacState::Blake2b(state) => HmacState::Blake2b(state.clone()),
-            // SAFETY: a new context, and a live one to copy.
+            // SAFETY: the target context is newly allocated, and the source context is valid.
             HmacState::Module(from) => unsafe {
                 let copy = Authenticating(made(aws::HMAC_CTX_new()));
                 done(aws::HMAC_CTX_copy_ex(copy.get(), from.get()));
@@ -177,7 +177,7 @@ impl Hmac {
     pub fn update(&mut self, data: &[u8]) {
         match &mut self.state {
             HmacState::Blake2b(state) => state.update(data),
-            // SAFETY: a live context; the length is the slice's own.
+            // SAFETY: the context is valid, and the pointer and the length come from the same slice.
             HmacState::Module(context) => unsafe {
                 done(aws::HMAC_Update(context.get(), data.as_ptr(), data.len()));
             },
@@ -189,7 +189,7 @@ impl Hmac {
         assert_eq!(out.len(), self.hash.length(), "a MAC's length");
         match self.state {
             HmacState::Blake2b(state) => state.finish(out),
-            // SAFETY: a live context; `out` has the MAC's length.
+            // SAFETY: the context is valid, and `out` has the MAC's length.
             HmacState::Module(context) => unsafe {
                 done(aws::HMAC_Final(context.get(), out.as_mut_ptr(), null_mut()));
             },

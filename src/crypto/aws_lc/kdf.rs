@@ -7,7 +7,7 @@ use strongroom_base::error::{Error, Result};
 
 /// Returns the EVP_MD of a hash, or `None` for BLAKE2b.
 pub(super) fn kind(hash: Hash) -> Option<*const aws::EVP_MD> {
-    // SAFETY: each gives a constant.
+    // SAFETY: each function only returns a pointer to a static digest description.
     Some(unsafe {
         match hash {
             Hash::Sha1 => aws::EVP_sha1(),
@@ -31,7 +31,7 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
     let is_sha_3 = matches!(hash, Hash::Sha3_224 | Hash::Sha3_256 | Hash::Sha3_384 | Hash::Sha3_512);
     let kind = kind(hash).filter(|_| !is_sha_3).ok_or(Error::MechanismParamInvalid)?;
     let mut out = Secret::zeroed(length);
-    // SAFETY: lengths are the slices' own.
+    // SAFETY: each pointer is passed with the length of its slice.
     let code = unsafe {
         let (text, size) = (password.as_ptr().cast(), password.len());
         let (salt, salt_size) = (salt.as_ptr(), salt.len());
@@ -46,7 +46,7 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
 pub fn hkdf(hash: Hash, salt: &[u8], input: &[u8], info: &[u8], length: usize) -> Option<Result<Secret>> {
     let kind = kind(hash)?;
     let mut out = Secret::zeroed(length);
-    // SAFETY: lengths are the slices' own.
+    // SAFETY: each pointer is passed with the length of its slice.
     let code = unsafe {
         let (to, from, size) = (out.as_mut_ptr(), input.as_ptr(), input.len());
         aws::HKDF(to, length, kind, from, size, salt.as_ptr(), salt.len(), info.as_ptr(), info.len())

@@ -10,8 +10,9 @@ use std::ptr::null_mut;
 /// alignment.
 const HEADER_SIZE: usize = 16;
 
-/// AWS-LC accepts other memory functions only before its first allocation. So they are set when the library is loaded.
-/// In the `fips` build this has a priority, to come before the FIPS module's self-tests, which have none.
+/// Installs our allocator when the library is loaded, because AWS-LC accepts custom memory functions only before its
+/// first allocation. In the `fips` build this constructor has a priority, so that it runs before the FIPS module's
+/// self-tests.
 #[used]
 #[cfg_attr(feature = "fips", unsafe(link_section = ".init_array.00101"))]
 #[cfg_attr(not(feature = "fips"), unsafe(link_section = ".init_array"))]
@@ -35,7 +36,7 @@ unsafe fn write_header(start: *mut u8, layout: Layout) -> *mut c_void {
     if start.is_null() {
         return null_mut();
     }
-    // SAFETY: as long as the header at least, and aligned for it.
+    // SAFETY: the block is at least as long as the header, and is aligned for it.
     unsafe {
         start.cast::<Layout>().write(layout);
         start.add(HEADER_SIZE).cast()
@@ -48,7 +49,7 @@ unsafe fn write_header(start: *mut u8, layout: Layout) -> *mut c_void {
 /// The pointer came from `write_header`.
 unsafe fn read_header(block: *mut c_void) -> (*mut u8, Layout) {
     const { assert!(size_of::<Layout>() <= HEADER_SIZE && align_of::<Layout>() <= HEADER_SIZE) }
-    // SAFETY: the header stands before it.
+    // SAFETY: `write_header` stored the header directly before this pointer.
     unsafe {
         let start = block.cast::<u8>().sub(HEADER_SIZE);
         (start, start.cast::<Layout>().read())
@@ -62,7 +63,7 @@ unsafe extern "C" fn allocate(size: usize, _: *const c_char, _: c_int) -> *mut c
 }
 
 unsafe extern "C" fn release(block: *mut c_void, _: *const c_char, _: c_int) {
-    // SAFETY: AWS-LC gives back, once, what it got from `allocate` or `resize`, and never NULL.
+    // SAFETY: AWS-LC frees only blocks that came from `allocate` or `resize`, frees each once, and never passes NULL.
     unsafe {
         let (start, layout) = read_header(block);
         Heap.dealloc(start, layout);

@@ -43,17 +43,18 @@ impl Handle {
         Self(key)
     }
 
-    /// From a seed or an expanded key, which differ in length. AWS-LC checks an expanded key's ranges, t0 and the hash
-    /// of the public key; the FIPS module's library checks nothing.
+    /// Creates a private key from a seed or an expanded key, which are distinguished by length. For an expanded key,
+    /// AWS-LC checks the coefficient ranges, t0 and the hash of the public key. Its FIPS version performs none of these
+    /// checks.
     fn private(set: Set, bytes: &[u8]) -> Result<Self> {
-        // SAFETY: the length is the slice's own.
+        // SAFETY: the pointer and the length come from the same slice.
         let key =
             unsafe { aws::EVP_PKEY_pqdsa_new_raw_private_key(number(set), bytes.as_ptr(), bytes.len()) };
         not_null(key, Error::AttributeValueInvalid).map(Self)
     }
 
     pub(super) fn call(&self) -> Result<Call> {
-        // SAFETY: a live key, which the context holds on to.
+        // SAFETY: the key is valid, and the new context takes a reference to it.
         not_null(unsafe { aws::EVP_PKEY_CTX_new(self.get(), null_mut()) }, Error::HostMemory).map(Call)
     }
 }
@@ -93,7 +94,7 @@ impl PrivateKey {
 
     pub fn expanded(&self) -> Result<Secret> {
         let (mut out, mut length) = (Secret::zeroed(self.set.private_length()), self.set.private_length());
-        // SAFETY: a live key; `length` is the buffer's length.
+        // SAFETY: the key is valid, and `length` is the buffer's length.
         let code =
             unsafe { aws::EVP_PKEY_get_raw_private_key(self.key.get(), out.as_mut_ptr(), &mut length) };
         check(code, Error::FunctionFailed)?;
@@ -115,7 +116,7 @@ impl PrivateKey {
             return self.deterministic.get_or_try_init(again)?.sign(mu, true, signature);
         }
         let (call, mut length) = (self.key.call()?, signature.len());
-        // SAFETY: a context of a live key; lengths are the slices' own.
+        // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its slice.
         with_enough_stack(|| unsafe {
             check(aws::EVP_PKEY_sign_init(call.get()), Error::FunctionFailed)?;
             let (out, digest) = (signature.as_mut_ptr(), mu.as_ptr());
@@ -129,7 +130,7 @@ pub struct PublicKey(Handle);
 impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
-        // SAFETY: the length is the slice's own.
+        // SAFETY: the pointer and the length come from the same slice.
         let key =
             unsafe { aws::EVP_PKEY_pqdsa_new_raw_public_key(number(set), public.as_ptr(), public.len()) };
         not_null(key, Error::AttributeValueInvalid).map(|key| Self(Handle(key)))
@@ -138,7 +139,7 @@ impl PublicKey {
     /// Verifies a signature, or returns `SignatureInvalid`.
     pub fn verify(&self, mu: &Representative, signature: &[u8]) -> Result<()> {
         let call = self.0.call()?;
-        // SAFETY: a context of a live key; lengths are the slices' own.
+        // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its slice.
         with_enough_stack(|| unsafe {
             check(aws::EVP_PKEY_verify_init(call.get()), Error::FunctionFailed)?;
             let (given, length) = (signature.as_ptr(), signature.len());

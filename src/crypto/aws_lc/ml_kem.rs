@@ -16,7 +16,7 @@ fn number(set: Set) -> i32 {
     }
 }
 
-/// The private key of a seed, 64 bytes, else `AttributeValueInvalid`.
+/// Expands a 64-byte seed into a private key. Returns `AttributeValueInvalid` for any other length.
 #[cfg(feature = "fips")]
 fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
     use std::ptr::null_mut;
@@ -25,7 +25,8 @@ fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
     }
     let (mut key, mut given) = (null_mut(), seed.len());
     let (mut expanded, mut length) = (Secret::zeroed(set.private_length()), set.private_length());
-    // SAFETY: a new context, which makes a new key; lengths are the slices' own.
+    // SAFETY: the context and the generated key are newly allocated, and each pointer is passed with the length of its
+    // slice.
     unsafe {
         let context = aws::EVP_PKEY_CTX_new_id(aws::EVP_PKEY_KEM, null_mut());
         let context = Call(not_null(context, Error::HostMemory)?);
@@ -62,7 +63,7 @@ impl PrivateKey {
             return Err(Error::AttributeValueInvalid);
         }
         let public = set.embedded_public_key(expanded);
-        // SAFETY: lengths are the slices' own.
+        // SAFETY: each pointer is passed with the length of its slice.
         let key = unsafe {
             let (start, length) = (public.as_ptr(), public.len());
             let key =
@@ -71,7 +72,7 @@ impl PrivateKey {
         };
         // Checks the encodings, the hash, and an encapsulation round trip.
         #[cfg(not(feature = "fips"))]
-        // SAFETY: a live key.
+        // SAFETY: the key handle is valid.
         check(unsafe { aws::EVP_PKEY_kem_check_key(key.get()) }, Error::AttributeValueInvalid)?;
         // The FIPS module's library does not have these checks for ML-KEM.
         #[cfg(feature = "fips")]
@@ -99,7 +100,7 @@ impl PrivateKey {
         }
         let (call, mut secret, mut length) =
             (self.key.call()?, Secret::zeroed(SHARED_SECRET_LENGTH), SHARED_SECRET_LENGTH);
-        // SAFETY: a context of a live key; lengths are the buffers' own.
+        // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its buffer.
         let code = unsafe {
             let (given, size) = (ciphertext.as_ptr(), ciphertext.len());
             aws::EVP_PKEY_decapsulate(call.get(), secret.as_mut_ptr(), &mut length, given, size)
@@ -117,11 +118,11 @@ pub struct PublicKey {
 impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` for a wrong length or unreduced coefficients.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
-        // SAFETY: the length is the slice's own.
+        // SAFETY: the pointer and the length come from the same slice.
         let key = unsafe { aws::EVP_PKEY_kem_new_raw_public_key(number(set), public.as_ptr(), public.len()) };
         let key = Handle::new(not_null(key, Error::AttributeValueInvalid)?);
         #[cfg(not(feature = "fips"))]
-        // SAFETY: a context of a live key.
+        // SAFETY: the context belongs to a valid key.
         check(unsafe { aws::EVP_PKEY_public_check(key.call()?.get()) }, Error::AttributeValueInvalid)?;
         #[cfg(feature = "fips")]
         crate::portable::ml_kem::PublicKey::new(set, public)?;
@@ -138,7 +139,7 @@ impl PublicKey {
             (vec![0; self.set.ciphertext_length()], Secret::zeroed(SHARED_SECRET_LENGTH));
         let (mut length, mut size) = (ciphertext.len(), SHARED_SECRET_LENGTH);
         let call: Call = self.key.call()?;
-        // SAFETY: a context of a live key; lengths are the buffers' own.
+        // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its buffer.
         let code = unsafe {
             let (out, shared) = (ciphertext.as_mut_ptr(), secret.as_mut_ptr());
             aws::EVP_PKEY_encapsulate(call.get(), out, &mut length, shared, &mut size)

@@ -33,7 +33,7 @@ fn check(code: std::os::raw::c_int, error: Error) -> Result<()> {
     Err(error)
 }
 
-/// A handle, or `error` for NULL.
+/// Returns the handle, or `error` if the handle is NULL.
 fn not_null<T>(handle: *mut T, error: Error) -> Result<std::ptr::NonNull<T>> {
     std::ptr::NonNull::new(handle).ok_or_else(|| {
         clear_errors();
@@ -61,7 +61,7 @@ macro_rules! owned {
 
         impl Drop for $name {
             fn drop(&mut self) {
-                // SAFETY: made by AWS-LC, owned by this value alone, freed once.
+                // SAFETY: AWS-LC allocated the handle, this value is its only owner, and it is freed once.
                 unsafe { $free(self.0.as_ptr()) }
             }
         }

@@ -19,7 +19,7 @@ pub fn power(base: &[u8], exponent: &[u8], modulus: &[u8]) -> Result<Secret> {
     let (base, exponent, odd) =
         (Big::from_bytes(base)?, Big::from_bytes(exponent)?, Big::from_bytes(modulus)?);
     let (result, mut out) = (Big::from_bytes(&[])?, Secret::zeroed(modulus.len()));
-    // SAFETY: live handles; without a Montgomery context one is made and freed.
+    // SAFETY: the handles are valid. Given a NULL Montgomery context, AWS-LC creates and frees a temporary one.
     unsafe {
         let scratch = Room(not_null(aws::BN_CTX_new(), Error::HostMemory)?);
         let (to, from, by, of) = (result.get(), base.get(), exponent.get(), odd.get());

@@ -3,8 +3,8 @@
 use super::check;
 use strongroom_base::error::{Error, Result};
 
-/// Fills `out`; `RandomNoRng` when there is no randomness.
+/// Fills `out` with random bytes. Returns `RandomNoRng` if the generator fails.
 pub fn fill(out: &mut [u8]) -> Result<()> {
-    // SAFETY: the length is the slice's own.
+    // SAFETY: the pointer and the length come from the same slice.
     check(unsafe { aws_lc_sys::RAND_bytes(out.as_mut_ptr(), out.len()) }, Error::RandomNoRng)
 }

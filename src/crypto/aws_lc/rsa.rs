@@ -14,7 +14,7 @@ owned!(
     aws::RSA_free
 );
 
-// SAFETY: AWS-LC guards what an RSA changes while it is used (the blinding cache) with its own lock.
+// SAFETY: the only part of an RSA key that changes during use is the blinding cache, which AWS-LC protects with a lock.
 unsafe impl Send for Handle {}
 // SAFETY: as above.
 unsafe impl Sync for Handle {}
@@ -33,7 +33,7 @@ impl Handle {
         error: Error,
     ) -> Result<usize> {
         let mut written = 0;
-        // SAFETY: a live key; lengths are the slices' own.
+        // SAFETY: the key is valid, and each pointer is passed with the length of its slice.
         let code = unsafe {
             let (data, length) = (input.as_ptr(), input.len());
             operation(self.get(), &mut written, out.as_mut_ptr(), out.len(), data, length, padding)
@@ -66,10 +66,10 @@ impl PrivateKey {
     /// exponent.
     pub fn generate(bits: usize, public_exponent: &[u8]) -> Result<RsaParts> {
         let exponent = Big::from_bytes(public_exponent)?;
-        // SAFETY: live handles; the numbers read belong to the key and are copied.
+        // SAFETY: the handles are valid. The components belong to the key, and are copied before the key is freed.
         unsafe {
             let key = Handle(not_null(aws::RSA_new(), Error::HostMemory)?);
-            // The FIPS module's own function knows only the exponent 65537, and multiples of 128 bits.
+            // `RSA_generate_key_fips` supports only the exponent 65537, and sizes that are multiples of 128 bits.
             let fips = cfg!(feature = "fips") && public_exponent == [1, 0, 1] && bits.is_multiple_of(128);
             let mut progress: aws::BN_GENCB = std::mem::zeroed();
             aws::BN_GENCB_set(&mut progress, Some(should_continue), null_mut());
@@ -109,7 +109,7 @@ impl PrivateKey {
             Big::from_bytes(&parts.coefficient)?,
         ];
         let [n, e, d, p, q, dp, dq, qinv] = numbers.each_ref().map(Big::get);
-        // SAFETY: live numbers, which are copied.
+        // SAFETY: the BIGNUMs are valid, and AWS-LC copies them.
         unsafe {
             let made = aws::RSA_new_private_key(n, e, d, p, q, dp, dq, qinv);
             let key = Handle(not_null(made, Error::AttributeValueInvalid)?);
@@ -129,7 +129,8 @@ impl PrivateKey {
         self.length
     }
 
-    /// RSASP1/RSADP with blinding; `input` has `length` bytes and is below n (`DataInvalid`).
+    /// Performs the raw private-key operation (RSASP1/RSADP) with blinding. `input` must have `length` bytes. Returns
+    /// `DataInvalid` unless it is below the modulus.
     pub fn raw(&self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != self.length {
             return Err(Error::DataLenRange);
@@ -183,7 +184,7 @@ impl PublicKey {
     /// exponent is odd and at least 3.
     pub fn new(public: &RsaPublic) -> Result<Self> {
         let (n, e) = (Big::from_bytes(&public.modulus)?, Big::from_bytes(&public.public_exponent)?);
-        // SAFETY: live numbers, which are copied.
+        // SAFETY: the BIGNUMs are valid, and AWS-LC copies them.
         unsafe {
             let bits = aws::BN_num_bits(n.get()) as usize;
             let odd =
@@ -202,7 +203,8 @@ impl PublicKey {
         self.length
     }
 
-    /// RSAVP1/RSAEP; `input` has `length` bytes and is below n (`DataInvalid`).
+    /// Performs the raw public-key operation (RSAVP1/RSAEP). `input` must have `length` bytes. Returns `DataInvalid`
+    /// unless it is below the modulus.
     pub fn raw(&self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != self.length {
             return Err(Error::DataLenRange);
@@ -223,7 +225,8 @@ impl PublicKey {
         Ok(block)
     }
 
-    /// The data that was signed with type 1 padding, at most length - 11 bytes; errors as for `verify_pkcs1`.
+    /// Recovers the data, at most `length - 11` bytes, from a signature with PKCS#1 type 1 padding. Fails like
+    /// `verify_pkcs1`.
     pub fn recover_pkcs1(&self, signature: &[u8]) -> Result<Vec<u8>> {
         self.recover(aws::RSA_PKCS1_PADDING, signature)
     }

@@ -8,8 +8,8 @@ use hmac::digest::consts::{U20, U28, U32, U48, U64, U92, U104, U128, U208};
 use hmac::digest::{FixedOutput, FixedOutputReset, HashMarker, Output, Reset, Update};
 use zeroize::Zeroize;
 
-/// One digest: its context in AWS-LC with the name of its buffer, its three functions, and the sizes of its digest, its
-/// block and its saved state.
+/// Defines a digest type. The arguments are the AWS-LC context type and its buffer field, the init, update and final
+/// functions, and the sizes of the digest, the block and the saved state.
 macro_rules! digest {
     ($name:ident: $context:ident.$buffer:ident, $init:ident, $update:ident, $finish:ident, $output:ty, $block:ty, $saved:ty) => {
         #[derive(Clone)]
@@ -27,7 +27,7 @@ macro_rules! digest {
 
         impl Drop for $name {
             fn drop(&mut self) {
-                // As slices, which are wiped at once: an array is wiped one element after the other.
+                // Wipe the arrays as slices: `zeroize` clears a slice in one step, but an array one element at a time.
                 self.0.h.as_mut_slice().zeroize();
                 self.0.$buffer.as_mut_slice().zeroize();
             }
@@ -52,7 +52,7 @@ macro_rules! digest {
 
         impl Reset for $name {
             fn reset(&mut self) {
-                // SAFETY: as for a new one.
+                // SAFETY: the pointer refers to a whole context, and initialisation cannot fail.
                 unsafe { aws::$init(&mut self.0) };
             }
         }

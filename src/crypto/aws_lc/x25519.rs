@@ -4,10 +4,10 @@ use super::check;
 use crate::Secret;
 use strongroom_base::error::{Error, Result};
 
-/// The public key of any 32 bytes.
+/// Computes the public key. Any 32 bytes are a valid private key.
 pub fn public(private: &[u8; 32]) -> [u8; 32] {
     let mut public = [0; 32];
-    // SAFETY: 32 and 32 bytes.
+    // SAFETY: both buffers have the 32 bytes that the function requires.
     unsafe { aws_lc_sys::X25519_public_from_private(public.as_mut_ptr(), private.as_ptr()) };
     public
 }
@@ -16,7 +16,7 @@ pub fn public(private: &[u8; 32]) -> [u8; 32] {
 /// 7748 §6.1).
 pub fn agree(private: &[u8; 32], peer: &[u8; 32]) -> Result<Secret> {
     let mut shared = Secret::zeroed(32);
-    // SAFETY: three times 32 bytes.
+    // SAFETY: all three buffers have the 32 bytes that the function requires.
     let code = unsafe { aws_lc_sys::X25519(shared.as_mut_ptr(), private.as_ptr(), peer.as_ptr()) };
     check(code, Error::PublicKeyInvalid)?;
     Ok(shared)

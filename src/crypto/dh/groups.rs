@@ -43,7 +43,8 @@ const PI: &str = "\
     851df9ab48195ded7ea1b1d510bd7ee74d73faf36bc31ecfa268359046f4eb879f924009438b481c6cd7889a002ed5ee382bc9190da6\
     fc026e479558e4475677e9aa9e3050e2765694dfc81f56e880b96e7160c980dd98a573ea";
 
-/// Bits of the prime, and the numbers that RFC 7919 and RFC 3526 add.
+/// For each prime size in bits, the offset that RFC 7919 adds to the digits of e, and the one that RFC 3526 adds to
+/// those of π.
 const PRIMES: [(usize, u32, u32); 5] = [
     (2048, 560_316, 124_476),
     (3072, 2_625_351, 1_690_314),
@@ -52,7 +53,7 @@ const PRIMES: [(usize, u32, u32); 5] = [
     (8192, 10_965_728, 4_743_158),
 ];
 
-/// A prime by its length in bits, of RFC 7919 or of RFC 3526: big-endian.
+/// Constructs the big-endian prime of `bits` bits from the digits of e or π and the RFC's offset.
 fn prime(bits: usize, digits: &str, added: u32) -> Vec<u8> {
     let byte = |pair: &[u8]| pair.iter().fold(0, |byte, digit| byte << 4 | hex_digit_value(*digit));
     let mut prime = vec![0xff; bits / 8];

@@ -42,7 +42,7 @@ const FALLBACK_OFFSET: usize = PAGE / 2;
 /// The size of the emergency reserve: one segment per arena. It is never written, so it uses only address space.
 const RESERVE_SIZE: usize = ARENA_COUNT * SEGMENT_SIZE;
 
-/// The reserve; null while there is none.
+/// The address of the emergency reserve, or null while there is no reserve.
 static RESERVED: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 
 static ALL_ARENAS: [Arena; ARENA_COUNT] = {
@@ -114,7 +114,7 @@ unsafe impl dlmalloc::Allocator for Segments {
         unsafe {
             match (*head).mapped {
                 true => libc::munmap(head.cast(), SEGMENT_SIZE) == 0,
-                // From the C library, which is rare: dlmalloc keeps the segment and uses it again.
+                // This segment came from the C library, which is rare. It is not freed: dlmalloc keeps it for reuse.
                 false => false,
             }
         }
@@ -163,7 +163,7 @@ fn map(length: usize) -> *mut u8 {
 
 fn map_once(length: usize) -> *mut u8 {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: an anonymous mapping at an address of the kernel's choice; the advice touches it alone.
+    // SAFETY: the kernel chooses the address of the anonymous mapping, and `madvise` affects only that mapping.
     unsafe {
         let start = libc::mmap(null_mut(), length, protection, flags, -1, 0);
         if start == libc::MAP_FAILED {
@@ -175,7 +175,7 @@ fn map_once(length: usize) -> *mut u8 {
 }
 
 fn unmap_reserve(start: *mut u8) {
-    // SAFETY: a mapping that `make_reserve` made, and that only the caller has.
+    // SAFETY: `make_reserve` created this mapping, and the caller is its only owner.
     unsafe { libc::munmap(start.cast(), RESERVE_SIZE) };
 }
 
@@ -222,7 +222,7 @@ pub fn check_allocation(length: usize) -> Result<()> {
         if start.is_null() {
             return Err(Error::HostMemory);
         }
-        // SAFETY: the mapping that was made just now.
+        // SAFETY: the mapping was created just above with this length, and nothing uses it.
         unsafe { libc::munmap(start.cast(), length) };
         return Ok(());
     }
@@ -251,12 +251,14 @@ pub fn try_zeroed_vec(length: usize) -> Result<Vec<u8>> {
 
 /// As `map`, aligned to its length, which is a power of two.
 fn map_aligned(length: usize) -> *mut u8 {
-    // The kernel mostly puts a mapping right below the last one, so all but the first are aligned at once.
+    // The kernel usually places a mapping directly below the previous one. So after one aligned mapping, the following
+    // ones are usually aligned on the first try.
     let start = map(length);
     if start.is_null() || start.addr().is_multiple_of(length) {
         return start;
     }
-    // SAFETY: unmaps a mapping made here, and then the parts of a longer one that are not needed.
+    // SAFETY: only mappings created in this function are unmapped: first the misaligned one, then the unused ends of
+    // the larger one.
     unsafe {
         libc::munmap(start.cast(), length);
         let start = map(2 * length);
@@ -358,7 +360,7 @@ unsafe impl GlobalAlloc for Heap {
         if layout.size() > MAX_ARENA_BLOCK {
             start = Heap::alloc_large(size);
         } else {
-            // SAFETY: any size and a power of two.
+            // SAFETY: dlmalloc accepts any size, and the alignment is a power of two.
             start = unsafe { arena().malloc(size, align) };
             if start.is_null() {
                 start = Heap::alloc_from_any_arena(size, align);

@@ -170,7 +170,7 @@ pub struct BlockCipher {
     schedule: Schedule,
     direction: Direction,
     chain: Chain,
-    /// Bytes a CTR may still process before its counter would wrap.
+    /// In CTR mode, the number of bytes that can still be processed before the counter wraps.
     remaining: u128,
 }
 

@@ -4,7 +4,7 @@ use chacha20poly1305::aead::{AeadInOut, KeyInit, inout::InOutBuf};
 use chacha20poly1305::{ChaCha20Poly1305, Tag};
 use strongroom_base::error::{Error, Result};
 
-/// Bytes of a tag.
+/// The length of the authentication tag in bytes.
 pub const TAG: usize = 16;
 
 /// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of [`TAG`] bytes.

@@ -80,7 +80,7 @@ macro_rules! curves {
                 }
             }
 
-            /// Uncompressed (0x04 || x || y).
+            /// Returns the uncompressed point (0x04 || x || y).
             pub fn point(&self) -> Vec<u8> {
                 match self {
                     $($(#[$when])* Self::$name(_, key) => key.to_sec1_point(false).as_bytes().to_vec(),)*
@@ -153,7 +153,8 @@ fn pad_scalar(curve: Curve, scalar: &[u8]) -> Result<Secret> {
     Ok(out)
 }
 
-/// The crates refuse a prehash shorter than half the field. Zeros on the left do not change its value as a number.
+/// Pads or truncates a digest to the field length. RustCrypto rejects a digest shorter than half the field, so a short
+/// one is left-padded with zeros, which preserves its value.
 fn normalize_prehash(prehash: &[u8], curve: Curve) -> std::borrow::Cow<'_, [u8]> {
     let length = curve.field_length();
     if prehash.len() >= length {
@@ -164,7 +165,8 @@ fn normalize_prehash(prehash: &[u8], curve: Curve) -> std::borrow::Cow<'_, [u8]>
     padded.into()
 }
 
-/// As many of the leftmost bits as the order has, as a number: P-521's 66 bytes are seven bits too many.
+/// Truncates a digest to the bit length of the group order, keeping the leftmost bits. This matters for P-521, where 66
+/// bytes are seven bits too many.
 fn leftmost_bits(prehash: &[u8], curve: Curve) -> Vec<u8> {
     let shift = 8 * prehash.len() as u32 - curve.bits();
     let mut carry = 0u16;

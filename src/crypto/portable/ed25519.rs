@@ -1,4 +1,5 @@
-//! Ed25519 and Ed25519ph (RFC 8032). The crate has no Ed25519ctx: `MechanismParamInvalid`.
+//! Ed25519 and Ed25519ph (RFC 8032) through `ed25519-dalek`. That crate lacks Ed25519ctx, which therefore returns
+//! `MechanismParamInvalid`.
 
 use crate::{EdScheme, Secret};
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
@@ -16,7 +17,7 @@ impl PrivateKey {
         super::random::fill(&mut seed)?;
         Ok(seed)
     }
-    /// From the 32-byte seed; another length is `AttributeValueInvalid`.
+    /// Creates a key from a 32-byte seed. Returns `AttributeValueInvalid` for any other length.
     pub fn new(seed: &[u8]) -> Result<Self> {
         let seed: &[u8; 32] = seed.try_into().map_err(|_| Error::AttributeValueInvalid)?;
         Ok(Self(SigningKey::from_bytes(seed)))
@@ -54,7 +55,7 @@ impl PublicKey {
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<()> {
         self.verify_as(&EdScheme::Pure, message, signature)
     }
-    /// As [`PublicKey::verify`].
+    /// Verifies a signature under the given scheme, with the same errors as [`PublicKey::verify`].
     pub fn verify_as(&self, scheme: &EdScheme, message: &[u8], signature: &[u8]) -> Result<()> {
         let signature = Signature::from_slice(signature).map_err(|_| Error::SignatureLenRange)?;
         match scheme {

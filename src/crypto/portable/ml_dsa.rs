@@ -21,7 +21,7 @@ trait DynVerifyingKey: Send + Sync {
 
 impl<P: MlDsaParams + Send + Sync> DynSigningKey for ExpandedSigningKey<P> {
     fn expanded(&self) -> Secret {
-        #[allow(deprecated)] // The form that PKCS#11 stores.
+        #[allow(deprecated)] // PKCS#11 stores the expanded form.
         let bytes = zeroize::Zeroizing::new(self.to_expanded());
         Secret::from(&bytes[..])
     }
@@ -51,20 +51,20 @@ fn from_seed<P: MlDsaParams + Send + Sync + 'static>(seed: &[u8; SEED]) -> Box<d
     Box::new(ExpandedSigningKey::<P>::from_seed(&(*seed).into()))
 }
 
-/// `None` for a wrong length.
+/// Decodes an expanded private key. Returns `None` if it has the wrong length.
 fn from_expanded<P: MlDsaParams + Send + Sync + 'static>(expanded: &[u8]) -> Option<Box<dyn DynSigningKey>> {
     let expanded = expanded.try_into().ok()?;
-    #[allow(deprecated)] // The form that PKCS#11 stores. It panics on no key whose ranges were checked.
+    #[allow(deprecated)] // PKCS#11 stores the expanded form. This cannot panic once the ranges are checked.
     Some(Box::new(ExpandedSigningKey::<P>::from_expanded(expanded)))
 }
 
-/// `None` for a wrong length.
+/// Decodes a public key. Returns `None` if it has the wrong length.
 fn verifying<P: MlDsaParams + Send + Sync + 'static>(public: &[u8]) -> Option<Box<dyn DynVerifyingKey>> {
     Some(Box::new(VerifyingKey::<P>::decode(public.try_into().ok()?)))
 }
 
-/// Whether the short vectors of an expanded key, packed after rho, K and tr, are within the set's η: they
-/// are stored as η minus the coefficient, in three bits or four.
+/// Checks that all coefficients of s1 and s2 in an expanded key lie within ±η. They follow rho, K and tr, and each is
+/// stored as η minus the coefficient, in three or four bits.
 fn in_range(set: Set, expanded: &[u8]) -> bool {
     let (bits, max, polynomials) = match set {
         Set::MlDsa44 => (3, 4, 4 + 4),
@@ -106,7 +106,8 @@ impl PrivateKey {
         if whole { Ok(key) } else { Err(Error::AttributeValueInvalid) }
     }
 
-    /// From an expanded key that is known to be good; wrong lengths are `AttributeValueInvalid`.
+    /// Loads an expanded key that has already been validated. Returns `AttributeValueInvalid` if it has the wrong
+    /// length.
     pub fn from_checked(set: Set, expanded: &[u8]) -> Result<Self> {
         let key = with_enough_stack(|| match set {
             Set::MlDsa44 => from_expanded::<MlDsa44>(expanded),

@@ -2,7 +2,7 @@
 
 use crate::Secret;
 use crate::ml_kem::{SEED, Set};
-#[allow(deprecated)] // The form that PKCS#11 stores.
+#[allow(deprecated)] // PKCS#11 stores the expanded form.
 use ml_kem::ExpandedKeyEncoding;
 use ml_kem::{B32, Decapsulate, DecapsulationKey, EncapsulationKey, KeyExport};
 use ml_kem::{MlKem512, MlKem768, MlKem1024};
@@ -13,7 +13,7 @@ use zeroize::{Zeroize, Zeroizing};
 trait Decapsulates: Send + Sync {
     fn expanded(&self) -> Secret;
     fn public(&self) -> Vec<u8>;
-    /// `None` for a wrong length.
+    /// Returns the shared secret, or `None` if the ciphertext has the wrong length.
     fn decapsulate(&self, ciphertext: &[u8]) -> Option<Secret>;
 }
 
@@ -57,7 +57,8 @@ macro_rules! sets {
             match set { $(Set::$set => Box::new(DecapsulationKey::<$set>::from_seed((*seed).into())),)* }
         }
 
-        /// `None` for a wrong length, numbers that are not reduced, or another public key's hash.
+        /// Decodes an expanded key. Returns `None` for a wrong length, unreduced coefficients, or a hash that does not
+        /// match the embedded public key.
         #[allow(deprecated)] // As above.
         fn from_expanded(set: Set, expanded: &[u8]) -> Option<Box<dyn Decapsulates>> {
             Some(match set {

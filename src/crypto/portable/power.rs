@@ -19,6 +19,6 @@ pub fn power(base: &[u8], exponent: &[u8], modulus: &[u8]) -> Result<Secret> {
     exponent.zeroize();
     let bytes = Secret::from(result.to_be_bytes().into_vec());
     result.zeroize();
-    // Its limbs may be longer than the modulus.
+    // The result is rounded up to whole limbs, so drop the leading bytes beyond the modulus's length.
     Ok(Secret::from(&bytes[bytes.len() - modulus.len()..]))
 }

@@ -105,7 +105,8 @@ impl PrivateKey {
         self.length
     }
 
-    /// RSASP1/RSADP with blinding; `input` has `length` bytes and is below n (`DataInvalid`).
+    /// Performs the raw private-key operation (RSASP1/RSADP) with blinding. `input` must have `length` bytes. Returns
+    /// `DataInvalid` unless it is below the modulus.
     pub fn raw(&self, input: &[u8], out: &mut [u8]) -> Result<()> {
         let input = parse_block(input, &self.key, self.length)?;
         let output = rsa_decrypt_and_check(&self.key, Some(&mut getrandom::SysRng), &input)
@@ -165,7 +166,8 @@ impl PublicKey {
         self.length
     }
 
-    /// RSAVP1/RSAEP; `input` has `length` bytes and is below n (`DataInvalid`).
+    /// Performs the raw public-key operation (RSAVP1/RSAEP). `input` must have `length` bytes. Returns `DataInvalid`
+    /// unless it is below the modulus.
     pub fn raw(&self, input: &[u8], out: &mut [u8]) -> Result<()> {
         let input = parse_block(input, &self.key, self.length)?;
         write(&rsa_encrypt(&self.key, &input).map_err(|e| Error::FunctionFailed.because(e))?, out)
@@ -181,7 +183,8 @@ impl PublicKey {
         Ok(block)
     }
 
-    /// The data that was signed with type 1 padding, at most length - 11 bytes; errors as for `verify_pkcs1`.
+    /// Recovers the data, at most `length - 11` bytes, from a signature with PKCS#1 type 1 padding. Fails like
+    /// `verify_pkcs1`.
     pub fn recover_pkcs1(&self, signature: &[u8]) -> Result<Vec<u8>> {
         let block = self.recover(signature)?;
         pkcs1::unpad_type_1(&block).map(<[u8]>::to_vec).ok_or(Error::SignatureInvalid)

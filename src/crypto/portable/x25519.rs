@@ -6,7 +6,7 @@ use subtle::ConstantTimeEq;
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 use zeroize::Zeroizing;
 
-/// The public key of any 32 bytes.
+/// Computes the public key. Any 32 bytes are a valid private key.
 pub fn public(private: &[u8; 32]) -> [u8; 32] {
     x25519(*private, X25519_BASEPOINT_BYTES)
 }

@@ -14,7 +14,7 @@ use strongroom_base::error::{Error, Result};
 const ROUNDS: FipsOptions = FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
 const ROUNDS_FOR_FACTORS: FipsOptions = FipsOptions::with_mr_iterations(64).with_trial_division_test();
 
-/// Bits of the prime factors (FIPS 186-5, table A.1).
+/// Returns the size in bits of the auxiliary primes for a modulus size (FIPS 186-5, table A.1).
 fn factor_bits(modulus_bits: u32) -> u32 {
     match modulus_bits {
         4096.. => 201,
@@ -78,13 +78,13 @@ impl Prime {
         let inverse = factors[0].invert_odd_mod(&odd).into_option().ok_or(Error::FunctionFailed)?;
         let twice = below.shl(1);
         let step = twice.wrapping_mul(&above);
-        // 1 modulo twice the first factor, -1 modulo the second.
+        // The residue is congruent to 1 modulo twice the first factor, and to -1 modulo the second factor.
         let residue =
             twice.wrapping_mul(above.wrapping_sub(inverse.resize_unchecked(bits))).wrapping_add(&one);
         let modulus = NonZero::new(step.clone()).into_option().ok_or(Error::GeneralError)?;
         loop {
             let start = random(bits)?;
-            // At least 2^bits times the square root of one half, so that the product of two primes has all its bits.
+            // Require start >= 2^bits / sqrt(2), so that the product of two such primes has exactly 2 * bits bits.
             if start.concatenating_square().bit_width() < 2 * bits {
                 continue;
             }
@@ -103,7 +103,8 @@ fn are_far_apart(a: &BoxedUint, b: &BoxedUint) -> bool {
     difference.bit_width() > a.bits_precision() - 100
 }
 
-/// A new key of `bits` (a multiple of 256 from 2048) and an odd exponent over 2^16; the caller checked both.
+/// Generates an RSA key. The caller has checked that `bits` is a multiple of 256 and at least 2048, and that the
+/// exponent is odd and above 2^16.
 pub fn generate(bits: usize, public_exponent: &[u8]) -> Result<RsaParts> {
     let (half, exponent) = (bits as u32 / 2, number(public_exponent));
     let wide = exponent.clone().resize_unchecked(half);

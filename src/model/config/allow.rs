@@ -88,7 +88,8 @@ impl AllowSwitch {
     }
 }
 
-/// The switches that are on, and `approved_only`, which is needed in the same places.
+/// The set of enabled `[slot.allow]` switches. It also carries the `approved_only` flag, because the same code checks
+/// both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AllowedSwitches(u32);
 
@@ -129,14 +130,14 @@ impl AllowedSwitches {
         self.switches().map(AllowSwitch::name).collect::<Vec<_>>().join(" ")
     }
 
-    /// The names of the switches that are on, and `approved_only` if it is, as the audit log has them.
+    /// Returns the names of the enabled switches for the audit log, preceded by `approved_only` if that is set.
     pub fn rules(self) -> String {
         let approved = self.is_approved_only().then_some("approved_only");
         approved.into_iter().chain(self.switches().map(AllowSwitch::name)).collect::<Vec<_>>().join(" ")
     }
 }
 
-/// `[slot.allow]` as it stands in the file.
+/// The `[slot.allow]` table as parsed from the file, before validation.
 #[derive(Default, Deserialize, PartialEq)]
 #[serde(transparent)]
 pub(super) struct FileAllow(BTreeMap<String, bool>);

@@ -249,11 +249,12 @@ impl FileSeal {
     }
 }
 
-/// The number of remote slots that a session handle can encode.
+/// The maximum number of remote slots. It is limited because a session handle must encode its slot.
 const MAX_REMOTE_SLOTS: usize = 100;
 
 impl FileSlot {
-    /// The slot, if its token is at a service. Everything else about the token is configured there.
+    /// Returns the slot's configuration if it is a remote slot, or `None` if it is local. A remote slot accepts no
+    /// token options, because the server configures the token.
     fn remote(&self, position: usize, directory: &Path) -> ConfigResult<Option<RemoteSlot>> {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {

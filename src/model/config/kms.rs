@@ -13,18 +13,21 @@ use std::path::{Path, PathBuf};
 pub struct KmsConfig {
     /// `address`: where KMS connects. Default `0.0.0.0:443`.
     pub address: SocketAddr,
-    /// `certificate`: the server's certificate and those between it and its CA, as PEM. It is read again when it changes.
+    /// `certificate`: the server's certificate and any intermediate certificates, as PEM. The file is reloaded when it
+    /// changes.
     pub certificate: Option<PathBuf>,
     /// `private_key`: the certificate's key, as PEM.
     pub private_key: Option<PathBuf>,
-    /// `client_ca`: CAs of the client certificates that are asked for, as PEM. Absent: none is asked for.
+    /// `client_ca`: the CAs that client certificates are verified against, as PEM. If absent, no client certificate is
+    /// requested.
     pub client_ca: Option<PathBuf>,
     /// `client_name`: the name that a client certificate must have (CN or DNS name), or a list of them. Absent: any name.
     pub client_names: Vec<String>,
     /// `metrics`: the address that serves OpenMetrics. It must be a loopback address unless `metrics_from_network` is true.
     /// Absent: none.
     pub metrics: Option<SocketAddr>,
-    /// `[[kms.user]]`: whose key stores are served. None: those of the user who starts it.
+    /// `[[kms.user]]`: the users whose key stores are served. If empty, the proxy serves the key stores of the user who
+    /// starts it.
     pub users: Vec<KmsUser>,
     /// `[[kms.allow]]`: which callers of KMS may use a key. If empty, any caller that KMS authorises.
     pub allowed: Vec<KmsAccessRule>,
@@ -46,9 +49,9 @@ pub struct KmsUser {
 pub struct KmsAccessRule {
     /// `store`: the key store's name.
     store: String,
-    /// `key`: the key's id there. Absent: every key of the store.
+    /// `key`: the ID of a key in that store. If absent, the rule applies to every key of the store.
     key: Option<String>,
-    /// `principals`: ARNs of the callers, as KMS sends them. A `*` at the end stands for any rest.
+    /// `principals`: the ARNs of the permitted callers, as KMS sends them. A trailing `*` matches any suffix.
     principals: Vec<String>,
 }
 
@@ -66,7 +69,7 @@ impl KmsAccessRule {
     }
 }
 
-/// Whether a caller of KMS may use a key. Each entry about the key must name them.
+/// Returns whether a KMS principal may use a key. Every rule that applies to the key must list the principal.
 pub fn may_use(allowed: &[KmsAccessRule], (store, key): (&str, &str), principal: &str) -> bool {
     allowed.iter().filter(|one| one.is_for(store, key)).all(|one| one.matches_principal(principal))
 }

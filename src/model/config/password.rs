@@ -2,8 +2,8 @@
 
 use super::text;
 
-/// The password in a file, without the line ends after it. Like every text file it may have a byte-order mark, or be in UTF-16.
-/// Bytes that are not text are the password as they are.
+/// Extracts the password from a file's contents, and strips trailing line endings. The file may have a byte-order mark
+/// or be in UTF-16. Contents that are not valid text are used as raw bytes.
 pub fn parse_password_file(bytes: Vec<u8>) -> Vec<u8> {
     // UTF-16 has a zero in each ASCII character.
     let is_encoded = bytes.starts_with(b"\xef\xbb\xbf") || bytes.contains(&0);

@@ -29,8 +29,8 @@ fn find_default() -> Option<PathBuf> {
 
 static DISTRUSTED: AtomicBool = AtomicBool::new(false);
 
-/// Ignores the environment from now on. For a program with more rights than the user who started it (set-user-ID,
-/// file capabilities): this user could make it open files through the environment.
+/// Ignores environment variables from now on. A privileged program (set-user-ID, file capabilities) needs this, because
+/// the user who started it could otherwise use the variables to make it open arbitrary files.
 pub fn distrust_environment() {
     DISTRUSTED.store(true, Ordering::Relaxed);
 }

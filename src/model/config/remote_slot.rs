@@ -15,7 +15,7 @@ pub enum Address {
 }
 
 impl Address {
-    /// `None` unless the text is `HOST:PORT`. An IPv6 address stands in brackets.
+    /// Parses `HOST:PORT`, with an IPv6 address in brackets. Returns `None` for any other text.
     pub fn tls(text: &str) -> Option<Address> {
         let (host, port) = text.rsplit_once(':')?;
         let is_name =
@@ -25,7 +25,7 @@ impl Address {
         is_right.then(|| Address::Tls(text.to_owned()))
     }
 
-    /// `HOST:PORT`, unless this is a socket.
+    /// Returns `HOST:PORT`, or `None` for a Unix socket.
     pub fn host(&self) -> Option<&str> {
         match self {
             Address::Unix(_) => None,
@@ -33,7 +33,7 @@ impl Address {
         }
     }
 
-    /// The address as a configuration has it.
+    /// Formats the address as in the configuration file, with its `unix:` or `tls:` prefix.
     pub fn with_scheme(&self) -> String {
         match self {
             Address::Unix(_) => format!("unix:{self}"),
@@ -51,7 +51,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// A slot whose token is at a service: a `[[slot]]` of the configuration with `service`.
+/// A remote slot, whose token is accessed through a service: a `[[slot]]` with the option `service`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteSlot {
     /// `id`: the slot number that programs see.
@@ -60,9 +60,10 @@ pub struct RemoteSlot {
     pub service: Vec<Address>,
     /// `service_account`: the Unix account that a socket's service runs as, by name or number. Absent: any.
     pub account: Option<String>,
-    /// `service_identity`: the file that `strongroom enroll` wrote. Slots at hosts have one, and slots at sockets none.
+    /// `service_identity`: the identity file that `strongroom enroll` wrote. It is required for TLS, and absent for a
+    /// Unix socket.
     pub identity: Option<PathBuf>,
-    /// `service_slot`: the slot ID at the service. Default 0.
+    /// `service_slot`: the slot's ID on the server. Default 0.
     pub service_slot: u64,
 }
 

@@ -16,7 +16,7 @@ pub struct ServiceConfig {
     pub socket: PathBuf,
     /// `listen`: the address and port at which clients on other machines connect. Absent: none.
     pub listen: Option<SocketAddr>,
-    /// `connections`: how many there may be at once, 1..=100000. Default 1000.
+    /// `connections`: the maximum number of concurrent connections, 1..=100000. Default 1000.
     pub connections: u32,
     /// `request_mib`: the longest request, in MiB, 1..=1024. Default 16.
     pub request_mib: u32,
@@ -28,7 +28,8 @@ pub struct ServiceConfig {
     /// `metrics`: the address at which the service serves its metrics (OpenMetrics). It must be a loopback address unless
     /// `metrics_from_network` is true. Absent: none.
     pub metrics: Option<SocketAddr>,
-    /// `[[service.client]]`: who may connect to the socket. None: whoever can open the socket.
+    /// `[[service.client]]`: the Unix accounts that may connect to the socket. If empty, anyone who can open the socket
+    /// may connect.
     pub clients: Vec<ClientConfig>,
 }
 
@@ -38,7 +39,8 @@ pub struct ServiceConfig {
 pub struct ClientConfig {
     /// `account`: the Unix account that the client runs as, by name or number.
     pub account: String,
-    /// `users`: the token's users whom it may log in as. A PIN without a name is the first one's. Absent: anybody.
+    /// `users`: the token users that this client may log in as. A PIN without a user name logs in the first of them. If
+    /// absent, any user is allowed.
     #[serde(default)]
     pub users: Vec<String>,
 }
@@ -59,7 +61,7 @@ impl Default for ServiceConfig {
     }
 }
 
-/// A slot's `service`, as it is written.
+/// A slot's `service` option as written in the file: one address or a list.
 #[derive(Clone, Deserialize, PartialEq)]
 #[serde(untagged, expecting = "an address, or a list of addresses")]
 pub(super) enum Addresses {

@@ -41,7 +41,7 @@ fn exactly_one_seal_source_is_accepted() {
     assert_eq!(seal("key_file = 'k'"), Ok(SealConfig::KeyFile("/base/k".into())));
     let file = PassphraseSource::File("/base/p".into());
     assert_eq!(seal("passphrase_file = 'p'"), Ok(SealConfig::Passphrase(file)));
-    // Whatever `systemd-creds` takes as a name.
+    // Any name that `systemd-creds` accepts is valid.
     for name in ["token.seal", ".my key", "100%"] {
         let credential = SealConfig::credential(name).expect("a name");
         assert_eq!(seal(&format!("credential = '{name}'")), Ok(credential));

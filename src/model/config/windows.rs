@@ -23,8 +23,8 @@ pub fn machine_config_path() -> Option<PathBuf> {
     config_path_under("ProgramData")
 }
 
-/// The file to read, if there is one. As a last resort that is a file to which this account is denied access, so that the caller
-/// reports the denial and not a missing configuration.
+/// Returns the configuration file to read, if any. If no file is accessible, returns one to which access is denied, so
+/// that the caller reports the denial rather than a missing configuration.
 pub fn find() -> Option<PathBuf> {
     let is_denied = |file: &PathBuf| file.metadata().is_err_and(|error| is_access_denied(&error));
     find_accessible()
@@ -49,8 +49,8 @@ pub fn password_file(configuration: &Path) -> PathBuf {
     configuration.with_file_name("password")
 }
 
-/// The PIN in a password file: `NAME:PASSWORD`, or a password alone. `None` if there is no such file. An empty file is an error,
-/// so that it costs no login attempt.
+/// Reads the PIN from a password file, which contains `NAME:PASSWORD` or only a password. Returns `None` if the file
+/// does not exist. An empty password is an error, so that it does not use up a login attempt.
 pub fn read_pin(file: &Path) -> io::Result<Option<String>> {
     let pin = match read_text(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

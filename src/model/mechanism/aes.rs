@@ -46,7 +46,8 @@ fn ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Tr
     Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
-/// RFC 3394 (`padded` false) or RFC 5649, with the standard's initial value only.
+/// Starts AES key wrap as a cipher: RFC 5649 if `padded`, otherwise RFC 3394. Only the default initial value is
+/// accepted.
 fn key_wrap(
     key: Arc<Key>,
     params: &Params,
@@ -111,8 +112,9 @@ pub(super) fn wrap_padded(key: Arc<Key>, params: Params, direction: Direction) -
     key_wrap(key, &params, true, direction)
 }
 
-/// RFC 3394 over data with PKCS#7 padding: 1 to 8 bytes, up to a multiple of 8. Unwrapped data is authentic, so a
-/// padding error reveals nothing. `max_padding` is the longest padding that unwrapping accepts.
+/// Starts RFC 3394 key wrap with PKCS#7 padding, which adds 1 to 8 bytes to reach a multiple of 8. Unwrapping
+/// authenticates the data before the padding is checked, so there is no padding oracle. `max_padding` is the longest
+/// padding that unwrapping accepts.
 fn key_wrap_pkcs7(
     key: Arc<Key>,
     params: &Params,
@@ -170,7 +172,7 @@ pub(super) fn wrap_pkcs5_cloudhsm(
     key_wrap_pkcs7(key, &params, direction, 16)
 }
 
-/// A row of a cipher that may also wrap keys.
+/// Defines the mechanism table row for a cipher that can also wrap keys.
 macro_rules! wrapping {
     ($id:ident, $shape:expr, $approved:expr, $cipher:ident $(, $field:ident: $value:expr)*) => {
         wrapping!($id, $shape, $approved, $cipher, $cipher $(, $field: $value)*)

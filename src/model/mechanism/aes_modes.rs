@@ -99,7 +99,8 @@ pub const ROWS: &[Mechanism] = &[
     unwrap: |key, params, wrapped| {
         run(aes_ccm(Arc::clone(key), params, Direction::Decrypt, true)?, wrapped)
     }),
-    // GMAC is approved under nonces that the token makes; here the caller chooses them.
+    // FIPS approves GMAC only with nonces that the token generates. Here the caller chooses the nonce, so it is not
+    // approved.
     row!(CKM_AES_GMAC, ParamShape::Gcm, KEYS, SIZES, false,
         sign: gmac,
         verify: |key, params| Ok(Box::new(MacVerify(gmac(key, params)?)))),

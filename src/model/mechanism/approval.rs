@@ -34,7 +34,7 @@ type Verdict = Result<(), Unapproved>;
 /// An operation to check for approval (a "service" in FIPS 140-3).
 pub struct FipsService<'a> {
     pub mechanism: &'a Mechanism,
-    /// The CKA_ flag that its key needs; 0 without a key.
+    /// The usage attribute that the key must have, such as CKA_SIGN; 0 if the operation has no key.
     pub usage: u64,
     pub params: &'a Params,
     pub key: Option<&'a Key>,
@@ -49,7 +49,7 @@ impl FipsService<'_> {
         if let Some(key) = self.key {
             self.check_key(key)?;
         }
-        // The secret that two keys agree on is only for a KDF (SP 800-56A §5.8).
+        // A raw shared secret from key agreement may be used only as input to a KDF (SP 800-56A §5.8).
         let raw = match self.params {
             Params::Ecdh { kdf, .. } => kdf.is_none(),
             _ => self.mechanism.id == CKM_DH_PKCS_DERIVE,
@@ -61,7 +61,7 @@ impl FipsService<'_> {
         Ok(())
     }
 
-    /// Checks the key, and what depends on it.
+    /// Checks the key's type and strength, and the parameter rules that depend on the key.
     fn check_key(&self, key: &Key) -> Verdict {
         check_key_type(key.object()).map_err(|reason| Unapproved(Error::KeyFunctionNotPermitted, reason))?;
         let bits = strength::bits(key);
@@ -128,7 +128,7 @@ fn is_approved_kdf_hash(hash: Hash) -> bool {
     hash.is_nist() || hash == Hash::Sha1
 }
 
-/// SP 800-135 §4.2.2.
+/// Returns whether the hash is approved for the TLS 1.2 KDF (SP 800-135 §4.2.2).
 fn is_approved_tls_hash(hash: Hash) -> bool {
     matches!(hash, Hash::Sha256 | Hash::Sha384 | Hash::Sha512)
 }
@@ -147,7 +147,7 @@ fn check_params(params: &Params, usage: u64) -> Verdict {
         Params::Oaep { hash, mgf, .. } | Params::RsaAes { hash, mgf, .. } => {
             (is_approved_kdf_hash(*hash) && is_approved_kdf_hash(*mgf), "this hash is not approved")
         }
-        // IG C.H: the module must make the nonce.
+        // FIPS 140-3 IG C.H requires that the module generates the nonce for an encryption.
         Params::Gcm { iv, .. } if new && !iv.is_empty() && !iv.is_generated() => (
             false,
             "the token must generate AES-GCM nonces: pass an IV of 12 zero bytes, or use the message-based \
@@ -166,7 +166,7 @@ fn check_params(params: &Params, usage: u64) -> Verdict {
             Prf::Hmac(hash) => (is_approved_kdf_hash(hash), "this hash is not approved"),
             _ => return Ok(()),
         },
-        // SP 800-135 §4.1 has IKE only with HMAC.
+        // SP 800-135 §4.1 approves IKE key derivation only with HMAC.
         Params::Ike(ike) => match ike.prf {
             Prf::Hmac(hash) => (is_approved_kdf_hash(hash), "this hash is not approved"),
             _ => (false, "IKE key derivation must use HMAC"),
@@ -185,7 +185,7 @@ fn check_params(params: &Params, usage: u64) -> Verdict {
     if right { Ok(()) } else { Err(Unapproved(Error::MechanismParamInvalid, reason)) }
 }
 
-/// The reason why a key of this type is never approved, whatever its use.
+/// Checks that the key's type and curve are approved for any use at all. The error is the reason.
 fn check_key_type(object: &Object) -> Result<(), &'static str> {
     let right = match object.key_type() {
         Some(CKK_EC) => {
@@ -196,7 +196,7 @@ fn check_key_type(object: &Object) -> Result<(), &'static str> {
             let curve = super::edwards::curve(object);
             curve.is_ok_and(|curve| !strongroom_crypto::IS_FIPS_BUILD || curve == Edwards::Ed25519)
         }
-        // The module has only XTS with AES-256: two keys, 64 bytes.
+        // The FIPS module supports XTS only with AES-256, whose double-length key has 64 bytes.
         Some(CKK_AES_XTS) => !strongroom_crypto::IS_FIPS_BUILD || key::size(object) == 64,
         Some(CKK_SLH_DSA | CKK_HSS) => !strongroom_crypto::IS_FIPS_BUILD,
         Some(CKK_RSA | CKK_DH | CKK_ML_DSA | CKK_ML_KEM | CKK_AES | CKK_GENERIC_SECRET | CKK_HKDF) => true,
@@ -208,7 +208,8 @@ fn check_key_type(object: &Object) -> Result<(), &'static str> {
     if right { Ok(()) } else { Err("the key type is not FIPS-approved") }
 }
 
-/// Whether an object may be created. Public keys may be as weak as the old signatures that they verify.
+/// Checks that a new object is approved. Public keys need only the legacy strength, because they may be needed to
+/// verify old signatures.
 pub fn object(object: &Object) -> Verdict {
     if object.key_type().is_none() {
         return Ok(());

@@ -44,7 +44,8 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> BufferedBlockCiph
         self.iv.is_some() && self.direction == Direction::Decrypt
     }
 
-    /// Appends bytes to the buffer. They fit, because all others are processed at once (`output_length`).
+    /// Appends bytes to the buffer. They always fit, because the caller processes whole blocks immediately (see
+    /// `output_length`) and buffers only the remainder.
     fn append_to_buffer(&mut self, bytes: &[u8]) {
         self.buffer[self.buffered..self.buffered + bytes.len()].copy_from_slice(bytes);
         self.buffered += bytes.len();

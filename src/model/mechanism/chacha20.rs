@@ -23,7 +23,7 @@ fn stream(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
-/// ChaCha20-Poly1305. Decryption gives nothing before the tag is verified.
+/// Starts ChaCha20-Poly1305. Decryption releases no plaintext until the tag is verified.
 fn aead(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::ChaCha20Poly1305 { nonce, aad } = params else { return Err(Error::MechanismParamInvalid) };
     Ok(match direction {
@@ -46,7 +46,7 @@ fn aead(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn T
 }
 
 pub const ROWS: &[Mechanism] = &[
-    // The length is fixed and may be left out.
+    // The key length is fixed, so the template may omit CKA_VALUE_LEN.
     row!(CKM_CHACHA20_KEY_GEN, ParamShape::None, KEYS, SIZES, false, generate: |_, template| {
         match template.number(CKA_VALUE_LEN) {
             None => Secret::random(LENGTH),

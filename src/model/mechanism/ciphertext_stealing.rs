@@ -11,7 +11,8 @@ use strongroom_crypto::{Direction, Mode, Secret, types};
 
 const BLOCK: usize = 16;
 
-/// One direction of CTS or XTS, which need their data in one piece.
+/// Wraps the CTS or XTS function `f` in a transform that buffers all input, because these modes need the whole message
+/// at once.
 fn buffered_cipher(
     direction: Direction,
     f: impl Fn(&[u8], &mut [u8]) -> Result<()> + Send + 'static,
@@ -56,7 +57,8 @@ fn seal(cipher: &mut BlockCipher, tail: usize, input: &[u8], out: &mut [u8]) -> 
     Ok(())
 }
 
-/// Decrypts. The last block alone, decrypted without chaining, ends in the bytes that the shortened block lacks.
+/// Decrypts with CBC-CS1. Decrypting the last block in ECB mode recovers the bytes that were cut from the block before
+/// it. With that block restored, ordinary CBC decryption applies.
 fn open(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
     let (whole, rest) = input.split_at(input.len() - BLOCK - tail);
     let (cut, last) = rest.split_at(tail);
@@ -78,7 +80,7 @@ fn aes_xts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dy
     Ok(buffered_cipher(direction, move |input, out| xts::run_unit(direction, key.value(), &unit, input, out)))
 }
 
-/// The two keys of XTS, which must differ.
+/// Generates an XTS key, which consists of two AES keys that must differ.
 fn generate_xts(length: usize) -> Result<Secret> {
     loop {
         let key = Secret::random(length)?;

@@ -16,7 +16,8 @@ const IV: usize = 12;
 
 pub(super) const KEY_WRAP_NO_PAD: u64 = CKM_VENDOR_DEFINED | 0x2109;
 
-/// IV || ciphertext || tag. The parameter has no IV: the token makes a random one for each encryption.
+/// Starts CloudHSM's AES-GCM, whose output is IV || ciphertext || tag. The parameter must not contain an IV, because
+/// the token generates a random one for each encryption.
 fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
     if !iv.is_empty() || !matches!(tag_bits, 96 | 104 | 112 | 120 | 128) {

@@ -8,8 +8,8 @@ use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
 use strongroom_base::error::{Error, Result};
 
-/// A context with key, nonce, additional data, and the lengths of tag and data. `tag` is the tag of a message to
-/// decrypt, or NULL.
+/// Creates a CCM context, and sets its key, nonce, additional data, tag length and data length. `tag` is the expected
+/// tag when decrypting, and NULL when encrypting.
 fn start(
     direction: Direction,
     key: &[u8],
@@ -22,7 +22,8 @@ fn start(
     let (context, failed) = (CipherContext::new()?, Error::FunctionFailed);
     let encrypt = i32::from(direction == Direction::Encrypt);
     let aad_length = i32::try_from(aad.len()).map_err(|_| Error::MechanismParamInvalid)?;
-    // SAFETY: constant tables; lengths are the slices' own and fit (checked above); the tag is copied.
+    // SAFETY: the cipher descriptions are static. Each length is that of its slice and fits a C int (checked above).
+    // AWS-LC copies the tag.
     unsafe {
         let raw = context.get();
         let ciphers = [aws::EVP_aes_128_ccm(), aws::EVP_aes_192_ccm(), aws::EVP_aes_256_ccm()];

@@ -25,7 +25,7 @@ pub fn run_unit(
     }
     let mut context = CipherContext::new()?;
     let encrypt = i32::from(direction == Direction::Encrypt);
-    // SAFETY: a constant table; the key has 64 bytes and the IV 16, as this cipher expects.
+    // SAFETY: the cipher description is static. The key has 64 bytes and the IV 16, as this cipher expects.
     unsafe {
         let (cipher, key, iv) = (aws::EVP_aes_256_xts(), key.as_ptr(), unit.as_ptr());
         let code = aws::EVP_CipherInit_ex(context.get(), cipher, null_mut(), key, iv, encrypt);

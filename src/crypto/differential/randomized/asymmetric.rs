@@ -25,7 +25,8 @@ pub fn brainpool_p384(rng: &mut InputGenerator) {
 fn ec_case(curve: Curve, rng: &mut InputGenerator) {
     let length = curve.field_length();
     let mut scalar = rng.bytes(length);
-    // P-521's first byte has only one bit; with a zero in front a scalar is always below the order.
+    // Keep the scalar below the group order by clearing its top bit. For P-521, whose first byte holds only one bit,
+    // clear the whole byte.
     scalar[0] = if curve == Curve::P521 { 0 } else { scalar[0] & 0x7f };
     let ours = aws_lc::ec::PrivateKey::new(curve, &scalar).unwrap();
     let theirs = portable::ec::PrivateKey::new(curve, &scalar).unwrap();

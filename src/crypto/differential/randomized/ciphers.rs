@@ -45,7 +45,7 @@ pub fn aes_gcm(rng: &mut InputGenerator) {
     ours.seal(&iv, &aad, tag, &plain, &mut first).unwrap();
     theirs.seal(&iv, &aad, tag, &plain, &mut second).unwrap();
     assert_eq!(first, second);
-    // In parts, and then the whole again in the same stream.
+    // Encrypt the message in two parts, then reuse the stream to encrypt it in one piece.
     let cut = rng.below(plain.len() + 1);
     macro_rules! in_parts {
         ($key:ident) => {{
@@ -124,7 +124,7 @@ pub fn chacha20_poly1305(rng: &mut InputGenerator) {
     }
 }
 
-/// Only AES-256: AWS-LC has no other.
+/// Tests only AES-256, because AWS-LC has no AES-128-XTS.
 pub fn aes_xts(rng: &mut InputGenerator) {
     let (key, unit, length) = (rng.bytes(64), rng.array(), 16 + rng.below(600));
     let data = rng.bytes(length);
@@ -136,7 +136,7 @@ pub fn aes_xts(rng: &mut InputGenerator) {
     }
 }
 
-/// This build's own digests, which are AWS-LC's, against RustCrypto's.
+/// Compares AWS-LC's digests and HMACs with RustCrypto's.
 pub fn sha(rng: &mut InputGenerator) {
     digest::<sha1::Sha1>(Hash::Sha1, rng);
     digest::<sha2::Sha224>(Hash::Sha224, rng);

@@ -48,7 +48,8 @@ fn run_in_child(check: impl FnOnce() -> bool) {
     let child = unsafe { libc::fork() };
     drop(held);
     if child == 0 {
-        // SAFETY: a child that hangs is ended by a signal, one that panics by the process's end.
+        // SAFETY: the child never returns into the test harness. `alarm` kills it if it hangs, and it calls `_exit`
+        // even after a panic.
         unsafe {
             libc::alarm(60);
             let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(check));
@@ -56,7 +57,7 @@ fn run_in_child(check: impl FnOnce() -> bool) {
         }
     }
     let mut status = 0;
-    // SAFETY: our own child.
+    // SAFETY: `child` is the process that was forked above, and `status` is writable.
     unsafe { libc::waitpid(child, &mut status, 0) };
     assert_eq!(status, 0);
 }
@@ -89,7 +90,7 @@ fn freed_memory_is_wiped() {
     for size in SIZES.into_iter().filter(|size| (16..=MAX_ARENA_BLOCK).contains(size)) {
         let start = alloc_filled(size, 0xe7);
         free(start, size);
-        // SAFETY: the segment stays; in the worst case another test writes there.
+        // SAFETY: the segment stays mapped after the free. At worst, another test writes to the same address.
         let left = (0..size).filter(|at| unsafe { start.add(*at).read_volatile() } == 0xe7).count();
         assert!(left < 16, "{left} of {size} bytes");
     }
@@ -99,10 +100,10 @@ fn freed_memory_is_wiped() {
 fn realloc_preserves_contents() {
     let (mut size, mut start) = (1, alloc_filled(1, 7));
     for next in [10, 100, 5000, 50_000, 200_000, 900_000, 70_000, 60_000, 300, 290, 32, 33, 100_000, 5] {
-        // SAFETY: a block of this size.
+        // SAFETY: the block was allocated with this layout.
         start = unsafe { realloc(start, layout(size), next) };
         assert!(is_filled_with(start, size.min(next), 7), "{size} to {next}");
-        // SAFETY: as long as asked for.
+        // SAFETY: `realloc` returned a block of `next` bytes.
         unsafe { start.write_bytes(7, next) };
         size = next;
     }
@@ -113,7 +114,7 @@ fn realloc_preserves_contents() {
 fn alignment_and_zeroing_are_honored() {
     for layout in (0..20).flat_map(|bits| SIZES.map(|size| Layout::from_size_align(size, 1 << bits).unwrap()))
     {
-        // SAFETY: the layout is not empty; given back as it was made.
+        // SAFETY: the layout is not empty, and each block is freed with the layout that it was allocated with.
         unsafe {
             let start = alloc(layout);
             assert!(start.addr().is_multiple_of(layout.align()), "{layout:?}");
@@ -227,7 +228,7 @@ fn per_owner_quota_is_enforced() {
         has(2, 0);
         let small: Vec<_> = (0..4096).map(|_| alloc_filled(1000, 1)).collect();
         let large = alloc_filled(3 * MIB, 1);
-        // SAFETY: a block of this size.
+        // SAFETY: the block was allocated with this layout.
         let longer = unsafe { realloc(large, layout(3 * MIB), 4 * MIB) };
         let full =
             refuses(2, 3) && has(2, 1) && has(3, 6) && refuses(3, 8) && has(quota::EXEMPT_FROM_TOTAL, 9);

@@ -8,7 +8,7 @@ use aes::cipher::Array;
 use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;
 
-/// CBC-MAC: each block XORed in and encrypted, a short last one filled with zeros.
+/// Updates the CBC-MAC: XORs in each block and encrypts the result. A short last block is padded with zeros.
 fn absorb(schedule: &Schedule, mac: &mut Block, data: &[u8]) {
     for chunk in data.chunks(16) {
         let mut block = Block::default();

@@ -5,7 +5,8 @@ use crate::Direction;
 use crate::types::check_xts;
 use strongroom_base::error::{Error, Result};
 
-/// The tweak times α: a shift of a little-endian number, modulo x^128 + x^7 + x^2 + x + 1.
+/// Computes the next tweak by multiplying by α in GF(2^128): a left shift of the little-endian value, modulo x^128 +
+/// x^7 + x^2 + x + 1.
 fn next_tweak(tweak: &Block) -> Block {
     let number = u128::from_le_bytes((*tweak).into());
     let carry = if number >> 127 == 1 { 0x87 } else { 0 };
