@@ -74,15 +74,15 @@ pub fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) -> Option
 /// The source of imported records, with the users as recorded at that source.
 pub enum ImportSource<'a> {
     Backup(&'a BTreeMap<Id, User>),
-    /// A clone, with its reset key if that is known.
+    /// A clone of this token, with the clone's reset key if it is known.
     Clone(&'a BTreeMap<Id, User>, Option<ResetKey>),
 }
 
-/// Whether a user can decrypt what was encrypted for them at the source.
+/// Whether a user can decrypt imported data that was encrypted for that user's keys on the source token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decryptability {
     Yes,
-    /// Only after the user has entered their former password once.
+    /// The user can decrypt the data only after entering their former password once.
     WithFormerPassword,
     No,
 }
@@ -132,8 +132,8 @@ impl<'a> RecordImporter<'a> {
         })
     }
 
-    /// Stores a record unless the local version wins. With `by_name`, an officer requested it explicitly, so it
-    /// replaces any local version.
+    /// Stores a record unless the local version wins the conflict. `by_name` means that an officer explicitly requested
+    /// this record, in which case it replaces any local version.
     pub fn import(
         &mut self,
         change: &mut WriteTransaction<'_>,
@@ -160,7 +160,8 @@ impl<'a> RecordImporter<'a> {
         (by_name, is_restored): (bool, bool),
     ) -> Result<ImportOutcome> {
         let (id, owner) = (row.record.header.id, row.record.header.owner);
-        // Only a restore by name accepts, and reports, a key whose owner must first enter a former password.
+        // If the owner must first enter a former password to decrypt the key, the key is imported only when it was
+        // requested by name. That kind of restore also reports the condition to the operator.
         let is_usable = match owner {
             Id::NONE => true,
             _ if by_name => self.owner_can_decrypt(change, owner)? != Decryptability::No,
@@ -188,7 +189,8 @@ impl<'a> RecordImporter<'a> {
         Ok(ImportOutcome::Imported)
     }
 
-    /// Imports a user. The user is moved to the current reset key, and any reset request from the source is dropped.
+    /// Imports a user record. The record is re-encrypted for the current reset key, and any pending reset request from
+    /// the source is dropped.
     fn import_user(
         &mut self,
         change: &mut WriteTransaction<'_>,
@@ -206,7 +208,8 @@ impl<'a> RecordImporter<'a> {
         let mut user = change.user(id)?.ok_or(Error::GeneralError)?;
         let can_decrypt = |reset: &&ResetKey| match user.role {
             Role::User => UserKeys::unwrap_for_reset(&reset.secret, &user.escrowed_keys, user.public).is_ok(),
-            // An officer of a backup gets the present reset key in any case.
+            // An officer restored from a backup always receives the current reset key, so the former one is needed only
+            // for an officer from a clone.
             _ => !self.from_backup && reset.key_id == user.reset_key_id,
         };
         let former_reset_key = self.reset_keys.iter().find(can_decrypt).map(|reset| &reset.secret);
@@ -214,14 +217,15 @@ impl<'a> RecordImporter<'a> {
         is_changed |= rekey_imported_user(change, self.login, self.policy, former_reset_key, &mut user)?;
         is_changed |= user.request.take().is_some();
         if is_restored {
-            // Invalidate the hosts' cached verifiers of later passwords.
+            // Increment the credential version, so that no host keeps accepting a cached password that was set after
+            // the backup.
             user.credential_version += 1;
             is_changed = true;
         }
         let has_part = matches!(self.policy, ResetPolicy::Quorum { .. })
             && user.shareholder_status != ShareholderStatus::TemporaryPassword;
         if !self.from_backup && user.role == Role::Officer && has_part {
-            // This officer has not yet received any shares from this cluster's officers.
+            // An officer copied from a clone has not yet received any Shamir shares from this cluster's officers.
             user.shareholder_status = ShareholderStatus::TemporaryPassword;
             is_changed = true;
         }

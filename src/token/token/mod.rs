@@ -60,7 +60,7 @@ use strongroom_model::config::{AllowedSwitches, SlotConfig};
 #[derive(Clone, Copy)]
 pub struct Access<'a> {
     pub login: Option<&'a Arc<Login>>,
-    /// The session is CKF_RW_SESSION.
+    /// Whether the session is read/write (`CKF_RW_SESSION`).
     pub write: bool,
     /// The session's handle. Session objects created through it are destroyed when it closes.
     pub session: u64,
@@ -74,13 +74,14 @@ pub struct UserInfo {
     pub role: Role,
     pub locked: bool,
     pub failures: u32,
-    /// Whether the password is temporary: someone else set it, or may know the keys that it protects.
+    /// Whether the password is temporary, because someone other than the user set it or may know the keys that it
+    /// protects.
     pub has_temporary_password: bool,
     /// An officer's status as a shareholder under reset policy `quorum`. `None` in all other cases.
     pub part: Option<ShareholderStatus>,
 }
 
-/// The maximum number of attempts at a change that races with another process.
+/// The maximum number of attempts for a write that conflicts with another process's write.
 const MAX_WRITE_ATTEMPTS: usize = 5;
 
 /// How long [`Token::close`] waits for readers, if removed data is still in SQLite's write-ahead log.
@@ -106,17 +107,18 @@ pub struct Token {
     info: Arc<RwLock<Option<CachedInfo>>>,
     /// When this process last polled the file for other processes' changes, in milliseconds.
     last_poll_ms: AtomicU64,
-    /// Identifies the token file whose audit log already records this process's rules ([`Token::audit_rule_changes`]).
+    /// The instance id of the token file whose audit log is known to record this process's current rules. See
+    /// [`Token::audit_rule_changes`].
     rules_logged_for: AtomicU64,
     /// Incremented by every event that may invalidate a previously looked-up key.
     generation: AtomicU64,
 }
 
-/// What [`Token::info`] last read, for all applications of the process.
+/// The cached result of [`Token::info`], shared by all applications in the process.
 struct CachedInfo {
     /// The file's data version when this was read.
     version: i64,
-    /// Without the flags for the officer's PIN, which depend on the caller.
+    /// The token information, without the officer's PIN status flags, which depend on the caller.
     info: TokenDetails,
     /// The default officer's failed logins: the count in the user record, and the per-caller counts.
     officer_failures: (u32, LocalFailures),
@@ -132,7 +134,7 @@ pub struct ForkGuards<'a> {
 }
 
 impl ForkGuards<'_> {
-    /// Closes the file's connections; the caller holds `store::FORK_GATE` for writing.
+    /// Closes the database connections before a fork. The caller must hold `store::FORK_GATE` for writing.
     pub fn suspend(&self) {
         if let Some(store) = &*self.store {
             store.close_for_fork();
@@ -141,8 +143,8 @@ impl ForkGuards<'_> {
 }
 
 impl Token {
-    /// Creates a token with the same configuration for a forked child. The password cache is moved to it, so that a web
-    /// server's workers do not each run the KDF on the same PIN.
+    /// Creates a token with the same configuration, for use in a forked child. The password cache is moved to the new
+    /// token, so that a web server's workers do not each run the KDF on the same PIN.
     pub fn for_forked_child(&self) -> Token {
         let token = Token::new(SlotConfig::clone(&self.config)).with_majority_writer(self.majority_writer);
         let proved = std::mem::take(&mut *self.verifiers.write());
@@ -204,7 +206,7 @@ impl Token {
         *index = HandleTable::lasting(index.last());
     }
 
-    /// Sets the writer that replicates changes to the other cluster members while no agent runs on this host.
+    /// Sets the writer that replicates changes to the other cluster members when no agent is running on this host.
     pub fn with_majority_writer(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
         self.majority_writer = majority_writer;
         self
@@ -273,7 +275,7 @@ impl Token {
     pub fn check_ready(&self) -> Result<()> {
         if !self.is_cache_fresh() || self.store.read().is_none() {
             let (store, version) = self.store_with_version()?;
-            // Faults in the file's contents are reported when the contents are used.
+            // Ignore errors here. Corruption in the file is reported later, when the affected data is used.
             let _ = self.refresh_cache_at(&store, version);
         }
         Ok(())
@@ -344,8 +346,8 @@ impl Token {
         self.index_for_change().drop_session_objects_if(|_| true);
     }
 
-    /// Closes the token permanently. The index is emptied too, because threads still in a call keep the token in
-    /// memory.
+    /// Closes the token permanently. Also empties the handle table, because threads that are still inside a call keep
+    /// this `Token` from being dropped.
     pub fn retire(&self) {
         self.close();
         *self.index_for_change() = HandleTable::empty();

@@ -38,7 +38,8 @@ impl Token {
             }
             new_failure = Some(failures::failure_tag(&kek)).filter(|tag| !counter.has_counted(*tag));
         }
-        // The name may be the beginning of a password, so it is recorded only if it is a user's.
+        // The text before the colon may be the start of a password, so it is logged only if it is an existing user's
+        // name.
         let error = Error::PinIncorrect.because(match self.is_user_allowed(name) {
             true => "the name before the colon matches no user",
             false => "this client may not log in by the name before the colon: see [[service.client]]",

@@ -81,8 +81,8 @@ impl Token {
             let user = change.user(login.user)?.filter(|user| user.credential_version == login.credential);
             let mut user = user.ok_or(Error::PinIncorrect)?;
             login.earlier.update(user.earlier_keys.clone());
-            // The user may have different keys on another host, and objects encrypted for them may arrive here before
-            // the keys do.
+            // In a cluster, the user may have different keys on another host. Objects encrypted for those keys can be
+            // replicated to this host before the keys are, and cannot be decrypted yet.
             let skip_unreadable = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
             let renewed =
                 key_renewal::renew_keys_for_own_password(change, policy, &mut user, login, end_logins)?;
@@ -120,7 +120,7 @@ impl Token {
         Ok(users)
     }
 
-    /// One user, by name.
+    /// Returns the user with this name, if there is one.
     pub fn user(&self, name: &str) -> Result<Option<UserInfo>> {
         let store = self.store()?;
         let policy = store.reset_policy()?;

@@ -34,8 +34,9 @@ pub struct PasswordCache {
     pub(super) recent: RecentEntries,
 }
 
-/// A user, the strictness of their record, and the source of the attempts. An unlock or a new password changes the strictness,
-/// so earlier failures no longer count.
+/// Identifies a group of failed logins that are not stored yet: the user id, the `strictness` value in the user's
+/// record header, and the source of the attempts. An unlock or a new password changes `strictness`, so earlier failures
+/// no longer count.
 type UnwrittenKey = (Id, u32, Option<FailureSource>);
 
 fn unwritten_key(counter: &FailureCounter) -> UnwrittenKey {

@@ -1,5 +1,5 @@
-//! Aggregates logouts, and logins verified against a cached password, until the next write or until the library is
-//! finalised. A durable audit write for each would cost more than the login itself.
+//! Counts logouts, and logins with a cached password, in memory. The counts are added to the audit log with the next
+//! write, or when the library is finalised. A durable audit write for each event would cost more than the login itself.
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, time};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ struct UserCounts {
 /// Per-user login and logout counts that have not been written to the audit log yet.
 #[derive(Default)]
 pub struct PendingLoginCounts {
-    /// The PID that collected the counts. A forked child must not record its parent's.
+    /// The id of the process that collected the counts. A forked child must not log the counts that it inherited.
     process: u32,
     users: BTreeMap<Id, UserCounts>,
 }
@@ -36,7 +36,7 @@ impl PendingLoginCounts {
         count.last = now;
     }
 
-    /// Merges back counts whose write failed.
+    /// Adds back counts that were taken for an audit write that then failed.
     pub fn add(&mut self, earlier: PendingLoginCounts) {
         if self.process != earlier.process {
             if self.users.is_empty() {

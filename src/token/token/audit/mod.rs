@@ -1,8 +1,8 @@
 //! Writes audit entries, in the same transaction as the action that they record, and signs checkpoints.
 //!
-//! To record an event, call `change.audit(access.login, Note::of(Event::…).object(id))` inside the write that performs
-//! it. Always write through [`Token::write`], never directly to the store: it adds this process's aggregated login
-//! events, and forwards the entries to syslog after the commit.
+//! To record an event, call `change.audit(access.login, PendingAuditEntry::of(Event::…).object(id))` inside the write
+//! that performs it. Always write through [`Token::write`], never directly to the store: `Token::write` adds this
+//! process's aggregated login events, and forwards the entries to syslog after the commit.
 
 use crate::audit::{self, AuditEntry, Event, PendingAuditEntry, chain};
 use crate::store::{ReadRecords, WriteTransaction};
@@ -29,7 +29,7 @@ pub(in crate::token) use login_counts::PendingLoginCounts;
 pub use prune::AuditPruneResult;
 pub use read::{AuditFilter, AuditUserFilter, AuditVerification};
 
-/// Each entry whose number is a multiple of this is a checkpoint.
+/// A signed checkpoint is written at every sequence number that is a multiple of this interval.
 const CHECKPOINT_INTERVAL: u64 = 256;
 
 impl WriteTransaction<'_> {
@@ -101,13 +101,14 @@ pub(in crate::token) fn audit_key_seed(fields: &Object) -> Result<Secret> {
 }
 
 impl Token {
-    /// Writes an audit entry for an action that changes nothing else. Does nothing if the file is read-only: anyone who
-    /// can write-protect it can also copy it.
+    /// Writes an audit entry for an action that changes nothing else. Does nothing if the token file is read-only. This
+    /// does not weaken auditing: anyone who can write-protect the file could also use a copy of it.
     pub fn record(&self, access: Access<'_>, note: PendingAuditEntry) -> Result<()> {
         self.record_entry(note.by(access.login.map(|login| login.person())))
     }
 
-    /// Like [`Token::record`], for an entry whose actor is already set. A rate-limited entry may be only counted.
+    /// Like [`Token::record`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
+    /// counted instead of being written.
     pub fn record_entry(&self, mut note: PendingAuditEntry) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
@@ -122,9 +123,9 @@ impl Token {
         })
     }
 
-    /// Builds the audit entry for a use of a key. Without a login it is rate-limited, because anyone can use public
-    /// keys and create session keys. Secret and private token keys are exempt: their owner asked to audit every use,
-    /// and chose not to require a login.
+    /// Builds the audit entry for a use of a key. Without a login the entry is rate-limited, because anyone can use
+    /// public keys and create session keys, and so could flood the log. Secret and private token keys are exempt from
+    /// the limit: their owner asked to audit every use, and chose not to require a login.
     pub(in crate::token) fn key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
         let mut note =
             PendingAuditEntry::of(Event::Use).by(access.login.map(|login| login.person())).object(key.id());

@@ -94,8 +94,8 @@ impl Token {
     }
 }
 
-/// Returns whether the log still contains this checkpoint and the end of the export. Because of the hash chain, all
-/// earlier entries are then the ones that were verified.
+/// Returns whether the log still contains the checkpoint `first` and the last exported entry. If so, the hash chain
+/// guarantees that all earlier entries are also unchanged since they were verified.
 fn is_log_unchanged(change: &WriteTransaction<'_>, first: AuditTip, exported: AuditTip) -> Result<bool> {
     if change.line(first.sequence)?.is_none_or(|line| hash(&line) != first.hash) {
         return Ok(false);
@@ -133,7 +133,8 @@ fn checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Optio
     }
 }
 
-/// Returns whether the `remembered` end of the log is this entry or its predecessor.
+/// Returns whether `remembered`, a previously saved end of the log, refers to this entry or to the entry just before
+/// it.
 pub(in crate::token) fn matches_remembered_tip(
     sequence: u64,
     line: &[u8],

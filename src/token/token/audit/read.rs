@@ -21,11 +21,11 @@ pub(in crate::token) const BATCH_SIZE: usize = 1000;
 pub struct AuditFilter {
     /// The earliest time to include, in the entries' format (RFC 3339, UTC).
     pub since: Option<String>,
-    /// An event's name.
+    /// Selects only entries with this event name.
     pub event: Option<String>,
-    /// The actor or the affected user.
+    /// Selects only entries in which this user is the actor or the affected user.
     pub user: Option<AuditUserFilter>,
-    /// An object's id.
+    /// Selects only entries that mention the object with this id.
     pub object: Option<String>,
 }
 
@@ -59,7 +59,8 @@ impl AuditFilter {
 #[derive(Clone, Debug, Default)]
 pub struct AuditVerification {
     pub chain_report: AuditChainReport,
-    /// Whether the log contains the remembered entry; `None` if none was given.
+    /// Whether the log contains the previously saved log tip that the caller passed in. `None` if the caller passed
+    /// none.
     pub contains_remembered: Option<bool>,
 }
 
@@ -94,8 +95,9 @@ impl Token {
         }
     }
 
-    /// Resolves a name or id for filtering the log: to the user who has it now, including under their earlier names, or
-    /// else to everyone who once had it. Errors are as for [`Token::audit_lines`].
+    /// Resolves a user name or id to a filter for the audit log. If a user currently has the name, the filter matches
+    /// that user, also under earlier names. Otherwise it matches every user who once had the name. Errors are as for
+    /// [`Token::audit_lines`].
     pub fn resolve_audit_user(&self, access: Access<'_>, name: &str) -> Result<AuditUserFilter> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         let mut named = AuditUserFilter { name: name.to_owned(), ids: BTreeSet::new() };
@@ -133,7 +135,7 @@ impl Token {
         let log = store.audit_log_end()?;
         let mut chain = ChainVerifier::for_complete_log(store.token_id().to_string(), public_key(&store)?);
         let (mut next, mut contains_remembered) = (1, remembered.map(|tip| tip == AuditTip::default()));
-        // Entries appended during the check are left for the next one.
+        // Entries that are appended while this verification runs are not checked.
         let end = log.tip.sequence.max(log.last);
         loop {
             let lines =

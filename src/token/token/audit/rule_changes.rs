@@ -12,8 +12,8 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 
 const KEY_PURPOSE: &[u8] = b"rules against attacks";
-/// The `meta` row with the last recorded settings, as text encrypted with AES-256-GCM (nonce, ciphertext, tag) and
-/// bound to the token id.
+/// The name of the `meta` table row that stores the most recently audited settings. The value is text, encrypted with
+/// AES-256-GCM (nonce, ciphertext, tag) and bound to the token id.
 const META_ROW_NAME: &str = "rules";
 
 /// Decrypts the last recorded settings. If the row was tampered with, returns `None`, so they are recorded again.

@@ -28,7 +28,8 @@ impl TokenFixture {
         all
     }
 
-    /// Returns the events from index `from` on, each with its actor or else its affected user.
+    /// Returns the audit events from index `from` on. Each is followed by the name of its actor or, if it has none, of
+    /// the affected user.
     fn audit_events(&self, from: usize) -> Vec<String> {
         let name = |entry: &AuditEntry| {
             let person = entry.actor.as_ref().or(entry.user.as_ref());
@@ -239,7 +240,7 @@ fn user_filter_follows_renames() {
     assert_eq!(about("robert"), ["user-created", "login", "user-renamed"]);
     assert_eq!(about("bob"), ["user-created", "login"]);
     assert_eq!((about(&first), about(&second)), (about("robert"), about("bob")));
-    // No user has the name any more, so it matches everyone who once had it.
+    // After the deletion no user is named `bob`, so the filter matches every user who once had that name.
     token.delete_user(access(&officer), "bob", false).unwrap();
     assert_eq!(about("bob").len(), 5);
     assert_eq!(about("carol"), Vec::<&str>::new());
@@ -338,7 +339,7 @@ fn reinitialised_token_records_the_old_log_tip() {
     let first = &fixture.entries()[0];
     assert_eq!((&*first.event, &first.details["former_token"]), ("token-initialized", &id.to_string()));
     let tip = (&first.details["former_sequence"], &first.details["former_hash"]);
-    // Checking the officer's password for this does not create a separate entry.
+    // The password check in `initialize` writes no audit entry, so the old log still ends at `before`.
     assert_eq!(tip, (&before.sequence.to_string(), &hex(&before.hash)));
     assert_eq!(first.actor.as_ref().unwrap().name, "so");
 }

@@ -1,11 +1,12 @@
 //! Decides which version of each key is active after a restore.
 //!
-//! The restrictions record of a key outlives a restore and names the active version, but the restored records may be older
-//! than that record, or newer. The present active version stays if the restore leaves it alone and brings no newer one.
-//! Otherwise the key returns to its state in the backup, with the same active and pending versions.
+//! A key's restrictions record names the active version, and is preserved across a restore. The restored key versions
+//! may be older or newer than that record. The currently active version stays active if the restore neither overwrites
+//! it nor brings back a newer active version. Otherwise the key returns to its state in the backup, with the same
+//! active and pending versions.
 //!
-//! An officer cannot open a private key. All that is known of a version here is its id, whether its own record is retired,
-//! and its number if the restrictions or the audit log have it.
+//! An officer cannot decrypt a private key. This module therefore knows only a version's id, whether its record is
+//! marked as retired, and its version number if the restrictions record or the audit log contains it.
 
 use super::notices::RestoredKey;
 use super::restore::RestoreOutcome;
@@ -24,9 +25,9 @@ use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
 #[derive(Default)]
 pub(super) struct RotationLog {
     version_numbers: BTreeMap<Id, u64>,
-    /// Versions that became active.
+    /// The ids of the key versions that the log shows becoming active.
     activated: BTreeSet<Id>,
-    /// Versions that got a successor.
+    /// The ids of the key versions from which a newer version was created.
     rotated: BTreeSet<Id>,
 }
 
@@ -57,7 +58,7 @@ impl RotationLog {
 #[derive(Clone, Default)]
 struct KeyState {
     restrictions: Restrictions,
-    /// Each version, and whether its own record is retired.
+    /// Maps each version's id to whether that version's record is marked as retired.
     versions: BTreeMap<Id, bool>,
     /// The active version, which may have been deleted.
     active: Option<ActiveVersion>,
@@ -100,7 +101,8 @@ impl<'a> KeyComparison<'a> {
         let all: Vec<_> = self.backup.unretired().map(|id| (self.number(id), id)).collect();
         let (number, id) = match all[..] {
             _ if all.contains(&(Some(1), self.series)) => (1, self.series),
-            // Assume the lowest possible number: underestimating it cannot retire a later version.
+            // The version number is unknown, so assume the lowest possible one. A number that is too low is safe,
+            // because it cannot cause a later version to be retired.
             [(None, id)] => (2, id),
             _ => all.into_iter().min().and_then(|(number, id)| Some((number?, id)))?,
         };
@@ -113,14 +115,15 @@ impl<'a> KeyComparison<'a> {
         self.number(id).zip(active).is_none_or(|(number, active)| number > active.number)
     }
 
-    /// Whether a version is active or pending in a state.
+    /// Returns whether version `id` is active or pending in `state`.
     fn is_current(&self, state: &KeyState, id: Id) -> bool {
         state.versions.get(&id) == Some(&false)
             && !state.restrictions.is_marked_retired(id.0)
             && (state.is_active(id) || self.is_newer(id, state.active))
     }
 
-    /// Whether the key returns to its state in the backup. `exists`: whether a version exists after the restore.
+    /// Returns whether the key must return to its state in the backup. `exists` reports whether a version exists after
+    /// the restore.
     fn should_revert(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
         match self.before.active {
             Some(now) if restored.contains(&Id(now.id)) => true,
@@ -148,12 +151,13 @@ pub(super) struct ActiveVersions<'a> {
     log: &'a RotationLog,
     before: BTreeMap<Id, KeyState>,
     in_backup: BTreeMap<Id, Restrictions>,
-    /// For a key that may be restored in part, all its versions in the backup.
+    /// For each key that may be only partly restored, all its versions in the backup, and whether each is retired.
     backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
 }
 
 impl<'a> ActiveVersions<'a> {
-    /// Reads the current state. Call this before anything is restored. `only` limits it to one key.
+    /// Reads the current rotation state. Call this before anything is restored. If `only` is set, only that key is
+    /// read.
     pub fn read(
         change: &WriteTransaction<'_>,
         log: &'a RotationLog,
@@ -173,7 +177,8 @@ impl<'a> ActiveVersions<'a> {
             let restrictions = recorded.remove(&series).unwrap_or_default();
             let mut key =
                 KeyState { restrictions, versions: versions(change, &scopes, series)?, active: None };
-            // Builds without restrictions records leave only the log to tell an active version from a pending one.
+            // Older Strongroom versions wrote no restrictions records. For keys that they rotated, only the audit log
+            // distinguishes an active version from a pending one.
             let activated = key.unretired().filter(|id| log.activated.contains(id));
             let (number, id) = activated
                 .filter_map(|id| Some((*log.version_numbers.get(&id)?, id)))
@@ -221,8 +226,8 @@ impl<'a> ActiveVersions<'a> {
         KeyComparison::new(series, self.log, before, KeyState { restrictions, versions, active: None })
     }
 
-    /// Records the active version of each restored key, after its records are stored and the restrictions are merged.
-    /// `is_restored`: whether an object is now as in the backup.
+    /// Records the active version of each restored key. Call this after the key's records are stored and the
+    /// restrictions are merged. `is_restored` reports whether an object was restored from the backup.
     pub fn record(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -245,8 +250,8 @@ impl<'a> ActiveVersions<'a> {
                 KeyState { active: Some(ActiveVersion { number: 1, id: series.0 }), ..KeyState::default() };
             let before = self.before.get(&series).unwrap_or(&never_rotated);
             let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
-                // Restoring a user skips a first version that has a different owner. If that version is still active,
-                // it was active in the backup too.
+                // Restoring a user skips a key's first version if another user owns it. If that first version is still
+                // active now, it must also have been active in the backup, so include it.
                 let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
                 after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
             });
@@ -256,8 +261,9 @@ impl<'a> ActiveVersions<'a> {
         Ok(changed)
     }
 
-    /// Flags restored objects whose owner changed the restrictions after the backup. Their attributes are older than
-    /// the restrictions record, whichever build wrote them.
+    /// Flags restored objects whose owner changed the key's restrictions after the backup was made. The restored
+    /// attributes of these objects are older than the restrictions record, regardless of which Strongroom version wrote
+    /// them.
     fn mark_outdated_attributes(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -310,7 +316,7 @@ impl KeyComparison<'_> {
         let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
         let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
         restrictions::update(change, self.series, |key_restrictions, author| {
-            // A key that was never rotated needs no record.
+            // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
             let is_implied = !is_changed
                 && key_restrictions.active().is_none()
                 && active.is_some_and(|one| one.number == 1);
@@ -372,7 +378,7 @@ pub(super) fn scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
     Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
 }
 
-/// The stored versions of a key, and whether each one's own record is retired.
+/// Returns the ids of a key's stored versions, and whether each version's record is marked as retired.
 fn versions(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<Id, bool>> {
     Ok(headers(change, scopes, series)?
         .iter()
@@ -383,7 +389,7 @@ fn versions(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<
 /// Returns the headers of a key's versions, possibly with duplicates.
 fn headers(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<Vec<RecordHeader>> {
     let mut headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
-    // A damaged record must not prevent its own restore.
+    // Ignore load errors, so that a damaged record can still be replaced from the backup.
     headers.extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
     Ok(headers)
 }

@@ -26,7 +26,7 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::ReplicatedOut,
     Event::AuditPruned,
     Event::Checkpoint,
-    // Enrolled clients belong to the host, and survive a restore.
+    // Client enrolments belong to the host, so a restore does not overwrite them.
     Event::ClientInvited,
     Event::ClientEnrolled,
     Event::ClientRevoked,
@@ -45,7 +45,7 @@ const DISCARDABLE_EVENTS: &[Event] = &[
     // A restore on a new host writes this entry.
     Event::ApplianceMade,
     Event::Checkpoint,
-    // The restored backup files still exist.
+    // Losing a restore entry is acceptable, because the backup file that was restored still exists.
     Event::Restore,
 ];
 
@@ -112,7 +112,7 @@ impl<'a> LogComparator<'a> {
             is_discardable: true,
         };
         if self.last_common_sequence == 0 && self.current_tip.sequence > 0 && backup.sequence > 0 {
-            // Either one of the logs was pruned, or they are unrelated.
+            // The two logs have no entry in common: either one of them was pruned, or they are unrelated.
             comparison.changes += 1;
             comparison.is_discardable = false;
             comparison.first_change = Some((0, "no entry in common".into()));
@@ -127,7 +127,8 @@ impl<'a> LogComparator<'a> {
                 next = sequence + 1;
                 let entry = line.and_then(|line| AuditEntry::parse(&line));
                 if entry.as_ref().is_some_and(|entry| is_full_restore_of(entry, &backup)) {
-                    // This entry reset the token to this same backup, so earlier changes are already lost.
+                    // This entry records an earlier full restore of the same backup, which already discarded all
+                    // changes before it.
                     (comparison.changes, comparison.first_change) = (0, None);
                     continue;
                 }

@@ -35,11 +35,11 @@ pub struct BackupCounts {
     pub secret_keys: u64,
     pub certificates: u64,
     pub other_objects: u64,
-    /// Data keys for users with whom an object is shared.
+    /// The number of object shares: one for each user, other than the owner, who has an object's data key.
     pub shares: u64,
-    /// Entries of the audit log.
+    /// The number of audit log entries.
     pub entries: u64,
-    /// Members of the cluster that the token was in; 0 when it was in none.
+    /// The number of members in the token's cluster, or 0 if the token was not in a cluster.
     pub members: u64,
 }
 
@@ -74,7 +74,7 @@ pub struct BackupContents {
     /// The Ed25519 key that verifies the backup's audit log. `None` if the token record is not in the backup.
     pub audit_key: Option<[u8; 32]>,
     pub(super) accounts: BTreeMap<Id, User>,
-    /// Users' logout counters, also those of deleted users.
+    /// The logout counter of each user, including deleted users.
     pub(super) logout_counters: Vec<(Id, u64)>,
 }
 
@@ -89,8 +89,8 @@ impl BackupContents {
         }
     }
 
-    /// Returns the SHA-256 fingerprint of the audit key. Operators compare it with a recorded value, because anyone
-    /// with a recovery public key can create a backup for that key.
+    /// Returns the SHA-256 fingerprint of the audit key. Anyone who knows a recovery public key can forge a backup for
+    /// it, so operators compare this fingerprint with one that they recorded earlier.
     pub fn fingerprint(&self) -> Option<String> {
         self.audit_key.map(|key| format!("SHA256:{}", hex(&Hash::Sha256.digest(&key))))
     }
@@ -205,7 +205,8 @@ impl ReadState {
 /// A verified backup, and whether it can be restored over the current token without `force`.
 pub struct VerifiedBackup {
     pub contents: BackupContents,
-    /// `Err` has a user-facing reason why it cannot. `None` if this host has no token.
+    /// Whether the backup can be restored over the current token without `force`. `Err` holds the reason, for display
+    /// to the user. `None` if this host has no token.
     pub restorable_over_current: Option<std::result::Result<(), String>>,
 }
 

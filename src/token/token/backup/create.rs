@@ -30,7 +30,7 @@ use strongroom_model::token::Role;
 
 /// Where a backup is written.
 pub enum BackupDestination {
-    /// In this directory, with a file name built from the token's label and the time.
+    /// A directory. The file name is built from the token's label and the time.
     Directory(PathBuf),
     File(PathBuf),
 }
@@ -55,8 +55,8 @@ impl TempBackupFile {
         let temp_file =
             path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
         remove_stale_temp_files(path, &temp_file);
-        // Backups that root creates in the service's directory are readable by the service. Elsewhere they belong to
-        // root.
+        // If root creates the backup in the service's directory, the file is made readable by the service. In any other
+        // directory the file belongs to root.
         let file = create_file(&temp_file, 0o600, Some(parent_directory(&temp_file)));
         let file = file.map_err(|e| match e.kind() {
             ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
@@ -84,7 +84,8 @@ impl Drop for TempBackupFile {
     }
 }
 
-/// Removes stale temporary files: those of any backup in the directory of `path`, and `own` whatever its name.
+/// Removes stale temporary backup files from the directory of `path`. `own` is this backup's temporary file name, which
+/// is considered even if it lacks the standard extension.
 fn remove_stale_temp_files(path: &Path, own: &Path) {
     let Ok(entries) = fs::read_dir(parent_directory(path)) else { return };
     for entry in entries.flatten() {
@@ -225,7 +226,7 @@ impl Token {
         ensure_absent(&path)?;
         self.recheck_officer(&store, access)?;
         let (temp_file, file) = TempBackupFile::new(&path)?;
-        // Do this before reading the token, because deriving a key from a passphrase is slow.
+        // Wrap the backup key before starting to read the token, because deriving a key from a passphrase is slow.
         let backup_key = Secret::random(32)?;
         let slot = |recipient: &Recipient| {
             RecipientSlot::new(recipient, self.config.kdf, store.token_id(), &backup_key)
@@ -248,7 +249,8 @@ impl Token {
             Ok((header, StreamEncryptor::new(out, &backup_key)?))
         };
         let written = export(&store, begin, progress);
-        // Data deleted while the backup was reading the file is still in SQLite's write-ahead log.
+        // Purge SQLite's write-ahead log, which still contains any data that was deleted while the backup was reading
+        // the file.
         store.purge_wal();
         let (header, stream, records) = written?;
         let bytes = stream.finish()?;

@@ -18,22 +18,23 @@ use strongroom_model::token::KMS_STORE_APPLICATION;
 pub struct RestoredObject {
     pub id: String,
     pub owner: String,
-    /// The other users who may use it again.
+    /// The names of the other users whose access to the object was restored.
     pub shared_with: Vec<String>,
     /// Whether the object is trusted (CKA_TRUSTED) again.
     pub trusted: bool,
-    /// Its owner suspended it.
+    /// Whether the object's owner has suspended the object.
     pub suspended: bool,
-    /// The key's active version, if that is a different object.
+    /// The id of the key's active version, if the restored object is not the active version.
     pub in_place: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RestoreDetails {
     pub objects: Vec<RestoredObject>,
-    /// Whether the owner must enter the password from the time of the backup once before the objects can be decrypted.
+    /// Whether the owner must enter their old password (the one in use when the backup was made) once, before the
+    /// objects can be decrypted.
     pub needs_former_password: bool,
-    /// No officer can reset the user's password until the user changes it.
+    /// Whether officers are unable to reset the user's password until the user changes it.
     pub without_reset: bool,
     /// Whether the AWS KMS credentials were reverted to those in the backup.
     pub kms_credentials: bool,

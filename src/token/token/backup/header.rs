@@ -36,7 +36,7 @@ pub struct BackupHeader {
     /// Sequence number of the last audit entry in the backup. `hash` is that entry's hash in hex.
     pub sequence: u64,
     pub hash: String,
-    /// The id of the host that made it. Absent in backups of older versions.
+    /// The id of the host that created the backup. Absent in backups written by older Strongroom versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     pub recipients: Vec<RecipientSlot>,

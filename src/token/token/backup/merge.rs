@@ -39,9 +39,9 @@ struct MergePlan<'a> {
     store: &'a Store,
     /// All present and former members.
     members: BTreeSet<Id>,
-    /// Whether to also restore records that no member wrote.
+    /// Whether to also restore records that were not written by any present or former member of this cluster.
     include_unknown: bool,
-    /// The selected records with their hashes, which the second pass must match.
+    /// The ids and hashes of the records to restore. The second pass checks that it reads records with the same hashes.
     selected: HashMap<Id, [u8; 32]>,
     merged: MergeCounts,
     /// Records that an earlier merge stored locally, but that have not been replicated yet.
@@ -102,7 +102,8 @@ impl<'a> MergePlan<'a> {
         Ok(())
     }
 
-    /// Returns whether this record may be restored. The rules are stricter for records that no member wrote.
+    /// Returns whether this record may be restored. The rules are stricter for records that were not written by a
+    /// member of this cluster.
     fn may_restore(&self, read_state: &ReadState, row: &RecordRow) -> Result<bool> {
         let RecordHeader { kind, id, author, .. } = row.record.header;
         let written_by_member = self.members.contains(&author);
@@ -113,7 +114,8 @@ impl<'a> MergePlan<'a> {
                     // If the user's keys differ from the backup's, restoring the old keys would make newer objects
                     // undecryptable.
                     Some(present) => written_by_member || present.public == user.public,
-                    // A missing officer is not restored: the account was deleted, or another officer can recreate it.
+                    // An officer who is missing from the cluster is not restored. Either the account was deleted on
+                    // purpose, or another officer can recreate it.
                     None => user.role == Role::User,
                 })
             }

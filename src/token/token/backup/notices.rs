@@ -12,9 +12,10 @@ use strongroom_model::Id;
 /// object's label.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RestoreNotices {
-    /// Keys whose active version changed, that have a version suspended by the restore, or that have no active version.
+    /// The keys that need the operator's attention: the active version changed, the restore suspended a version, or no
+    /// version is active.
     pub keys: Vec<RestoredKey>,
-    /// Objects that the restore destroyed because the backup does not have them, private ones first.
+    /// The objects that the restore destroyed because they are not in the backup. Private objects are listed first.
     pub dropped: Vec<String>,
     /// Restored users whom an officer has locked.
     pub locked: Vec<String>,

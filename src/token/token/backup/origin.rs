@@ -21,14 +21,14 @@ use strongroom_model::Id;
 /// The origin of a backup, relative to this token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupOrigin {
-    /// This host, or another member of its cluster.
+    /// The backup was created by this host, or by another member of its cluster.
     Own,
-    /// Another host, in a state from this token's history: this token was restored from that backup or a later one.
-    /// Also used for backups from older versions whose host cannot be determined.
+    /// The backup was created by another host, but is a past state of this token: this token was restored from that
+    /// backup or a later one. Also used for backups from older Strongroom versions whose host cannot be determined.
     Ancestor,
-    /// A clone of this token that has since diverged.
+    /// The backup was created by a clone of this token that has since diverged.
     Clone,
-    /// Another token.
+    /// The backup belongs to a different token.
     OtherToken,
 }
 
@@ -77,14 +77,15 @@ impl<'a> OriginClassifier<'a> {
                 BackupOrigin::Own
             }
             (_, Some(true)) => BackupOrigin::Ancestor,
-            // Each cluster member has a separate audit log.
+            // Each cluster member has a separate audit log, so on a member a mismatch does not prove that a clone made
+            // the backup.
             (None, same) if self.is_member || same.is_none() => BackupOrigin::Ancestor,
             _ => BackupOrigin::Clone,
         })
     }
 
-    /// Returns the sequence number at which this host's identity was created; no other host shares later entries.
-    /// `None` if the log does not show it.
+    /// Returns the sequence number of the audit entry that created this host's identity, or `None` if the log has no
+    /// such entry. Entries from that point on exist only on this host.
     fn identity_start(&self) -> Result<Option<u64>> {
         if let Some(known) = self.identity_start.get() {
             return Ok(*known);

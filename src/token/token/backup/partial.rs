@@ -162,9 +162,9 @@ impl Token {
         Ok(restored)
     }
 
-    /// Creates a token on a host that has none. It gets the whole backup, or only the officers plus one user, or the
-    /// officers plus one object and its owner. With `name`, this host becomes the first member of a new cluster under
-    /// that name.
+    /// Creates a token from a backup on a host that has no token. Restores the whole backup, or the officers plus one
+    /// user, or the officers plus one object and its owner. If `name` is given, this host becomes the first member of a
+    /// new cluster, with that member name.
     pub(super) fn restore_to_new_token(
         &self,
         (path, secrets): (&Path, &BackupSecret),
@@ -182,7 +182,8 @@ impl Token {
             Ok(())
         })?;
         check_cluster_mode(cluster, false, contents.counts.members > 0)?;
-        // This check also covers the second pass, which must find the same state digest, and so the same key.
+        // The audit key need not be checked again in the second pass. That pass must find the same state digest, which
+        // implies the same audit key.
         if audit_key.is_some() && contents.audit_key != audit_key {
             return Err(audit_key_mismatch_error());
         }
@@ -194,7 +195,8 @@ impl Token {
                 ("user", Some(part(owner, None)))
             }
             (_, Some(sought)) => {
-                // There is no audit log yet in which to look up a first version that is missing from the backup.
+                // The new token has no audit log yet, so a key's first version cannot be looked up there if it is
+                // missing from the backup.
                 let (series, row) = sought.series(&contents, || Ok(BTreeSet::new()))?;
                 let check = ExportVerifier::new(&contents.identity)?;
                 let owner = record_owner(&row.record, |record| check.open(record))?;
@@ -222,7 +224,8 @@ impl Token {
             change.append_audit_entry(note)?;
             clone::leave_cluster(change)?;
             raise_logout_counters(change, &contents.logout_counters)?;
-            // No active version changes here, but a key may have none.
+            // On a new token no active version can change. This step is needed to report keys that have no active
+            // version.
             let log = RotationLog::default();
             let mut keys = ActiveVersions::read(change, &log, None)?;
             keys.compare_with(change, &restrictions::rows(change)?)?;
@@ -247,7 +250,7 @@ struct Selection {
     accounts: BTreeSet<Id>,
     /// The selected crypto user. All other selected accounts are officers.
     owner: Id,
-    /// The selected objects, or `None` for all of the owner's.
+    /// The selected objects, or `None` to select all objects that the owner has.
     objects: Option<ObjectSelector>,
 }
 
@@ -323,7 +326,7 @@ impl UserRecords {
                     && record_owner(&present, |record| change.decrypt_body(record, BodyKey::Seal))?
                         == user.header.id;
                 if !(same_user && force) {
-                    // A public object of this user that still exists is not missing.
+                    // Do not count the object as skipped if it is this user's public object and still exists.
                     restored.skipped += u64::from(!same_user);
                     continue;
                 }

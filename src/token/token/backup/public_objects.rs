@@ -23,7 +23,7 @@ use strongroom_model::object::{Object, Value, search, version};
 
 const PUBLIC_CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
 
-/// What retirement changes in a public key, besides its names.
+/// The attributes of a public key that change when it is retired, in addition to its label and `CKA_ID`.
 const RETIREMENT_ATTRIBUTES: [AttributeType; 5] =
     [CKA_STRONGROOM_RETIRED, CKA_END_DATE, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
@@ -35,7 +35,7 @@ fn class_term(class: CK_OBJECT_CLASS) -> IndexTerm {
 struct PairVersion {
     private: RecordHeader,
     number: Option<u64>,
-    /// Its public keys and certificates in the backup.
+    /// This version's public keys and certificates, as stored in the backup.
     in_backup: BTreeMap<Id, Object>,
 }
 
@@ -54,15 +54,16 @@ impl PairVersion {
         change.has_term(self.private.id, self.private.owner, &term)
     }
 
-    /// Returns whether `object` belongs to the private key, assuming that both date from the same time.
+    /// Returns whether the public key or certificate `object` belongs to this private key. Assumes that no rotation has
+    /// renamed only one of the two.
     fn matches(&self, change: &WriteTransaction<'_>, object: &Object) -> Result<bool> {
         let value = version::pair_identifying_attribute(object.key_type());
         let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
         self.has_same_value(change, object, if is_indexed { value } else { CKA_ID })
     }
 
-    /// Returns the backup object to take this version's public key and names from, preferring a public key to a
-    /// certificate.
+    /// Returns the object in the backup that supplies this version's public key, label and `CKA_ID`. A public key is
+    /// preferred to a certificate.
     fn reference_object(&self) -> Option<&Object> {
         self.in_backup.values().min_by_key(|object| object.class() != CKO_PUBLIC_KEY)
     }
@@ -91,7 +92,7 @@ impl PairVersion {
         }
     }
 
-    /// The object without the `.vN` that retirement added to its names.
+    /// Returns a copy of `object` without the `.vN` suffix that retirement added to its label and `CKA_ID`.
     fn without_suffix(&self, object: &Object) -> Object {
         let mut renamed = object.clone();
         let suffix = self.number.map(|number| format!(".v{number}"));
@@ -105,8 +106,8 @@ impl PairVersion {
         renamed
     }
 
-    /// Returns one of this version's objects with its pre-retirement attributes. `clashes` means that it shares a name
-    /// with a different, active version.
+    /// Returns `object` with the attributes that it had before it was retired. `clashes` means that the object has the
+    /// same label or `CKA_ID` as the active version, although it belongs to a different version.
     fn reinstate(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
         let mut next = self.without_suffix(object);
         if version::is_retired(object) {
@@ -140,7 +141,7 @@ struct ChangedPair {
 }
 
 impl ChangedPair {
-    /// Returns `None` for a secret key.
+    /// Loads the private key versions of `key`. Returns `None` if `key` is a secret key.
     fn of(change: &WriteTransaction<'_>, key: &ChangedKey) -> Result<Option<ChangedPair>> {
         let mut versions = Vec::new();
         for (id, number) in &key.current {
@@ -182,7 +183,8 @@ impl ChangedPair {
             let mut next = None;
             for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
                 if next.is_none() && one.owns(change, (header.id, object), position == 0)? {
-                    // A version that is pending again had the key's names while it was active.
+                    // A version that went from active back to pending still has the label and `CKA_ID` of the active
+                    // version, so check for a name clash.
                     let renamed = one.without_suffix(object);
                     let clashes = position > 0
                         && (self.active.has_same_value(change, &renamed, CKA_ID)?
@@ -230,7 +232,8 @@ fn public_objects(change: &WriteTransaction<'_>) -> Result<Vec<(RecordHeader, Ob
     Ok(all)
 }
 
-/// Renames the public keys and certificates of these keys. If there is a key pair among them, this reads the backup again.
+/// Renames the public keys and certificates that belong to `keys`. If any of `keys` is a key pair, the backup is read
+/// again.
 pub(super) fn update_for_restored_keys(
     change: &mut WriteTransaction<'_>,
     (path, secrets): (&Path, &BackupSecret),

@@ -35,7 +35,7 @@ use strongroom_model::Id;
 #[derive(Clone, Copy, Debug)]
 pub enum RestoreScope<'a> {
     Whole,
-    /// The user with this name: their keys, what they own and what others share with them.
+    /// The user with this name, including their keys, the objects that they own, and their access to shared objects.
     User(&'a str),
     /// The key or other object with this id, including all versions of the key.
     Key(Id),
@@ -60,8 +60,8 @@ pub enum ClusterRestoreMode {
 pub struct RestoreOptions {
     /// Overwrite newer data too.
     pub force: bool,
-    /// The key with which the backup's audit log must be signed. For an existing token, matching token secrets prove
-    /// the same.
+    /// The public key with which the backup's audit log must be signed. When restoring over an existing token, the
+    /// check that the token secrets match already gives this guarantee.
     pub audit_key: Option<[u8; 32]>,
     pub cluster: ClusterRestoreMode,
     /// In a full merge, also restore records that may have been destroyed before the cluster was founded.
@@ -95,7 +95,8 @@ pub struct MergeCounts {
     pub newer: u64,
     /// Records that were destroyed in the cluster, and stay destroyed.
     pub destroyed: u64,
-    /// Records that no member of this cluster wrote: destroyed before it was founded, or from another cluster.
+    /// The number of records that were skipped because no member of this cluster wrote them. They were destroyed before
+    /// the cluster was founded, or come from another cluster.
     pub unknown: u64,
     /// Records that were removed because the backup has a tombstone for them.
     pub removed: u64,
@@ -238,7 +239,8 @@ impl Token {
             Ok(Some(restored))
         })?;
         self.clear_password_cache();
-        // The restore has committed, so ignore errors: the next check for changes picks it up.
+        // The restore has already committed, so ignore a failure to refresh the cache. The next check for changes will
+        // refresh it.
         let _ = self.refresh_cache(&store);
         Ok(restored)
     }
@@ -275,7 +277,7 @@ impl Token {
 struct PreRestoreState<'a> {
     restrictions: Vec<RecordRow>,
     keys: ActiveVersions<'a>,
-    /// Clients and logout counters.
+    /// The records of the enrolled clients and of the users' logout counters.
     clients: Vec<RecordRow>,
     locked: Vec<User>,
     objects: Vec<Id>,

@@ -20,8 +20,8 @@ use strongroom_model::token::Role;
 pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
 
 impl DistrustedObjects {
-    /// Reads them from the audit log and from the trust markers on private keys. The markers also reflect changes made
-    /// on other hosts.
+    /// Reads the distrusted objects from the audit log and from the trust markers on private keys. The markers also
+    /// reflect changes made on other hosts.
     pub fn read(store: &Store) -> Result<DistrustedObjects> {
         let (mut ids, scopes) = (distrusted_keys(store)?, scopes(store)?);
         ids.extend(
@@ -45,7 +45,7 @@ impl DistrustedObjects {
             self.0.remove(&header.id);
             return Ok(());
         }
-        // A damaged record must not prevent its own restore.
+        // Ignore load errors, so that a damaged record can still be replaced from the backup.
         let present = store.load(RecordKind::Object, header.id).ok().flatten();
         let present =
             present.and_then(|record| Object::decode(&store.decrypt_body(&record, BodyKey::Seal).ok()?).ok());
@@ -57,7 +57,8 @@ impl DistrustedObjects {
         Ok(())
     }
 
-    /// Withdraws trust again after the whole token was replaced. Returns the objects concerned.
+    /// Withdraws trust from these objects again after a full restore. Returns the ids of those that exist in the
+    /// restored token.
     pub fn apply(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<String>> {
         let mut untrusted = Vec::new();
         for id in &self.0 {
@@ -118,7 +119,7 @@ impl LockedSinceBackup {
             let Some(user) = entry.user.as_ref().and_then(|user| Id::parse(user.id.as_bytes())) else {
                 return true;
             };
-            // An automatic lockout after failed logins has no actor.
+            // Count only locks set by an officer. The entry for an automatic lockout after failed logins has no actor.
             if entry.event == Event::Locked.name() && entry.actor.is_some() {
                 users.insert(user);
             } else if entry.event == Event::Unlocked.name() {

@@ -1,12 +1,12 @@
-//! Rows of a token as bytes in the stream: kind (u8), length (u32 LE), then
+//! Encodes a token's rows for the backup stream. Each row is a tag (u8), a length (u32 LE), and a payload:
 //!
-//! | kind | holds |
+//! | tag | payload |
 //! |---|---|
-//! | 2 record | header 65, body, number of keys u32, each holder 16 and wrapped, number of terms u32, each 16 |
-//! | 3 line | sequence u64, encrypted entry of the audit log |
-//! | 4 identity | token id 16, the token's secrets after their length (u32), `state` row |
+//! | 2, record | header (65 bytes), body, key count (u32), each grantee id (16 bytes) with its wrapped key, index term count (u32), each term (16 bytes) |
+//! | 3, audit entry | sequence number (u64), encrypted entry |
+//! | 4, identity | token id (16 bytes), the token's secrets, the `state` row |
 //!
-//! Values without a fixed width follow their length (u32 LE).
+//! Variable-length values are prefixed with their length (u32 LE), unless they end the payload.
 
 use super::stream::{StreamDecryptor, StreamEncryptor};
 use crate::store::{ExportedRow, KeyRing, RecordRow, TokenIdentity};

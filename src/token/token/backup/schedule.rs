@@ -73,7 +73,7 @@ fn check_keep_days(days: u32) -> Result<()> {
 #[derive(Default)]
 pub struct NewestBackups {
     pub file: Option<BackupFile>,
-    /// The newest future-dated backup.
+    /// The newest backup whose timestamp is in the future, which indicates a wrong clock.
     pub future_dated: Option<BackupFile>,
 }
 
@@ -90,7 +90,7 @@ pub struct ListedBackup {
 }
 
 impl ListedBackup {
-    /// When the backup was made, according to its header. Files without a header come last.
+    /// Returns the creation time in the backup's header, or `None` if the file has no header.
     fn created_at(&self) -> Option<SystemTime> {
         self.header.as_ref().and_then(BackupHeader::created_at)
     }

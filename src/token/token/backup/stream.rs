@@ -17,7 +17,7 @@ use strongroom_crypto::{Hash, Secret, derive};
 
 const CHUNK_SIZE: usize = 64 * 1024;
 const TAG_LENGTH: usize = 16;
-/// Bytes of the checksum at the end.
+/// The length in bytes of the SHA-256 checksum at the end of the file.
 pub const CHECKSUM_LENGTH: u64 = 32;
 /// Bytes written between syncs. Many small syncs delay other writers to the disk less than one large sync.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
@@ -78,7 +78,7 @@ impl HashingFile {
     }
 }
 
-/// Encrypts into a file.
+/// Encrypts a stream of bytes in chunks, and writes it to a backup file.
 pub struct StreamEncryptor {
     out: HashingFile,
     key: GcmKey,
@@ -91,7 +91,7 @@ pub struct StreamEncryptor {
 }
 
 impl StreamEncryptor {
-    /// Starts the stream. Exactly the header must have been written to `out`.
+    /// Starts the encrypted stream. The header, and nothing else, must already have been written to `out`.
     pub fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
         let header = out.current_hash();
         let key = key(backup_key, &header)?;
@@ -134,7 +134,7 @@ impl StreamEncryptor {
     }
 }
 
-/// Decrypts from a file.
+/// Reads the encrypted stream of a backup file, and decrypts it chunk by chunk.
 pub struct StreamDecryptor {
     file: File,
     path: PathBuf,

@@ -26,7 +26,7 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::token::Role;
 
 pub const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
-/// The value of every key that `key` creates.
+/// The `CKA_VALUE` of every test key that the `key` helper creates.
 const KEY_VALUE: [u8; 32] = [7; 32];
 
 pub fn no_progress() -> impl FnMut(u64, u64) {

@@ -151,14 +151,14 @@ impl Token {
     }
 }
 
-/// A single-key restore, with the key's versions from the backup.
+/// The state of a single-key restore, including all of the key's versions from the backup.
 struct Versions<'a> {
     contents: &'a BackupContents,
     rows: Vec<RecordRow>,
     /// All restrictions records in the backup.
     restriction_rows: Vec<RecordRow>,
     wanted: ObjectSelector,
-    /// The object that the caller named.
+    /// The id of the object that the caller asked to restore.
     id: Id,
     /// The id of the first version.
     series: Id,
@@ -255,7 +255,8 @@ impl Versions<'_> {
             let then = record_owner(&row.record, |record| change.decrypt_body(record, BodyKey::Seal))?;
             others.extend((now != then).then_some((present.header.id, now)));
         }
-        // Versions created after the backup are indexed in their owner's scope, so search every user's.
+        // Versions created after the backup are indexed in their owner's scope, and the owner may have changed. So
+        // search the scopes of all users.
         if let (ObjectSelector::Versions(first), true) = (self.wanted, owner != Id::NONE) {
             let users: Vec<Id> = change.list(RecordKind::User)?.into_iter().map(|user| user.id).collect();
             let later = change.find(RecordKind::Object, &users, &[series_term(first)])?;

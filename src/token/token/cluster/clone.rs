@@ -11,7 +11,7 @@ use crate::token::records::{client, host};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 
-/// Takes this file out of its cluster. The host gets a new identity, which no member has seen.
+/// Removes this token file from its cluster, and gives the host a new identity that the former members do not know.
 pub(in crate::token) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Result<()> {
     change.leave_cluster()?;
     drop_members(change)?;

@@ -24,8 +24,8 @@ const HPKE_INFO: &[u8] = b"strongroom cluster epoch";
 /// The format version of an epoch record. It is followed by the epoch number (u32 LE), then each member's id and
 /// HPKE-encrypted secret.
 const FORMAT_VERSION: u8 = 1;
-/// The name of the host-local row that describes the member most recently removed on this host: the epoch at that time
-/// (u32 LE), the member's id and its name.
+/// The name of the host-local row that records the last member removal performed on this host. It holds the epoch at
+/// that time (u32 LE), the member's id and the member's name.
 const LAST_REMOVED_ROW: &str = "left";
 /// The length of the HPKE ciphertext of a 32-byte secret.
 const SEALED_SECRET_LENGTH: usize = 80;
@@ -84,7 +84,7 @@ pub struct NewEpoch {
 pub struct EpochScan {
     /// The highest epoch whose secret this host has just obtained.
     pub new: Option<u32>,
-    /// A later epoch, whose record has no secret for this host.
+    /// The highest epoch later than `new` whose record contains no secret for this host, if any.
     pub missing: Option<u32>,
 }
 
@@ -130,8 +130,8 @@ pub fn current_epoch_author(store: &Store) -> Result<Option<Id>> {
 }
 
 impl Token {
-    /// Removes a member from the cluster, so that its messages are rejected. Its keys remain valid until a new epoch
-    /// starts. Removing a member twice succeeds.
+    /// Removes a member from the cluster, so that its messages are rejected. The secrets that the member already has
+    /// remain in use until a new epoch starts. Removing a member twice succeeds.
     ///
     /// Fails with `ActionProhibited` if `id` is this host or the token is not in a cluster, and with `ArgumentsBad` if
     /// there is no such member.
@@ -143,7 +143,8 @@ impl Token {
         let name = name.unwrap_or_default();
         let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
         let last_removal = store.seal_for((LAST_REMOVED_ROW, None), &[], &last_removal)?;
-        // The caller sends this change to the other members, so no agent has to run.
+        // Commit locally only. The caller sends this change to the other members itself, so removal works without a
+        // running agent.
         let removed = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             if change.member_id().is_none_or(|member| member == id) {
@@ -180,8 +181,8 @@ impl Token {
         Ok(self.last_removal()?.map(|(_, id, name)| (id, name)))
     }
 
-    /// Returns whether a new epoch has started since `member` was removed on this host, and has no secret for that
-    /// member.
+    /// Returns whether a new epoch has started since `member` was removed on this host, and that epoch's secret was
+    /// withheld from `member`.
     pub fn is_excluded_from_epoch(&self, member: Id) -> Result<bool> {
         let store = self.store()?;
         let present = store.ring().current_epoch();
@@ -229,7 +230,7 @@ impl Token {
     pub fn store_epoch(&self, access: Access<'_>, store: &Store, new: &NewEpoch) -> Result<()> {
         let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
         self.write_from_members((store, member), |change| {
-            // The agent may have stored it already.
+            // The replication agent may already have received the epoch record from etcd and stored it.
             if change.load(RecordKind::Epoch, new.row.record.header.id)?.is_none() {
                 change.apply_remote(&new.row)?;
             }

@@ -19,7 +19,7 @@ pub(in crate::token) fn rotated_keys(store: &Store) -> Result<BTreeSet<Id>> {
     Ok(found)
 }
 
-/// The private keys that an officer distrusted and none has trusted since.
+/// Returns the private keys from which an officer withdrew trust, and that no officer has trusted again since.
 pub(in crate::token) fn distrusted_keys(store: &Store) -> Result<BTreeSet<Id>> {
     let mut found = BTreeSet::new();
     for_each_entry(store, 1, &mut |_, entry| {

@@ -12,8 +12,8 @@ use strongroom_model::config::ClusterConfig;
 
 /// Replicates changes to a majority of the cluster.
 pub trait MajorityWriter: Send + Sync {
-    /// Checks, before a change is made, that a majority is reachable. Fails with `TokenWriteProtected` if it is known
-    /// by the deadline `until` to be unreachable.
+    /// Checks, before a change is made, that a majority of the cluster is reachable. Fails with `TokenWriteProtected`
+    /// if the majority is found to be unreachable before the deadline `until`.
     fn prepare_write<'a>(
         &self,
         token: &'a Token,
@@ -24,8 +24,8 @@ pub trait MajorityWriter: Send + Sync {
 
 /// A change that is being replicated to a majority.
 pub trait PendingWrite {
-    /// Waits for the outcome of the change, after it was committed locally. Returns `Pending` if there is none by
-    /// `until`.
+    /// Waits for the replication outcome of a change that was committed locally. Returns `Pending` if the outcome is
+    /// still unknown at the deadline `until`.
     fn await_outcome(
         &mut self,
         store: &Store,
@@ -46,7 +46,8 @@ pub enum QuorumReachability {
     NoAgent,
 }
 
-/// Reads the agent's report from the file system, which takes some 20 microseconds.
+/// Returns whether a majority is reachable, according to the agent's status file. Reading the file takes about 20
+/// microseconds.
 pub fn quorum_reachability(path: &std::path::Path) -> QuorumReachability {
     match sync_lock::read_status(path) {
         Some(now) if now.connected => QuorumReachability::Reachable,
@@ -62,9 +63,9 @@ pub fn no_quorum_error(reason: &str) -> Error {
     Error::TokenWriteProtected.because(format_args!("durability is quorum and {reason}; nothing was changed"))
 }
 
-/// Returns how long to sleep before polling a change's outcome again. The interval starts short compared with a
-/// majority's disk syncs, and grows to a twentieth of the time already waited, so that many waiters on a slow majority
-/// use little CPU.
+/// Returns how long to sleep before polling a change's outcome again. The interval starts at 1 ms, which is short
+/// compared with the disk syncs that a quorum write needs. It grows to a twentieth of the time already waited, up to 20
+/// ms, so that many waiting callers use little CPU when the cluster is slow.
 pub fn poll_interval(waited: Duration) -> Duration {
     (waited / 20).clamp(Duration::from_millis(1), Duration::from_millis(20))
 }
@@ -111,8 +112,8 @@ pub fn wait(
     const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
     let (since, mut last_stop_check, mut seen) = (Instant::now(), Instant::now(), None);
     loop {
-        // Settling the change is a commit, which bumps the file's data version. That is cheaper to poll than the
-        // change's rows.
+        // Recording the replication outcome is a commit, which changes the file's data version. Polling that version is
+        // cheaper than reading the changed records.
         let version = store.data_version()?;
         if seen != Some(version) {
             seen = Some(version);

@@ -27,15 +27,15 @@ use strongroom_model::object::{Object, Value};
 
 /// The field tag of the name in a member record.
 const NAME_FIELD: u64 = 1;
-/// The Ed25519 public key. The record's id is the first 16 bytes of its SHA-256.
+/// The field tag of the member's Ed25519 public key. The record's id is the first 16 bytes of that key's SHA-256 hash.
 const SIGNING_KEY_FIELD: u64 = 30;
-/// The X25519 public key, for the secrets of new epochs.
+/// The field tag of the member's X25519 public key, to which the secrets of new epochs are encrypted.
 const ENCRYPTION_KEY_FIELD: u64 = 31;
 
 const APPROVAL_INFO: &[u8] = b"strongroom cluster welcome 2";
 const MAX_NAME_LENGTH: usize = 64;
 
-/// A member, as its record describes it.
+/// A cluster member's id, name and public keys, decoded from its member record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: Id,
@@ -113,7 +113,7 @@ impl JoinRequest {
         let (fixed, name) = bytes.split_first_chunk::<65>()?;
         let name = std::str::from_utf8(name).ok().filter(|name| is_valid_name(name))?;
         let signing_key: [u8; 32] = fixed[1..33].try_into().ok()?;
-        // A key that can never verify a signature is refused.
+        // Reject an invalid Ed25519 public key, which could never verify a signature.
         PublicKey::new(&signing_key).ok()?;
         let response_key = fixed[33..].try_into().ok()?;
         let id = HostIdentity::from_public_key(signing_key).id;
@@ -147,8 +147,8 @@ pub(in crate::token) fn check_name(name: &str) -> Result<()> {
     is_valid_name(name).then_some(()).ok_or_else(wrong)
 }
 
-/// An officer's approval of a join request: `sealed` is the encrypted response for the new host, and `confirmation_code` is the
-/// confirmation code that both sides compare.
+/// An officer's approval of a join request. `sealed` is the encrypted response for the new host. The operators of both
+/// hosts compare `confirmation_code`.
 pub struct JoinApproval {
     pub sealed: Vec<u8>,
     pub confirmation_code: String,
@@ -307,7 +307,7 @@ impl Token {
         })
     }
 
-    /// The members of the cluster; empty for a token that is in none.
+    /// Returns the members of the cluster, or an empty list if the token is not in a cluster.
     pub fn members(&self) -> Result<Vec<Member>> {
         let store = self.store()?;
         let mut members = Vec::new();
@@ -323,14 +323,14 @@ impl Token {
         Ok(self.store()?.token_id())
     }
 
-    /// This host's id among the members; `None` for a token that is in no cluster.
+    /// Returns this host's member id, or `None` if the token is not in a cluster.
     pub fn member_id(&self) -> Result<Option<Id>> {
         self.store()?.member_id()
     }
 
-    /// Runs a transaction that stores changes received from other members, or already known to them. They are not
-    /// replicated again, and there is no quorum wait. Fails with `TokenNotRecognized` if the file no longer belongs to
-    /// `member`.
+    /// Runs a transaction for changes that the other members already have, such as changes received from them. The
+    /// changes are not replicated again, and the write does not wait for a quorum. Fails with `TokenNotRecognized` if
+    /// the token file no longer belongs to `member`.
     pub fn write_from_members<T>(
         &self,
         (store, member): (&Store, Id),

@@ -57,7 +57,8 @@ impl User {
         })
     }
 
-    /// Merges in what only the other version has. Returns whether this record changed.
+    /// Merges into this user record the keys and the lock that only `other`, a conflicting version of the record, has.
+    /// Returns whether this record changed.
     fn inherit(&mut self, other: &User) -> bool {
         let same = self.public == other.public;
         let known = |user: &User| {
@@ -68,7 +69,8 @@ impl User {
         let discarded = if same { None } else { other.keys_to_preserve() };
         self.earlier_keys.merge(&self.public, &other.earlier_keys, discarded);
         if self.role == Role::Officer {
-            // The current keys can decrypt what was encrypted for the officer's earlier ones.
+            // Inherit the other version's reset keys only if the officer's current keys can decrypt them, which
+            // requires a link to that version's keys.
             if self.earlier_keys.has_link_path(&self.public, &other.public) {
                 self.inherit_reset_keys(other);
             }
@@ -101,7 +103,8 @@ pub fn may_hold_unique_data(discarded: &RecordRow) -> bool {
         || kind == RecordKind::Object && restrictions::is_restrictions_record(id)
 }
 
-/// Merges into the local record what only the other version of a conflict has, and replicates the result.
+/// Merges data that exists only in the discarded version of a conflict into the local record, and replicates the
+/// result.
 pub fn inherit(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Result<()> {
     let other = discarded.record.header;
     if !may_hold_unique_data(discarded) {
@@ -127,7 +130,7 @@ pub fn inherit(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Resu
         change.put_token_record(header, &fields)?;
     } else {
         let other = User::decode(other, &body)?;
-        // A user who was deleted inherits nothing.
+        // If the user has been deleted, there is no record to merge into.
         let Some(mut user) = change.user(other.header.id)? else { return Ok(()) };
         if !user.inherit(&other) {
             return Ok(());
@@ -156,7 +159,7 @@ impl Token {
 
     fn repair_key_escrow(&self, store: &Store, officer: &Arc<Login>) -> Result<()> {
         let Some(record) = store.user(officer.user)? else { return Ok(()) };
-        // With the other policies, officers have no reset key.
+        // Officers have a reset key only under reset policy `keeps`. Under any other policy there is nothing to repair.
         if record.reset_key.is_empty() {
             return Ok(());
         }
@@ -243,8 +246,8 @@ impl Token {
 /// login rescans these changes.
 const CHECKPOINT_INTERVAL: u64 = 1_000;
 
-/// A position in the file's change log up to which nothing remains encrypted for a user's earlier keys. It is stored as
-/// a row of `meta`, with a hash of the earlier keys.
+/// A position in the file's change log. No object changed before this position is still encrypted for the user's
+/// earlier keys. The position is stored in the `meta` table, together with a hash of those earlier keys.
 struct RepairCheckpoint {
     row: String,
     keys: [u8; 32],

@@ -3,9 +3,10 @@
 //! its other members.
 //!
 //! A record is copied in its stored form, so a private key stays encrypted and keeps its id, owner and grantees. These
-//! users must exist at the destination. If a password change gave one of them different keys there, the object's data
-//! key is wrapped for those. As between hosts, `store::merge` resolves conflicts: nothing newer is overwritten. An
-//! object destroyed in a destination cluster stays destroyed; a standalone token keeps no tombstones.
+//! users must exist at the destination. If a password change gave a user different keys at the destination, the
+//! object's data key is rewrapped for those keys. Conflicts are resolved by `store::merge`, as in replication between
+//! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed; a standalone
+//! token keeps no tombstones.
 
 mod related_objects;
 
@@ -79,7 +80,7 @@ struct PreparedCopy {
 }
 
 impl Token {
-    /// Copies keys that the caller sees to another token: see [`Token::replicate_records`].
+    /// Copies the keys with these handles to another token. See [`Token::replicate_records`] for the rules.
     pub fn replicate(
         &self,
         access: Access<'_>,
@@ -226,7 +227,8 @@ impl Token {
             &endpoints.from.0.full_record(id)?.ok_or_else(|| no_such_user(name))?,
         )?;
         let present = endpoints.destination.0.full_record(id)?;
-        // The destination's record may differ from this one, because it was adapted when it was first copied.
+        // The destination's user record may differ from the source's, because the record was adapted to the destination
+        // when it was first copied.
         let verdict = endpoints.verdict(present.as_ref(), &row)?;
         if let Some(refusal) = verdict.refusal() {
             return Err(refusal);
@@ -393,7 +395,8 @@ impl Token {
         })
     }
 
-    /// Returns the name of this token for the other token's audit log: its host identity, which no clone shares.
+    /// Returns the name under which this token appears in the other token's audit log. The name is the id of this
+    /// host's identity, which differs between clones.
     fn origin_of(&self, store: &Store) -> Result<String> {
         let host = host::load(store)?;
         Ok(host.map_or_else(|| self.path().display().to_string(), |host| host.id.to_string()))
@@ -401,9 +404,11 @@ impl Token {
 }
 
 impl Transfer<'_> {
-    /// Decides which version wins, by the same rules as between hosts.
+    /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication
+    /// between hosts.
     fn verdict(&self, destination: Option<&RecordRow>, row: &RecordRow) -> Result<ImportOutcome> {
-        // The copies of the data key may be for other keys of the same users.
+        // Compare only the records and the grantee ids. The wrapped data keys may differ, because the same users can
+        // have different keys at the destination.
         if destination.is_some_and(|destination| {
             destination.record == row.record && grantees(destination).eq(grantees(row))
         }) {

@@ -15,8 +15,8 @@ pub trait ClusterSync: MajorityWriter {
     /// Stops and joins all replication threads of this process.
     fn stop(&self) {}
 
-    /// Called before a fork. Returns the tokens of all threads, whose files must be closed, and a lock that must be held
-    /// during the fork.
+    /// Prepares for a fork. Returns the tokens used by the replication threads, so that the caller can close their
+    /// files, and a lock guard that must be held during the fork.
     fn before_fork(&self) -> (Vec<&'static Token>, Box<dyn Any>) {
         (Vec::new(), Box::new(()))
     }
@@ -35,7 +35,8 @@ pub fn cluster_sync() -> &'static dyn ClusterSync {
     CLUSTER_SYNC.get().copied().unwrap_or(&AgentOnlyWriter)
 }
 
-/// Must be called before this process uses a token. Later calls change nothing.
+/// Registers the replication implementation. Must be called before this process uses a token. Later calls have no
+/// effect.
 pub fn set_cluster_sync(cluster_sync: &'static dyn ClusterSync) {
     let _ = CLUSTER_SYNC.set(cluster_sync);
 }

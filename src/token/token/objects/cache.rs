@@ -24,8 +24,8 @@ use strongroom_model::token::Handle;
 /// How long after the last check for changes a cached key may still be used, in milliseconds.
 const MAX_CACHE_AGE_MS: u64 = 50;
 
-/// The same limit for starting an operation. It is shorter, so that the following call, which uses the key, rarely has
-/// to check again.
+/// The maximum cache age, in milliseconds, when an operation is initialised. It is shorter than `MAX_CACHE_AGE_MS`, so
+/// that the next call, which uses the key, rarely has to check the file again.
 const MAX_CACHE_AGE_AT_INIT_MS: u64 = MAX_CACHE_AGE_MS / 2;
 
 /// Reads the kernel's coarse monotonic clock. It is accurate to a few milliseconds, and costs a quarter as much as the
@@ -54,7 +54,8 @@ impl Token {
         let first = !self.is_cache_fresh();
         self.invalidate_changed(store, version)?;
         if first {
-            // This may block on other processes. The next refresh picks up whatever they change in the meantime.
+            // Purging may block while other processes use the file. The next refresh picks up any changes that they
+            // make in the meantime.
             store.purge_deleted_data(Duration::ZERO);
         }
         Ok(())
@@ -260,8 +261,8 @@ impl Token {
         self.key_with(access, handle, |_, _| ()).map(|(key, ())| key)
     }
 
-    /// Applies the original key's current restrictions to a session copy, and fails if the original is no longer
-    /// usable. `as_created` is the copy before any such restrictions.
+    /// Updates a session copy of a key with the original key's current restrictions. Fails if the original is no longer
+    /// usable. `as_created` is the copy as it was first created, before any restrictions were applied.
     pub(super) fn sync_copy_with_original(
         &self,
         access: Access<'_>,
@@ -327,7 +328,8 @@ impl Token {
             _ => {}
         }
         let (found, key) = self.resolve(access, handle).map_err(|error| match error {
-            // Report the ended login, or the caller would think that the key is missing.
+            // If the login has ended, report that instead of `KeyHandleInvalid`, which would suggest that the key does
+            // not exist.
             Error::ObjectHandleInvalid => {
                 let ended = access.login.filter(|login| login.has_ended());
                 ended.map_or(Error::KeyHandleInvalid, |login| login.ended_error())

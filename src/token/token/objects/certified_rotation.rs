@@ -46,7 +46,7 @@ fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, 
     public_value(certificate).or_else(|| {
         let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
         let id = match pkcs8::decode_public(info) {
-            // A new version of a key pair has this SHA-1 as its CKA_ID.
+            // Rotation sets the `CKA_ID` of a new key pair version to the SHA-1 hash of its public key.
             Some(_) => Hash::Sha1.digest(pkcs8::public_bits(info)?).to_vec(),
             None => certificate.bytes(CKA_ID).to_vec(),
         };
@@ -54,14 +54,15 @@ fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, 
     })
 }
 
-/// Whether a certificate is valid now. Any other object, and a certificate whose dates cannot be read, counts as valid.
+/// Returns whether a certificate is currently valid, expired or not yet valid. Other objects, and certificates whose
+/// dates cannot be parsed, count as valid.
 fn validity_period(object: &Object) -> CertificateStatus {
     let der = (object.class() == CKO_CERTIFICATE).then(|| object.bytes(CKA_VALUE));
     der.and_then(|der| CertificateStatus::of(der, SystemTime::now())).unwrap_or(CertificateStatus::Valid)
 }
 
-/// Returns the CKA_IDs that programs derive from a key: SHA-1 of the public key, or of the RSA modulus as NSS does. Any
-/// other id is assumed to be user-chosen.
+/// Returns the `CKA_ID` values that programs commonly derive from a certificate's key: the SHA-1 hash of the public
+/// key, or (as NSS does) of the RSA modulus. Any other `CKA_ID` is assumed to be chosen by the user.
 fn computed_ids(certificate: &Object) -> Vec<Vec<u8>> {
     let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
     let modulus = match pkcs8::decode_public(info) {
@@ -87,8 +88,9 @@ impl KeyPairObjects {
         self.key.key.object().bytes(CKA_LABEL)
     }
 
-    /// Returns the label that `object` inherits from this pair's object of the same class, or `None` if it keeps its
-    /// own. `pending_label` is the new key's label while pending.
+    /// Returns the label that `object`, which belongs to the new version, takes over from this pair's object of the
+    /// same class. Returns `None` if `object` keeps its current label. `pending_label` is the label that the new key
+    /// had while it was pending.
     fn inherited_label(&self, object: &Object, pending_label: &[u8]) -> Option<Vec<u8>> {
         let plain_label = |object: &Object| {
             let label = object.bytes(CKA_LABEL);
@@ -239,7 +241,8 @@ impl Token {
                 if validity_period(certificate) == CertificateStatus::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
-                    // Not a warning: the CLI prints warnings, and already reports this case itself.
+                    // Log at info level: the CLI prints warnings and already reports this case, so a warning would
+                    // appear twice.
                     log::info!("the certificate is not valid today, so its key stays a pending version");
                 }
                 continue;
@@ -255,8 +258,8 @@ impl Token {
         Ok(())
     }
 
-    /// Returns whether the token has a certificate for a private key. Any user can make this true, so it must not be
-    /// used to activate a pending version.
+    /// Returns whether the token has a certificate for a private key. Any user can import such a certificate, so the
+    /// result must not be used to decide whether to activate a pending version.
     pub fn is_certified(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (_, key) = self.resolve(access, key)?;
         let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));

@@ -27,7 +27,8 @@ use strongroom_model::object::restrictions::{apply_changes, has_liftable_restric
 use strongroom_model::object::{Object, Template, Value, rules, template, version};
 use strongroom_model::token::Handle;
 
-/// Adds the new value of each boolean or date attribute, under the attribute's name. Other values may be secret.
+/// Adds the new value of each changed boolean or date attribute to an audit entry, under the attribute's name. Values
+/// of other types are omitted, because they may be secret.
 pub(super) fn with_attribute_values(note: PendingAuditEntry, changes: &Template) -> PendingAuditEntry {
     changes.iter().fold(note, |note, (kind, value)| {
         let text = match value {
@@ -36,13 +37,13 @@ pub(super) fn with_attribute_values(note: PendingAuditEntry, changes: &Template)
             Value::Date(None) => "-".to_owned(),
             _ => return note,
         };
-        // Restores read this detail (`cluster/history.rs`).
+        // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`cluster/history.rs`).
         let note = if *kind == CKA_TRUSTED { note.detail("trusted", &text) } else { note };
         note.detail(&attribute_names(&vec![(*kind, value.clone())]), text)
     })
 }
 
-/// Builds the audit notes for changed attributes. A key's dates get a separate entry.
+/// Builds the audit entries for changed attributes. Changes to a key's start or end date get a separate entry.
 fn change_notes(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
     let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
     let (dates, rest): (Template, Template) =
@@ -68,7 +69,7 @@ struct ChangeRequest<'a> {
 }
 
 impl ChangeRequest<'_> {
-    /// The restrictions among the changes.
+    /// Returns those requested attribute changes that are restrictions, including suspension.
     fn restrictions(&self) -> Template {
         let suspended = self.suspended.iter().map(|value| (CKA_STRONGROOM_SUSPENDED, value.clone()));
         self.changes.iter().filter(|(kind, _)| is_restriction(*kind)).cloned().chain(suspended).collect()
@@ -151,8 +152,8 @@ fn stored(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject)
     Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)
 }
 
-/// Keeps the stored end date. A retired version's end date can never be extended, so it must not receive a date that
-/// was set for the whole key.
+/// Copies the stored end date into `object`. A retired version's end date must never be extended, so a retired version
+/// does not take on an end date that was set for the whole key.
 fn keep_end_date(stored: &Object, object: &mut Object) {
     match stored.get(CKA_END_DATE) {
         Some(date) => object.set(CKA_END_DATE, date.clone()),
@@ -175,8 +176,8 @@ fn write_related_object(
         if !is_pending {
             keep_end_date(&stored, &mut object);
         }
-        // Another host may be activating the pending version. If this write won that conflict, no version would have the
-        // key's name.
+        // Avoid rewriting a pending version in a cluster, because another host may be activating it at the same time.
+        // If this write won the conflict, the activation would be lost and no version would have the key's label.
         let may_conflict = is_pending && change.member_id().is_some() && !has_liftable_restriction(&stored);
         if request.sharing_changes.is_empty() && (object == stored || may_conflict) {
             return Ok(());
@@ -186,7 +187,8 @@ fn write_related_object(
 }
 
 impl Token {
-    /// C_SetAttributeValue. Owner and sharing change together with the other attributes, or not at all.
+    /// Implements `C_SetAttributeValue`. Changes to the owner, the sharing and the other attributes are applied
+    /// atomically.
     pub fn modify(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<()> {
         let (sharing_changes, changes) = sharing::split_sharing_attributes(changes);
         let (_, key) = self.resolve(access, handle)?;
@@ -194,7 +196,8 @@ impl Token {
         self.change(access, handle, &self.holder_changes(&sharing_changes)?, changes)
     }
 
-    /// Makes this session's later changes apply only to the key version that they name.
+    /// Makes this session's later changes apply only to the key version whose handle is passed, instead of to all
+    /// versions.
     pub fn limit_changes_to_one_version(&self, session: u64) {
         self.index.write().set_single_version(session);
     }
@@ -216,7 +219,8 @@ impl Token {
                 self.index_for_change().replace_session_object(handle, Arc::new(key.with_attributes(object)));
                 return Ok(());
             };
-            // Decide this once: if a concurrent rotation activates another version, the change applies to that one too.
+            // Decide only on the first attempt whether the change applies to all versions. If a concurrent rotation
+            // activates another version, a retry then changes that version too.
             let applies_to_all = match applies_to_all {
                 Some(applies_to_all) => applies_to_all,
                 None if !request.affects_all_versions() => false,
@@ -230,7 +234,7 @@ impl Token {
         Err(Error::FunctionFailed)
     }
 
-    /// Checks permissions, and returns the changed object with its audit notes.
+    /// Checks permissions, and returns the modified object with the audit entries for the change.
     fn changed(
         &self,
         access: Access<'_>,
@@ -255,7 +259,7 @@ impl Token {
         Ok((object, notes))
     }
 
-    /// Writes the change to the object, and where it applies to the key's other versions, in one transaction.
+    /// Writes the change to the object and, if applicable, to the key's other versions, in one transaction.
     fn write_changes(
         &self,
         access: Access<'_>,
@@ -297,7 +301,8 @@ impl Token {
                 let note = all.iter().fold(note.object(id), |note, other| note.object(Id(*other)));
                 change.audit(access.login, note)?;
             }
-            // An older build may have resumed the key only in its attributes, so always rewrite a key's record.
+            // Rewrite a key's record even if nothing seems to change: an older Strongroom version may have resumed the
+            // key in its attributes only, and not in the restrictions record.
             let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
             if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
                 let mut object = object;

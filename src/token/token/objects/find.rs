@@ -37,15 +37,15 @@ use strongroom_model::token::Handle;
 /// The token objects that a search found, in their final order.
 struct SearchResults {
     ids: Vec<Id>,
-    /// How many of them, from the start, are the caller's own. Session objects are returned after these.
+    /// The number of leading entries in `ids` that the caller owns. Session objects are returned after these.
     own_count: usize,
 }
 
-/// An object's group in the result order. Anyone can give the caller a key with any label, or create a public one, so
-/// those come after the caller's own.
+/// The group that determines an object's position in search results. Another user can give the caller a key with any
+/// label, or create a public one, so such objects come after the caller's own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ResultGroup {
-    /// Without a login, all objects are in this group.
+    /// The caller's own objects. Without a login, all objects are in this group.
     Own,
     GivenOrShared,
     Public,
@@ -57,7 +57,8 @@ const TIMESTAMP_LENGTH: usize = 27;
 /// An object's sort key among objects of the same kind.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum SortKey {
-    /// All zeros for a key from before the attribute existed.
+    /// Keys sort by creation time. `made_at` is all zeros for a key created before `CKA_STRONGROOM_MADE_AT` was
+    /// introduced.
     Key {
         made_at: [u8; TIMESTAMP_LENGTH],
     },
@@ -79,7 +80,8 @@ struct Match {
 }
 
 impl Token {
-    /// Handles of all matching objects that the caller may see, in the order that this file's header describes.
+    /// Returns the handles of all matching objects that the caller may see, in the order described in the module
+    /// documentation.
     pub fn find(&self, access: Access<'_>, template: &Template) -> Result<Vec<Handle>> {
         let (sharing_attributes, template) = sharing::split_sharing_attributes(template.clone());
         let found = match template.is_empty() && sharing_attributes.is_empty() {
@@ -148,8 +150,9 @@ impl Token {
         Ok(SearchResults { ids, own_count: own })
     }
 
-    /// The records that match, as of one moment. Another process may change a record between reading the blind index and
-    /// reading the record: a rotation, for instance, moves a label from one key to another. Then the search is retried.
+    /// Returns a consistent snapshot of the matching records. Another process may change a record between the blind
+    /// index lookup and the read of the record; for example, a rotation moves a label from one key to another. In that
+    /// case the search is retried.
     fn find_records(
         &self,
         access: Access<'_>,
@@ -216,8 +219,8 @@ impl Token {
         {
             let mut more =
                 store.find_ids(RecordKind::Object, &[login.user], &[restrictions::restored_term()])?;
-            // A version that another host retired, or that was restored from a backup, is still indexed under the key's
-            // unsuffixed names.
+            // A key version that another host retired, or that was restored from a backup, is still indexed under its
+            // label and `CKA_ID` without the `.vN` suffix. So search for the names without the suffix too.
             let (mut before, mut is_of_version) = (template.clone(), false);
             for (_, value) in before.iter_mut().filter(|(kind, _)| version::NAME_ATTRIBUTES.contains(kind)) {
                 if let Some(name) = value.bytes().and_then(version::strip_version_suffix).map(<[u8]>::to_vec)
@@ -323,7 +326,8 @@ fn sort_subset_in_place(matches: &mut [Match], is_selected: impl Fn(&SortKey) ->
     Ok(())
 }
 
-/// A search may have millions of results. If memory runs out, it fails with `HostMemory` and the program continues.
+/// Allocates a vector, returning `HostMemory` instead of aborting the process if memory runs out. A search can have
+/// millions of results.
 fn with_capacity<T>(capacity: usize) -> Result<Vec<T>> {
     let mut list = Vec::new();
     list.try_reserve_exact(capacity).map_err(|_| Error::HostMemory)?;

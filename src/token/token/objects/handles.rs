@@ -35,11 +35,11 @@ impl Hasher for HandleHasher {
 /// Maximum number of decrypted records in the cache, at about 2 KiB each. Other records are decrypted on each use.
 const MAX_CACHED_RECORDS: usize = 1 << 16;
 
-/// A map by handle.
+/// A hash map keyed by object handle.
 type HandleMap<T> = HashMap<u64, T, BuildHasherDefault<HandleHasher>>;
 type HandlesById = HashMap<Id, Handle, BuildHasherDefault<HandleHasher>>;
 
-/// The session number of the built-in objects of [`profile`]. No real session has it.
+/// The pseudo session handle that owns the built-in objects of [`profile`]. No real session has this handle.
 pub const BUILT_IN_SESSION: u64 = 0;
 
 /// A decrypted record, with what a search needs to order it without reading the file again.
@@ -47,15 +47,15 @@ pub const BUILT_IN_SESSION: u64 = 0;
 pub struct CachedRecord {
     pub opened: DecryptedObject,
     pub row: RowId,
-    /// Whether the user wrapped the data key themselves, which proves that nobody else planted the object. False for a
-    /// public object.
+    /// Whether the data key was wrapped by the user who decrypted the record. If so, that user created the object, and
+    /// no other user can have planted it. False for a public object.
     pub has_own_data_key: bool,
 }
 
 /// The object that a handle refers to.
 pub enum HandleTarget {
-    /// A record in the token file, with its decrypted form while that is known to be current. The form is boxed because
-    /// most records never have one.
+    /// A record in the token file. `open` caches the decrypted record while it is known to be current. It is boxed
+    /// because most records are never cached.
     Token { id: Id, open: Option<Box<CachedRecord>> },
     /// An in-memory object, belonging to `session` or to [`BUILT_IN_SESSION`].
     Session { session: u64, key: Arc<Key> },
@@ -63,7 +63,7 @@ pub enum HandleTarget {
 
 /// How handles are assigned to records.
 enum HandleScheme {
-    /// Sequentially, in the order in which this process first sees the records.
+    /// Handles are assigned sequentially, in the order in which this process first sees the records.
     Sequential,
     /// Derived from the record's id and a token secret, so that a handle is the same in every process and on every
     /// host. `None` until the token is open.
@@ -84,7 +84,8 @@ pub struct HandleTable {
     /// The session and handle of every in-memory object, so that neither a search nor closing a session has to scan all
     /// entries.
     in_memory: BTreeSet<(u64, Handle)>,
-    /// In-memory copies of token keys, each with its original's handle and the copy as created.
+    /// Maps the handle of each session copy of a token key to the original key's handle and to the copy as first
+    /// created.
     copies: HandleMap<(Handle, Arc<Key>)>,
     /// Sessions whose writes complete once committed on this host, without waiting for the cluster.
     local_commit_sessions: BTreeSet<u64>,
@@ -97,7 +98,7 @@ pub struct HandleTable {
     /// The change log position up to which `entries` is current. `version` is the file's data version at that point.
     pub change_log_position: u64,
     pub version: Option<i64>,
-    /// Identifies the file that this table belongs to: see [`crate::store::Store::number`].
+    /// The instance id of the token file that this table belongs to. See [`crate::store::Store::instance_id`].
     pub file: Option<u32>,
     /// The file version and user for which all visible records already have handles.
     discovered: Option<(i64, Id)>,
@@ -157,7 +158,7 @@ impl HandleTable {
             && (self.version.is_none() || self.discovered != self.version.map(|version| (version, user)))
     }
 
-    /// Assigns handles to `records`, which must be all that `user` can see in this `version` of the file.
+    /// Assigns handles to `records`, which must list every record that `user` can see in this `version` of the file.
     pub fn assign_handles(&mut self, records: Vec<Id>, version: Option<i64>, user: Id) -> Result<()> {
         self.reserve_for(&records)?;
         for id in records {
@@ -256,8 +257,8 @@ impl HandleTable {
         self.set_cached(handle, Some(opened));
     }
 
-    /// Caches a record that a search decrypted, unless the cache is full. Otherwise a large search would evict each
-    /// record before it was used again.
+    /// Caches a record that a search decrypted, unless the cache is full. Nothing is evicted, because a search larger
+    /// than the cache would then evict every record before it could be reused.
     pub fn cache_if_not_full(&mut self, id: Id, opened: CachedRecord) {
         if self.cached_count < MAX_CACHED_RECORDS {
             self.cache(id, opened);
@@ -291,7 +292,7 @@ impl HandleTable {
         self.restrict_copy(handle, new);
     }
 
-    /// Replaces a session copy with a restricted form, without changing the record of how it was created.
+    /// Replaces a session copy with a more restricted key. The saved state of the copy as first created is not changed.
     pub fn restrict_copy(&mut self, handle: Handle, new: Arc<Key>) {
         if let Some(HandleTarget::Session { key, .. }) = self.entries.get_mut(&handle) {
             *key = new;
@@ -413,7 +414,7 @@ impl HandleTable {
         self.evict_if(|opened| !private_only || opened.grantee != Id::NONE);
     }
 
-    /// Clears the cache after restrictions changed, since cached keys may have outdated ones.
+    /// Clears the cache after a restrictions record changed, because cached keys may carry outdated restrictions.
     pub fn invalidate_restrictions(&mut self) {
         self.restriction_ids = None;
         self.evict_all(false);
@@ -474,7 +475,8 @@ mod tests {
         let capacity = MAX_CACHED_RECORDS as u128;
         assert_eq!(cache_misses(&mut index, capacity), 0);
         assert_eq!(cache_misses(&mut index, capacity + 1000), 1000);
-        // A record that is actually used is still cached, and the count stays correct.
+        // Even when the cache is full, `cache` stores a record that is used for an operation, and `cached_count` stays
+        // correct.
         let some = index.opened(Id(5_u128.to_le_bytes())).cloned().unwrap();
         index.cache(Id((capacity + 5).to_le_bytes()), some);
         assert!(index.opened(Id((capacity + 5).to_le_bytes())).is_some());

@@ -12,7 +12,8 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
 
-/// On a single host, the number of leading id bytes derived from the request. The rest are random.
+/// The number of leading bytes of a new object's id that are derived from the idempotency key on a host without a
+/// cluster. The remaining bytes are random.
 const ID_PREFIX_LENGTH: usize = 10;
 
 thread_local! {
@@ -21,8 +22,8 @@ thread_local! {
     static WAS_SENT_ELSEWHERE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `f` in the context of a request, which may have an idempotency key. Also returns the handles that its new
-/// objects have if they are session objects.
+/// Runs `f` with the request's idempotency key, if any, set for this thread. Returns the result of `f`, and the handles
+/// derived for the objects that it created. Those handles are meaningful only for session objects.
 pub fn with_request<T>(request: &Request<'_>, f: impl FnOnce() -> T) -> (T, Vec<Handle>) {
     REQUEST.set(request.idempotency_key.map(|number| (number, 0)));
     WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
@@ -63,11 +64,12 @@ pub fn next_id(user: Id) -> Option<Id> {
     Some(Id(id))
 }
 
-/// Finalises the ids from [`next_id`] of a request's new objects, in the transaction that stores them.
+/// Finalises the ids that [`next_id`] derived for a request's new objects, in the transaction that stores them.
 ///
-/// A cluster keeps tombstones, so a reused idempotency key creates nothing there, and each host needs the exact id to
-/// wait for. A single host keeps none, and would reuse a destroyed key's CKA_UNIQUE_ID and handle for another key.
-/// There the end of each id is therefore random, and a retry finds its records by prefix.
+/// In a cluster the ids are left unchanged: tombstones prevent a reused idempotency key from creating anything, and
+/// other hosts need the exact id to wait for. A standalone host keeps no tombstones, so a reused idempotency key would
+/// give a new key the `CKA_UNIQUE_ID` and handle of a destroyed one. On a standalone host the end of each id is
+/// therefore random, and a retry finds its records by id prefix.
 pub fn finalize_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
     if !has_idempotency_key() || change.member_id().is_some() {
         return Ok(());

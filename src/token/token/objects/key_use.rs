@@ -21,8 +21,8 @@ use strongroom_model::token::Handle;
 pub struct KeyUse<'a> {
     pub mechanism: &'static Mechanism,
     pub params: &'a Params,
-    /// The CKA_ usage flag that the key must have. 0 means that only its public part is used, which needs no flag and
-    /// ignores the dates.
+    /// The usage attribute, such as `CKA_SIGN`, that must be true on the key. 0 means that only the key's public part
+    /// is used, in which case neither a usage attribute nor the validity dates are checked.
     pub usage: u64,
     /// Whether the token generates the nonce when wrapping. A caller-supplied nonce must be enabled in the
     /// configuration.
@@ -34,7 +34,7 @@ impl<'a> KeyUse<'a> {
         KeyUse { mechanism, params, usage, generates_nonce: false }
     }
 
-    /// The use as a service that FIPS 140-3 may approve.
+    /// Describes this use as a FIPS 140-3 service, so that it can be checked for approval.
     pub fn service(&self, key: Option<&'a Key>) -> FipsService<'a> {
         FipsService {
             mechanism: self.mechanism,
@@ -72,8 +72,8 @@ impl<'a> KeyUse<'a> {
     }
 }
 
-/// A key that has passed every check for one use. Its attributes are available directly, but the key for the operation
-/// comes from [`UsableKey::record_use`], so that no use escapes the audit log.
+/// A key that has passed every check for one use. Its attributes can be read directly. To perform the operation, the
+/// caller obtains the key from [`UsableKey::record_use`], which ensures that the use is audited.
 pub struct UsableKey<'a> {
     key: Arc<Key>,
     token: &'a Token,
@@ -91,7 +91,7 @@ impl UsableKey<'_> {
         Ok(&self.key)
     }
 
-    /// Returns the audit note for this use, for a caller that adds details and records it with [`Token::record_entry`].
+    /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_entry`].
     #[cold]
     pub fn note(&self) -> PendingAuditEntry {
         let (purpose, mechanism) = self.audit_names;
@@ -116,7 +116,7 @@ impl Deref for UsableKey<'_> {
     }
 }
 
-/// Today in UTC, by the coarse clock.
+/// Returns the current UTC date as days since the Unix epoch, read from the kernel's coarse clock.
 fn today() -> Day {
     clock_gettime(ClockId::RealtimeCoarse).tv_sec.div_euclid(86_400)
 }
@@ -134,7 +134,7 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
     Err(Error::KeyFunctionNotPermitted.because(format_args!("key {object} {attribute}")))
 }
 
-/// Adds the reason to an error of [`attacks::may_use`].
+/// Attaches a human-readable reason to an error returned by [`attacks::may_use`].
 fn add_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
     let (id, name) = (key.id(), key_use.mechanism.name);
     match error {
@@ -203,7 +203,8 @@ impl Token {
         })
     }
 
-    /// A secret key for C_DigestKey: `KeyIndigestible` unless the caller may read its value.
+    /// Looks up a secret key for `C_DigestKey`. Fails with `KeyIndigestible` unless the caller may read the key's
+    /// value.
     pub fn key_to_digest<'a>(&'a self, access: Access<'a>, handle: Handle) -> Result<UsableKey<'a>> {
         let key = self.key(access, handle)?;
         let readable = || self.attributes(access, handle, &[CKA_VALUE]);

@@ -41,7 +41,8 @@ impl Token {
             let mut ids = self.candidates(&store, access, &plain)?;
             if after != Id::NONE || ids.len() > limit {
                 ids.retain(|id| *id > after);
-                // Only this page is sorted: a token of a million keys has some sixty pages.
+                // Sort only the ids on this page. A token with a million keys has about sixty pages, and sorting all
+                // ids for each page would be wasteful.
                 if ids.len() > limit {
                     ids.select_nth_unstable(limit);
                 }
@@ -52,8 +53,8 @@ impl Token {
             ids.truncate(limit);
             (page.scanned, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
             self.list_once(&store, access, (&plain, &sharing_attributes), kinds, (ids, &mut page.rows))?;
-            // Retry if the file changed, so that a concurrent rotation that moves a label cannot make a search for it
-            // come up empty.
+            // Retry if the file changed. Otherwise a search by label could find nothing while a concurrent rotation
+            // moves that label to another key.
             if template.is_empty() || version == store.data_version()? {
                 break;
             }
@@ -78,8 +79,8 @@ impl Token {
             names.borrow_mut().insert(id, name.clone());
             Ok(name)
         };
-        // An officer's trust in a key is stored outside its record and costs two hashes to look up, so read it only on
-        // request.
+        // An officer's trust in a key is stored outside the key's record, and looking it up costs two hashes. So load
+        // it only if the caller reads or matches `CKA_TRUSTED`.
         let load_trust =
             kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         store.load_many(RecordKind::Object, ids, &mut |_, row| {

@@ -43,8 +43,8 @@ fn attribute_names(template: &Template) -> String {
 }
 
 impl Token {
-    /// Atomically stores complete objects, assigns their CKA_UNIQUE_IDs, and returns their handles. `note` builds the
-    /// audit note that describes how they were created; it is called only if there are token objects.
+    /// Atomically stores complete objects, assigns their `CKA_UNIQUE_ID`s, and returns their handles. `note` builds the
+    /// audit entry that describes how they were created; it is called only if there are token objects.
     pub fn insert_all(
         &self,
         access: Access<'_>,
@@ -79,8 +79,8 @@ impl Token {
                 let stored = named.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_already_applied = Self::is_already_applied(change, ids)?;
-                // A retried request generated different key material, which is discarded. The first attempt's entry has
-                // the correct hash.
+                // On a retried request, the newly generated key material is discarded, so its public key hash must not
+                // be logged. The audit entry of the first attempt has the correct hash.
                 let new = stored.clone().filter(|_| !is_already_applied).map(|(_, object, _)| object);
                 let note = note().with_public_key_hashes(new);
                 // Audit a retried request too: this write ensures that what the first attempt created is on disk.
@@ -190,14 +190,15 @@ impl Token {
         Ok(kinds.iter().map(|kind| self.attribute(access, (found.as_ref(), &key), *kind)).collect())
     }
 
-    /// C_CopyObject: the object to store, and the note to record for it.
+    /// Implements `C_CopyObject`. Returns the copy to store, and the audit entry to record for it.
     pub fn copy(
         &self,
         access: Access<'_>,
         handle: Handle,
         changes: Template,
     ) -> Result<(Object, PendingAuditEntry)> {
-        // A copy of a session copy must not escape what has happened to the original since.
+        // If the source is itself a session copy of a token key, first apply the original key's current restrictions.
+        // Otherwise copying again would bypass them.
         let original =
             self.index.read().original(handle).filter(|(_, as_created)| as_created.key_type().is_some());
         if let Some((original, as_created)) = original {
@@ -218,7 +219,7 @@ impl Token {
         Ok((copy, note))
     }
 
-    /// C_DestroyObject.
+    /// Implements `C_DestroyObject`.
     pub fn destroy(&self, access: Access<'_>, handle: Handle) -> Result<()> {
         self.destroy_all(access, &[handle])
     }
@@ -264,7 +265,7 @@ impl Token {
         })
     }
 
-    /// Returns whether the caller created the object, so that nobody else can have planted it.
+    /// Returns whether the caller created the object, which rules out that another user planted it.
     pub fn is_created_by_caller(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };
@@ -281,7 +282,7 @@ impl Token {
         }
     }
 
-    /// Invalidates cached key lookups after a login, which changes who may use what.
+    /// Invalidates cached key lookups after a login, because the login changes which keys may be used.
     pub fn on_login_changed(&self) {
         drop(self.index_for_change());
     }

@@ -15,7 +15,8 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
     (CKP_PUBLIC_CERTIFICATES_TOKEN, "public certificates token"),
 ];
 
-/// CKA_VALIDATION_FLAG of [`validation`]. C_GetSessionValidationFlags returns it after an approved service.
+/// The value of `CKA_VALIDATION_FLAG` in the [`validation`] object. `C_GetSessionValidationFlags` returns it after a
+/// FIPS-approved operation.
 pub const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.
@@ -39,13 +40,15 @@ pub fn is_public_certificates_profile(object: &Object) -> bool {
 }
 
 impl Token {
-    /// Returns whether the token conforms to CKP_PUBLIC_CERTIFICATES_TOKEN: for each public certificate, a program can
-    /// tell from the CKA_ID, without logging in, whether its key exists. NSS relies on this, and does not search again
-    /// after login. A private key with no public key object, as Java creates them, violates it.
+    /// Returns whether the token conforms to `CKP_PUBLIC_CERTIFICATES_TOKEN`. The profile requires that, for each
+    /// public certificate, a program can tell from the `CKA_ID` whether the key exists, without logging in. NSS relies
+    /// on this, and does not search again after login. A private key that has no public key object, as Java creates,
+    /// violates the profile.
     pub fn meets_public_certificates_profile(&self) -> Result<bool> {
         let store = self.refreshed_store()?;
         let certificates = self.ids_of_certificates(&store)?;
-        // This runs for every search that matches the profile, and a token may have thousands of users.
+        // List the users only if there are certificates: this function runs for every search that matches the profile
+        // object, and a token may have thousands of users.
         let owners = if certificates.is_empty() { Vec::new() } else { owners(&store)? };
         for id in certificates {
             let seen = !find_by_class(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
@@ -69,7 +72,7 @@ impl Token {
         Ok(keys)
     }
 
-    /// CKA_ID of each public certificate that has one.
+    /// Returns the `CKA_ID` of each public certificate that has one.
     fn ids_of_certificates(&self, store: &Store) -> Result<Vec<Value>> {
         let mut ids = Vec::new();
         for certificate in find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
@@ -111,7 +114,8 @@ pub fn objects() -> impl Iterator<Item = Object> {
     profiles.chain(validation())
 }
 
-/// Returns the validation object of a FIPS build. It only defines the flag, and names no authority or certificate.
+/// Returns the `CKO_VALIDATION` object of a FIPS build. The object only defines the validation flag; it names no
+/// validation authority or certificate.
 fn validation() -> Option<Object> {
     let version = strongroom_crypto::fips_module_version()?;
     let text = |text: &str| Value::Bytes(text.as_bytes().to_vec());

@@ -36,7 +36,8 @@ const KEY_DERIVATION_LABEL: &[u8] = b"restrictions";
 /// The number of leading bytes that a restrictions record's id shares with its key's id.
 const SHARED_ID_PREFIX_LENGTH: usize = 12;
 
-/// Computes the id suffix that identifies a restrictions record. An ordinary id has it by chance once in four billion.
+/// Computes the four-byte id suffix that identifies a restrictions record. The chance that an ordinary id has this
+/// suffix is one in four billion.
 fn id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
     let words = start.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word));
     words
@@ -53,16 +54,16 @@ fn record_id(series: Id) -> Id {
     id
 }
 
-/// The index term that marks a key restored from a backup, in each grantee's scope. The version may since have been
-/// retired and so renamed, which its record does not show; every search therefore examines it. The owner's next change
-/// removes the mark.
+/// Returns the index term that marks a key as restored from a backup, in each grantee's scope. The version may have
+/// been retired, and so renamed, after the backup, and its restored record does not show this. Every search therefore
+/// examines keys with this mark. The owner's next change to the key removes the mark.
 pub fn restored_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
 }
 
-/// The index term that marks a key whose attributes contain no restriction unknown to the restrictions record, so that
-/// the record is authoritative. Each write replaces a key's terms, so the mark disappears when an older build changes
-/// the key.
+/// Returns the index term that marks a key as reconciled: the restrictions record already accounts for every
+/// restriction in the key's attributes, and so is authoritative. Each write replaces a key's index terms, so the mark
+/// disappears when an older Strongroom version changes the key.
 pub fn reconciled_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
 }
@@ -83,7 +84,8 @@ pub fn is_restrictions_record(id: Id) -> bool {
     id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == id_suffix(*start))
 }
 
-/// The id of a key's first version, if the object is a private or secret key of the token's file.
+/// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
+/// token file.
 fn series(object: &Object, id: Id) -> Option<Id> {
     version::is_versioned(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
@@ -191,7 +193,8 @@ pub fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<boo
     Ok(true)
 }
 
-/// The version that the last rotation made active, if one is recorded. `series`: the id of the key's first version.
+/// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
+/// first version.
 pub fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
     Ok(RestrictionsRecord::load(records, record_id(series))?
         .and_then(|(_, entry)| entry.restrictions.active_version_id())
@@ -210,7 +213,8 @@ pub fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     rows.filter_map(Result::transpose).collect()
 }
 
-/// Opens restrictions records of this token, and returns them by the id of each key's first version.
+/// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's
+/// restrictions.
 pub fn by_series(records: &impl ReadRecords, rows: &[RecordRow]) -> Result<BTreeMap<Id, Restrictions>> {
     rows.iter()
         .map(|row| {
@@ -219,7 +223,7 @@ pub fn by_series(records: &impl ReadRecords, rows: &[RecordRow]) -> Result<BTree
         .collect()
 }
 
-/// Merges those of the records in `others` that belong to one of `keys`.
+/// Merges into this token the restrictions records in `others` that apply to any of `keys`.
 pub fn merge_for_keys<'a>(
     change: &mut WriteTransaction<'_>,
     others: &[RecordRow],

@@ -77,7 +77,7 @@ pub(in crate::token) fn split_suspension(changes: Template) -> Result<(Option<Va
     }
 }
 
-/// Suspends or resumes a key. Returns the audit note, or `None` if nothing changed.
+/// Suspends or resumes a key. Returns the audit entry, or `None` if nothing changed.
 pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Option<PendingAuditEntry>> {
     let Value::Bool(suspended) = value else { return Err(Error::AttributeValueInvalid) };
     if object.flag(CKA_STRONGROOM_SUSPENDED) == *suspended {
@@ -87,7 +87,7 @@ pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Op
     Ok(Some(PendingAuditEntry::of(if *suspended { Event::Suspend } else { Event::Resume })))
 }
 
-/// Builds the audit note for a change to a key's dates.
+/// Builds the audit entry for a change to a key's start or end date.
 pub(in crate::token) fn validity_note(object: &Object) -> PendingAuditEntry {
     let day = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => String::from_utf8_lossy(date).into_owned(),
@@ -241,8 +241,8 @@ impl Token {
             |one: &&DecryptedObject| version::number(one.key.object()) > version::number(key.object());
         let is_pending = |one: &&DecryptedObject| is_later(one) && !version::is_retired(one.key.object());
         match (activation, family.iter().rfind(is_pending)) {
-            // A secret key's pending version is never activated automatically, so reporting success would hide that it
-            // was not rotated.
+            // Fail if a secret key already has a pending version. That version is never activated automatically, so
+            // reporting success would hide the fact that the key was not rotated.
             (Activation::Pending, Some(_)) if key.class() == CKO_SECRET_KEY => {
                 let reason = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
                 return Err(Error::ActionProhibited.because(reason));
@@ -267,8 +267,8 @@ impl Token {
         let (mut steps, mut replaced) = self.steps(access, login, found, &key)?;
         if activation != Activation::Pending {
             replaced.extend(self.certificates(access, &key)?);
-            // Anyone who could use this version could also use a pending one, or one still in its grace period, so
-            // retire those too.
+            // Also retire pending versions and versions in their grace period, because anyone who could use the current
+            // version could use those too.
             let is_usable = |one: &DecryptedObject| {
                 !version::is_retired(one.key.object()) || version::is_in_grace_period(one.key.object())
             };
@@ -280,14 +280,16 @@ impl Token {
         for step in &mut steps {
             step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
             match activation {
-                // The old version keeps its CKA_ID: see `version::retire_immediately`.
+                // For a secret key, the new version does not inherit `CKA_ID`, because the old version keeps it. See
+                // `version::retire_immediately`.
                 Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
                 Activation::Immediate { .. } => version::inherit_id(&mut step.new, key.object()),
                 Activation::Pending => {
                     replaced.clear();
                     let mut label = step.new.bytes(CKA_LABEL).to_vec();
                     if label.is_empty() {
-                        // Java labels the certificate rather than its key.
+                        // Java puts the label on the certificate and not on the key, so fall back to the certificate's
+                        // label.
                         let certificates = self.certificates(access, &key)?;
                         label = certificates
                             .first()

@@ -50,13 +50,14 @@ fn secret_attribute_types(object: &Object) -> Vec<AttributeType> {
 }
 
 impl Token {
-    /// The objects that must be sealed again when the user gets new keys.
+    /// Returns the handles of the private session objects, which must be sealed again when the user gets new keys.
     pub fn private_session_objects(&self) -> Vec<Handle> {
         let index = self.index.read();
         index.session_objects().filter(|(.., key)| key.is_private()).map(|(_, handle, _)| handle).collect()
     }
 
-    /// Seals a session object for the client with this scope. `None` if the handle names no session object that the caller sees.
+    /// Seals a session object for the client identified by `scope`. Returns `None` if the handle is not a session
+    /// object that the caller can see.
     pub fn seal_object(
         &self,
         access: Access<'_>,
@@ -89,8 +90,9 @@ impl Token {
         Ok(Some(SealedObject { handle, is_private, bytes: [&[is_private.into()][..], &encrypted].concat() }))
     }
 
-    /// Restores a sealed object under its handle, as an object of the caller's session. It replaces an earlier version.
-    /// `ObjectHandleInvalid` if it was not sealed for this client, handle and login, or if its original is gone.
+    /// Restores a sealed object under its original handle, in the caller's session, replacing any earlier state of the
+    /// object. Fails with `ObjectHandleInvalid` if the object was not sealed for this client, handle and login, or if
+    /// it is a copy of a token key that no longer exists.
     pub fn restore_object(
         &self,
         access: Access<'_>,
@@ -121,7 +123,8 @@ impl Token {
         index.reserve(1)?;
         let added = index.add_session_object(access.session, Arc::new(Key::new(object)), Some(handle));
         if added != handle {
-            // Only a handle derived from an idempotency key can be reproduced in another application.
+            // The object was given a different handle, so undo the restore. Another application can reuse the original
+            // handle only if it was derived from an idempotency key.
             index.remove(added);
             return Err(Error::ObjectHandleInvalid);
         }

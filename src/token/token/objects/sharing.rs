@@ -49,14 +49,16 @@ pub fn shared_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, Vec::new())
 }
 
-/// The index term, in the owner's scope, that forces a new data key on the next write: a user who lost access may have
-/// kept the old one. Whoever sets it, such as an officer, cannot re-encrypt the object.
+/// Returns the index term, in the owner's scope, that forces a new data key on the object's next write, because a user
+/// who lost access may have kept the old data key. The term is used when whoever revokes the access, such as an
+/// officer, cannot re-encrypt the object.
 pub fn rekey_required_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, b"lost".to_vec())
 }
 
-/// The index term, in the owner's scope, recording that a grantee's copy of the data key was rewrapped for their new
-/// public key. Each rewrap adds a term, so hosts with two copies of one revision all keep the newer one.
+/// Returns the index term, in the owner's scope, which records that a grantee's data key was rewrapped for the
+/// grantee's new public key. Each rewrap adds a term, so hosts that see two copies of the same revision can all pick
+/// the newer copy.
 pub fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, [&b"moved"[..], &grantee.0, public].concat())
 }
@@ -236,7 +238,8 @@ fn write_record(
     let before: BTreeSet<Id> = change.grantees(id)?.into_iter().collect();
     let is_new = before.is_empty();
     let (owner, mut wanted) = wanted(login, &header, &before, holder_changes);
-    // A new key has no restrictions yet, unless it is the next version of another one.
+    // Skip the check for revoked users if the key is new and is not a later version of another key: such a key has no
+    // restrictions yet.
     if !(is_new && object.bytes(CKA_STRONGROOM_SERIES).is_empty()) {
         wanted = restrictions::without_revoked_users(change, (object, id), wanted)?;
     }
@@ -271,7 +274,8 @@ fn write_record(
     }
     header.owner = owner;
     change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)?;
-    // Explicitly remove all copies of a replaced data key, as for revoked users, so that none of their bytes remain.
+    // Explicitly remove the wrapped data keys of revoked users, or all of them if the data key was replaced, so that
+    // none of their bytes remain in the file.
     for removed in before.iter().filter(|grantee| must_rekey || !grantees.contains_key(grantee)) {
         change.remove_key(id, *removed)?;
     }
@@ -316,19 +320,20 @@ fn strictness(object: &Object) -> u32 {
         (CKA_MODIFIABLE, false),
         (CKA_COPYABLE, false),
         (CKA_DESTROYABLE, false),
-        // The highest bit: a retired version stays retired, whatever another host did to it concurrently.
+        // Retirement is the highest bit, so a retired revision wins against any concurrent change on another host.
         (CKA_STRONGROOM_RETIRED, true),
     ];
     rules.iter().rev().fold(0, |bits, (kind, strict)| bits << 1 | u32::from(object.flag(*kind) == *strict))
 }
 
-/// Whether an object's own record is retired, which the highest bit of its [`strictness`] shows without decrypting it.
+/// Returns whether an object's record is marked as retired. This reads the highest bit of its [`strictness`], and needs
+/// no decryption.
 pub fn is_retired(header: &RecordHeader) -> bool {
     header.strictness() & 1 << 6 != 0
 }
 
-/// Writes the next revision of a public object on behalf of an officer. In a cluster it wins against the current
-/// revision even if it is less strict.
+/// Writes the next revision of a public object on behalf of an officer. In a cluster, the new revision replaces the
+/// current one even if its protection attributes are less strict.
 pub fn rewrite_public(change: &mut WriteTransaction<'_>, id: Id, object: &Object) -> Result<()> {
     let before = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?.header;
     let mut header = RecordHeader { version: before.version + 1, ..before };

@@ -29,7 +29,8 @@ fn exported_entries_can_be_pruned() {
     let first = export(1);
     let tip = token.audit_verify(None).unwrap().chain_report.tip.sequence;
     record_wrap_events(&token, &officer, 10);
-    // Rejected: an unauthorised user, entries that are too recent, and exports that are incomplete or from another log.
+    // Pruning is rejected if the user is not an officer, if the entries are too recent, or if the export is incomplete
+    // or comes from another log.
     assert_eq!(prune(&alice, late, &first).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(prune(&officer, early, &first).err(), refused);
     let lines: Vec<&[u8]> = first.split_inclusive(|byte| *byte == b'\n').collect();

@@ -40,7 +40,8 @@ fn bit_flips_and_truncation_are_detected() {
     assert!(fixture.read(&file).is_ok());
 }
 
-/// The checksums here are valid, since anyone can recompute SHA-256. Only the encryption can detect these changes.
+/// Each crafted file has a valid checksum, since anyone can recompute SHA-256. Only the authenticated encryption can
+/// detect these changes.
 #[test]
 fn reordered_or_spliced_chunks_are_rejected() {
     use strongroom_crypto::Hash;
@@ -165,7 +166,7 @@ fn restore_repairs_corrupt_token() {
     assert!(repaired > 0);
 }
 
-/// A backup must never look valid but fail to restore.
+/// Backing up a corrupt token must fail. Otherwise the backup would look valid, but could not be restored.
 #[test]
 fn backup_of_corrupt_token_fails() {
     let fixture = BackupFixture::new();

@@ -43,8 +43,8 @@ fn key_from_before_first_password_change_is_restored_without_loss() {
     assert_eq!((restored.objects, restored.details.needs_former_password), (1, false));
     let details = &restored.details.objects[0];
     assert_eq!((&*details.owner, &details.shared_with.len(), details.trusted), ("alice", &2, false));
-    // An existing login can decrypt it immediately. The next login rewraps it under the current keys, with a new data
-    // key.
+    // An existing login can decrypt the restored key immediately. The next login re-encrypts the key with a new data
+    // key, wrapped for the user's current keys.
     assert!(can_decrypt(&token, &alice, "hers"));
     let store = token.store().unwrap();
     let before = store.load_key(id, alice.user).unwrap().unwrap();
@@ -111,7 +111,8 @@ fn restoring_any_version_restores_all_missing_versions() {
     assert_eq!(restore(&file, RestoreScope::Version(ids[1])), Ok(1));
     assert_eq!(there(), [false, true, true]);
     assert_eq!(restore(&before, RestoreScope::Key(ids[0])), Ok(1), "of before the rotation");
-    // Without the first version in the backup, the audit log still identifies the other versions as one key.
+    // Even if the first version is missing from the backup, the audit log shows that the other versions belong to the
+    // same key.
     destroy("orders.v1");
     let later = fixture.back_up(&token);
     destroy("orders.v2");
@@ -123,7 +124,8 @@ fn restoring_any_version_restores_all_missing_versions() {
     assert_intact(&token);
 }
 
-/// The restored record still has the label from the time of the backup.
+/// The restored record still has its label from the time of the backup, but a search must find it under its retired
+/// label, `orders.v1`.
 #[test]
 fn restored_retired_version_is_found_by_current_label() {
     let fixture = BackupFixture::new();
@@ -203,7 +205,7 @@ fn restore_never_lowers_logout_counters() {
     token.store().unwrap().write(|change| increment_logout_counter(change, user)).unwrap();
     let late = fixture.back_up(token);
     for what in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
-        // A host restored from the earlier backup.
+        // Create a host from the earlier backup, in which the logout counter is still 0.
         let (_directory, config) = new_host();
         let behind = Token::new(config);
         fixture.restore(&behind, &early, RestoreScope::Whole, false).unwrap();

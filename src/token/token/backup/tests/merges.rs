@@ -131,7 +131,7 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     let alice = token.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     assert_eq!(["early", "doomed", "kept"].map(|label| count_by_label(&token, &alice, label)), [0, 0, 1]);
 
-    // Destroyed and unknown records are restored on explicit request.
+    // Records that were destroyed, or not written by any member, are restored if the officer explicitly asks for them.
     let all = RestoreOptions { include_unknown: true, ..options_for(ClusterRestoreMode::Merge) };
     assert_eq!(fixture.restore_as(&token, &before, RestoreScope::Whole, all).unwrap().objects, 1);
     assert_eq!(key_value(&token, &alice, "early"), KEY_VALUE);
@@ -212,7 +212,8 @@ fn merge_recovers_unreplicated_records_of_lost_host() {
             true
         })
         .unwrap();
-    // Two objects, and carol. Other users had only logged in, which changed nothing.
+    // The first merge logs three records: two objects and the user carol. The other users had only logged in, which did
+    // not change their records.
     assert_eq!(details, [("merge".to_owned(), 3), ("merge".to_owned(), 0)]);
 }
 
@@ -367,7 +368,7 @@ fn clone_backup_restores_over_token_with_same_epoch_number() {
     let (_directory, config) = new_host();
     let clone = Token::new(config);
     clone.create_as_clone_of(&token, "far").unwrap();
-    // Each token starts a different epoch 2.
+    // The token and its clone each start an epoch 2, with different secrets.
     rotate_epoch(&token);
     rotate_epoch(&clone);
     let there = log_in_user(&clone, "alice");
@@ -385,7 +386,8 @@ fn clone_backup_restores_over_token_with_same_epoch_number() {
             RestoreOptions { force: true, ..options_for(ClusterRestoreMode::New) },
         )
         .unwrap();
-    // The restored data decrypts in this process, in one that already had the file open, and in a new one.
+    // The restored data can be decrypted by the process that restored it, by a process that already had the file open,
+    // and by a new process.
     for token in [&token, &other, &fixture.token_fixture.open_token()] {
         let alice = log_in_user(token, "alice");
         assert_eq!(
@@ -440,7 +442,7 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
     let merge =
         fixture.restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge));
     assert_eq!(merge.err(), Some(Error::ActionProhibited));
-    // It also rejects a member's backup unless the cluster mode is specified.
+    // A token that is in no cluster also rejects a cluster member's backup, unless the cluster mode is specified.
     let unspecified = fixture.restore_as(
         &token,
         &file,
@@ -480,7 +482,7 @@ fn clone_has_all_records_and_separate_membership() {
         assert_intact(clone);
         let again = clone.create_as_clone_of(&token, "far");
         assert_eq!(again, Err(Error::ActionProhibited));
-        // Everything is queued for the clone's future members. Destroyed records stay destroyed.
+        // All records are in the clone's outbox, ready to replicate to its future members.
         let store = clone.store().unwrap();
         assert_eq!(store.pending_count().unwrap(), store.digest_summary().unwrap().1);
     }

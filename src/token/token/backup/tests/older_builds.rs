@@ -9,7 +9,7 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGRO
 use strongroom_model::object::{AttributeType, Object, Value, search};
 use strongroom_model::token::Handle;
 
-/// Each restriction with a strict and a lax value.
+/// Returns each restriction attribute, with a strict value and a permissive value for it.
 fn restrictions() -> [(AttributeType, Value, Value); 4] {
     [
         (CKA_STRONGROOM_SUSPENDED, Value::Bool(true), Value::Bool(false)),

@@ -55,7 +55,8 @@ fn pending_reset_request_is_not_restored() {
     }
 }
 
-/// The backup's officer was later deleted by another officer, who still holds the reset key from that time.
+/// An officer who is in the backup is later deleted, which rotates the reset key. The officer who restores the user
+/// still has the old reset key, so password resets keep working.
 #[test]
 fn restore_by_officer_with_old_reset_key_allows_resets() {
     let fixture = BackupFixture::new();

@@ -373,7 +373,7 @@ fn destroyed_object_is_restored_with_its_shares() {
     }
     assert_eq!(token.store().unwrap().grantees(id).unwrap().len(), 2, "not the deleted one");
     assert_intact(&token);
-    // Without its owner, nobody could decrypt the object.
+    // The restore fails once the owner is deleted, because nobody could decrypt the object.
     token.delete_user(access(&officer(&token)), "alice", true).unwrap();
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Key(id), true).err(),

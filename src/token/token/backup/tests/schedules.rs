@@ -224,7 +224,7 @@ fn clone_and_original_do_not_prune_each_others_backups() {
         (vec![BackupOrigin::Own], vec![BackupOrigin::Ancestor])
     );
     assert_eq!(fixture.newest(&clone).as_ref(), Some(&first), "it was restored from this one");
-    // This is the only backup that contains the key.
+    // The next backup, `precious`, is the only one that contains this key, so it must not be pruned.
     insert(&token, access(&log_in_user(&token, "alice")), key("precious", true)).unwrap();
     let precious = fixture.back_up_days_ago(&token, 20);
     let own = fixture.back_up_days_ago(&clone, 0);

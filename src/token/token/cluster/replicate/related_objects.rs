@@ -26,9 +26,10 @@ use strongroom_model::object::{Object, Value, certificate, version};
 pub enum RelatedObjectOutcome {
     Copied,
     Unchanged,
-    /// The clone changed, renewed or destroyed it later.
+    /// The object was not copied, because the clone has since changed, renewed or destroyed its own copy.
     NewerAtClone,
-    /// The caller may not copy it, or its owner is missing at the clone.
+    /// The object was not copied, because the caller is not allowed to copy it or its owner does not exist at the
+    /// clone.
     Refused,
     /// The clone's certificate was destroyed, because a renewed one was copied.
     Replaced,
@@ -95,7 +96,8 @@ impl Token {
         Ok(report)
     }
 
-    /// Copies one object, and destroys the certificates among `only_at_clone` that it renews.
+    /// Copies one object to the clone. If it is a certificate, also destroys the certificates in `only_at_clone` that
+    /// it replaces.
     fn replicate_related_object(
         &self,
         access: Access<'_>,
@@ -163,7 +165,8 @@ impl Token {
     fn rename_outdated(&self, access: Access<'_>, owner: Id, series: Id) -> Result<Vec<RelatedObject>> {
         let (store, login) = (self.refreshed_store()?, access.login.ok_or(Error::UserNotLoggedIn)?);
         let family = version_headers(&store, owner, series)?;
-        // Older builds record no active version. Without a pending one, it is the only one that is not retired.
+        // Older Strongroom versions do not record which key version is active. If exactly one version is not retired,
+        // treat that one as active.
         let mut live = family.iter().filter(|header| !is_retired(header)).map(|header| header.id);
         let only_live = live.next().filter(|_| live.next().is_none());
         let Some(active) = active_version(&*store, series)?.or(only_live) else { return Ok(Vec::new()) };
@@ -172,7 +175,8 @@ impl Token {
         for header in family.iter().filter(|header| header.id != active.id()) {
             let Some(key) = self.private_key(&store, access, header.id)? else { continue };
             let objects = self.objects_of_key(access, &key)?;
-            // An officer reads the version's number from its public key. Only a first version can lack one.
+            // An officer cannot decrypt the private key, and so reads the version number from the public key. Only a
+            // key's first version can lack a number.
             let number = key.opened.iter().chain(&objects).map(|one| version::number(one.key.object())).max();
             for object in objects.iter().filter(|one| is_outdated(&store, one.key.object(), &key, &active)) {
                 self.write(&store, WriteDurability::AsConfigured, |change| {
@@ -190,15 +194,17 @@ impl Token {
 
 /// Returns whether an object of the inactive version `key` still has the active version's label or CKA_ID.
 fn is_outdated(store: &Store, object: &Object, key: &PrivateKeyRecord, active: &PrivateKeyRecord) -> bool {
-    // The certificate of a pending version may have the key's label already.
+    // Check the label only for retired versions, because the certificate of a pending version may legitimately have the
+    // active version's label already.
     let has_old_label = key.is_retired() && active.has_name_of(store, object, CKA_LABEL);
     !version::is_retired(object)
         && !active.has_public_key_of(store, object)
         && (has_old_label || active.has_name_of(store, object, CKA_ID))
 }
 
-/// Whether `new` renews `old`, of two objects of one key: it is valid now, has the same subject, and was not issued
-/// earlier. A CA's certificates from different issuers are cross-certificates, and both stay.
+/// Returns whether certificate `new` is a renewal of `old`, where both belong to the same key. A renewal is valid now,
+/// has the same subject, and was not issued before `old`. CA certificates from different issuers are
+/// cross-certificates, and do not replace each other.
 fn renews(new: &DecryptedObject, old: &DecryptedObject) -> bool {
     let (new, old) = (new.key.object(), old.key.object());
     let not_before =

@@ -18,12 +18,13 @@ const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: false, se
 pub struct MismatchedCertificate {
     pub id: Id,
     pub label: String,
-    /// CKA_ID or CKA_LABEL.
+    /// The attribute that the certificate shares with the key: `CKA_ID` or `CKA_LABEL`.
     pub shared_attribute: AttributeType,
 }
 
 impl Token {
-    /// The public certificates whose CKA_ID or label belongs to keys, none of which is the certified one.
+    /// Returns the public certificates that share a `CKA_ID` or label with one or more keys, but certify none of those
+    /// keys.
     pub fn mismatched_certificates(&self) -> Result<Vec<MismatchedCertificate>> {
         let store = self.refreshed_store()?;
         let mut scopes = vec![Id::NONE];
@@ -93,8 +94,8 @@ impl Token {
         }
     }
 
-    /// Returns whether the certificate issued another one with the same name. Some programs give every certificate in a
-    /// chain the leaf key's names.
+    /// Returns whether this certificate is the issuer of another certificate with the same label or `CKA_ID`. Some
+    /// programs give every certificate in a chain the label and `CKA_ID` of the leaf key.
     fn is_issuer_in_chain(&self, certificate: &Object, name: &(AttributeType, Value)) -> Result<bool> {
         let subject = certificate.bytes(CKA_SUBJECT);
         let is_issued =
@@ -109,8 +110,8 @@ fn is_same_key(certificate: &Object, public_key: &Object) -> bool {
     version::has_same_public_key(certificate, public_key) || public_value(certificate).is_some_and(same_value)
 }
 
-/// Returns whether one of `others` is the active version of `key`. A version retired only by the restrictions record
-/// keeps its former names in the blind index.
+/// Returns whether one of `others` is the active version of `key`. This check is needed because a version that was
+/// retired only in the restrictions record is still in the blind index under its former label and `CKA_ID`.
 fn is_replaced_by_one_of(store: &Store, key: &PrivateKeyRecord, others: &[PrivateKeyRecord]) -> Result<bool> {
     let series = series_of(store, &key.row)?.unwrap_or(key.id());
     let active = active_version(store, series)?;

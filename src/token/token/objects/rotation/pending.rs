@@ -18,7 +18,7 @@ use strongroom_model::Id;
 use strongroom_model::object::version;
 use strongroom_model::token::Handle;
 
-/// What can be learned about a pending version without a login.
+/// The information about a pending key version that is available without a login.
 pub struct PendingVersion {
     pub id: Id,
     pub owner: String,
@@ -35,7 +35,7 @@ enum History {
 }
 
 impl Token {
-    /// Whether a version is pending, even if the caller does not see the active one.
+    /// Returns whether a key version is pending. This works even if the caller cannot see the active version.
     pub fn is_pending(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (found, key) = self.resolve(access, key)?;
         let Some(found) = found.filter(|_| !version::is_retired(key.object())) else { return Ok(false) };
@@ -78,9 +78,11 @@ impl Token {
     }
 }
 
-/// The private records that are neither retired nor the active version of their key, each with its owner.
+/// Returns the private records that are neither retired nor the active version of their key, as a map from record id to
+/// owner.
 fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
-    // Creating the second version rewrites the first, so a record that was written only once cannot start a series.
+    // Rotating a key rewrites the record of its first version. So a record that was written only once cannot be the
+    // first version of a rotated key.
     let may_begin_series = |header: &&RecordHeader| {
         header.version > 1 && header.owner != Id::NONE && !is_restrictions_record(header.id)
     };
@@ -93,7 +95,8 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
         let Some(record) = store.load(RecordKind::Object, expected)? else { continue };
         let mut live = version_headers(store, record.header.owner, series)?;
         live.retain(|header| !is_retired(header));
-        // Older builds record no active version. It is the one that was rewritten when the pending one was created.
+        // Older Strongroom versions do not record which key version is active. In that case pick the record with the
+        // highest revision, because creating the pending version rewrote the active one.
         let active = live.iter().max_by_key(|header| (header.id == expected, header.version));
         let active = active.map(|header| header.id);
         let others = live.iter().filter(|header| Some(header.id) != active && header.id != series);

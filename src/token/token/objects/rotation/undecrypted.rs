@@ -12,10 +12,12 @@ use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
-/// The bit of a header's strictness that stands for CKA_STRONGROOM_RETIRED. It is part of the file format.
+/// The bit in a record header's `strictness` value that mirrors `CKA_STRONGROOM_RETIRED`. It is part of the file
+/// format.
 const RETIRED_STRICTNESS_BIT: u32 = 1 << 6;
 
-/// Whether a version was stored as retired. The key's restrictions can retire further versions.
+/// Returns whether a version's record is marked as retired. A version without this mark can still be retired by the
+/// key's restrictions record.
 pub(in crate::token) fn is_retired(header: &RecordHeader) -> bool {
     header.strictness() & RETIRED_STRICTNESS_BIT != 0
 }
@@ -23,7 +25,8 @@ pub(in crate::token) fn is_retired(header: &RecordHeader) -> bool {
 /// Returns the headers of one owner's versions of a key, unordered. `series` is the id of the first version.
 pub(in crate::token) fn version_headers(store: &Store, owner: Id, series: Id) -> Result<Vec<RecordHeader>> {
     let mut ids = store.find_ids(RecordKind::Object, &[owner], &[series_term(series)])?;
-    // A first version restored from a backup that predates its rotation has no series term.
+    // Add the first version explicitly. If it was restored from a backup made before the key was rotated, it has no
+    // series index term and the search misses it.
     if !ids.contains(&series) {
         ids.insert(0, series);
     }

@@ -18,8 +18,8 @@ use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value, version};
 use strongroom_model::token::RotatedKey;
 
-/// Pairs of a usage that retirement removes from a secret or public key, and the remaining usage from which it can be
-/// inferred.
+/// Pairs of (usage that retirement removes, usage that retirement keeps) for secret and public keys. If a retired key
+/// has the second usage, it is assumed to have had the first.
 const USAGE_COUNTERPARTS: [(u64, u64); 3] =
     [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_SIGN, CKA_VERIFY)];
 
@@ -45,8 +45,8 @@ fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
     label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
 }
 
-/// If the prototype comes from a version that was retired while pending, gives it the key's real names. The CKA_ID
-/// comes from the newest version in `family` that was active.
+/// If the prototype `key` comes from a version that was retired while still pending, replaces its temporary label and
+/// `CKA_ID` with the key's real ones. The `CKA_ID` comes from the newest version in `family` that was once active.
 fn adopt_key_names(key: &mut Object, family: &[DecryptedObject]) {
     let Some(label) = strip_pending_suffix(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
     key.set(CKA_LABEL, Value::Bytes(label));
@@ -148,7 +148,7 @@ impl Token {
         key_restrictions: &Restrictions,
     ) -> Result<()> {
         let family = self.family(access, newest.key.object())?;
-        // The active version may belong to a user who does not share it with the caller.
+        // An active version may exist that the caller cannot see, because another user owns it and has not shared it.
         let unseen = key_restrictions
             .active_version_id()
             .map(Id)
@@ -181,7 +181,8 @@ impl Token {
         };
         let mut orphaned_objects =
             public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
-        // Objects with this CKA_ID may belong to an unrelated key.
+        // If another private key has this `CKA_ID`, the public objects with that id may belong to it, so they are not
+        // treated as orphans.
         let is_id_free = with_id(CKO_PRIVATE_KEY)?.is_empty();
         if is_id_free {
             orphaned_objects.extend(with_id(CKO_PUBLIC_KEY)?);
