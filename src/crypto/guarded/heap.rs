@@ -11,8 +11,8 @@
 //!
 //! Rust aborts when an allocation fails. To prevent this, the heap keeps an emergency reserve of address space. A call
 //! that runs out of memory releases the reserve and finishes with it; no new call begins until the reserve is restored
-//! (`call` in the `pkcs11` crate). Allocations that may exceed the reserve use `try_reserve`, [`try_zeroed_vec`] or
-//! [`check_allocation`]. In a service, a call must also fit its account's quota (`quota`).
+//! (`call_with_library` in the `pkcs11` crate). Allocations that may exceed the reserve use `try_reserve`,
+//! [`try_zeroed_vec`] or [`check_allocation`]. In a service, a call must also fit its account's quota (`quota`).
 //!
 //! Nothing here may allocate, log, panic or take another lock.
 
