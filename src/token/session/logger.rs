@@ -67,7 +67,7 @@ pub fn install(config: &Config) {
     if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.same_target(new)) {
         let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
     }
-    // Fails at a second C_Initialize, when the logger is already installed.
+    // `set_logger` fails at a second C_Initialize, because the logger is already installed. That is harmless.
     let _ = log::set_logger(&LOGGER);
     log::set_max_level(level);
 }

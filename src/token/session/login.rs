@@ -36,7 +36,8 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
 }
 
 impl Library {
-    /// C_Login and C_LoginUser. `user_type` is a CKU_ constant; `name` comes from C_LoginUser.
+    /// Implements C_Login and C_LoginUser. `user_type` is a CKU_ constant, and `name` is the user name passed to
+    /// C_LoginUser.
     pub fn login(&self, session: u64, user_type: u64, name: Option<&str>, pin: &[u8]) -> Result<()> {
         let session = self.session(session)?;
         if user_type == CKU_CONTEXT_SPECIFIC {
@@ -124,7 +125,7 @@ impl Library {
         })
     }
 
-    /// Ends the logins that match the predicate, and returns their count.
+    /// Ends the logins that match the predicate, and returns how many were ended.
     pub(super) fn end_logins(&self, should_end: &dyn Fn(&Login) -> bool) -> usize {
         let slots = self.slots.read().clone();
         let ended = slots.iter().filter(|slot| {
@@ -138,8 +139,8 @@ impl Library {
         ended.count()
     }
 
-    /// Ends the slot's login if it matches the predicate, along with the operations that depend on it. Returns whether
-    /// it did.
+    /// Ends the slot's login if it matches the predicate, and also ends the operations that depend on that login.
+    /// Returns whether a login was ended.
     fn log_out_where(&self, session: Session, should_end: impl FnOnce(&Login) -> bool) -> bool {
         let ended = session.slot.log_out_if(|login, _| login.is_some_and(should_end));
         if ended {
@@ -169,15 +170,15 @@ impl Library {
         self.change_password(session, old, new, false).map(drop)
     }
 
-    /// Like C_SetPIN. With `end_logins`, the user's other logins are ended; replacing a temporary password always does
-    /// that. Returns whether they were ended.
+    /// Changes the password, like C_SetPIN. The user's other logins are ended if `end_logins` is set, or if a temporary
+    /// password is replaced. Returns whether the other logins were ended.
     pub fn change_password(&self, session: u64, old: &[u8], new: &[u8], end_logins: bool) -> Result<bool> {
         let session = self.session(session)?;
         let slot = session.slot;
         let login = slot.login.read().clone();
         let renewed = slot.token.change_password(session.access(&login), old, new, end_logins)?;
         let Some(renewed) = renewed else { return Ok(false) };
-        // The slot's login continues with the user's new keys, unless it was replaced meanwhile.
+        // Switch the slot's login to the user's new keys, unless another login has replaced it in the meantime.
         let mut current = slot.login.write();
         let same = |login: &Arc<Login>| current.as_ref().is_some_and(|existing| Arc::ptr_eq(existing, login));
         if login.as_ref().is_some_and(same) {

@@ -121,7 +121,8 @@ impl Library {
         f(state.operations.running(purpose)?.messages()?)
     }
 
-    /// C_Message…Final. `OperationActive` in the middle of a message.
+    /// Implements the C_Message…Final functions. Returns `OperationActive` if a multi-part message is still in
+    /// progress.
     pub fn finish_messages(&self, session: u64, purpose: Purpose) -> Result<()> {
         let mut state = self.state(session)?;
         if state.operations.running(purpose)?.messages()?.current.is_some() {
@@ -155,7 +156,7 @@ impl Library {
         })
     }
 
-    /// C_DecryptMessage.
+    /// Implements C_DecryptMessage.
     pub fn decrypt_message(
         &self,
         session: u64,
@@ -174,7 +175,7 @@ impl Library {
         })
     }
 
-    /// C_EncryptMessageBegin, which generates the nonce, and C_DecryptMessageBegin.
+    /// Implements C_EncryptMessageBegin and C_DecryptMessageBegin. For encryption, it also generates the nonce.
     pub fn begin_cipher(
         &self,
         session: u64,
@@ -190,8 +191,8 @@ impl Library {
         self.set_current_message(session, &begin, OperationContext::Transform(cipher), message.tag.len())
     }
 
-    /// Installs the state of a multi-part message. Its key use has just been audited, or will be at its end. `tag` is
-    /// the tag length for ciphers, and 0 for signatures.
+    /// Stores the state of a new multi-part message in the session. The key use has already been audited, or will be
+    /// audited when the message ends. `tag` is the tag length for ciphers, and 0 for signatures.
     fn set_current_message(
         &self,
         session: u64,
@@ -220,9 +221,11 @@ impl Library {
         });
     }
 
-    /// Runs one step of a multi-part message. The message ends on any error except `BufferTooSmall`, and after the last
-    /// part unless that was a length query (`None`). Its state is taken out during the step, so that it cannot be
-    /// continued after a panic.
+    /// Processes one part of a multi-part message. The message ends on any error except `BufferTooSmall`. It also ends
+    /// after the last part, unless the call was a length query (`step` returns `None`).
+    ///
+    /// The message's state is removed from the session while `step` runs, so that the message cannot be continued after
+    /// a panic.
     fn next_part<T>(
         &self,
         session: u64,
@@ -240,8 +243,8 @@ impl Library {
         result
     }
 
-    /// C_EncryptMessageNext. `tag` is given for the last part and receives the tag. Returns false after a length
-    /// query.
+    /// Implements C_EncryptMessageNext. The caller passes `tag` only with the last part, to receive the authentication
+    /// tag. Returns false after a length query.
     pub fn encrypt_next(
         &self,
         session: u64,
@@ -278,7 +281,8 @@ impl Library {
         Ok(written.is_some())
     }
 
-    /// C_DecryptMessageNext. `tag` is given for the last part. No plaintext is returned before it is verified.
+    /// Implements C_DecryptMessageNext. The caller passes `tag` only with the last part. No plaintext is returned until
+    /// the tag is verified.
     pub fn decrypt_next(
         &self,
         session: u64,
@@ -310,7 +314,7 @@ impl Library {
         Ok(())
     }
 
-    /// C_SignMessageBegin, C_VerifyMessageBegin.
+    /// Implements C_SignMessageBegin and C_VerifyMessageBegin.
     pub fn begin_signature(&self, session: u64, purpose: Purpose) -> Result<()> {
         let begin = self.begin_message(session, purpose)?;
         self.set_current_message(session, &begin, begin.signature()?, 0)
@@ -325,7 +329,7 @@ impl Library {
         Ok(())
     }
 
-    /// C_SignMessage.
+    /// Implements C_SignMessage.
     pub fn sign_message(&self, session: u64, data: &[u8], output: &mut OperationOutput<'_>) -> Result<()> {
         let purpose = Purpose::MessageSign;
         let OperationContext::Transform(mut transform) = self.begin_message(session, purpose)?.signature()?
@@ -345,7 +349,7 @@ impl Library {
         Ok(())
     }
 
-    /// C_SignMessageNext. `output` is given for the last part.
+    /// Implements C_SignMessageNext. The caller passes `output` only with the last part.
     pub fn sign_next(
         &self,
         session: u64,
@@ -364,7 +368,7 @@ impl Library {
         if last && result.is_some() { self.require_reauthentication(session) } else { Ok(()) }
     }
 
-    /// C_VerifyMessage.
+    /// Implements C_VerifyMessage.
     pub fn verify_message(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
         let purpose = Purpose::MessageVerify;
         let OperationContext::Verifier(mut verifier) = self.begin_message(session, purpose)?.signature()?
@@ -374,7 +378,7 @@ impl Library {
         self.with_messages(session, purpose, |_| verifier.one_shot(data, signature))
     }
 
-    /// C_VerifyMessageNext. `signature` is given for the last part.
+    /// Implements C_VerifyMessageNext. The caller passes `signature` only with the last part.
     pub fn verify_next(&self, session: u64, data: &[u8], signature: Option<&[u8]>) -> Result<()> {
         let last = signature.is_some();
         let result = self.next_part(session, Purpose::MessageVerify, last, |work, _| {

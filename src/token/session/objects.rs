@@ -75,7 +75,7 @@ impl Library {
         session.slot.token.modify(session.access(&login), object, template)
     }
 
-    /// Exports a session object, encrypted, for the service client with this scope. See
+    /// Exports a session object in encrypted form, for the service client that `scope` identifies. See
     /// [`crate::token::Token::seal_object`].
     pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<SealedObject>> {
         let session = self.session(session)?;

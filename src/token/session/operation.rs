@@ -71,7 +71,8 @@ impl Operation {
         Ok(operation)
     }
 
-    /// Turns a new signature into a [`AuditedSignature`].
+    /// Wraps a new signing operation in an [`AuditedSignature`], which writes the audit entry when the signature is
+    /// finished.
     #[cold]
     pub fn record_at_end(mut self, token: &'static Token, note: PendingAuditEntry) -> Result<Operation> {
         let OperationContext::Transform(signer) = self.context else { return Err(Error::GeneralError) };
@@ -92,11 +93,13 @@ impl Operation {
     }
 }
 
-/// Runs a transform's final call when the output buffer is smaller than the maximum result.
+/// Runs a transform's final call when the output buffer is smaller than the maximum possible result.
 ///
-/// A plaintext's exact length is known only after unpadding, and the buffer need only hold that much. If it is still
-/// too small, the result is discarded and the call can be repeated. This is not done for keys that need a login per
-/// result (`one_result`), where one login would reveal the lengths of many plaintexts.
+/// The exact length of a plaintext is known only after unpadding, so the result may still fit. It is computed in a
+/// temporary buffer and then copied. If it does not fit, it is discarded and the caller can repeat the call.
+///
+/// This is not attempted for keys that need a login for each result (`one_result`), because repeated calls would reveal
+/// the lengths of many plaintexts after a single login.
 fn finish_into_short_buffer(
     (transform, one_result): (&mut dyn Transform, bool),
     max_length: usize,
@@ -140,8 +143,8 @@ fn supports_purpose(purpose: Purpose, mechanism: &Mechanism) -> bool {
 }
 
 impl Library {
-    /// Replaces an IV of 12 zero bytes with a random one, if the slot is configured with `token_ivs`. Returns `None` if
-    /// the caller's IV is kept. The operation that uses the IV counts it against its key.
+    /// Replaces an IV of 12 zero bytes with a random IV, if the slot is configured with `token_ivs`. Returns `None` if
+    /// the caller's IV is kept. The operation that later uses the generated IV increments the key's nonce counter.
     pub fn generate_iv(&self, session: u64, params: &mut Params) -> Result<Option<[u8; 12]>> {
         if !params.has_zero_iv() {
             return Ok(None);
@@ -166,8 +169,8 @@ impl Library {
             return Err(Error::MechanismInvalid);
         }
         let mut origin = OperationOrigin { purpose, mechanism, key: NO_KEY, generation: 0 };
-        // Check approval now if this is the session's most recently used key, because a restarted operation skips the
-        // later check.
+        // If the key is the session's cached key, check its FIPS approval now. A cache hit skips the approval check
+        // that follows the key lookup below.
         let last = key.filter(|_| session.tracks_approval()).and_then(|key| state.operations.last_key(key));
         state.check_approval(&key_use(&origin, params).service(last.as_deref()))?;
         if purpose == Purpose::Digest {
@@ -192,7 +195,8 @@ impl Library {
                 // Message-based operations audit each message separately.
                 let records = !purpose.is_message_based();
                 loop {
-                    // Lock order is the login before the session (`lock.rs`), so unlock the session for the key lookup.
+                    // The login lock must be taken before the session lock (see `lock.rs`). The key lookup takes the
+                    // login lock, so release the session lock first.
                     drop(state);
                     let key = look_up_key(&session, &mut origin, params, |key| {
                         if records && key.audits_use() {
@@ -206,8 +210,8 @@ impl Library {
                         Ok(Arc::clone(key.key_without_audit()))
                     })?;
                     state = session.state()?;
-                    // A concurrent logout has already ended this session's operations. One started now would outlive
-                    // it, so look up the key again.
+                    // If the generation changed, a concurrent logout may already have ended this session's operations.
+                    // An operation started now would survive that logout, so the loop looks up the key again.
                     if origin.generation == token.generation() {
                         // A key that is audited or has validity dates is not cached; it is looked up and checked on
                         // every use.
@@ -229,7 +233,7 @@ impl Library {
         state.operations.begin(operation)
     }
 
-    /// An init function called with a NULL mechanism: ends the active operation, if any.
+    /// Ends the active operation, if any. This is what an init function does when called with a NULL mechanism.
     pub fn stop(&self, session: u64, purpose: Purpose) -> Result<()> {
         self.state(session)?.operations.end(purpose);
         Ok(())
@@ -263,8 +267,8 @@ impl Library {
         self.state_for(session, purpose)?.operations.step(purpose, ends, step)
     }
 
-    /// C_Encrypt, C_Decrypt, C_Digest, C_Sign, C_SignRecover, C_VerifyRecover. `input` does not overlap the output
-    /// buffer.
+    /// Implements the single-part functions C_Encrypt, C_Decrypt, C_Digest, C_Sign, C_SignRecover and C_VerifyRecover.
+    /// `input` must not overlap the output buffer.
     pub fn one_shot(
         &self,
         session: u64,
@@ -368,7 +372,7 @@ impl Library {
         Ok(())
     }
 
-    /// C_Verify.
+    /// Implements C_Verify.
     pub fn verify(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
         let outcome = self.step(session, Purpose::Verify, true, |operation| {
             operation.check_single_part()?;
@@ -391,7 +395,7 @@ impl Library {
         Ok(())
     }
 
-    /// C_VerifySignature.
+    /// Implements C_VerifySignature.
     pub fn verify_signature(&self, session: u64, data: &[u8]) -> Result<()> {
         let outcome = self.step(session, Purpose::VerifySignature, true, |operation| {
             operation.check_single_part()?;
@@ -401,7 +405,7 @@ impl Library {
         outcome.map(drop)
     }
 
-    /// C_VerifySignatureFinal.
+    /// Implements C_VerifySignatureFinal.
     pub fn verify_signature_final(&self, session: u64) -> Result<()> {
         let outcome = self.step(session, Purpose::VerifySignature, true, |operation| {
             let signature = std::mem::take(&mut operation.signature);
@@ -410,7 +414,7 @@ impl Library {
         outcome.map(drop)
     }
 
-    /// C_VerifyUpdate, C_VerifySignatureUpdate.
+    /// Implements C_VerifyUpdate and C_VerifySignatureUpdate.
     pub fn verify_update(&self, session: u64, purpose: Purpose, data: &[u8]) -> Result<()> {
         let outcome = self.step(session, purpose, false, |operation| {
             operation.is_multi_part = true;
@@ -419,7 +423,7 @@ impl Library {
         outcome.map(drop)
     }
 
-    /// C_VerifyFinal.
+    /// Implements C_VerifyFinal.
     pub fn verify_final(&self, session: u64, signature: &[u8]) -> Result<()> {
         let outcome = self.step(session, Purpose::Verify, true, |operation| {
             operation.verifier()?.finish(signature).map(Some)

@@ -76,7 +76,7 @@ pub(super) struct MessageProgress {
 }
 
 impl MessageProgress {
-    /// `MechanismParamInvalid` if the last part gives another tag length than the message began with.
+    /// Returns `MechanismParamInvalid` if the tag's length differs from the length specified when the message began.
     pub fn check_tag(self, tag: &[u8]) -> Result<()> {
         if tag.len() == self.tag { Ok(()) } else { Err(Error::MechanismParamInvalid) }
     }
@@ -106,7 +106,7 @@ pub(super) const NO_KEY: Handle = 0;
 pub(super) struct OperationOrigin {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
-    /// [`NO_KEY`] for a digest.
+    /// The key's handle, or [`NO_KEY`] for a digest.
     pub key: Handle,
     /// The token's generation when the key was looked up.
     pub generation: u64,
@@ -128,7 +128,8 @@ enum Phase {
     Replaceable,
     /// Finished, and kept so that it can be restarted without being rebuilt.
     Idle,
-    /// A step is in progress, or has panicked. No call may continue from such a partly updated state.
+    /// A call is currently updating the operation, or panicked while doing so. The state may be partly updated, so no
+    /// other call may use it.
     InStep,
 }
 
@@ -137,11 +138,12 @@ enum Phase {
 pub(super) enum KeyCheck {
     /// The operation has no key.
     Never,
-    /// For public session keys: after a change in this process.
+    /// The key is revalidated after this process changes the token. Used for public session keys.
     AfterChange,
-    /// For most keys: after a change, and when this process has not checked the token file for 50 ms.
+    /// The key is revalidated after the token changes, and whenever this process has not checked the token file for 50
+    /// ms. Used for most keys.
     Periodic,
-    /// For keys that have validity dates or whose use is audited: at every step.
+    /// The key is revalidated at every step. Used for keys that have validity dates or whose use is audited.
     EachStep,
 }
 
@@ -163,7 +165,8 @@ pub(super) struct Operation {
     pub key_check: KeyCheck,
     /// When the key's use was last audited, if it is audited.
     pub last_audited: Option<Instant>,
-    /// Whether the operation is a `AuditedSignature`, which writes its own audit entry, so that its steps need none.
+    /// Whether the operation is an `AuditedSignature`. Such a signature writes one audit entry when it finishes, so the
+    /// individual steps are not audited.
     pub audits_at_end: bool,
     /// When revalidation last found the token unavailable.
     pub unavailable_since: Option<Instant>,
@@ -265,12 +268,13 @@ struct CachedKey {
 
 #[derive(Default)]
 pub(super) struct Operations {
-    /// One entry per purpose. Empty until the first operation, because programs with very many sessions leave most of
-    /// them idle. Operations are not moved, since a move costs more than a step of a short operation.
+    /// The operations, indexed by purpose. The vector stays empty until the first operation, to save memory in programs
+    /// that open many idle sessions. Operations are updated in place, because moving one takes longer than a step of a
+    /// short operation.
     by_purpose: Vec<Option<Operation>>,
     /// Counter that orders the operations waiting for a context-specific login.
     login_wait_counter: u64,
-    /// The most recently used key. All idle keyed operations were started with it.
+    /// The most recently used key. Every idle operation that has a key uses this key.
     last: Option<CachedKey>,
 }
 
@@ -304,10 +308,13 @@ impl Operations {
         self.at(purpose).is_some_and(|operation| operation.is_active())
     }
 
-    /// Returns `OperationActive` if an operation with this purpose is active and not replaceable. Two kinds are
-    /// replaceable. One is a restored operation, because pkcs11-provider 1.0 starts signatures in sessions where it
-    /// restored one and never continued it. The other was rejected for lack of a context-specific login: the
-    /// application may either start over, or log in and continue.
+    /// Checks that a new operation with this purpose may start. Returns `OperationActive` if one is already active,
+    /// except in two cases where the active operation may be replaced:
+    ///
+    /// * It was restored by C_SetOperationState and not continued. pkcs11-provider 1.0 starts new signatures in such
+    ///   sessions.
+    /// * It was rejected for lack of a context-specific login. The application may either start over, or log in and
+    ///   continue.
     pub fn check_free(&mut self, purpose: Purpose) -> Result<()> {
         let is_replaceable =
             |operation: &mut Operation| !operation.is_active() || operation.phase == Phase::Replaceable;
@@ -339,7 +346,7 @@ impl Operations {
         self.at(origin.purpose).filter(|operation| operation.is_active() && same(&operation.origin))
     }
 
-    /// `OperationActive` as for [`Operations::check_free`].
+    /// Adds a new operation to the session. Returns `OperationActive` in the same cases as [`Operations::check_free`].
     pub fn begin(&mut self, operation: Operation) -> Result<()> {
         self.check_free(operation.origin.purpose)?;
         self.put(operation);
@@ -414,7 +421,8 @@ impl Operations {
         }
     }
 
-    /// Lets the next operation with the same purpose replace this one, unless a step continues it.
+    /// Marks the active operation as replaceable: a new operation with the same purpose may take its place. Continuing
+    /// the operation clears the mark.
     pub fn make_replaceable(&mut self, purpose: Purpose) {
         if let Some(operation) = self.at(purpose).filter(|operation| operation.is_active()) {
             operation.phase = Phase::Replaceable;
@@ -517,8 +525,8 @@ impl Operations {
         result
     }
 
-    /// Keeps a finished operation for reuse, if its mechanism supports that. It must have no key, or use the cached key
-    /// at the same generation.
+    /// Keeps a finished operation for reuse, if its mechanism supports restarting. An operation with a key is kept only
+    /// if that key is the session's cached key, from the same token generation.
     fn park(&mut self, purpose: Purpose) -> bool {
         let Some(operation) = self.by_purpose.get_mut(purpose as usize).and_then(Option::as_mut) else {
             return false;

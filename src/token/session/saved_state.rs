@@ -51,7 +51,7 @@ struct SavedOperation<'a> {
     is_multi_part: bool,
     audits_at_end: bool,
     mechanism: u64,
-    /// [`NO_KEY`] for a digest.
+    /// The key's handle, or [`NO_KEY`] for a digest.
     key: Handle,
     parameter: &'a [u8],
     state: &'a [u8],
@@ -110,7 +110,7 @@ impl Library {
                 Operation::digest(origin, params)?
             } else {
                 let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
-                    // The handle was valid when the state was saved.
+                    // The handle was valid when the state was saved, so report that the key has changed.
                     Error::KeyHandleInvalid => Error::KeyChanged,
                     other => other,
                 })?;
@@ -165,7 +165,8 @@ fn serialize(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
     if operations.all().next().is_none() {
         return Err(Error::OperationNotInitialized);
     }
-    // C_SetOperationState takes one key for signing and verifying.
+    // C_SetOperationState accepts only one authentication key, so it could not restore both a signature and a
+    // verification.
     if operations.is_running(Purpose::Sign) && operations.is_running(Purpose::Verify) {
         return Err(Error::StateUnsaveable);
     }

@@ -15,7 +15,7 @@ pub struct SessionInfo {
     pub slot: u64,
     /// A CKS_ constant.
     pub state: u64,
-    /// CKF_SERIAL_SESSION and CKF_RW_SESSION.
+    /// The CKF_SERIAL_SESSION flag, plus CKF_RW_SESSION for a read-write session.
     pub flags: u64,
 }
 
@@ -87,8 +87,9 @@ impl Library {
         Ok(())
     }
 
-    /// C_GetSessionValidationFlags. Returns 0, because Strongroom has no validation. The exception is the `fips` build
-    /// after an approved service in an approved module, where it returns the flag of that module's validation object.
+    /// Implements C_GetSessionValidationFlags. Normally returns 0, because Strongroom itself is not FIPS-validated. In
+    /// the `fips` build, if the cryptographic module is in FIPS mode and the last operation was an approved service,
+    /// returns the flag of that module's validation object.
     pub fn validation_flags(&self, session: u64, kind: u64) -> Result<u64> {
         let approved = self.state(session)?.approved;
         let last = kind == CKS_LAST_VALIDATION_OK;
@@ -101,7 +102,7 @@ impl Library {
         let state = match (session.write, role) {
             (false, Some(Role::User)) => CKS_RO_USER_FUNCTIONS,
             (false, _) => CKS_RO_PUBLIC_SESSION,
-            // The host's own login (AU) never belongs to a session.
+            // The appliance user (AU) is the host's internal login, and is never used by a session.
             (true, None | Some(Role::Appliance)) => CKS_RW_PUBLIC_SESSION,
             (true, Some(Role::User)) => CKS_RW_USER_FUNCTIONS,
             (true, Some(Role::Officer)) => CKS_RW_SO_FUNCTIONS,

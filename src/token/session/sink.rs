@@ -12,8 +12,8 @@ use strongroom_base::path::parent_directory;
 
 pub enum LogSink {
     StandardError,
-    /// `file_id` is the device and inode at the time of opening. A daemonising application may close all descriptors
-    /// and reuse the number for another file.
+    /// A log file. `file_id` holds its device and inode numbers. They are used to detect that a daemonising application
+    /// has closed our file descriptor and reused the descriptor number for another file.
     File {
         path: PathBuf,
         mode: u32,
@@ -27,13 +27,14 @@ fn identity(found: &Metadata) -> (u64, u64) {
 }
 
 fn open(path: &Path, mode: u32) -> Result<File> {
-    // Fails if the file exists, in which case it is simply opened.
+    // Ignore the error if the file already exists. It is opened below in either case.
     let _ = create_file(path, mode, Some(parent_directory(path)));
     OpenOptions::new().append(true).create(true).mode(mode).open(path)
 }
 
 impl LogSink {
-    /// Opens standard error for the path `stderr`, else a file. A file that does not exist is created with `mode`.
+    /// Opens the file at `path`, creating it with `mode` if necessary. The special path `stderr` selects standard
+    /// error.
     pub fn open(path: &Path, mode: u32) -> Result<LogSink> {
         if path == Path::new("stderr") {
             return Ok(LogSink::StandardError);
@@ -69,8 +70,9 @@ impl LogSink {
                 if !is_same(file.metadata()) {
                     reopen_and_write()
                 } else if is_same(std::fs::metadata(path)) || reopen_and_write().is_err() {
-                    // If the disk is full, fall back to standard error. The application has evidently not closed its
-                    // descriptors, so that is safe.
+                    // If the write fails (for example on a full disk), fall back to standard error. Our descriptor is
+                    // still valid, so the application has not closed and reused its descriptors, and writing to
+                    // standard error is safe.
                     (&*file).write_all(line.as_bytes()).or_else(|_| to_standard_error(line.as_bytes()))
                 } else {
                     Ok(())

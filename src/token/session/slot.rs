@@ -42,7 +42,8 @@ impl Slot {
     pub fn valid_login(&self) -> Option<Arc<Login>> {
         let login = self.login.read().clone()?;
         if !self.token.is_cache_fresh() {
-            // A file that cannot be read now is reported by the next call that needs it.
+            // Ignore errors here. If the token file cannot be read, the next call that needs the file reports the
+            // error.
             let _ = self.token.check_ready();
         }
         if login.has_ended() { None } else { Some(login) }
@@ -53,8 +54,8 @@ impl Slot {
         self.log_out_if(|_, _| true);
     }
 
-    /// Logs out if the predicate holds for the current login, if any, and the session counts. Returns the predicate's
-    /// result.
+    /// Logs out if `should_end` returns true, and returns that result. `should_end` receives the current login, if any,
+    /// and the session counts.
     pub fn log_out_if(&self, should_end: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
         let mut login = self.login.write();
         let should_end = should_end(login.as_deref(), &self.counts.read());

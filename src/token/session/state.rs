@@ -111,7 +111,7 @@ impl Session {
         }
     }
 
-    /// [`Session::insert`] for one object.
+    /// Stores a single new object. See [`Session::insert`].
     pub fn insert_one(
         &self,
         initial_login: &Option<Arc<Login>>,
@@ -144,7 +144,8 @@ impl Session {
         service.mechanism.check_enabled(self.slot.token.allowed(), 0)
     }
 
-    /// [`Token::key_for_use`] with the slot's login. Records whether the use is an approved service.
+    /// Looks up a key with [`Token::key_for_use`] under the slot's login, and records whether the use is a
+    /// FIPS-approved service.
     pub fn key_for_use<'a>(
         &self,
         login: &'a Option<Arc<Login>>,
@@ -154,7 +155,8 @@ impl Session {
         self.record_approval(self.slot.token.key_for_use(self.access(login), handle, wanted), wanted)
     }
 
-    /// The same with [`Token::key_again`].
+    /// Revalidates a cached key with [`Token::cached_key_for_use`], and records whether the use is a FIPS-approved
+    /// service.
     pub fn recheck_key<'a>(
         &self,
         login: &'a Option<Arc<Login>>,

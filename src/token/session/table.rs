@@ -12,8 +12,8 @@ use strongroom_crypto::guarded::heap;
 
 /// The low bits of a handle hold the cell's index plus one.
 const INDEX_BITS: u32 = 24;
-/// Size of the small first allocation. Few applications open more sessions, and a service has one table per
-/// application.
+/// The number of cells allocated at first. It is small because most applications open only a few sessions, and the
+/// service keeps a separate table for each application.
 const INITIAL_CELLS: u64 = 8;
 /// Further cells are allocated one row at a time, to bound the allocation in any one call.
 const CELLS_PER_ROW: u64 = 512;
@@ -49,7 +49,8 @@ type Row<T> = OnceLock<Box<[SessionCell<T>]>>;
 /// Maps session handles to per-session state `T`.
 pub(super) struct SessionTable<T> {
     initial_cells: Row<T>,
-    /// The first cells of the first row are never used.
+    /// The lazily allocated rows of cells. The first `INITIAL_CELLS` cells of row 0 are unused, because `initial_cells`
+    /// serves those indices.
     rows: OnceLock<Box<[Row<T>]>>,
     free: RwLock<FreeList>,
     /// The number of forks between the original process and this one.
@@ -60,7 +61,7 @@ pub(super) struct SessionTable<T> {
 pub(super) struct FreeList {
     /// The index of the first cell that has never been used.
     used: u64,
-    /// The head of the list, encoded as in [`SessionCell::next`].
+    /// The index of the first free cell plus one, or 0 if the list is empty.
     first: u64,
 }
 
@@ -117,7 +118,8 @@ impl<T: Default> SessionTable<T> {
     /// Locks a session's state, waiting for any other call on the same session.
     pub fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
         let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
-        // The cell may hold another session by now, whose lock this call must not wait for.
+        // Check the handle before locking. If the cell has been reused by another session, this call must not block on
+        // that session's lock.
         if cell.handle.load(Ordering::Acquire) != handle {
             return Err(Error::SessionHandleInvalid);
         }
@@ -136,8 +138,8 @@ impl<T: Default> SessionTable<T> {
         let (index, cell, mut held) = loop {
             let index = self.allocate_cell()?;
             let cell = self.cell(index).ok_or(Error::GeneralError)?;
-            // In a forked child, even a free cell can be locked forever, if a parent thread had locked it only to find
-            // its session closed. Such a cell is leaked.
+            // In a forked child, even a free cell can stay locked forever: a thread of the parent may have held the
+            // lock during the fork, while looking up a closed session. Such a cell is skipped and leaked.
             if let Ok(held) = cell.lock(self.forks()) {
                 break (index, cell, held);
             }
@@ -190,7 +192,8 @@ impl<T: Default> SessionTable<T> {
                 cell.next.store(free.first, Ordering::Relaxed);
                 free.first = handle & ((1 << INDEX_BITS) - 1);
             }
-            // Locked forever by a parent thread that does not exist in this process, so the cell is leaked.
+            // A thread of the parent process held the cell's lock during the fork, so it will never be released. Close
+            // the session and leak the cell.
             Err(Error::FunctionFailed) => {
                 let once = cell.handle.compare_exchange(handle, 0, Ordering::AcqRel, Ordering::Relaxed);
                 once.map_err(|_| Error::SessionHandleInvalid)?;
@@ -227,12 +230,12 @@ impl<T: Default> SessionTable<T> {
         self.forks.load(Ordering::Relaxed)
     }
 
-    /// Called in the child.
+    /// Increments the fork count. Called in the child process after a fork.
     pub fn after_fork(&self) {
         self.forks.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Held during a fork, so that the child's list of free cells is consistent.
+    /// Locks the free list for the duration of a fork, so that the child inherits a consistent list.
     pub fn fork_guard(&self) -> ForkGuard<'_, FreeList> {
         self.free.write_for_fork()
     }

@@ -34,7 +34,7 @@ struct AuthorizedWrap<'a> {
 }
 
 impl<'a> AuthorizedWrap<'a> {
-    /// `generates_nonce`: see [`KeyUse`].
+    /// Checks the wrap request against the policy. For the meaning of `generates_nonce`, see [`KeyUse`].
     fn new(
         session: Session,
         login: &'a Option<Arc<Login>>,
@@ -113,9 +113,9 @@ impl Library {
         result
     }
 
-    /// C_WrapKeyAuthenticated. `message` receives the nonce and the tag. Returns false after a length query. A
-    /// caller-supplied nonce must be allowed by the same setting as for C_WrapKey; otherwise the result is
-    /// `MechanismParamInvalid`.
+    /// Implements C_WrapKeyAuthenticated. `message` receives the nonce and the tag. Returns false after a length query.
+    /// Returns `MechanismParamInvalid` if the caller supplies the nonce and the configuration does not enable this
+    /// mechanism for C_WrapKey.
     pub fn wrap_key_authenticated(
         &self,
         session: u64,

@@ -8,7 +8,7 @@ use crate::audit::AuditTip;
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 
-/// The end of the audit log according to the state row, and according to the table.
+/// The end of the audit log, as recorded in two places: the authenticated state row and the `audit` table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AuditLogEnd {
     /// The last entry according to the authenticated state row.

@@ -10,8 +10,8 @@ use super::{Id, ReadRecords, RecordKind, RecordRow, RowId, Store, digest};
 use rusqlite::Connection;
 use strongroom_base::error::{Error, Result};
 
-/// Number of records read per transaction. A deletion waits for readers, and should not have to wait for a whole
-/// listing.
+/// The number of records read per transaction. Purging deleted data must wait for open read transactions, so a long
+/// listing is split into short ones.
 const RECORDS_PER_TRANSACTION: usize = 1000;
 
 /// The result of reading one record.
@@ -32,7 +32,7 @@ impl Store {
             // `visit` may also read the file, so it is called after the transaction ends.
             let rows = self.read(|connection| {
                 self.check_root(connection)?;
-                // Other connections may have written since the last transaction.
+                // Discard the cached bucket, because other connections may have written since the last transaction.
                 checked = None;
                 let row = |id: &Id| self.load_with_cached_bucket(connection, kind, *id, &mut checked);
                 Ok(chunk.iter().map(row).collect::<Vec<_>>())
@@ -64,7 +64,7 @@ impl Store {
         Ok(Some((row, row_id)))
     }
 
-    /// All records of a kind; `DeviceError` if one was altered.
+    /// Loads all records of a kind. Returns `DeviceError` if any of them was tampered with.
     pub fn load_all(&self, kind: RecordKind) -> Result<Vec<RecordRow>> {
         let ids = self.list(kind)?.into_iter().map(|header| header.id).collect();
         let mut rows = Vec::new();

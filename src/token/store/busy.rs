@@ -18,7 +18,7 @@ const DEFAULT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    // No destructors: a thread may exit before or after this library is unloaded.
+    // These thread-locals must have no destructors, because a thread may exit after this library is unloaded.
     static BUSY_TIMEOUT: Cell<Duration> = const { Cell::new(DEFAULT_BUSY_TIMEOUT) };
     static WAIT_STARTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
@@ -69,7 +69,7 @@ fn write_lock_holder(path: &str) -> Option<u32> {
 /// Returns the PIDs of the other local processes that have the token file open. Processes in other containers are not
 /// visible.
 pub fn other_processes_using(token: &Path) -> Vec<u32> {
-    // Every such process holds advisory locks on the file (see `vfs/marker_locks.rs`).
+    // Every process that has the token file open holds advisory locks on it (see `vfs/marker_locks.rs`).
     let mut users = lock_holders(token, |_, _| true);
     users.sort_unstable();
     users.dedup();
@@ -84,7 +84,7 @@ fn lock_holders(file: &Path, wanted: impl Fn(&str, &str) -> bool) -> Vec<u32> {
     let Ok(file) = std::fs::metadata(file) else { return Vec::new() };
     let inode = file.ino().to_string();
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-    // 1: POSIX  ADVISORY  WRITE 4711 fe:01:5505035 120 120
+    // A line of `/proc/locks` looks like this: `1: POSIX  ADVISORY  WRITE 4711 fe:01:5505035 120 120`.
     let found = locks.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, "POSIX", _, kind, process, file, first, _] = fields[..] else { return None };

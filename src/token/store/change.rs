@@ -23,7 +23,8 @@ const MIN_CHANGE_LOG_LENGTH: i64 = 10_000;
 /// commit.
 const CHANGE_LOG_PRUNE_BATCH: i64 = 1_000;
 
-/// Size of the range of version numbers that a record has under one owner. A change of owner skips to the next range.
+/// Record version numbers are divided into ranges of this size. When a record changes owner, its version jumps to the
+/// start of the next range.
 const VERSIONS_PER_OWNER: u64 = 1 << 32;
 
 /// A generation counter for cached account data, with the state root that it was last valid for. A different generation
@@ -31,8 +32,8 @@ const VERSIONS_PER_OWNER: u64 = 1 << 32;
 #[derive(Default)]
 pub struct AccountGeneration(Mutex<(DigestSum, u64)>);
 
-/// Returns a new generation number. The counter is process-wide, because a login may outlive the store that it was made
-/// on.
+/// Returns a new generation number. The counter is process-wide, because a login can outlive the `Store` on which it
+/// was created.
 fn next_generation() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
@@ -138,7 +139,7 @@ pub fn run_in_transaction<T>(
         state_dirty: false,
     };
     let before = change.state.root;
-    // In a new file, which has no state row, every operation except `clear` fails here.
+    // A new file has no state row yet, so in that case every operation except `clear` fails inside `f`.
     let result = f(&mut change)?;
     change.write_state()?;
     keys.account_generation.record_write(change.state.root, change.account_generation.1);
@@ -157,7 +158,7 @@ impl WriteTransaction<'_> {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql_error)?;
         }
         self.state = StateRow::default();
-        // The new token is in no cluster, even if the old one was.
+        // The new token does not belong to a cluster, even if the token that it replaces did.
         self.member = None;
         self.removed = true;
         wrapping.save(self.connection, self.keys, 1, 0)?;
@@ -188,8 +189,8 @@ impl WriteTransaction<'_> {
         Ok(Some((record, element)))
     }
 
-    /// Verifies the bucket of `id`. Returns `None` if this transaction has modified the bucket, and so has verified it
-    /// already.
+    /// Verifies the digest bucket that contains `id`. Returns `None` if this transaction has already modified the
+    /// bucket, because the bucket was verified before that modification.
     fn check_bucket(&self, id: Id) -> Result<Option<digest::VerifiedBucket>> {
         match self.touched_buckets.contains(&digest::bucket(id)) {
             true => Ok(None),
@@ -239,7 +240,7 @@ impl WriteTransaction<'_> {
         if self.has_state { Ok(()) } else { StateRow::load(self.connection, self.keys).map(drop) }
     }
 
-    /// Inserts the data keys and terms of a record that has none in the file yet.
+    /// Inserts a record's wrapped data keys and search terms. The file must not yet contain any for this record.
     pub(super) fn insert_keys_and_terms(&self, row: &RecordRow) -> Result<()> {
         self.insert_keys(row)?;
         self.insert_terms(row.terms.iter().map(|term| (*term, row.record.header.id)))
@@ -335,7 +336,8 @@ impl WriteTransaction<'_> {
     }
 
     fn insert_with_element(&self, header: &RecordHeader, body: &[u8], element: &[u8]) -> Result<()> {
-        // A new version keeps the rowid, which orders search results. A new record gets NULL, and so the next rowid.
+        // An updated record keeps its rowid, because the rowid determines the order of search results. For a new record
+        // the subquery yields NULL, so SQLite assigns the next rowid.
         let query = "INSERT OR REPLACE INTO records \
             (rowid, kind, id, version, epoch, author, owner, flags, bucket, element, body) VALUES \
             ((SELECT rowid FROM records WHERE kind = ?1 AND id = ?2), ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
@@ -397,7 +399,8 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Stores an object's data key, wrapped for a grantee. Replacing an existing key counts as a deletion.
+    /// Stores an object's data key, wrapped for a grantee. If this replaces an existing wrapped key, the old one is
+    /// purged like deleted data.
     pub fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {
         if !self.touched_ids.contains(&(RecordKind::Object, object)) {
             self.touch(RecordKind::Object, object)?;

@@ -20,9 +20,11 @@ use strongroom_base::lock::{Rank, RwLock};
 /// carried into a child.
 pub static FORK_GATE: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 
-/// SQLite busy handler: sleeps briefly while another process writes. Returns `false` after ten seconds, or after one
-/// within [`busy::with_short_timeout`]. SQLite's default handler backs off to ten polls per second, and would be
-/// starved by a process that writes continuously.
+/// The SQLite busy handler, which sleeps briefly while another process holds the write lock. It gives up by returning
+/// `false` after ten seconds, or after one second inside [`busy::with_short_timeout`].
+///
+/// SQLite's default handler backs off to only ten polls per second, so a process that writes continuously could starve
+/// it.
 pub fn wait_for_writer(attempts: i32) -> bool {
     let pause = match attempts {
         _ if busy::has_timed_out(attempts) => return false,
@@ -62,7 +64,7 @@ pub fn sql_error(error: rusqlite::Error) -> Error {
         Some(ErrorCode::ReadOnly) => Error::TokenWriteProtected,
         Some(ErrorCode::OutOfMemory) => Error::HostMemory,
         Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed,
-        // No disk space for the WAL index.
+        // This error means that there is no disk space for the WAL index.
         _ if error.sqlite_error().is_some_and(|e| e.extended_code == SQLITE_IOERR_SHMSIZE) => {
             Error::DeviceMemory
         }
@@ -108,8 +110,8 @@ pub fn set_synchronous(connection: &Connection, wait: bool) -> Result<()> {
     connection.pragma_update(None, "synchronous", if wait { "FULL" } else { "NORMAL" }).map_err(sql_error)
 }
 
-/// WAL size in pages at which a commit triggers a checkpoint, which syncs to disk. This is SQLite's default.
-/// `BULK_CHECKPOINT_PAGES` is for long runs of commits, which modify the same pages repeatedly.
+/// The WAL size, in pages, at which a commit triggers a checkpoint and so a sync to disk. This is SQLite's default.
+/// Bulk writes use the higher `BULK_CHECKPOINT_PAGES`, because they modify the same pages repeatedly.
 pub const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
 const BULK_CHECKPOINT_PAGES: u32 = 8_000;
 
@@ -147,11 +149,11 @@ pub fn restart_wal(connection: &mut Connection) {
     let _ = connection.busy_handler(Some(wait_for_writer));
 }
 
-/// Checkpoints and truncates the WAL. Deleted data is then gone from the database, the WAL and this connection's page
-/// cache, from which it might be written again. Other connections drop their cached pages because the WAL was
-/// restarted.
+/// Checkpoints and truncates the WAL, so that deleted data remains in neither the database nor the WAL. Also clears
+/// this connection's page cache, from which deleted data could otherwise be written back. Other connections drop their
+/// cached pages when they see that the WAL was restarted.
 ///
-/// `wait` is the timeout for active readers, which still need the WAL. Returns whether the WAL is now empty.
+/// `wait` is how long to wait for active readers, which still need the WAL. Returns whether the WAL is now empty.
 pub fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
     let _ = connection.busy_timeout(wait);
     let busy: rusqlite::Result<i64> =

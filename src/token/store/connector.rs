@@ -25,13 +25,14 @@ use strongroom_model::config::SlotConfig;
 /// Attempt limit and retry interval for a read-only process that is waiting for the files to be readable.
 const MAX_OPEN_ATTEMPTS: u32 = 500;
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
-/// After this many attempts, read without the WAL index if SQLite rejects it: a writer was killed while updating it.
+/// After this many failed attempts, the file is read without the WAL index. A writer was probably killed while updating
+/// the index, leaving it unusable.
 const MAX_WAL_INDEX_ATTEMPTS: u32 = 50;
 
 /// Opens and reopens connections to one token file.
 pub struct Connector {
     path: PathBuf,
-    /// The path with symlinks resolved. SQLite puts the WAL next to this one.
+    /// The token file's path with symlinks resolved. SQLite creates the WAL next to this path.
     resolved_path: PathBuf,
     /// Device and inode of the file that was originally opened.
     file: Option<FileId>,
@@ -77,7 +78,8 @@ impl Connector {
         check_no_leftover_wal(path)?;
         let temp_path = temp_path_for(path);
         let made = (|| {
-            // Use the seal key file's owner, so that they can still use the token after a restore by root.
+            // Give the new file the same owner as the seal key file, so that this user can still open the token after
+            // root restores it.
             create_file(&temp_path, 0o600, config.seal.file()).map_err(failed)?;
             let connection = open_with_vfs(&temp_path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is
@@ -121,7 +123,7 @@ impl Connector {
         }
     }
 
-    /// As [`location::check_not_moved`], for the file that was opened.
+    /// Checks that the path still refers to the file that was opened. See [`location::check_not_moved`].
     pub fn check_not_moved(&self) -> Result<()> {
         location::check_not_moved(&self.path, self.file)
     }
@@ -142,7 +144,7 @@ impl Connector {
         match write_access_error(&self.resolved_path) {
             None => self.write_denied.load(Ordering::Relaxed),
             Some(Errno::ROFS) => true,
-            // A process that has dropped privileges continues with the files that it opened earlier.
+            // A process that has dropped privileges can still write through the descriptors that it opened earlier.
             Some(_) => self.is_reader_read_only(),
         }
     }
@@ -157,8 +159,8 @@ impl Connector {
         DiskReserve::of(&self.resolved_path)
     }
 
-    /// Returns whether the most recent reader was opened read-only. SQLite shares the WAL index among a process's
-    /// connections, so none of them can write in that case.
+    /// Returns whether the most recent reader was opened read-only. If so, no connection in this process can write,
+    /// because SQLite shares one WAL index among them.
     pub fn is_reader_read_only(&self) -> bool {
         self.is_reader_read_only.load(Ordering::Relaxed)
     }
@@ -166,9 +168,10 @@ impl Connector {
     /// Opens a connection. `vfs` names the built-in SQLite VFS to use when the file is read without locks.
     fn connect(&self, file: &Path, mode: OpenFlags, vfs: Option<&str>) -> Result<Connection> {
         let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
-        // This also installs the descriptor checks, which lock-free connections need too.
+        // Registering the custom VFS also installs the file descriptor checks. Connections that use a built-in VFS need
+        // these checks too.
         vfs::name()?;
-        // Otherwise SQLite could reuse a cached descriptor that the application has closed.
+        // Detect file descriptors that the application has closed, so that SQLite does not reuse one from its cache.
         vfs::check_descriptors();
         self.claim.acquire(&self.path)?;
         let mut connection = match vfs {
@@ -177,7 +180,8 @@ impl Connector {
         };
         connection.busy_handler(Some(wait_for_writer)).map_err(sql_error)?;
         connection.set_prepared_statement_cache_capacity(64);
-        // Otherwise SQLite would replan a prepared statement each time a value is bound.
+        // Enable the query planner stability guarantee. Without it, SQLite would replan a prepared statement each time
+        // a value is bound.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
         Ok(connection)
     }
@@ -188,8 +192,8 @@ impl Connector {
         let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
         let reader = as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?;
-        // Page cache limit in KiB. The cache grows on demand and holds ten thousand keys. This statement reads the
-        // file; if it fails, `format::check` will give a better error.
+        // Limit the page cache to 16,000 KiB, which is enough for ten thousand keys. The cache grows on demand. This
+        // pragma reads the file and so can fail; the error is ignored because `format::check` will report a better one.
         let _ = reader.connection().pragma_update(None, "cache_size", -16_000);
         Ok(reader)
     }
@@ -251,7 +255,8 @@ impl Connector {
         ))
     }
 
-    /// Returns `None` if SQLite cannot use the WAL index right now.
+    /// Opens a read-only reader that uses the existing WAL index. Returns `None` if SQLite cannot use that index right
+    /// now.
     fn open_reader_with_shared_index(&self) -> Result<Option<Reader>> {
         // This parameter stops SQLite from creating a WAL index, which other processes might be unable to write.
         let file = uri(&self.resolved_path, "readonly_shm=1");
@@ -271,7 +276,7 @@ impl Connector {
         Ok(connection)
     }
 
-    /// Returns whether the WAL is empty or absent, so that it holds nothing left by a killed process.
+    /// Returns whether the WAL is empty or absent. If so, it cannot contain data left behind by a killed process.
     pub fn is_wal_empty(&self) -> bool {
         match fs::metadata(reader::sidecar_path(&self.resolved_path, reader::WAL_SUFFIX)) {
             Ok(log) => log.len() == 0,

@@ -164,7 +164,7 @@ fn stored_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
 pub struct VerifiedBucket(Vec<DigestSum>);
 
 impl VerifiedBucket {
-    /// `DeviceError` if the record's stored element is not in this bucket.
+    /// Returns `DeviceError` if the record's stored digest element is not in this bucket.
     pub fn check_contains(&self, id: Id, stored: &[u8]) -> Result<()> {
         if self.0.contains(&DigestSum::from_bytes(stored)?) { Ok(()) } else { Err(not_in_bucket(id)) }
     }
@@ -249,8 +249,9 @@ pub fn sum_of_buckets(connection: &Connection, keys: &StoreKeys) -> Result<Diges
     Ok(root)
 }
 
-/// The `state` row of `meta`: root (32), number of records (u64 LE), the audit log's last sequence (u64
-/// LE) and the hash of its last line (32), HMAC over all (32).
+/// The authenticated `state` row of the `meta` table. It holds, in order: the digest root (32 bytes), the number of
+/// records (u64 LE), the audit log's last sequence number (u64 LE), the hash of the last audit line (32 bytes), and an
+/// HMAC over these fields (32 bytes).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateRow {
     pub root: DigestSum,

@@ -23,7 +23,7 @@ pub(super) const BODY_KEY_INFO: &[u8] = b"strongroom record bodies";
 /// The file key, the token's secrets, and the keys derived from them.
 pub struct StoreKeys {
     pub token: Id,
-    /// The file key, which each seal wraps.
+    /// The file key. Each seal stores a wrapped copy of it.
     pub file: Secret,
     audit_key: Secret,
     index: KeyedHmac,

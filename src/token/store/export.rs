@@ -58,9 +58,9 @@ pub struct ExportVerifier {
 }
 
 impl ExportVerifier {
-    /// Returns `DeviceError` if the state row does not authenticate under the identity's secrets.
+    /// Creates a verifier. Returns `DeviceError` if the state row does not authenticate under the identity's secrets.
     pub fn new(identity: &TokenIdentity) -> Result<ExportVerifier> {
-        // No row is encrypted under the file key, so any key will do for it.
+        // No exported row is encrypted under the file key, so the root secret is passed as a placeholder for that key.
         let keys = StoreKeys::new(identity.token, identity.ring.root.clone(), identity.ring.clone());
         let state = StateRow::parse(&identity.state, &keys)?
             .ok_or_else(|| Error::DeviceError.because("the state of the token was altered"))?;
@@ -130,8 +130,9 @@ const MAX_TRUNCATE_ATTEMPTS: u32 = 50;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Store {
-    /// Passes a consistent snapshot of all rows to `visit`. Uses a separate connection, so it blocks only a fork of
-    /// this process. Returns `DeviceError` if the file is corrupt or was tampered with.
+    /// Passes a consistent snapshot of all rows to `visit`. The export uses a separate connection, so other reads and
+    /// writes continue; only a fork of this process has to wait. Returns `DeviceError` if the file is corrupt or was
+    /// tampered with.
     pub fn export(&self, visit: &mut dyn FnMut(ExportedRow) -> Result<()>) -> Result<()> {
         let _gate = FORK_GATE.read();
         self.export_rows(visit)
@@ -155,8 +156,9 @@ impl Store {
         let identity = TokenIdentity { token: self.keys.token, ring: self.keys.ring().clone(), state };
         let mut check = ExportVerifier::new(&identity)?;
         visit(ExportedRow::TokenIdentity(identity))?;
-        // Export by kind, with objects in rowid order, so that a restored token returns search results in the same
-        // order. A single query would sort the whole token in memory.
+        // Export each kind of record with a separate query, because a single sorted query would sort the whole token in
+        // memory. Objects are exported in rowid order, so that a restored token returns search results in the same
+        // order.
         let object = RecordKind::Object as u8;
         for selection in [
             format!("kind < {object} ORDER BY kind, id"),
@@ -198,8 +200,8 @@ impl Store {
         Ok(())
     }
 
-    /// Truncates the WAL, where deleted data lingers during a long read. This can fail under continuous readers; the
-    /// next deletion or the last close then does it.
+    /// Truncates the WAL, where deleted data lingers during a long read. This can fail if readers are continuously
+    /// active. In that case the WAL is truncated at the next deletion, or when the last process closes the file.
     pub fn purge_wal(&self) {
         if self.read_only() {
             return;
@@ -312,7 +314,7 @@ impl WriteTransaction<'_> {
         self.state.save(self.connection, self.keys)
     }
 
-    /// Deletes the audit log, so that it can be replaced by one that extends it.
+    /// Deletes the audit log, so that a longer version of the same log can be imported in its place.
     pub fn delete_audit_log(&mut self) -> Result<()> {
         self.connection.execute("DELETE FROM audit", []).map_err(sql_error)?;
         self.state.log = AuditTip::default();

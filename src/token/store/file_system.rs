@@ -71,7 +71,8 @@ fn mounts() -> String {
         .unwrap_or_default()
 }
 
-/// The type of the mount with this device number (proc(5): the third field, and the first after the dash).
+/// Returns the file system type of the mount with this device number. In a `mountinfo` line, the device number is the
+/// third field and the type is the first field after the dash (see proc(5)).
 fn mount_type_of<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
     let line = mounts.lines().rfind(|line| line.split(' ').nth(2) == Some(device))?;
     line.split_once(" - ")?.1.split(' ').next()
@@ -85,14 +86,15 @@ pub fn is_mounted_separately(file: &Path, directory: &Path) -> bool {
     }
 }
 
-/// `None` on kernels before 5.8.
+/// Returns the id of the mount that contains `path`, or `None` on Linux kernels before 5.8.
 fn mount_id(path: &Path) -> Option<u64> {
     use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
     let found = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
     (found.stx_mask & StatxFlags::MNT_ID.bits() != 0).then_some(found.stx_mnt_id)
 }
 
-/// Whether something is mounted at exactly this path (the fifth field, where blanks are `\040`).
+/// Returns whether `path` is a mount point. In a `mountinfo` line, the mount point is the fifth field, with spaces
+/// escaped as `\040`.
 fn is_mount_point(mounts: &str, path: &Path) -> bool {
     let path = path.to_string_lossy().replace('\\', "\\134").replace(' ', "\\040").replace('\t', "\\011");
     mounts.lines().any(|line| line.split(' ').nth(4) == Some(&*path))
@@ -111,7 +113,7 @@ mod tests {
 
     #[test]
     fn local_file_systems_are_accepted_and_network_ones_rejected() {
-        // ext4, XFS, Btrfs, ZFS, F2FS, tmpfs, overlayfs
+        // The magic numbers of ext4, XFS, Btrfs, ZFS, F2FS, tmpfs and overlayfs.
         for local in [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x0102_1994, 0x794c_7630] {
             assert_eq!(network_file_system_name(local, ""), None, "{local:x}");
         }

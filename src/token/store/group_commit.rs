@@ -48,7 +48,7 @@ struct AppliedWrite<T> {
     signal: Arc<CommitSignal>,
 }
 
-/// Guard for a write in progress. Rolls it back on drop unless `kept` is set.
+/// Guard for a write in progress. Dropping it rolls the write back, unless `succeeded` is set.
 struct RollbackGuard<'a> {
     writer: &'a mut Writer,
     kept: bool,
@@ -217,7 +217,7 @@ impl Store {
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
     ) -> Result<AppliedWrite<T>> {
         let mut turn = WriterGuard { store: self, slot: self.writer.lock() };
-        // Other threads' writes in the open transaction need a synced commit.
+        // First commit any open group, because other threads' writes in it must be synced to disk.
         turn.commit();
         let writer = turn.writer()?;
         connection::set_synchronous(&writer.connection, false)?;
@@ -226,7 +226,8 @@ impl Store {
         turn.commit();
         let connection = &turn.writer()?.connection;
         if let Err(error) = connection::set_synchronous(connection, true) {
-            // The next write opens a new connection, which syncs its commits.
+            // Syncing could not be re-enabled, so close this connection. The next write opens a new one with syncing
+            // enabled.
             drop(turn.slot.take());
             return Err(error);
         }
@@ -258,9 +259,9 @@ impl Store {
         self.bulk_mode.store(bulk, Ordering::Relaxed);
     }
 
-    /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted it, waits up
-    /// to `wait` for readers. With nothing to purge, this costs one atomic load and a check that the WAL has not been
-    /// unlinked.
+    /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted the data,
+    /// waits up to `wait` for the readers to finish. If there is nothing to purge, the call is cheap: one atomic load,
+    /// and a check that the WAL has not been unlinked.
     pub fn purge_deleted_data(&self, wait: Duration) {
         self.checkpoint_if_wal_unlinked();
         if self.wal_residue.load(Ordering::Relaxed) == NO_RESIDUE {

@@ -41,7 +41,8 @@ impl KeyRing {
         self.epochs.last_key_value().map_or(FIRST_EPOCH, |(number, _)| *number)
     }
 
-    /// Root (32), then for each epoch its number (u32 LE) and secret (32).
+    /// Encodes the key ring: the root secret (32 bytes), followed by each epoch's number (u32 LE) and secret (32
+    /// bytes).
     pub fn encode(&self) -> Secret {
         let mut bytes = Vec::with_capacity(32 + 36 * self.epochs.len());
         bytes.extend_from_slice(&self.root);
@@ -91,8 +92,8 @@ impl CachedRing {
     }
 }
 
-/// Returns whether every member must be able to read this record, whichever epochs it has. This applies to member and
-/// epoch records.
+/// Returns whether this record is encrypted independently of any epoch. Member and epoch records are, because every
+/// member must be able to read them even if it lacks some epoch secrets.
 fn is_epoch_independent(header: &RecordHeader) -> bool {
     let kind = if header.kind == RecordKind::Gone { header.flags } else { header.kind as u32 };
     kind == RecordKind::Member as u32 || kind == RecordKind::Epoch as u32
@@ -145,7 +146,8 @@ impl StoreKeys {
         Ok(keys)
     }
 
-    /// Reloads the key ring if it has changed. Another token's ring is ignored here; reading its state row will fail.
+    /// Reloads the key ring if it has changed. If the file now holds a different token, its ring cannot be decrypted
+    /// and is ignored. The error is reported later, when the state row is read.
     pub(super) fn refresh(&self, connection: &Connection) -> Result<()> {
         let row = read_meta(connection, META_ROW_NAME)?.unwrap_or_default();
         let cached_ring = self.cached_ring();
@@ -202,8 +204,9 @@ impl WriteTransaction<'_> {
         self.keys.ring().current_epoch()
     }
 
-    /// Installs the epoch secrets of a backup during a full restore, overwriting local ones. A clone may have started
-    /// an epoch with the same number as a local one, and the backup's records are encrypted under the clone's secret.
+    /// Installs a backup's epoch secrets during a full restore, overwriting local secrets with the same epoch number.
+    /// The backup may come from a clone of this token that generated a different secret for that number, and the
+    /// backup's records need the clone's secret.
     pub fn replace_epochs(&mut self, epochs: &BTreeMap<u32, Secret>) -> Result<()> {
         let mut ring = self.ring()?;
         ring.epochs.extend(epochs.iter().map(|(number, secret)| (*number, secret.clone())));
@@ -303,7 +306,7 @@ impl Store {
         Ok(self.load(RecordKind::Gone, id)?.is_some())
     }
 
-    /// Whether there is a record of this id, of whatever kind.
+    /// Returns whether a record of any kind has this id.
     pub fn contains(&self, id: Id) -> Result<bool> {
         self.read(|connection| Ok(super::replica::header_by_id(connection, id)?.is_some()))
     }

@@ -116,7 +116,7 @@ impl KeySlotKey {
         Ok(row)
     }
 
-    /// Writes the row, and replaces one with the same number.
+    /// Writes this key slot to the file, replacing any existing slot with the same number.
     pub fn save(
         &self,
         connection: &Connection,
@@ -202,13 +202,14 @@ impl KeySlotRow {
 }
 
 impl UnlockedKeySlot {
-    /// Whether the row is still in the file, and the configured key or passphrase is still the one that opened it.
+    /// Returns whether this key slot is still in the file, and the configured key or passphrase has not changed since
+    /// the slot was unlocked.
     pub fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
         rows.contains(&self.row) && provider::material(config).is_ok_and(|now| now == self.material)
     }
 }
 
-/// All rows, in the order of their numbers.
+/// Reads all key slots, sorted by slot number.
 pub fn rows(connection: &Connection) -> Result<Vec<KeySlotRow>> {
     let mut statement = connection
         .prepare_cached("SELECT name, value FROM meta WHERE name GLOB 'seal-*'")
@@ -230,7 +231,7 @@ pub fn rows(connection: &Connection) -> Result<Vec<KeySlotRow>> {
 struct SlotSnapshot {
     rows: Vec<KeySlotRow>,
     material: Secret,
-    /// Tried after `material`.
+    /// The raw bytes of a passphrase file, which older builds used without decoding. Tried if `material` opens no slot.
     undecoded: Option<Secret>,
 }
 
@@ -290,7 +291,8 @@ pub fn unseal(connection: &Connection, config: &SlotConfig) -> Result<StoreKeys>
     let fits = |row: &KeySlotRow| {
         row.fields().is_some_and(|fields| fields.provider == SealProvider::of(&config.seal))
     };
-    // If the token has no seal of the configured kind, a missing key is not the error to report.
+    // Load the configured key only if the token has a seal of that kind. Otherwise the error would report a missing key
+    // instead of the mismatch between token and configuration.
     let opened = match present.iter().any(fits) {
         true => find(|| rows(connection), token, &config.seal)?,
         false => None,

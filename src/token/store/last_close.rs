@@ -12,7 +12,8 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// Attempt limit, for when processes that exit together keep leaving the checkpoint to each other.
+/// The maximum number of checkpoint attempts. Retries are needed when processes exit at the same time, and each sees
+/// the other as still using the file.
 const MAX_ATTEMPTS: usize = 10;
 
 /// Checkpoints a file that this process has closed. Does nothing if there is no WAL, or if another process is using the

@@ -25,7 +25,8 @@ use strongroom_crypto::random;
 /// The markers that this copy of the library holds, by name.
 static HELD: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
 
-/// Attempt limit for when two copies claim a file at the same time and both back off.
+/// The maximum number of attempts to claim a file. A retry is needed when two library copies claim it at the same time
+/// and both back off.
 const MAX_ATTEMPTS: usize = 10;
 
 /// A memfd whose name marks a token file as claimed.
@@ -53,7 +54,7 @@ impl Marker {
         self.file.as_ref().is_some_and(|file| identity(file).is_ok_and(|now| now == self.file_id))
     }
 
-    /// Whether another descriptor of this process has the same name.
+    /// Returns whether this process has another memfd with the same name.
     fn has_duplicate(&self, name: &str) -> std::io::Result<bool> {
         let mine = self.file.as_ref().map_or(-1, File::as_raw_fd).to_string();
         let target = format!("/memfd:{name} (deleted)");
@@ -143,15 +144,17 @@ impl Drop for LibraryClaim {
     }
 }
 
-/// Releases a reference. The last one removes the marker, before any other thread can look for it. `on_last_close` is
-/// this process's final action on the file.
+/// Releases a reference to a claim. Releasing the last reference calls `on_last_close` and then removes the marker.
+/// Both happen under the `HELD_MARKERS` lock, so no other thread can reuse the marker in between.
 fn release(share: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
     let Some(ClaimRef { name, marker, path }) = share else { return };
     let mut held = locked(&HELD);
-    // One reference is the one being released; the other belongs to `HELD`.
+    // A count of 2 means that this is the last claim: one reference is being released, and the other belongs to
+    // `HELD_MARKERS`.
     if Arc::strong_count(&marker) <= 2 {
-        // In a forked child this reference is the parent's, and the parent still uses the file. If the application
-        // closed this marker, other references may have the file open under a new one.
+        // Skip `on_last_close` in two cases where the file is still in use. In a forked child, the claim was inherited
+        // from the parent, which still has the file open. And if the application closed this marker's descriptor, this
+        // process may have claimed the file again with a new marker.
         let is_newer = |known: &Arc<Marker>| !Arc::ptr_eq(known, &marker) && known.is_open();
         let is_last = !held.iter().any(|(other, known)| *other == name && is_newer(known));
         if is_last && name.starts_with(&process_prefix()) {

@@ -10,23 +10,23 @@ use strongroom_crypto::Hash;
 /// The sort key for resolving a conflict between two versions of a record. Fields are compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Precedence {
-    /// How often an officer has explicitly restored the record ([`Change::bring_back`](super::Change::bring_back)). A
-    /// higher count overrides all earlier changes, including deletion.
+    /// How many times an officer has explicitly restored the record (`WriteTransaction::restore_record`). A higher
+    /// count overrides all earlier changes, including deletion.
     restore_count: u32,
     /// A tombstone wins over a live record.
     is_tombstone: bool,
-    /// For objects: restrictions, which can be added but not lifted. For users: a counter of password changes and
-    /// unlocks, and whether the account is locked.
+    /// The stricter version wins. For an object, this value encodes its restrictions, which can be added but never
+    /// lifted. For a user, it encodes the number of password changes and unlocks, and whether the account is locked.
     strictness: u32,
     version: u64,
     /// Re-encryption for a later epoch keeps the record's content and version, so the epoch breaks that tie.
     epoch: u32,
     author: Id,
-    /// Removing an account deletes its wrapped data keys without a version bump, since encrypting a new version needs
-    /// the data key. The version with fewer grantees therefore wins.
+    /// The version with fewer grantees wins. Deleting an account removes that user's wrapped data keys from objects,
+    /// but cannot increment the objects' versions, because encrypting a new version needs the data key.
     grantees: Reverse<usize>,
-    /// Removing a grantee in that way adds a term to the object, as does rewrapping a data key for a user's new keys.
-    /// The version with more terms therefore wins.
+    /// The version with more search terms wins. Removing a deleted account's wrapped key, or rewrapping a data key for
+    /// a user's new keys, does not increment the version but adds a term to the object.
     terms: usize,
     /// SHA-256 of the whole record, as the final tie-breaker. A host whose file was rolled back may write the same
     /// version number twice.
@@ -79,8 +79,8 @@ pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
     }
 }
 
-/// Like [`resolve`], for when etcd has `remote` but not yet `local`. If both are successors of the same version, the
-/// one in etcd wins, because that write has already been acknowledged to its author.
+/// Like [`resolve`], for when `remote` is already stored in etcd and `local` is not. If both are updates of the same
+/// earlier version, `remote` wins, because its write has already been acknowledged.
 pub fn resolve_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
     let (mine, other) = (&local.record.header, &remote.record.header);
     let rank = |row: &RecordRow| {
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(resolve(Some(&one), &record(RecordKind::User, 9, 9, 9, 0)), MergeOutcome::KindMismatch);
     }
 
-    /// A model cluster: each host's records by name, and every message ever sent.
+    /// A model of a cluster, holding each host's records and every replication message sent so far.
     struct Model {
         hosts: Vec<BTreeMap<u8, RecordRow>>,
         sent: Vec<(u8, RecordRow)>,

@@ -126,7 +126,8 @@ pub struct IntegrityReport {
 const READER_TIMEOUT: Duration = Duration::from_millis(50);
 
 const NO_RESIDUE: u8 = 0;
-/// A killed process may have left deleted data in the WAL. Writes do not wait for readers in order to purge it.
+/// WAL state: a killed process may have left deleted data in the WAL. Writes try to purge that data, but do not wait
+/// for readers.
 const FOREIGN_RESIDUE: u8 = 1;
 /// Data deleted by this process is still in the WAL, for example because a reader was active.
 const OWN_RESIDUE: u8 = 2;
@@ -158,9 +159,11 @@ pub struct Store {
     instance_id: u32,
     /// The data version at which the file was last confirmed to hold the opened token, or [`NO_DATA_VERSION`].
     confirmed_version: AtomicI64,
-    /// Whether the WAL may still hold deleted data: [`NO_RESIDUE`], [`FOREIGN_RESIDUE`] or [`OWN_RESIDUE`].
+    /// Whether the WAL may still hold deleted data: [`WAL_CLEAN`], [`WAL_MAY_HOLD_DELETED_DATA`] or
+    /// [`WAL_HOLDS_DELETED_DATA`].
     wal_residue: AtomicU8,
-    /// Set by [`Store::expect_more`].
+    /// Whether a long run of commits is expected, so that the WAL is checkpointed less often. Set by
+    /// [`Store::expect_more`].
     bulk_mode: AtomicBool,
     /// Declared after the connections so that it is dropped after them: dropping it releases this process's claim on
     /// the file.
@@ -183,8 +186,8 @@ impl Store {
         self.with_reader(|reader| reader.read(&mut f))
     }
 
-    /// Runs `attempt` on the read connection. Reopens the connection and retries if it returns `None`, or if the
-    /// application has closed the connection's descriptors.
+    /// Runs `attempt` on the read connection. If `attempt` returns `None`, or the application has closed the
+    /// connection's file descriptors, reopens the connection and retries.
     fn with_reader<T>(&self, mut attempt: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
         let _gate = FORK_GATE.read();
         let mut slot = self.reader.lock();
@@ -200,7 +203,8 @@ impl Store {
             {
                 return result;
             }
-            // Close it before opening the next one: POSIX locks are per process, not per connection.
+            // Close the old connection before opening a new one, because POSIX locks belong to the process rather than
+            // to a connection.
             *slot = None;
         }
         Err(self.connector.too_many_retries_error())
@@ -274,7 +278,7 @@ impl Store {
         self.current_version().map(|version| version.is_some())
     }
 
-    /// As [`Store::data_version`]; `None` if the file no longer holds the token that was opened.
+    /// Like [`Store::data_version`], but returns `None` if the file no longer holds the token that was opened.
     pub fn current_version(&self) -> Result<Option<i64>> {
         let version = self.data_version()?;
         if self.confirmed_version.load(Ordering::Acquire) == version {
@@ -345,7 +349,8 @@ impl ReadRecords for Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Do this while the connections are open: an unlinked WAL is lost when the last one closes.
+        // Checkpoint while the connections are still open, because an unlinked WAL is lost when the last connection
+        // closes.
         self.checkpoint_unlinked_wal_before_close();
         self.refill_reserve();
     }

@@ -9,8 +9,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::Path;
 use strongroom_base::error::Result;
 
-/// Creates a file. With `owner_from`, it gets that path's owner; otherwise a user could not open what root created for
-/// their token. Fails if the path exists, since it may be a symlink planted to redirect root.
+/// Creates a file. If `owner_from` is set, the file gets the same owner as that path, so that the token's owner can
+/// open files created by root. Fails if the path exists, because it could be a symlink planted to make root write
+/// elsewhere.
 pub fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io::Result<File> {
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     copy_owner(&file, owner_from);
@@ -37,7 +38,8 @@ pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<(
     Ok(())
 }
 
-/// Copies the owner and group of `owner_from`. Errors are ignored: only root can do this, and only root needs to.
+/// Gives the new file the owner and group of `owner_from`. Errors are ignored: only root can change ownership, and only
+/// files created by root need the change.
 fn copy_owner(created: &File, owner_from: Option<&Path>) {
     if let Some(Ok(owner_from)) = owner_from.map(fs::metadata) {
         let _ = fchown(created, Some(owner_from.uid()), Some(owner_from.gid()));

@@ -98,7 +98,8 @@ impl Store {
         let _gate = FORK_GATE.read();
         for _ in 0..MAX_READ_ATTEMPTS {
             let (connector, reader) = Connector::open(config)?;
-            // Not in a transaction, because unsealing rereads the file if the seal key is being rotated.
+            // Unseal outside a transaction, because unsealing must see new commits if the seal key is being rotated
+            // concurrently.
             let keys = key_slot::unseal(reader.connection(), config);
             if reader.is_current() {
                 let store = Store::from_parts(connector, keys?);

@@ -32,8 +32,8 @@ struct HeldLock {
 }
 
 impl HeldLock {
-    /// Returns whether the descriptor still refers to the lock file. An application that closes all descriptors
-    /// releases the lock, and may reuse the number.
+    /// Returns whether the descriptor still refers to the lock file. An application that closes all file descriptors
+    /// releases the lock, and may then reuse the descriptor number for another file.
     fn is_open(&self) -> bool {
         let now = self.file.as_ref().and_then(|file| file.metadata().ok());
         now.is_some_and(|now| (now.dev(), now.ino()) == self.file_id)
@@ -74,7 +74,7 @@ impl ProcessLock {
         if identity(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
             return Ok(None);
         }
-        // Fails if the file exists, in which case it is simply opened.
+        // Ignore the error if the file already exists. It is opened below in either case.
         let _ = create_file(path, 0o600, Some(token));
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(|e| io_error(path, &e))?;
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {

@@ -18,9 +18,10 @@ pub trait RecordSource {
     fn is_changed(&self, kind: RecordKind, id: Id) -> bool;
 }
 
-/// Reads records: from the file ([`Store`](super::Store)), or as a transaction sees them ([`Change`](super::Change)).
+/// Read access to records, implemented by [`Store`](super::Store) for committed data and by
+/// [`WriteTransaction`](super::WriteTransaction) for a transaction's own view.
 pub trait ReadRecords: RecordSource {
-    /// Reads a record and checks it against the state digest. `DeviceError` if it was altered.
+    /// Reads a record and verifies it against the state digest. Returns `DeviceError` if the record was tampered with.
     fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>>;
 
     /// Decrypts a record's body. Returns `DeviceError` if decryption fails.
@@ -104,7 +105,7 @@ pub trait ReadRecords: RecordSource {
         })
     }
 
-    /// Reads a value stored with [`Change::set_local`](super::Change::set_local).
+    /// Reads a value stored with [`WriteTransaction::set_local`](super::WriteTransaction::set_local).
     fn local_value(&self, name: &str) -> Result<Option<Vec<u8>>> {
         self.with_connection(|connection| read_meta(connection, name))
     }

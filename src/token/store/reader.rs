@@ -108,8 +108,8 @@ pub fn unreadable_sidecar(path: &Path) -> Option<PathBuf> {
     files.into_iter().find(|file| access_error(file, Access::READ_OK).is_some())
 }
 
-/// Returns the error for an unreadable WAL or WAL index. Without it the token file may be stale, so the token is
-/// rejected.
+/// Returns the error for an unreadable WAL or WAL index. The token cannot be opened in that case, because the main file
+/// alone may lack the latest commits.
 pub fn unreadable_sidecar_error(path: &Path, hidden: &Path) -> Error {
     Error::DeviceError.because(format_args!(
         "{}: this user may not read it, and the newest changes are there: give it the group and the mode of {} (chgrp, chmod)",
@@ -120,12 +120,12 @@ pub fn unreadable_sidecar_error(path: &Path, hidden: &Path) -> Error {
 
 /// How a reader detects commits by other connections.
 enum ChangeDetection {
-    /// Through the WAL index, which this process can create.
+    /// Commits are detected through the WAL index, which this process can create itself.
     OwnWalIndex,
-    /// Through a WAL index maintained by other processes. Holds the ids of the token file and the index at the time of
-    /// opening.
+    /// Commits are detected through a WAL index that other processes maintain. Holds the device and inode numbers that
+    /// the token file and the index had when the reader was opened.
     SharedWalIndex([Option<FileId>; 2]),
-    /// By comparing file metadata with this snapshot, taken when the reader was opened.
+    /// Commits are detected by comparing file metadata with this snapshot, taken when the reader was opened.
     FileMetadata(FileStamps),
 }
 

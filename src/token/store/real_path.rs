@@ -7,7 +7,7 @@ use std::fs;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Component, Path, PathBuf};
 
-/// The same limit as in Linux.
+/// The maximum number of symlinks followed in one path. Linux has the same limit.
 const MAX_SYMLINKS: usize = 40;
 
 pub fn real_path(path: &Path) -> Result<PathBuf> {

@@ -59,8 +59,9 @@ pub struct RecordHeader {
     /// The owner of a private object, or `Id::NONE` for a record without an owner. This is also the scope of the
     /// record's search terms. A shared object also has terms in its grantees' scopes.
     pub owner: Id,
-    /// The first criteria in conflict resolution: the version with the greater [`RecordHeader::returns`] wins, then the one
-    /// with the greater [`RecordHeader::strictness`]. The `token` module defines what strictness means.
+    /// Holds the first two criteria of conflict resolution. The version with the greater
+    /// [`RecordHeader::restore_count`] wins; on a tie, the one with the greater [`RecordHeader::strictness`] wins. The
+    /// `token` module defines what strictness means.
     pub flags: u32,
 }
 
@@ -81,7 +82,8 @@ pub enum BodyKey<'a> {
     Data(&'a Secret),
 }
 
-/// A searchable value: attribute type and value; stored only as a keyed hash with its scope.
+/// A search term, consisting of an attribute type and its value. The file stores only a keyed hash of the term and its
+/// scope.
 pub type IndexTerm = (u64, Vec<u8>);
 
 /// The columns of a [`RecordHeader`], in the order that [`header`] reads them.

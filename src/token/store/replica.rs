@@ -17,7 +17,7 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
-/// How many local changes that lost a conflict are remembered.
+/// The maximum number of entries in the `overruled` table, which lists local changes that lost a conflict.
 const MAX_OVERRULED_ENTRIES: i64 = 1_000;
 
 /// The position in etcd up to which a member has applied the other members' writes.
@@ -120,7 +120,7 @@ impl WriteTransaction<'_> {
             && !self.touched_ids.contains(&(new.record.header.kind, new.record.header.id))
     }
 
-    /// Inserts those of another member's records whose ids are new to this file, and returns their ids.
+    /// Inserts the replicated records that this file does not have yet, and returns their ids.
     pub fn insert_new_remote_records<'r>(
         &mut self,
         rows: impl IntoIterator<Item = &'r RecordRow>,
@@ -138,7 +138,7 @@ impl WriteTransaction<'_> {
         Ok(ids)
     }
 
-    /// Replaces the record with this id by another member's, regardless of versions.
+    /// Replaces the local record by the version from another member, without comparing version numbers.
     pub fn apply_remote(&mut self, new: &RecordRow) -> Result<()> {
         let RecordHeader { kind, id, .. } = new.record.header;
         // The record may be a user's logout counter, so invalidate cached account data.
@@ -195,7 +195,8 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Marks a record as replicated. It leaves the outbox unless it has since changed locally.
+    /// Marks a record as replicated by removing it from the outbox. If the record has changed locally since `expected`
+    /// was read, it stays in the outbox.
     pub fn mark_replicated(&mut self, expected: &RecordRow) -> Result<()> {
         let id = expected.record.header.id;
         if self.is_unchanged(expected)? {
@@ -285,7 +286,7 @@ impl Store {
 
     /// Computes what `derived_secret` returns for the token with this id and key ring.
     pub fn derive_secret(token: Id, ring: &KeyRing, purpose: &[u8]) -> Secret {
-        // `derive_secret` does not use the file key, so any key will do for it.
+        // `derive_secret` does not use the file key, so the root secret is passed as a placeholder for that key.
         StoreKeys::new(token, ring.root.clone(), ring.clone()).derive_secret(purpose)
     }
 

@@ -19,7 +19,8 @@ use strongroom_base::error::{Error, Result};
 /// The unit in which the reserve is released. One counter update needs two to four chunks.
 const CHUNK_SIZE: u64 = 32 << 10;
 const RESERVE_SIZE: u64 = 32 * CHUNK_SIZE;
-/// No reserve is created on a disk with less free space than this, where a megabyte is too costly.
+/// The minimum free disk space for creating a reserve. On a fuller disk, the reserve would take too much of the
+/// remaining space.
 const MIN_FREE_SPACE: u64 = 8 * RESERVE_SIZE;
 
 /// The preallocated file that holds the reserved space.
@@ -37,8 +38,8 @@ impl DiskReserve {
         std::fs::symlink_metadata(&self.path).map_or(0, |file| file.len())
     }
 
-    /// Opens the file for resizing. Root may do this in another user's directory, so symlinks and hard links are
-    /// rejected.
+    /// Opens the reserve file for resizing. Symlinks and hard links are rejected, so that root cannot be tricked into
+    /// resizing another file when it works in a user's directory.
     fn open(&self) -> std::io::Result<File> {
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file =
@@ -174,8 +175,7 @@ impl Store {
         })
     }
 
-    /// If the reserve is depleted, closes the connections to free the WAL's disk space, and refills the reserve from
-    /// it.
+    /// Refills a depleted reserve. The connections are closed first, which frees the disk space used by the WAL.
     pub(super) fn refill_reserve(&mut self) {
         let reserve = self.connector.reserve();
         if !self.read_only() && reserve.is_depleted(self.connector.resolved_path()) {

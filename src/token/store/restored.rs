@@ -96,8 +96,9 @@ impl WriteTransaction<'_> {
         }
     }
 
-    /// Increments the version of a private object, for a caller that changed its grantees or terms but cannot decrypt
-    /// it. At an equal version, the other members would keep the copy with fewer grantees.
+    /// Increments the version of a private object without decrypting it. Call this after changing the object's grantees
+    /// or terms. Otherwise the version would stay the same, and conflict resolution on other members would keep the
+    /// copy with fewer grantees.
     pub fn bump_version(&mut self, id: Id) -> Result<()> {
         let Some(row) = self.full_record(id)? else { return Ok(()) };
         let header = row.record.header;
@@ -168,7 +169,8 @@ mod tests {
     use crate::store::merge::{MergeOutcome, resolve};
     use strongroom_model::config::SlotConfig;
 
-    /// A member's file with one private object, and its row.
+    /// Creates a cluster member's store with one private object. Returns the directory, the store, the object's data
+    /// key and its row.
     fn member() -> (tempfile::TempDir, Store, Secret, RecordRow) {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();

@@ -35,7 +35,7 @@ pub struct SealInfo {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SealState {
-    /// The configured key or passphrase opens it.
+    /// The configured key or passphrase opens this seal.
     InUse,
     /// Authentic, but opened by a different key or passphrase.
     Intact,
@@ -56,9 +56,11 @@ fn concurrent_change_error() -> Error {
     Error::FunctionFailed.because("another process changed the token's seals in the meantime")
 }
 
-/// Returns the numbers of `old` and of all seals left by interrupted rotations of it. Each seal records which one it
-/// replaces, and numbers are not reused while a later seal exists. Seals are therefore related if one replaces the
-/// other, or if both replace the same seal, which may have been deleted.
+/// Returns the numbers of `old` and of all seals left over from interrupted rotations of `old`.
+///
+/// Each seal records the number of the seal that it replaces, and a number is not reused while a later seal exists. Two
+/// seals therefore belong to the same group if one replaces the other, or if both replace the same seal, even a deleted
+/// one.
 fn rotation_group(old: &KeySlotRow, rows: &[KeySlotRow], keys: &StoreKeys) -> BTreeSet<u32> {
     let replaces =
         |row: &KeySlotRow| row.fields().map(|fields| fields.replaces).filter(|number| *number != 0);
@@ -132,8 +134,8 @@ impl WriteTransaction<'_> {
         self.insert_seal(wrapping, 0).map(|row| row.number)
     }
 
-    /// Removes a seal and overwrites its bytes. `ArgumentsBad` if there is none with this number. `ActionProhibited` if
-    /// no other seal would open the token, and, without `force`, for the seal in use.
+    /// Removes a seal and overwrites its bytes. Returns `ArgumentsBad` if no seal has this number. Returns
+    /// `ActionProhibited` if no other seal could open the token, or if the seal is in use and `force` is not set.
     pub fn remove_seal(
         &mut self,
         number: u32,
@@ -210,9 +212,11 @@ impl SealRotation {
         self.staged_key.is_some()
     }
 
-    /// Adds the new key slot alongside the old one, and returns its number. Only for a rotation with a new key or
-    /// passphrase. The old slot must still exist; otherwise the new one would look like a valid seal if this process
-    /// were killed now.
+    /// Adds the new key slot alongside the old one, and returns its number. Call this only if the rotation changes the
+    /// key or passphrase.
+    ///
+    /// Fails if the old slot no longer exists. Without the old slot, a crash before the key file is installed would
+    /// leave a new slot that looks valid but that no key opens.
     pub fn add(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
         if !key_slot::rows(change.connection)?.contains(&self.old.row) {
             return Err(concurrent_change_error());
@@ -258,8 +262,9 @@ impl SealRotation {
         Ok((number, removed))
     }
 
-    /// Returns whether the new key file may have been installed, in which case its key slot must be kept. Also true if
-    /// the key file is unreadable, since the failure that stopped the rotation may affect reading too.
+    /// Returns whether the new key file may have been installed, in which case its key slot must be kept. If the key
+    /// file cannot be read, this returns true to be safe: the failure that stopped the rotation may also prevent
+    /// reading.
     pub fn may_be_installed(&self, config: &SealConfig) -> bool {
         let Some(staged_key) = &self.staged_key else { return false };
         provider::material(config).map_or(true, |now| now == staged_key.material)

@@ -11,8 +11,8 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
 
-/// SQLite's rowid of a record: the order in which records were added to this file. It stays the same when a record is
-/// modified. It is not authenticated, and another host of a cluster has other values.
+/// SQLite's rowid of a record, which reflects the order in which records were added to this file. It does not change
+/// when the record is modified. Rowids are not authenticated, and differ between the hosts of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowId(i64);
 
@@ -30,7 +30,7 @@ impl WriteTransaction<'_> {
     }
 }
 
-/// A record with its stored element of the state digest.
+/// Loads a record together with its stored digest element.
 pub(super) fn select(connection: &Connection, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
     Ok(select_with_row(connection, kind, id)?.map(|(record, element, _)| (record, element)))
 }
@@ -108,9 +108,11 @@ pub(super) fn find<T: SearchResult>(
     Ok(found)
 }
 
-/// Appends the records that have all these hashed terms to `found`. SQLite looks up the first term and filters by the
-/// rest. Each hash includes its scope, so `owner` is used only if there are no hashes: the result is then the owner's
-/// records in [`RowId`] order.
+/// Appends to `found` the records that have all the hashed terms in `hashes`. SQLite looks up the first term and
+/// filters by the rest.
+///
+/// If `hashes` is empty, appends all records of `owner` in [`RowId`] order. Otherwise `owner` is ignored, because each
+/// hash already includes its scope.
 pub(super) fn search<T: SearchResult>(
     connection: &Connection,
     kind: RecordKind,
@@ -143,13 +145,14 @@ pub(super) fn search<T: SearchResult>(
     Ok(())
 }
 
-/// The queries that list a user's objects. `keys` has no index by grantee, so there are two equivalent plans.
+/// The SQL queries that list a user's objects. The `keys` table has no index by grantee, so the faster of two
+/// equivalent plans is chosen: `INDEX_PLAN` or `SCAN_PLAN`.
 struct ListingPlan {
-    /// Selects the ids of the user's records in rowid order, as one comma-separated value; a row per id would cost 25%
-    /// more. Only objects are owned by users.
+    /// Selects the ids of the user's objects in rowid order. They are returned as one comma-separated value, because
+    /// one row per id would be 25% slower. Users own no records other than objects.
     owned: &'static str,
-    /// Selects objects whose data key, wrapped for user ?1, has a length other than ?2. Covers at least all such
-    /// objects that the user owns.
+    /// Selects the objects whose data key, as wrapped for user `?1`, is not `?2` bytes long. The result includes every
+    /// such object that the user owns, and may include objects of other owners.
     other_key_length: &'static str,
 }
 
@@ -160,14 +163,15 @@ const INDEX_PLAN: ListingPlan = ListingPlan {
         WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
 };
 
-/// Scans both tables once. Less than half the cost for a user who owns the whole token.
+/// The plan that scans both tables once. For a user who owns every object, it takes less than half the time of
+/// `INDEX_PLAN`.
 const SCAN_PLAN: ListingPlan = ListingPlan {
     owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
     other_key_length: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
 };
 
-/// Estimates from a few evenly spaced rows whether the user owns most records. An exact count would add a third to the
-/// cost of the listing.
+/// Estimates whether the user owns most records, by sampling a few evenly spaced rows. An exact count would make the
+/// listing a third slower.
 fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
     const SAMPLES: i64 = 3;
     let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";

@@ -24,7 +24,8 @@ pub struct ReplicationStatus {
     pub pid: u32,
     /// Whether etcd is reachable and this host has caught up with it.
     pub connected: bool,
-    /// Disconnected only a moment ago, or etcd is reachable again. Writers wait for the reconnection.
+    /// Whether the connection to etcd was lost only a moment ago, or is being re-established. While this is set,
+    /// writers wait for the reconnection.
     pub returning: bool,
     /// The reason for being disconnected, or the most recent problem, such as a rejected record.
     pub last_error: String,
@@ -177,8 +178,8 @@ pub fn holder_pid(token: &Path) -> Option<u32> {
     ProcessLock::holder(&lock_path(token))
 }
 
-/// Returns the status of the replicating process, or `None` if there is no such process. One that has not published a
-/// status yet is reported as disconnected, with no error.
+/// Returns the status of the replicating process, or `None` if there is no such process. A process that has not
+/// published its status yet is reported as disconnected, with no error.
 pub fn read_status(token: &Path) -> Option<ReplicationStatus> {
     let pid = holder_pid(token)?;
     let status = std::fs::read(status_path(token)).ok();

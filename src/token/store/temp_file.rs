@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 
-/// Fails if a WAL or journal from an earlier database exists next to `path`: SQLite would apply it to the new file. It
-/// is never deleted here, because it may hold the earlier token's last commits.
+/// Fails if a WAL or journal from an earlier database exists next to `path`, because SQLite would apply it to the new
+/// file. The leftover file is not deleted, because it may hold the earlier token's last commits.
 pub fn check_no_leftover_wal(path: &Path) -> Result<()> {
     for suffix in ["-wal", "-journal"] {
         let mut log = path.to_owned().into_os_string();

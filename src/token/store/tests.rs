@@ -407,7 +407,7 @@ fn stale_temp_files_are_removed() {
 fn consecutive_record_ids_share_a_prefix() {
     let ids: Vec<Id> = (0..320).map(|_| Id::random_clustered().unwrap()).collect();
     let starts: std::collections::BTreeSet<_> = ids.iter().map(|id| [id.0[0], id.0[1]]).collect();
-    // Other tests in this process also generate ids.
+    // The range is wide because other tests in this process generate ids at the same time.
     assert!((10..=80).contains(&starts.len()), "{}", starts.len());
     let rest: std::collections::BTreeSet<_> = ids.iter().map(|id| id.0[2..].to_vec()).collect();
     assert_eq!(rest.len(), ids.len());

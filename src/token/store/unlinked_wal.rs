@@ -12,20 +12,22 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a write waits for readers of the WAL. `SHORT_READER_TIMEOUT` applies to periodic checks.
+/// How long the checkpoint after a write waits for readers of the WAL. Periodic checks use `SHORT_READER_TIMEOUT`
+/// instead.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 const SHORT_READER_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Returns whether [`Store::release_unlinked_wal`] has work to do for any token. Usually costs two directory lookups
-/// per token.
+/// Returns whether this process is the only user of some token's unlinked WAL or WAL index, so that
+/// [`Store::release_unlinked_wal`] should be called. Usually costs two directory lookups per token.
 pub fn is_sole_user_of_unlinked_wal() -> bool {
     let _gate = FORK_GATE.read();
     vfs::holds_unlinked_wal_alone(|_| true)
 }
 
 impl Store {
-    /// Checkpoints and closes an unlinked WAL or WAL index that no other process uses. Needed in a non-dumpable
-    /// process: others cannot open its descriptors through /proc, and would be locked out for as long as it runs.
+    /// Checkpoints and closes an unlinked WAL or WAL index that no other process uses. A non-dumpable process must do
+    /// this, because other processes cannot open its file descriptors through `/proc`. They would be unable to open the
+    /// token for as long as this process runs.
     pub fn release_unlinked_wal(&self) {
         // The read opens a connection that the checkpoint can use.
         if self.read_only() || self.data_version().is_err() {
@@ -88,8 +90,8 @@ impl Store {
         self.checkpoint_unlinked_wal_with(connection, READER_TIMEOUT);
     }
 
-    /// Checkpoints an unlinked WAL into the token file. A power failure could interrupt this halfway, so a copy of the
-    /// WAL is kept at its proper path meanwhile. The next process would then redo the checkpoint from that copy.
+    /// Checkpoints an unlinked WAL into the token file. The WAL is first copied to its normal path, and the copy is
+    /// removed afterwards. If a power failure interrupts the checkpoint, the next process redoes it from that copy.
     fn checkpoint_unlinked_wal_with(&self, connection: &mut Connection, wait: Duration) {
         let Some((name, log)) = self.connector.unlinked_wal() else { return };
         static WARNED: AtomicBool = AtomicBool::new(false);

@@ -33,8 +33,9 @@ use strongroom_base::error::{Error, Result};
 const UNIX_VFS_NAME: &CStr = c"unix";
 const VFS_NAME: &CStr = c"strongroom";
 
-/// Page limit for a file. A non-B-tree page starts with a page number, whose first byte is 0 or 1 up to this limit. Any
-/// page that starts with 2 or more is therefore a B-tree page.
+/// The maximum number of pages in a token file. The limit makes B-tree pages recognisable by their first byte, which is
+/// a page type of 2 or more. Other pages start with a big-endian page number, whose first byte is 0 or 1 within this
+/// limit.
 pub const MAX_PAGES: u32 = 0x01ff_ffff;
 
 /// SQLite's original I/O methods for a database file, and our overridden copy.
@@ -57,7 +58,8 @@ fn register() -> bool {
     let Some(unix) = (unsafe { ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr()).as_ref() }) else {
         return false;
     };
-    // SAFETY: as above.
+    // SAFETY: `unix` points to SQLite's "unix" VFS, which is never freed, and the hooks are installed before any token
+    // file is opened.
     let hooked = unsafe {
         let unix = ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr());
         descriptors::install(unix) && wal_hooks::install_open_hook(unix)
@@ -115,7 +117,7 @@ unsafe extern "C" fn open(
     }
 }
 
-/// `xWrite` of the token's file.
+/// Implements `xWrite` for the database file, zeroing the unused gap of each B-tree page.
 unsafe extern "C" fn write(
     file: *mut ffi::sqlite3_file,
     bytes: *const c_void,
@@ -133,7 +135,7 @@ unsafe extern "C" fn write(
     }
 }
 
-/// `xSync` of the token's file.
+/// Implements `xSync` for the database file, using `fdatasync`.
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     // SAFETY: SQLite passes an open file.
     unsafe { sync_data(file) }
@@ -145,7 +147,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
 /// # Safety
 /// `file` must have been opened by SQLite's "unix" VFS.
 unsafe fn sync_data(file: *mut ffi::sqlite3_file) -> c_int {
-    // SAFETY: guaranteed by the caller.
+    // SAFETY: the caller guarantees that `file` was opened by the "unix" VFS.
     let fd = unsafe { wal_hooks::descriptor(file) };
     // The descriptor is validated afterwards, so that no lock is held during disk I/O. Syncing an application's file by
     // mistake is harmless.
@@ -211,8 +213,8 @@ mod tests {
 
     #[test]
     fn non_btree_and_corrupt_pages_are_unchanged() {
-        // First, pages that start with a page number, including the highest. Then gaps that start after their end, or
-        // extend past the page.
+        // Two kinds of page must stay unchanged: pages that do not start with a B-tree page type, and B-tree pages
+        // whose gap has a negative length or extends past the page.
         for kind in [0, 1, 3, 14] {
             assert_eq!(with_gap_zeroed(&page(0, kind, 3, 300), false), None);
         }

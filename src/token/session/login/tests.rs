@@ -1,4 +1,4 @@
-//! Deterministic tests of races with the password check during a login.
+//! Deterministic tests of race conditions: the slot's state changes while a login is checking the password.
 
 use super::*;
 use crate::session::application::ApplicationHost;
@@ -46,7 +46,8 @@ fn login_fails_if_state_changes_during_password_check() {
     let now = |handle| library.session(handle).unwrap();
     let logged_in = || library.current_login(0).unwrap();
 
-    // Another login completes first: once with the same role, once with the other.
+    // Another login completes during the password check: first a login with the same role, then one with a different
+    // role.
     let authenticate = || token.log_in(Role::User, None, PIN);
     let late = library.log_in(now(session), Role::User, || {
         library.login(session, CKU_USER, None, PIN).unwrap();
@@ -63,7 +64,8 @@ fn login_fails_if_state_changes_during_password_check() {
     assert_eq!(late.err(), Some(Error::UserAnotherAlreadyLoggedIn));
     library.logout(session).unwrap();
 
-    // The session is closed meanwhile: first as the last one of the slot, then as one of several.
+    // The session is closed during the password check. This is tested for the slot's only session, and for one of
+    // several sessions.
     library.close_session(session).unwrap();
     for others in 0..2 {
         let closing = library.open_session(0, true).unwrap();
@@ -89,7 +91,8 @@ fn login_fails_if_state_changes_during_password_check() {
     assert!(logged_in().is_none());
     library.close_session(reader.unwrap()).unwrap();
 
-    // The login of a deleted user does not block the next one. Ending it leaves other logins alone.
+    // After a logged-in user is deleted, the stale login must not block a new login. The cleanup of stale logins must
+    // not end a valid login.
     library.login(session, CKU_USER, None, PIN).unwrap();
     assert!(!library.log_out_where(now(session), Login::has_ended), "the user still exists");
     assert!(logged_in().is_some());

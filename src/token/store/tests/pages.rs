@@ -28,8 +28,8 @@ fn copy_of(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig)
 /// The expected content of each record; `None` if it was deleted.
 type Expected = Vec<(u8, Option<String>)>;
 
-/// Asserts that only the expected content is returned, and that `verify` detects whatever a load rejected. Returns
-/// whether tampering was detected.
+/// Asserts that every read either returns the expected content or fails, and that `verify` reports a fault if any read
+/// failed. Returns whether tampering was detected.
 fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) -> bool {
     let Ok(store) = Store::open(config) else { return true };
     let mut refused = false;

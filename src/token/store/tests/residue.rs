@@ -1,5 +1,5 @@
-//! Tests that deleted bodies, data keys and index terms leave no residue in any of the token's files, however their
-//! pages were moved, and that all unused space is zeroed.
+//! Tests that deleted record bodies, data keys and index terms leave no trace in any of the token's files, even after
+//! SQLite has split or merged their pages. Also tests that all unused space is zeroed.
 
 use super::unused::find_nonzero_unused_bytes;
 use super::*;
@@ -77,7 +77,7 @@ fn remove(store: &Store, id: u8) {
 fn deleted_records_of_all_sizes_leave_no_residue() {
     let (_directory, config, store) = new_store();
     let other = Store::open(&config).unwrap();
-    // Small records that share pages, and large ones with overflow pages.
+    // Create small records that share pages, and large records that need overflow pages.
     let ids: Vec<u8> = (1..=120).collect();
     for id in &ids {
         let length = [150, 700, 1_900, 9_000][usize::from(*id) % 4] + usize::from(*id);
@@ -208,8 +208,8 @@ fn no_residue_after_each_of_many_deletions() {
     let connection = raw_connection(&config);
     let (mut rng, mut live, mut gone, mut removals) = (SeededRng(4), Vec::new(), Vec::new(), 0);
     while removals < 2_000 {
-        // Alternate between phases with two stores, where each write invalidates the other's cache, and phases with
-        // one.
+        // Alternate between writing through two stores and through one. With two stores, each write invalidates the
+        // other store's page cache.
         let store = &stores[if removals % 400 < 100 { rng.below(2) } else { 0 }];
         // The file grows and shrinks, so that pages are split and joined.
         let grows = live.len() < 20 || (live.len() < 100 && (removals / 100) % 2 == 0);
@@ -230,7 +230,7 @@ fn no_residue_after_each_of_many_deletions() {
                 let (kind, id, _) = live.swap_remove(rng.below(live.len()));
                 let going = samples(&connection, kind, id);
                 assert!(going.len() >= 3);
-                // No deleted data was rewritten from a connection's page cache.
+                // Check that no previously deleted data was written back to the WAL from a connection's page cache.
                 assert_eq!(residue_in(&config, &["-wal"], &gone), vec![], "removal {removals}");
                 store.write(|change| change.remove(kind, id)).unwrap();
                 removals += 1;

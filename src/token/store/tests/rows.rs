@@ -27,7 +27,7 @@ fn export_is_a_snapshot_and_concurrent_deletions_are_purged_afterwards() {
         .export(&mut |row| {
             let ExportedRow::Record(row) = row else { return Ok(()) };
             seen.push(row.record.header.id.0[0]);
-            // Other writers are not blocked, and their deletions succeed immediately.
+            // The export must not block other writers: a deletion and a write made during it succeed immediately.
             if seen.len() == 2 {
                 let config = config.clone();
                 let work = move || {

@@ -179,7 +179,7 @@ fn seal_count_is_limited() {
     assert_eq!(add(&store, &other_key(&directory, "one more")), Ok(10));
 }
 
-/// The old key opens a copy of the file from before the rotation, but not a later one.
+/// The old key opens a copy of the file made before the rotation, but not a copy made after it.
 /// Threat model, "A rotated seal": a copy of the file from after the rotation
 /// Threat model, "A rotated seal": a copy of the file from before
 #[test]
@@ -316,7 +316,8 @@ fn token_opens_throughout_repeated_rotations() {
     assert!(openings > 50, "only {openings} openings");
 }
 
-/// The new key file is installed, and the old key slot still exists but can no longer be opened.
+/// A rotation is interrupted after the new key file was installed. The old key slot still exists but no key opens it,
+/// so it must not count as a valid seal.
 #[test]
 fn leftover_seal_does_not_allow_removing_last_valid_seal() {
     use SealState::*;
@@ -337,7 +338,8 @@ fn leftover_seal_does_not_allow_removing_last_valid_seal() {
     assert_eq!(states(&store, &second), [(3, InUse)]);
 }
 
-/// Another process rotates the key after this one has read it, while it waits for the write lock.
+/// Simulates another process rotating the seal key after this process has read the key, but before it gets the write
+/// lock.
 #[test]
 fn reinitialisation_fails_if_seal_key_was_rotated() {
     let (_directory, config, store) = new_store();

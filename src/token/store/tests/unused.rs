@@ -144,7 +144,8 @@ impl PageWalker {
                 self.pages.push(leaf);
                 self.check("a free page", (leaf - 1) * PAGE_SIZE, leaf * PAGE_SIZE);
             }
-            // Stale entries may follow the end of the list, but they are only page numbers.
+            // A free-list trunk page may have stale entries after the end of its list. Check that they hold nothing but
+            // page numbers.
             let numbers = self.file[start + 8 + 4 * leaves..start + PAGE_SIZE].chunks(4);
             assert!(
                 numbers

@@ -35,9 +35,9 @@ struct TrackedDescriptor {
 
 struct DescriptorTable {
     open: Vec<TrackedDescriptor>,
-    /// How many descriptors were opened so far.
+    /// A counter, incremented for each opened descriptor, from which its unique tag offset is derived.
     opened: u32,
-    /// How often the descriptors were revoked.
+    /// The number of times that the descriptors have been revoked.
     generation: u32,
 }
 
@@ -75,7 +75,7 @@ impl DescriptorTable {
         self.open.iter().find(|tracked| tracked.fd == fd)
     }
 
-    /// Revokes all descriptors if one was lost.
+    /// Revokes all descriptors if the application has closed any of them.
     fn revoke_if_lost(&mut self) {
         if self.open.iter().any(|tracked| tracked.offset.is_some() && !tracked.is_ours()) {
             self.revoke();
@@ -87,16 +87,18 @@ impl DescriptorTable {
         self.generation = self.generation.wrapping_add(1);
     }
 
-    /// Temporarily occupies the free descriptor numbers that a new file must not get: those of revoked files that
-    /// SQLite still refers to, and those of the standard streams. Renumbering the file afterwards would need a `close`,
-    /// which releases its locks.
+    /// Temporarily occupies the free descriptor numbers that a new file must not get. These are the numbers of the
+    /// standard streams, and of revoked files that SQLite still refers to. Moving the new file to another number
+    /// afterwards is not an option, because that needs a `close`, which would release the process's POSIX locks on the
+    /// file.
     fn reserve_numbers(&self) -> Vec<OwnedFd> {
         let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let must_avoid = |fd| fd <= libc::STDERR_FILENO || self.find(fd).is_some();
         std::iter::from_fn(open).take_while(|free| must_avoid(free.as_raw_fd())).collect()
     }
 
-    /// Returns a new tag offset. The sequence starts at random, to differ from that of another copy of this library.
+    /// Returns a new file offset with which to tag a descriptor. The sequence starts at a random value, so that another
+    /// copy of this library in the process uses different tags.
     fn next_offset(&mut self) -> i64 {
         if self.opened == 0 {
             let mut start = [0; 4];
@@ -113,7 +115,7 @@ pub fn generation() -> u32 {
     table().generation
 }
 
-/// Checks all descriptors, and revokes them if one was lost.
+/// Checks all descriptors, and revokes them all if the application has closed any of them.
 pub fn check_all() {
     table_mut().revoke_if_lost();
 }
@@ -123,13 +125,14 @@ pub fn revoke_all() {
     table_mut().revoke();
 }
 
-/// Returns whether this descriptor is not known to be revoked. Makes no system call.
+/// Returns false if this descriptor has been revoked. This only looks at the table and makes no system call, so it does
+/// not detect a newly closed descriptor.
 pub fn is_live(fd: RawFd) -> bool {
     table().find(fd).is_none_or(|tracked| tracked.offset.is_some())
 }
 
-/// Returns whether all descriptors of this descriptor's token, and hence their locks, are still valid. Revokes them
-/// otherwise.
+/// Returns whether all descriptors of the token that `fd` belongs to are still valid, and so still hold their locks. If
+/// any is not, revokes all descriptors.
 pub fn is_intact(fd: RawFd) -> bool {
     let table = table();
     let Some(this) = table.find(fd) else { return true };
@@ -146,7 +149,8 @@ pub fn is_intact(fd: RawFd) -> bool {
     !lost
 }
 
-/// Whether the connection has lost its descriptors. It can then only be closed, which touches no file.
+/// Returns whether the connection's file descriptors have been revoked. Such a connection can only be closed, and
+/// closing it does not touch any file.
 pub fn is_revoked(connection: &Connection) -> bool {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
     // SAFETY: the connection is open, and `to` can hold the file pointer. A file with methods was opened by the "unix"
@@ -170,7 +174,8 @@ pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
         return fail(error);
     }
     if table.find(fd).is_some() {
-        // Another application thread has just closed this descriptor number.
+        // The new file got a descriptor number that is still in the table, so another application thread must have just
+        // closed that descriptor.
         table.revoke();
         // SAFETY: the descriptor was opened above and has not been shared.
         unsafe { libc::close(fd) };
@@ -186,7 +191,7 @@ pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
 }
 
 fn is_regular(fd: RawFd) -> bool {
-    // SAFETY: the caller has just opened it.
+    // SAFETY: the caller has just opened `fd`, so it is a valid descriptor.
     let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
     rustix::fs::fstat(file).is_ok_and(|file| file.st_mode & libc::S_IFMT == libc::S_IFREG)
 }
@@ -204,7 +209,7 @@ fn errno() -> c_int {
 
 /// Sets `errno` and returns -1, like a failed system call.
 fn fail<T: From<i8>>(error: c_int) -> T {
-    // SAFETY: the address of this thread's `errno`.
+    // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = error };
     T::from(-1)
 }
@@ -230,7 +235,7 @@ fn guarded_in_generation<T: From<i8>>(fd: RawFd, call: impl FnOnce(u32) -> T) ->
 unsafe extern "C" fn close(fd: c_int) -> c_int {
     let mut table = table_mut();
     let Some(at) = table.open.iter().position(|tracked| tracked.fd == fd) else {
-        // SAFETY: an untracked descriptor that SQLite opened briefly.
+        // SAFETY: SQLite opened this untracked descriptor itself, and is now closing it.
         return unsafe { libc::close(fd) };
     };
     if table.open[at].offset.is_some() && !table.open[at].is_ours() {
@@ -258,7 +263,7 @@ unsafe extern "C" fn fstat(fd: c_int, file: *mut libc::stat) -> c_int {
 }
 
 unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
-    // SAFETY: as for `fstat`.
+    // SAFETY: SQLite's arguments are forwarded unchanged. The structure is read only after a successful call.
     unsafe {
         let result = libc::stat(path, file);
         if result == 0 {
@@ -268,7 +273,8 @@ unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
     }
 }
 
-/// `fcntl` is variadic, but SQLite passes at most one extra argument, which Linux ABIs pass like a fixed one.
+/// Wraps `fcntl`. That function is variadic, but SQLite passes at most one extra argument, and Linux ABIs pass that
+/// argument in the same way as a fixed one.
 unsafe extern "C" fn fcntl(fd: c_int, command: c_int, argument: *mut c_void) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged.
     guarded(fd, || unsafe { libc::fcntl(fd, command, argument) })
@@ -309,8 +315,9 @@ guarded_calls! {
     fchown(user: libc::uid_t, group: libc::gid_t) -> c_int;
 }
 
-/// Overrides the system calls of SQLite's "unix" VFS. Returns `false` if SQLite rejects that, or lacks `pwrite` and so
-/// would move the file offset.
+/// Overrides the system calls of SQLite's "unix" VFS. Returns `false` if SQLite rejects an override. Also returns
+/// `false` if SQLite was built without `pwrite`, because its writes would then move the file offsets that identify
+/// descriptors.
 ///
 /// # Safety
 /// `unix` must be SQLite's "unix" VFS, and must not have opened any file yet.

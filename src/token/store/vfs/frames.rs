@@ -24,7 +24,8 @@ struct FrameBuffer {
     bytes: Vec<u8>,
     /// Whether the frame that is being written ends a commit.
     is_commit_frame: bool,
-    /// Whether the original `xSync` has run once. It also syncs the directory entry of a new WAL.
+    /// Whether SQLite's original `xSync` has run for this file. The first sync must use it, because it also syncs the
+    /// directory entry of a new WAL.
     synced: bool,
 }
 
@@ -101,13 +102,13 @@ unsafe extern "C" fn write(
     };
     let is_contiguous = !frames.bytes.is_empty() && frames.start + frames.bytes.len() as i64 == at;
     if !is_contiguous {
-        // SAFETY: as above.
+        // SAFETY: `file` is the open WAL that SQLite passed in, and `frames` is its buffer.
         let code = unsafe { flush(file, frames) };
         if code != ffi::SQLITE_OK {
             return code;
         }
         if bytes.len() != FRAME_HEADER_LENGTH {
-            // SAFETY: as above.
+            // SAFETY: SQLite's arguments are forwarded unchanged.
             return unsafe { write_through(file, from, length, at) };
         }
         frames.start = at;
@@ -119,7 +120,7 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_OK;
     }
     let should_flush = frames.is_commit_frame || frames.bytes.len() >= FLUSH_THRESHOLD;
-    // SAFETY: as above.
+    // SAFETY: `file` is the open WAL that SQLite passed in, and `frames` is its buffer.
     if should_flush { unsafe { flush(file, frames) } } else { ffi::SQLITE_OK }
 }
 
@@ -127,7 +128,8 @@ unsafe extern "C" fn write(
 macro_rules! after_flush {
     ($($name:ident = $theirs:ident($($argument:ident: $type:ty),*) or $broken:ident;)*) => {$(
         unsafe extern "C" fn $name(file: *mut ffi::sqlite3_file, $($argument: $type),*) -> c_int {
-            // SAFETY: as for `write`; the arguments are SQLite's.
+            // SAFETY: `enable_buffering` initialised the file's buffer, SQLite uses the file from one thread at a time,
+            // and SQLite's arguments are forwarded unchanged.
             unsafe {
                 match (flush(file, &mut **buffer_pointer(file)), ORIGINAL_METHODS.get().and_then(|theirs| theirs.$theirs)) {
                     (ffi::SQLITE_OK, Some(method)) => method(file, $($argument),*),
@@ -148,7 +150,7 @@ after_flush! {
 
 /// `xSync`: syncs the WAL's data but not its timestamps.
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
-    // SAFETY: as for `write`.
+    // SAFETY: `enable_buffering` initialised the file's buffer, and SQLite uses the file from one thread at a time.
     unsafe {
         let frames = &mut **buffer_pointer(file);
         if !std::mem::replace(&mut frames.synced, true) {

@@ -9,7 +9,8 @@ use std::os::fd::RawFd;
 
 /// Start of the marker range: far beyond SQLite's own locks (at 1 GiB) and the maximum file size (below 2^37).
 const RANGE_START: i64 = 1 << 40;
-/// Number of offsets reserved for each pair. A lock's length encodes the location from which the file was opened.
+/// The size of the byte range reserved for each pair of WAL and WAL index. A lock starts at the beginning of its pair's
+/// range, and its length encodes the path by which the token file was opened.
 const OFFSETS_PER_PAIR: i64 = 1 << 24;
 const RANGE_END: i64 = RANGE_START + (OFFSETS_PER_PAIR << 32);
 
@@ -21,7 +22,8 @@ pub struct MarkerLock {
 }
 
 impl MarkerLock {
-    /// `pair` identifies the WAL and its index; `location` identifies the directory and file name used.
+    /// Computes a marker lock. `pair` identifies the WAL and its index, and `location` identifies the directory and
+    /// file name by which the token file was opened.
     pub fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
         let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
         let start = RANGE_START + i64::from(hash(&pair)) * OFFSETS_PER_PAIR;
@@ -57,14 +59,15 @@ pub fn find_other(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock
         Some(mark) => [(RANGE_START, mark.start), (mark.start + OFFSETS_PER_PAIR, RANGE_END)],
     };
     ranges.into_iter().filter(|(from, to)| from < to).find_map(|(from, to)| {
-        // If locks cannot be queried here, SQLite's own locking will fail too.
+        // Ignore errors: if locks cannot be queried, SQLite's own locking will also fail and report the problem.
         let found = fcntl_lock(file, libc::F_GETLK, libc::F_WRLCK, from, to - from).ok()?;
         let mark = MarkerLock { start: found.l_start, length: found.l_len };
         (i32::from(found.l_type) != libc::F_UNLCK).then_some((mark, found.l_pid))
     })
 }
 
-/// Whether another process has the token's file open. Only for a process that does not have it open itself.
+/// Returns whether another process has the token file open. Must be called only by a process that does not have the
+/// token open itself.
 pub fn is_used_by_others(file: RawFd) -> bool {
     find_other(file, None).is_some()
 }

@@ -24,19 +24,21 @@ use strongroom_base::lock::locked;
 /// The file ids of a WAL and its index.
 type WalPair = [FileId; 2];
 type WalPaths = [PathBuf; 2];
-/// The pair to use, and alternative paths to it if its normal paths no longer refer to it.
+/// The result of looking up which WAL and WAL index to use: their file ids, and `/proc` paths to them if they can no
+/// longer be reached by their normal paths.
 type PairLookup = (Option<WalPair>, Option<WalPaths>);
 
-/// What SQLite adds to the name of the file.
+/// The suffixes that SQLite appends to the database path to name the WAL and the WAL index.
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
-/// How long to wait for a non-dumpable service to release a deleted pair, and how often to poll.
+/// How long to wait for a non-dumpable process, such as the service, to close a deleted WAL and WAL index.
+/// `POLL_INTERVAL` is the time between checks.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A connection to a token's file.
 struct OpenConnection {
-    /// The address of SQLite's structure.
+    /// The address of SQLite's `sqlite3_file` structure, which identifies the connection.
     connection: usize,
     /// The [`descriptors::generation`] in which it was opened.
     generation: u32,
@@ -45,7 +47,8 @@ struct OpenConnection {
     token: PathBuf,
     /// The normal paths of the WAL and WAL index.
     paths: WalPaths,
-    /// The WAL and index in use. `None` until both are open, unless another connection already uses a pair.
+    /// The file ids of the WAL and WAL index in use. `None` until this connection has opened both, unless they are
+    /// already known from another connection.
     pair: Option<WalPair>,
     /// Alternative paths to the pair, for when `paths` no longer refer to it.
     redirect: Option<WalPaths>,
@@ -119,7 +122,8 @@ fn pair_of_this_process(entry: &OpenConnection, paths: &WalPaths) -> Result<Pair
     find_pair_open_in("self", |pair| Some(pair) == entry.pair).ok_or(WalConflict::WalUnlinked(0))
 }
 
-/// As [`pair_of_others`], but gives a process whose descriptors are hidden time to release a removed pair.
+/// Like [`pair_of_others`], but retries for a while if the WAL was deleted and the process using it is non-dumpable.
+/// That process's descriptors cannot be opened through `/proc`, so this waits for it to close the deleted files.
 fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let is_hidden = |process: i32| {
@@ -135,8 +139,8 @@ fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<P
     }
 }
 
-/// Returns the pair that other processes use. If there are none, returns no pair, and the files at the normal paths are
-/// used.
+/// Returns the WAL and WAL index that other processes use. If no other process has the token open, returns neither, and
+/// the caller uses the files at the normal paths.
 fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
     let Some(other) = marker_locks::find_other(file, None) else { return Ok((None, None)) };
     let is_in_use_by_others = |pair: WalPair| mark_of(pair, paths).has_same_pair(other.0);
@@ -145,7 +149,8 @@ fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLoo
     }
     match WalConflict::of(mark_of(WalPair::default(), paths), other) {
         WalConflict::WalUnlinked(process) if process > 0 => {
-            // That process may hide its descriptors, as the service does, so try the others too.
+            // The process that holds the marker lock may be non-dumpable, like the service, which makes its descriptors
+            // inaccessible. So also try the other processes that have the token open.
             let open = |process: u32| find_pair_open_in(&process.to_string(), is_in_use_by_others);
             let found = open(process.unsigned_abs())
                 .or_else(|| other_processes_using(token).into_iter().find_map(open));
@@ -188,8 +193,8 @@ pub fn redirect(name: &Path) -> Option<PathBuf> {
         let at = entry.paths.iter().position(|known| known == name)?;
         entry.redirect.as_ref().map(|redirected| redirected[at].clone())
     };
-    // The most recently registered connection with this path is the one opening its files. Any other would need the
-    // same files.
+    // Use the most recently registered connection with this path, because that is the one now opening its files. Any
+    // other connection with this path needs the same files anyway.
     connections.iter().rev().find(|entry| entry.paths.iter().any(|known| known == name)).and_then(location)
 }
 
@@ -207,8 +212,8 @@ pub fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
         _ if file_id(&entry.token).ok() != Some(file) => return None,
         _ => {}
     }
-    // If the application closed a descriptor, the locks were released, and another process deleted the WAL
-    // legitimately.
+    // Check whether the application has closed one of our descriptors. That would have released our locks, in which
+    // case another process deleted the WAL legitimately and nothing needs recovering.
     descriptors::check_all();
     if entry.generation != descriptors::generation() {
         return None;

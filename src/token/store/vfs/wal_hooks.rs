@@ -63,7 +63,8 @@ unsafe extern "C" fn open_hook(path: *const c_char, flags: c_int, mode: c_int) -
     descriptors::track(name, || match redirect {
         // SAFETY: SQLite's arguments are forwarded unchanged.
         None => unsafe { libc::open(path, flags, mode) },
-        // SAFETY: as above, with our own NUL-terminated path: a /proc link to an existing file.
+        // SAFETY: `redirected` is a NUL-terminated path (a `/proc` link to an existing file), and the other arguments
+        // come from SQLite.
         Some(redirected) => unsafe {
             libc::open(redirected.as_ptr(), flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW), mode)
         },
@@ -81,8 +82,8 @@ unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
     }
 }
 
-/// `xShmLock` for the database file. The original reports every failure as "busy", which would be retried for ten
-/// seconds.
+/// Implements `xShmLock` for the database file, failing at once if the descriptors were revoked. SQLite's original
+/// method would report that failure as "busy", and the lock would be retried for ten seconds.
 unsafe extern "C" fn lock_index(
     file: *mut ffi::sqlite3_file,
     first: c_int,
@@ -131,7 +132,7 @@ unsafe extern "C" fn map(
     }
 }
 
-/// `xShmUnmap` of the token's file.
+/// Implements `xShmUnmap` for the database file, and unregisters the connection from `shared_wal`.
 unsafe extern "C" fn unmap(file: *mut ffi::sqlite3_file, remove: c_int) -> c_int {
     shared_wal::unregister(file.addr());
     match IO_METHODS.get().and_then(|(original, _)| original.xShmUnmap) {
@@ -141,7 +142,8 @@ unsafe extern "C" fn unmap(file: *mut ffi::sqlite3_file, remove: c_int) -> c_int
     }
 }
 
-/// Returns the descriptor of a file opened by the "unix" VFS. It follows three pointers in `struct unixFile`.
+/// Returns the file descriptor of a file opened by the "unix" VFS. In `struct unixFile`, the descriptor is the field
+/// after the first three pointers.
 pub(super) unsafe fn descriptor(file: *mut ffi::sqlite3_file) -> RawFd {
     // SAFETY: the caller passes a `unixFile`. A test checks the field's offset.
     unsafe { file.cast::<*const c_void>().add(3).cast::<c_int>().read() }

@@ -33,9 +33,11 @@ impl Token {
         admitted.is_empty() || admitted.iter().any(|one| one == name)
     }
 
-    /// Returns the source to which this user's failed logins are charged, or `None` if they count against the user. A
-    /// service client can lock only an officer who is on its allowlist; otherwise it could lock out the officer who
-    /// would revoke it.
+    /// Returns the caller to which failed logins for this user are charged, or `None` if they count against the user's
+    /// account.
+    ///
+    /// Failures for an officer are charged to the calling service client, unless that officer is on the client's
+    /// allowlist. Otherwise a client could lock out the officer who is about to revoke it.
     pub(in crate::token) fn failure_source(&self, user: &User) -> Option<FailureSource> {
         if user.role == Role::Officer { self.officer_failure_source(&user.name) } else { None }
     }

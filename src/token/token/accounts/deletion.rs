@@ -45,7 +45,8 @@ impl Token {
             if user.role == Role::Officer {
                 prepare_officer_deletion(change, officer, &user, policy)?;
             }
-            // The logout counter outlives the user, because a restore may bring the user back.
+            // The logout counter is kept after the user is deleted, so that old logins stay invalid if the user is
+            // later restored.
             client::increment_logout_counter(change, id)?;
             change.remove(RecordKind::User, id)?;
             change.audit(access.login, note)?;

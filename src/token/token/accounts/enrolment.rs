@@ -120,7 +120,8 @@ impl Token {
             )
         });
         match written {
-            // The code is used up, and the client record will reach the other hosts later.
+            // `Pending` counts as success: the invitation code is already used up, and the client record will be
+            // replicated to the other hosts later.
             Ok(()) | Err(Error::Pending) => Ok(certificate),
             Err(error) => Err(error),
         }
@@ -157,8 +158,8 @@ impl Token {
         Ok(client.filter(|client| client.invited_until.is_none()))
     }
 
-    /// Returns the names of the users that a client may log in as. A deleted user is listed under a placeholder that is
-    /// not a valid name.
+    /// Returns the names of the users that a client may log in as. A deleted user is listed as `deleted:<id>`, which
+    /// cannot match a real user name.
     pub fn users_of(&self, client: &Client) -> Result<Vec<String>> {
         let store = self.store()?;
         let name = |id: &Id| Ok(store.user(*id)?.map_or_else(|| format!("deleted:{id}"), |user| user.name));

@@ -12,8 +12,8 @@ use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 
-/// Limits the guesses at an officer's password from all callers combined to this multiple of `max_failures`, since one
-/// attacker may control many accounts.
+/// Limits the total number of guesses at an officer's password, across all callers, to this multiple of `max_failures`.
+/// A per-caller limit is not enough, because one attacker may control many accounts.
 const MAX_CALLERS: u32 = 20;
 
 const SOURCE_LENGTH: usize = 8;
@@ -30,8 +30,8 @@ pub(super) fn failure_tag(kek: &Secret) -> FailureTag {
 pub(in crate::token) struct FailureSource([u8; SOURCE_LENGTH]);
 
 impl FailureSource {
-    /// Returns the source for this caller's `name:password` PINs with an unknown name, which are tried as the default
-    /// user's password.
+    /// Returns a separate failure source for this caller's `name:password` PINs in which the name matches no user. Such
+    /// a PIN is tried, as a whole, as the default user's password.
     pub fn of_unknown_names() -> FailureSource {
         FailureSource(
             FailureSource::of_caller().map_or([0; SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)),
@@ -49,10 +49,11 @@ impl FailureSource {
     }
 }
 
-/// The failures of all sources for one user on this host.
+/// The failed logins for one user that this host counts per source.
 ///
-/// The row holds the strictness of the user's record (u32, big-endian), then a source and a tag for each failure. An unlock or
-/// a new password on any host changes the strictness, and so clears the row.
+/// They are stored in a `meta` row: the strictness value of the user's record (u32, big-endian), followed by a source
+/// and a tag for each failure. An unlock or a password change on any host changes the strictness value, which
+/// invalidates the row and so resets the counts.
 #[derive(Clone, Default)]
 pub(in crate::token) struct LocalFailures(Vec<(FailureSource, FailureTag)>);
 
@@ -93,7 +94,8 @@ impl LocalFailures {
 /// A user record together with the failure count that applies to a login attempt.
 pub(super) struct FailureCounter {
     pub user: User,
-    /// `None`: the attempt counts in the user's record.
+    /// The caller's source and this host's per-source failures, or `None` if the attempt is counted in the user's
+    /// record instead.
     local: Option<(FailureSource, LocalFailures)>,
     max_failures: u32,
 }
@@ -137,7 +139,7 @@ impl FailureCounter {
         }
     }
 
-    /// Counts a wrong password, unless it is counted already. Returns whether it was new.
+    /// Counts a wrong password, unless the same password has already been counted. Returns whether the count increased.
     pub fn add(&mut self, tag: FailureTag) -> bool {
         if self.has_counted(tag) {
             return false;
@@ -160,7 +162,7 @@ impl FailureCounter {
         }
     }
 
-    /// Writes the count of the source, but not the user's record.
+    /// Saves this host's per-source failure counts. Does not save the user's record.
     pub fn save_local(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         self.local.iter().try_for_each(|(_, all)| all.save(change, &self.user))
     }

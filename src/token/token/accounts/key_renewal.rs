@@ -61,7 +61,8 @@ pub fn renew_keys_for_own_password(
         (ResetPolicy::Quorum { threshold }, Role::User) => {
             match approvals::distribute_shares(change, user, &keys, threshold) {
                 Ok(()) => true,
-                // A shortage of shareholding officers must not block a password change.
+                // The password change must succeed even if too few officers are available to hold shares of the new
+                // keys.
                 Err(Error::ActionProhibited) if !end_logins => false,
                 Err(error) => return Err(error),
             }
@@ -84,8 +85,9 @@ pub fn renew_keys_for_own_password(
     let holds_shares =
         !is_temporary && user.role == Role::Officer && matches!(policy, ResetPolicy::Quorum { .. });
     if change.member_id().is_some() || holds_shares {
-        // Another host may encrypt for the old keys until it receives this change. An officer's shares of users' reset
-        // keys are encrypted for them until these users get another password.
+        // Keep the old keys recoverable, because data may still be encrypted for them. Another host may use the old
+        // keys until it receives this change. Also, an officer's Shamir shares of users' reset keys stay encrypted for
+        // the officer's old keys until those users get a new password.
         let earlier = user.earlier_keys.open(login.user, &login.keys);
         user.earlier_keys.renew(login.user, (&login.keys, &earlier), &keys.public)?;
     }
@@ -125,9 +127,11 @@ impl ReencryptionCounts {
     }
 }
 
-/// Re-encrypts everything that a user's old keys protect for the new keys, which must already be in the user record.
-/// Fails with `DeviceError` if an object is corrupt; nothing is changed then, because nobody could decrypt it later.
-/// With `skip_unreadable`, objects encrypted for keys that this host does not have yet are skipped.
+/// Re-encrypts all of a user's objects from the old keys to the new keys, which must already be in the user record.
+///
+/// Fails with `DeviceError` if an object is corrupt. The whole change is then rolled back, because an object left under
+/// the old keys could never be decrypted again. With `skip_unreadable`, objects encrypted for keys that this host does
+/// not have yet are skipped instead.
 pub fn reencrypt_objects(
     change: &mut WriteTransaction<'_>,
     old: &Login,
@@ -166,7 +170,8 @@ pub fn reencrypt_object(
         counts.own += 1;
     } else {
         change.remove_key(id, me)?;
-        // The object is shared by another user, and must remain recognisable as such.
+        // Another user owns this object. Wrap its data key with the public-key form used for grantees, so that the
+        // object is still recognised as shared.
         change.put_key(id, me, &encrypt_data_key_for(&new.keys.public, id, me, &data_key)?)?;
         let terms = [rekey_required_term(), rewrapped_term(me, &new.keys.public)];
         change.add_terms(id, record.header.owner, &terms)?;

@@ -19,13 +19,15 @@ use strongroom_model::Id;
 /// The interval in seconds after which a repeating event is logged again.
 const REPEAT_INTERVAL: u64 = 3600;
 
-/// How many identical rejections are each logged. After that only the 10th, the 100th and so on are.
+/// The number of identical rejections that are logged individually. After these, only the 10th, the 100th and so on are
+/// logged.
 const UNTHROTTLED_REJECTIONS: u64 = 3;
 
 /// The maximum number of distinct rejections tracked. Any further ones share one counter.
 const MAX_TRACKED_REJECTIONS: usize = 1024;
 
-/// How many of the latest audit entries are searched for a duplicate of a rejection, outside a service.
+/// The number of recent audit entries that are searched for a duplicate before a rejected login is logged. The search
+/// is done only outside the service.
 const DUPLICATE_SEARCH_DEPTH: u64 = 32;
 
 /// How a login was authenticated.
@@ -38,11 +40,12 @@ pub(super) enum AuthenticationMethod {
     ResumableLogin,
 }
 
-/// The key by which logins at a service are deduplicated.
+/// Identifies logins to the service that count as repeats of each other, so that only one per hour is audited.
 #[derive(PartialEq, Eq, Hash)]
 struct LoginKind {
     user: Id,
-    /// The user's credential version and logout counter: the first login after either changed is recorded.
+    /// The user's credential version and logout counter. They are included so that the first login after a password
+    /// change or a global logout is always audited.
     generation: (u64, u64),
     caller: FailureSource,
     /// The address of an enrolled client. Copies of one identity may run on several machines.
@@ -123,9 +126,11 @@ impl Token {
         }
     }
 
-    /// Audits a login. In-process, only the user's first login (`is_first`) gets an entry. At a service, the first from
-    /// each client or account does, and then one per hour. The others are counted and written with the next change, as
-    /// is a login whose entry cannot be written within a second.
+    /// Audits a login. When the library runs in-process, only the user's first login (`is_first`) gets an audit entry.
+    /// In the service, the first login from each client or Unix account gets an entry, and then one login per hour.
+    ///
+    /// All other logins are counted in memory, and the count is written with the next change to the token. The same
+    /// applies to a login whose entry cannot be written within a second.
     pub(super) fn record_login(
         &self,
         store: &Store,
@@ -172,9 +177,9 @@ impl Token {
         Ok(Some(LoginKind { user: user.header.id, generation, caller, address, method }))
     }
 
-    /// Rate-limits the audit entries of an event that an unauthenticated caller can repeat at will. Returns the note if
-    /// it should be logged, with the number of suppressed events as the detail `more`. A caller's events with the same
-    /// `subject` count as identical.
+    /// Rate-limits the audit entries for an event that an unauthenticated caller can repeat at will. Returns the audit
+    /// entry if it should be written, with the number of suppressed events in its `more` detail. Events from one caller
+    /// with the same `subject` count as identical.
     pub(in crate::token) fn throttle_audit_entry(
         &self,
         subject: String,
@@ -184,7 +189,8 @@ impl Token {
         let admitted = self.verifiers.write().recent.admit(caller, subject, now());
         Ok(match admitted {
             None => None,
-            // The workers of a forking server count separately, so check the log for a duplicate.
+            // Each worker process of a forking server has its own counters, so also check the audit log for a
+            // duplicate.
             Some(0) if caller.is_none() && is_in_log(&*self.store()?, &note)? => None,
             Some(0) => Some(note),
             Some(suppressed) => Some(note.detail("more", suppressed)),
@@ -193,7 +199,8 @@ impl Token {
 
     /// Audits a rejected attempt that does not count as a wrong password, and fails with `error`.
     pub(super) fn reject_login<T>(&self, store: &Store, user: &User, error: Error) -> Result<T> {
-        // After an unlock or a password change, rejections are logged again.
+        // An unlock or a password change alters the strictness value. Including it in the subject makes the next
+        // rejection count as new, so that it is logged.
         let subject = format!("{} {} {error}", user.header.id, user.header.strictness());
         self.record_rejection(
             store,

@@ -16,7 +16,8 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 
 impl Token {
-    /// Logs a user out everywhere. Unlike a lock, this lets the user log in again.
+    /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in
+    /// again.
     pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
         self.prune_resumable_logins(Some(user));
         let store = self.store()?;

@@ -48,7 +48,7 @@ struct NewPassword {
     kdf_params: KdfParams,
     kek: Secret,
     policy: ResetPolicy,
-    /// With policy `keeps`: the token's reset key.
+    /// The token's reset key, if the reset policy is `keeps`.
     reset: Option<ResetKey>,
 }
 
@@ -83,8 +83,8 @@ impl NewPassword {
         }
     }
 
-    /// Sets the password and replaces the keys of `former` with new ones, which ends the user's logins. Re-encrypts the
-    /// user's objects for the new keys. Returns the audit entry.
+    /// Sets the password and generates new keys for the user, which ends the user's logins. Re-encrypts the user's
+    /// objects from the old keys, held by `former`, to the new ones. Returns the audit entry.
     fn renew(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -108,8 +108,8 @@ impl NewPassword {
         Ok(key_renewal::reencrypt_objects(change, former, &next, may_wait)?.add_to_note(note))
     }
 
-    /// Returns the user with this name, if any. An officer whose password is reset by another officer loses their
-    /// shares.
+    /// Looks up the user whose password is being set. If that user is an officer and the reset policy is `quorum`, the
+    /// officer's Shamir shares are withdrawn first.
     fn target(&self, change: &mut WriteTransaction<'_>, name: &str) -> Result<Option<User>> {
         let user = change.user_named(name)?;
         let (Some(officer), ResetPolicy::Quorum { threshold }) =
@@ -157,14 +157,14 @@ impl Token {
         if allowed.contains(&password.len()) { Ok(()) } else { Err(Error::PinLenRange) }
     }
 
-    /// C_InitToken: as [`Token::initialize_with`], with the configured reset policy.
+    /// Implements C_InitToken by calling [`Token::initialize_with`] with the configured reset policy.
     pub fn initialize(&self, pin: &[u8], label: &str) -> Result<()> {
         self.initialize_with(pin, label, self.config.reset_policy)
     }
 
-    /// Initialises the token with the officer `default_officer` and a reset policy. An existing token requires that
-    /// officer's PIN (`PinIncorrect`, `PinLocked`) and is erased. The new audit log starts with the last sequence
-    /// number and hash of the old one.
+    /// Initialises the token with a reset policy and one officer, named by `default_officer`. If the token already
+    /// exists, that officer's PIN is verified (failing with `PinIncorrect` or `PinLocked`) and the token is erased. The
+    /// new audit log's first entry records the last sequence number and hash of the old log.
     pub fn initialize_with(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
         let mut note = PendingAuditEntry::of(Event::TokenInitialized);
         if Store::exists(&self.config) {
@@ -302,7 +302,8 @@ impl Token {
         let event = if existing.is_some() { Event::PasswordReset } else { Event::UserCreated };
         self.write(store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            // Read inside the transaction: another officer's deletion may have changed it.
+            // Read the reset key inside the transaction, because deleting an officer may have replaced it in the
+            // meantime.
             let reset = match policy {
                 ResetPolicy::Keeps => Some(reset_key(change, officer)?),
                 _ => None,
@@ -322,8 +323,8 @@ impl Token {
                 }
             };
             let keeps_keys = existing.is_some() && keys.public == user.public;
-            // Unlinked keys will be linked to the current keys, but nothing proves that these really belong to the
-            // user.
+            // The user's unlinked keys will later be linked to the current keys. If nothing proves that the current
+            // keys really belong to the user, replace them with new ones.
             let in_doubt =
                 !user.earlier_keys.unlinked.is_empty() && !user.is_authenticated_by(new.reset.as_slice());
             if keeps_keys && (in_doubt || existing.is_some_and(|existing| existing.end_logins)) {
@@ -350,8 +351,8 @@ impl Token {
         })
     }
 
-    /// Gives a user another name; password and keys stay. `ArgumentsBad` when there is no such user, or when the name
-    /// is taken.
+    /// Renames a user, keeping the password and keys. Fails with `ArgumentsBad` if there is no such user, or if the new
+    /// name is taken.
     pub fn rename_user(&self, access: Access<'_>, former: &str, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         check_name(name)?;

@@ -16,10 +16,12 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 
-/// A password attempt: the derived KEK, and the unlinked keys that the password decrypts.
+/// A password attempt after key derivation. It holds the key-encryption key (KEK) derived from the password, and any
+/// earlier user keys that the password decrypts.
 pub(super) struct PasswordAttempt {
     pub kek: Secret,
-    /// Unlinked keys from a partitioned host that are protected by this password.
+    /// User keys that a partitioned host protected with this password, and that are not yet linked to the user's
+    /// current keys.
     unlinked: Vec<UserKeys>,
     /// Whether this is the user's first correct password in this process.
     first: bool,
@@ -31,16 +33,18 @@ pub(super) struct PasswordAttempt {
 enum PasswordVerdict {
     Correct(UserKeys),
     Wrong,
-    /// Wrong, and already counted.
+    /// The password is wrong, and the same password has already been counted as a failure.
     Repeated,
-    /// A former password that protects unlinked keys. It is not a guess, so it is not counted.
+    /// The password is one of the user's former passwords, and decrypts earlier keys that are not yet linked to the
+    /// current ones. It is not a guess, so it does not count as a failure.
     Former,
     /// The password was changed or the user was locked in the meantime.
     Changed,
 }
 
 impl Token {
-    /// Splits `user:password` when the prefix is a user's name. Otherwise all of it is a password.
+    /// Splits a PIN of the form `user:password`. If the prefix is not the name of an existing user, the whole PIN is
+    /// the password.
     pub(in crate::token) fn split_pin<'a>(
         &self,
         store: &Store,
@@ -70,9 +74,11 @@ impl Token {
         })
     }
 
-    /// Logs a user in. A wrong password is counted in the store (`PinIncorrect`, `PinLocked`, `UserPinNotInitialized`).
-    /// Without `name`, the PIN may be `user:password`; a prefix that is no user's name belongs to the password of the
-    /// slot's default user.
+    /// Logs a user in. A wrong password is counted in the store. Fails with `PinIncorrect`, `PinLocked` or
+    /// `UserPinNotInitialized`.
+    ///
+    /// Without `name`, the PIN may have the form `user:password`. If the prefix is not an existing user's name, the
+    /// whole PIN is taken as the password of the slot's default user.
     pub fn log_in(&self, role: Role, name: Option<&str>, pin: &[u8]) -> Result<Arc<Login>> {
         let login = self.authenticate(role, name, pin, Some(Event::Login))?;
         self.after_login(&login)?;
@@ -148,8 +154,8 @@ impl Token {
         self.register_login_at_version(&store, Arc::new(login), Some(seen))
     }
 
-    /// Registers a login, so that this process ends it when the user is deleted or gets other keys. `PinIncorrect` if that
-    /// happened meanwhile.
+    /// Registers a login, so that this process ends it when the user is deleted or gets new keys. Fails with
+    /// `PinIncorrect` if either has already happened since the password was verified.
     pub(in crate::token) fn register_login(&self, store: &Store, login: Arc<Login>) -> Result<Arc<Login>> {
         self.register_login_at_version(store, login, None)
     }
@@ -162,15 +168,16 @@ impl Token {
         seen: Option<i64>,
     ) -> Result<Arc<Login>> {
         self.verifiers.write().register_login(&login);
-        // From now on, any thread that notices such a change ends this login. Check for earlier changes here.
+        // Now that the login is registered, any later change that invalidates it will end it. Check here for changes
+        // made before the registration.
         if seen != Some(store.data_version()?) {
             self.end_invalid_logins(store, |changed| changed == login.user)?;
         }
         if login.has_ended() { Err(Error::PinIncorrect) } else { Ok(login) }
     }
 
-    /// C_Login(CKU_CONTEXT_SPECIFIC): checks the password of the user who is logged in once more. `PinLocked` as soon
-    /// as the user is locked, also by this very attempt.
+    /// Implements C_Login(CKU_CONTEXT_SPECIFIC) by verifying the logged-in user's password again. Fails with
+    /// `PinLocked` if the user is locked, including when this attempt causes the lockout.
     pub fn reauthenticate(&self, login: &Login, pin: &[u8]) -> Result<()> {
         let prefix = [login.name.as_bytes(), b":"].concat();
         let store = self.store()?;
@@ -283,11 +290,13 @@ impl Token {
     ) -> Result<PasswordAttempt> {
         let opens = |kek: &Secret| UserKeys::can_unwrap(kek, &user.keys);
         let known = self.verifiers.read().cached_kek(user, password);
-        // Two hosts may have set the same password independently. It is then correct, but derives a different KEK.
+        // Use the cached KEK only if it still unwraps the user's keys. If another host set the same password with a
+        // different salt, the password is still correct but derives a different KEK.
         if let Some(kek) = known.filter(opens) {
             return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
         }
-        // A password that is wrong now may still open unlinked keys.
+        // Skip the cache of wrong passwords if the user has unlinked keys, because a wrong password may be a former one
+        // that decrypts them.
         let known = self.verifiers.read().cached_wrong_kek(user, password);
         if let Some(kek) = known.filter(|kek| user.earlier_keys.unlinked.is_empty() && !opens(kek)) {
             return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
@@ -320,8 +329,9 @@ impl Token {
         user.earlier_keys.unlinked.iter().filter_map(|one| one.unlock(password, &pepper)).collect()
     }
 
-    /// Returns whether a correct password can be accepted without writing the user record. Nothing is counted in a
-    /// read-only file: anyone who can write-protect it can also copy it.
+    /// Returns whether a correct password can be accepted without writing the user record. This is always so for a
+    /// read-only token file. Failures are not counted there, because anyone who can write-protect the file can also
+    /// copy it.
     fn can_skip_count(&self, store: &Store, counter: &FailureCounter, attempt: &PasswordAttempt) -> bool {
         if store.read_only() {
             return true;
@@ -363,8 +373,8 @@ impl Token {
             now.save_local(change)?;
             let person = now.user.person();
             let note = match verdict {
-                // This process has already audited this password. A stale PIN and a correct one may alternate
-                // indefinitely, so the caller rate-limits their entries.
+                // This process has already audited an attempt with this password. Logins with a stale PIN and a correct
+                // PIN may alternate indefinitely, so leave their audit entries to the caller, which rate-limits them.
                 _ if attempt.from_cache => None,
                 PasswordVerdict::Correct(_) => {
                     event.map(|event| PendingAuditEntry::of(event).by(Some(person.clone())))
@@ -401,7 +411,8 @@ impl Token {
     ) -> Result<T> {
         if store.renew_reserve() {
             match expecting_full_disk(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
-                // SQLite and quotas may report a full disk as one of these.
+                // SQLite may report a full disk or an exceeded quota as any of these errors, so retry with the reserved
+                // space.
                 Err(Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected) => {}
                 other => return other,
             }
@@ -420,10 +431,12 @@ impl Token {
         counted
     }
 
-    /// Decides a login attempt whose count cannot be written now. If even the reserved disk space is exhausted, correct
-    /// and wrong passwords get the same error. While another process has the file locked, a correct password is
-    /// accepted; a wrong one gets the error and is counted later. That distinguishes them, so after `max_failures`
-    /// wrong passwords both get the error.
+    /// Decides a login attempt when the failure count cannot be written.
+    ///
+    /// If even the reserved disk space is exhausted, correct and wrong passwords get the same error. If another process
+    /// has the file locked, a correct password is accepted, while a wrong one gets the error and is counted later. This
+    /// tells the caller whether a guess was right, so after `max_failures` wrong passwords, a correct password gets the
+    /// error too.
     fn check_without_writing(
         &self,
         counter: &FailureCounter,
@@ -479,8 +492,10 @@ impl User {
     }
 }
 
-/// Compares a password with a user record, and updates the failure count. A correct password authenticates the user's
-/// keys, so this also repairs an altered public key and links the unlinked keys that it decrypts. A former password
+/// Compares a password with a user record, and updates the failure count.
+///
+/// A correct password authenticates the user's keys. In that case this function also repairs the stored public key if
+/// it was altered, and links any unlinked keys that the password decrypts. Neither is done for a former password, which
 /// proves nothing about the current keys.
 fn compare(counter: &mut FailureCounter, attempt: &PasswordAttempt) -> Result<PasswordVerdict> {
     Ok(match UserKeys::unwrap(&attempt.kek, &counter.user.keys) {

@@ -90,14 +90,15 @@ impl Token {
         write_file().map_err(failed)?;
         let file = self.login_file_path(&secret);
         if login.has_ended() {
-            // The logout may have scanned the directory before this file existed.
+            // A concurrent logout may have removed the user's login files before this one was written, so remove it
+            // here.
             let _ = std::fs::remove_file(file);
             return Err(Error::UserNotLoggedIn);
         }
         Ok((secret, file))
     }
 
-    /// Removes stale login files, and all those of the user `ended`.
+    /// Removes stale login files. If `ended` names a user, also removes all of that user's login files.
     pub fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
@@ -114,7 +115,7 @@ impl Token {
         let store = self.store()?;
         let file = std::fs::read(self.login_file_path(secret)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::UserNotLoggedIn,
-            // For example too many open files, when all clients reconnect at once.
+            // Other errors may be temporary, for example too many open files when all clients reconnect at once.
             _ => Error::FunctionFailed.because(error),
         })?;
         let (header, keys) = file.split_last_chunk::<KEYS_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
@@ -129,8 +130,9 @@ impl Token {
         self.restore_login(&store, (id, keys), (age, logouts), AuthenticationMethod::ResumableLogin)
     }
 
-    /// Restores the login of a user who gave their password `age` ago, and had these keys and this logout counter then.
-    /// `UserNotLoggedIn` if that login has ended.
+    /// Restores a login without the password. `age` is the time since the user entered the password, and `keys` and
+    /// `logouts` are the user's keys and logout counter at that time. Fails with `UserNotLoggedIn` if the login has
+    /// since been ended.
     pub(super) fn restore_login(
         &self,
         store: &Store,
@@ -142,8 +144,8 @@ impl Token {
         self.check_user_allowed(&user.name)?;
         let logouts = match logouts {
             Some(logouts) => logouts,
-            // Build 02bb76b saved this login, and the service was upgraded since. Any lock with a timestamp happened
-            // after that.
+            // This login has no logout counter, because build 02bb76b saved it before the service was upgraded. That
+            // build did not timestamp account locks, so a timestamped lock is newer than the login and invalidates it.
             None if user.last_lock.unwrap_or_default() == 0 => client::logout_count(store, id)?,
             None => return Err(Error::UserNotLoggedIn),
         };
