@@ -10,11 +10,11 @@ pub type Handle = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// CO: CKU_SO.
+    /// The crypto officer (CO), which is CKU_SO in PKCS#11.
     Officer,
-    /// CU: CKU_USER.
+    /// A crypto user (CU), which is CKU_USER in PKCS#11.
     User,
-    /// AU: this host. Nobody logs in as it through PKCS#11.
+    /// The appliance user (AU), which represents the host itself. Nobody can log in with this role through PKCS#11.
     Appliance,
 }
 
@@ -33,7 +33,7 @@ impl Role {
 #[derive(Clone, Debug, Default)]
 pub struct TokenDetails {
     pub label: String,
-    /// 16 characters, from the token's id.
+    /// The serial number: 16 characters derived from the token's ID.
     pub serial: String,
     /// CKF_TOKEN_INITIALIZED, and the PIN flags (such as CKF_USER_PIN_COUNT_LOW), which always describe the default
     /// user and the default officer.
@@ -60,7 +60,7 @@ pub struct ObjectPage {
 pub struct RotatedKey {
     /// The private or secret key.
     pub key: Handle,
-    /// Its public key.
+    /// The matching public key, if there is one.
     pub public: Option<Handle>,
     pub version: u64,
 }
@@ -91,7 +91,7 @@ pub struct SlotSettings {
 pub struct HostsInfo {
     /// This host's name in its cluster. Empty if it is not in a cluster.
     pub name: String,
-    /// Whether it is partitioned from its cluster's majority, and so neither receives nor accepts changes.
+    /// Whether this host is partitioned from the majority of its cluster, and so neither receives nor accepts changes.
     pub is_partitioned: bool,
     /// The public keys of all hosts, including this one.
     pub keys: Vec<[u8; 32]>,

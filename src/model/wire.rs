@@ -96,7 +96,7 @@ impl Field for Value {
             Value::Secret(secret) => ("secret", secret),
             Value::Date(date) => ("date", date),
             Value::Mechanisms(numbers) => ("mechanisms", numbers),
-            // The command neither sets templates nor shows them.
+            // The CLI neither sets nor shows template attributes, so their contents are not sent.
             Value::Template(_) => ("template", &()),
         };
         to.fields(&[(name, value)]);

@@ -5,8 +5,8 @@
 use cryptoki_sys::*;
 pub use strongroom_pkcs11::*;
 
-/// Defines the entry points, one of which is a program's first call. Each enables replication, and then calls the
-/// `strongroom_pkcs11` function of the same name.
+/// Defines the exported functions that a program may call first. Each one registers replication support, and then calls
+/// the `strongroom_pkcs11` function of the same name.
 macro_rules! first_calls {
     ($(fn $name:ident($($argument:ident: $type:ty),*);)*) => {$(
         /// # Safety

@@ -1,5 +1,5 @@
-//! Asynchronous functions (PKCS#11 3.2 §5.21). Every call of this token is complete when it returns, and
-//! C_OpenSession refuses CKF_ASYNC_SESSION. So no call is ever pending, and none has an id.
+//! The asynchronous functions (PKCS#11 3.2 §5.21). This token completes every call synchronously, and C_OpenSession
+//! rejects CKF_ASYNC_SESSION. These functions therefore never find a pending call.
 
 use super::c_functions;
 use super::memory::string;

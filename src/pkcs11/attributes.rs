@@ -60,7 +60,7 @@ unsafe fn nested(
             }
             TemplatePurpose::Search => error,
         });
-        // A nested attribute is recorded at its own template's address, so the trace shows it there.
+        // The trace entry is keyed by the address of `list`, so a nested attribute appears under its own template.
         trace::note(list, || describe::attribute(raw_attribute.type_, &value));
         Ok((raw_attribute.type_, value?))
     };
@@ -70,7 +70,7 @@ unsafe fn nested(
         match template.iter().find(|(known, _)| *known == kind) {
             // An attribute that is given twice with the same value counts once (§4.1.2).
             Some((_, known)) if *known == value => {}
-            // A search for two values finds nothing. An object cannot have two.
+            // Conflicting values are an error for an object. In a search they are allowed, and simply match nothing.
             Some(_) if purpose == TemplatePurpose::Object => {
                 return Err(Error::TemplateInconsistent
                     .because(format_args!("{} has two values", attribute_label(kind))));
@@ -134,7 +134,8 @@ unsafe fn expect_value(entry: *const CK_ATTRIBUTE, raw_attribute: &CK_ATTRIBUTE,
     let length = entry.wrapping_byte_add(std::mem::offset_of!(CK_ATTRIBUTE, ulValueLen)).cast::<CK_ULONG>();
     declare_in_out(length, size_of::<CK_ULONG>());
     let is_template = attribute::shape(raw_attribute.type_) == Some(AttributeShape::Template);
-    // The stored template may have fewer attributes than the buffer holds. The remaining entries stay unchanged.
+    // A nested template may have fewer attributes than the caller's buffer holds, and the remaining entries stay
+    // unchanged. An element size is therefore declared only for plain top-level attributes.
     let size = usize::from(depth == 0 && !is_template);
     declare_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
     if raw_attribute.pValue.is_null()
@@ -151,7 +152,7 @@ unsafe fn expect_value(entry: *const CK_ATTRIBUTE, raw_attribute: &CK_ATTRIBUTE,
     for index in 0..raw_attribute.ulValueLen as usize / size_of::<CK_ATTRIBUTE>() {
         let entry = inner.wrapping_add(index);
         declare_in_out(entry, size_of::<CK_ATTRIBUTE_TYPE>());
-        // SAFETY: these are the caller's nested attributes, as in `write_template`.
+        // SAFETY: `entry` lies within the caller's nested attribute array, which `write_template` also accesses.
         unsafe { expect_value(entry, &read(entry)?, depth + 1)? };
     }
     Ok(())
@@ -175,7 +176,7 @@ pub unsafe fn write_attributes(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value
                 }
             }
         };
-        // SAFETY: as above; the attribute's type was read before.
+        // SAFETY: the caller guarantees that `entry` is a valid attribute, and its type has already been read once.
         trace::note_result(list, || unsafe { describe_result(entry, &written.and(value)) });
         result = result.and(written);
     }

@@ -38,7 +38,8 @@ fn close(inherited: &Descriptor) {
             return;
         }
         let found = found.assume_init();
-        // If the program has reused the number for another file, that file stays open.
+        // Close the descriptor only if it still refers to the same file: the program may have reused the descriptor
+        // number.
         if (found.st_dev, found.st_ino) == (inherited.device, inherited.inode) {
             libc::close(inherited.number);
         }

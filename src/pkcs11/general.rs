@@ -7,7 +7,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_token::session::Library;
 
 pub const MANUFACTURER: &str = "Strongroom";
-/// The version of the library, and of its "hardware".
+/// The library version, which is also reported as the hardware version.
 pub const VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
 /// The maximum length of C_Initialize's configuration string, in bytes.
 const MAX_CONFIG_LENGTH: usize = 4096;
@@ -29,7 +29,7 @@ unsafe fn read_initialize_args(pointer: *const CK_C_INITIALIZE_ARGS) -> Result<(
     if callbacks.contains(&true) && callbacks.contains(&false) {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: clients pass a string or NULL here.
+    // SAFETY: callers pass either NULL or a NUL-terminated configuration string in `pReserved`.
     let text = unsafe { string(args.pReserved.cast(), MAX_CONFIG_LENGTH)? };
     trace::note(pointer, || {
         let mutexes = if callbacks[0] { ", mutex functions" } else { "" };

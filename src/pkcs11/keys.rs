@@ -125,7 +125,7 @@ c_functions! {
     ) |library| {
         let phKey = non_null(phKey)?;
         let (mechanism, message) = message_mechanism(pMechanism, false)?;
-        // The tag follows the key, as in the output of C_WrapKey.
+        // Append the tag to the wrapped key, because `unwrap_key` expects the format that C_WrapKey outputs.
         let wrapped = [bytes(pWrappedKey, ulWrappedKeyLen)?, &message.tag].concat();
         let params = message.params(bytes(pAssociatedData, ulAssociatedDataLen)?.to_vec())?;
         let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
@@ -181,7 +181,7 @@ c_functions! {
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
         let (mechanism, params) = mechanism(pMechanism)?;
-        // For TLS 1.2's key block, the handles go into the mechanism's parameter.
+        // A TLS 1.2 key block derivation returns its key handles in the mechanism parameter, so `phKey` may be NULL.
         let one = !matches!(mechanism.params, ParamShape::TlsKeys | ParamShape::TlsSafeKeys);
         let phKey = if one { non_null(phKey)? } else { phKey };
         let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;

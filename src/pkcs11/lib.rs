@@ -82,7 +82,8 @@ fn call_with_library(
             return Err(Error::HostMemory);
         }
         match (f(library), session) {
-            // The dry run of a remote call has no local session, and must report errors in the arguments.
+            // A call to a remote slot is first run locally, only to record its arguments. That run has no local
+            // session, so argument errors must not be replaced by `SessionHandleInvalid`.
             (Err(_), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
                 Err(Error::SessionHandleInvalid)
             }
@@ -119,8 +120,8 @@ macro_rules! c_functions {
 }
 use c_functions;
 
-/// As `c_functions`, for functions that work without the initialised library. A program's first call is one of them, and
-/// `src/module` exports them.
+/// Like `c_functions`, for functions that work before the library is initialised. A program's first call is always one
+/// of these. The `src/module` crate exports them.
 macro_rules! early_c_functions {
     ($(fn $name:ident($($argument:ident: $type:ty),* $(,)?) $body:block)*) => {$(
         $crate::c_function! { $name($($argument: $type),*) after { $crate::init_from_environment() }
@@ -145,11 +146,11 @@ pub fn intercept_calls() {
     INTERCEPTED.store(true, Ordering::Relaxed);
 }
 
-/// Defines one C function. If calls are traced, the tracer gets the call first, and re-enters the function. So does
-/// `remote` if the call is for a slot whose token is at a service.
+/// Defines one C function. If tracing is on, the call goes to the tracer first, which then re-enters the function. A
+/// call for a remote slot goes to `remote` in the same way.
 macro_rules! c_function {
     ($(#[$attribute:meta])? $name:ident($($argument:ident: $type:ty),*) after $first:block $work:expr) => {
-        // Some bodies only pass numbers on and need no `unsafe`, but one macro serves all.
+        // Some function bodies only pass integers along and need no `unsafe`, but all are defined by this one macro.
         #[allow(unused_unsafe)]
         /// # Safety
         /// Each pointer must be NULL or valid for its type and length, as PKCS#11 requires.
@@ -187,7 +188,8 @@ fn intercept_traced_calls() {
 fn init_from_environment() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: only reads a number that the kernel gave the process.
+        // SAFETY: `getauxval` has no preconditions; it only reads the auxiliary vector that the kernel gave the
+        // process.
         if unsafe { libc::getauxval(libc::AT_SECURE) } != 0 {
             config::distrust_environment();
         }

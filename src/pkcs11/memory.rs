@@ -20,7 +20,7 @@ use strongroom_crypto::Secret;
 use strongroom_crypto::guarded::heap;
 use strongroom_token::session::OperationOutput;
 
-/// Converts a C length; `ArgumentsBad` if no memory can be that long.
+/// Converts a C length to `usize`. Returns `ArgumentsBad` if it exceeds `isize::MAX`, the largest possible allocation.
 fn length(length: CK_ULONG) -> Result<usize> {
     usize::try_from(length).ok().filter(|length| *length <= isize::MAX as usize).ok_or(Error::ArgumentsBad)
 }
@@ -50,7 +50,7 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
         return Err(Error::ArgumentsBad);
     }
     if is_serving_client() {
-        // SAFETY: at a service, `read` accesses a copy of the client's memory, or returns `ArgumentsBad`.
+        // SAFETY: in the server, `read` accesses a copy of the client's memory, or returns `ArgumentsBad`.
         return unsafe { read(pointer) };
     }
     let mut value = std::mem::MaybeUninit::<T>::uninit();
@@ -67,7 +67,8 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
     if count >= 0 || refused == Some(libc::EFAULT) {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: some containers forbid process_vm_readv, and the caller then guarantees that the pointer is valid.
+    // SAFETY: `process_vm_readv` is forbidden here, as it is in some containers. In that case this function's contract
+    // requires the caller to pass a valid pointer.
     unsafe { read(pointer) }
 }
 
@@ -82,7 +83,7 @@ pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
     Ok(())
 }
 
-/// Borrows the caller's bytes: for calls that write nothing back while they read.
+/// Borrows the caller's bytes without copying. Use it only in calls that write no output while the slice is in use.
 ///
 /// # Safety
 /// `pointer` is NULL or points to `count` bytes that do not change during the call.
@@ -95,7 +96,8 @@ pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]>
         return Err(Error::ArgumentsBad);
     }
     let pointer = translate_address(pointer, count, MemoryAccess::Read)?;
-    // SAFETY: not NULL, so there are `count` bytes; bytes need no alignment.
+    // SAFETY: the pointer is not NULL, so the caller guarantees that it points to `count` bytes. Bytes need no
+    // alignment.
     Ok(unsafe { std::slice::from_raw_parts(pointer, count) })
 }
 
@@ -149,7 +151,7 @@ pub unsafe fn with_output(
     // overlapping input is copied first.
     unsafe {
         let buffer_size = read(buffer_length)?;
-        // In a length query this value means nothing.
+        // In a length query the buffer size is meaningless, so the trace shows `*` instead.
         trace::note(buffer_length, || if buffer.is_null() { "*".into() } else { buffer_size.to_string() });
         let capacity = if buffer.is_null() { 0 } else { length(buffer_size)? };
         declare_count(buffer_length, buffer, buffer_size, 1);
@@ -200,8 +202,9 @@ pub unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a
     Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
 }
 
-/// Writes a list and its count, by the same convention as [`with_output`]. The list is written at once, so that it is a
-/// single segment of a service's response: released clients accept at most 10,000 segments.
+/// Writes a list and its count, by the same convention as [`with_output`]. The whole list is written in one operation,
+/// so that it forms a single memory segment in the server's response. Released clients accept at most 10,000 segments
+/// in a response.
 ///
 /// # Safety
 /// `list` is NULL or valid for writing `*count` items.
@@ -218,7 +221,7 @@ pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T
         }
         if !items.is_empty() {
             let list = translate_address(list, size_of_val(items), MemoryAccess::Write)?;
-            // As bytes, because the list need not be aligned.
+            // Copy the items as bytes, because the caller's list may be unaligned.
             std::ptr::copy_nonoverlapping(items.as_ptr().cast::<u8>(), list.cast(), size_of_val(items));
         }
         Ok(())
@@ -257,7 +260,8 @@ pub unsafe fn string(pointer: *const u8, max_length: usize) -> Result<Option<Str
             // SAFETY: `read_if_mapped` has the same requirements as this function.
             unsafe { read_if_mapped(address)? };
         }
-        // SAFETY: on a page that was just read, or part of the string.
+        // SAFETY: `read_if_mapped` has just checked this page. Where it cannot check, the caller guarantees that the
+        // byte is part of the string.
         let byte = unsafe { read(address)? };
         if byte == 0 {
             return Ok(String::from_utf8(text).ok());
@@ -267,7 +271,7 @@ pub unsafe fn string(pointer: *const u8, max_length: usize) -> Result<Option<Str
     Ok(None)
 }
 
-/// The text in a field of `width` bytes. A zero byte ends it, and nothing behind that byte is read.
+/// Reads the text in a fixed-width field of `width` bytes. Reading stops at the first zero byte.
 ///
 /// # Safety
 /// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.

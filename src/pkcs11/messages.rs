@@ -12,8 +12,9 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{MessageParams, MessageShape, Params};
 use strongroom_token::session::Library;
 
-/// C_MessageEncryptInit and C_MessageDecryptInit. The mechanism's parameter is ignored, because each message has its
-/// own; callers pass that of the first message, or none. Message-based signatures are initialised like ordinary ones.
+/// Implements C_MessageEncryptInit and C_MessageDecryptInit. The mechanism parameter is ignored, because each message
+/// has its own parameter; callers pass either the first message's parameter or none. Message-based signing is
+/// initialised like ordinary signing instead.
 unsafe fn start(
     library: &Library,
     session: CK_SESSION_HANDLE,

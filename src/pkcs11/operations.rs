@@ -11,7 +11,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::Params;
 use strongroom_token::session::{Library, OperationOutput};
 
-/// C_…Init. A NULL mechanism ends the running operation (since PKCS#11 3.0).
+/// Implements the `C_…Init` functions. A NULL mechanism cancels the active operation (since PKCS#11 3.0).
 pub(super) unsafe fn start(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -43,8 +43,9 @@ fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part:
     library.update(session, purpose, part, &mut OperationOutput { buffer: None, length: 0 })
 }
 
-/// Runs one step of these operations. An invalid pointer ends them, like every error except a short buffer. That is
-/// done here, because such a call never reaches the session layer.
+/// Runs `f`, one call within the active operations `purposes`, and terminates those operations if a pointer argument is
+/// invalid. Every error except a short buffer must terminate an operation. The session layer normally does that, but a
+/// call with an invalid pointer never reaches it.
 fn step(
     library: &Library,
     session: CK_SESSION_HANDLE,

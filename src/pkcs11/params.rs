@@ -163,7 +163,8 @@ pub unsafe fn mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanis
     Ok((row, params))
 }
 
-/// Like [`mechanism`], but writes the parameter in place, because moving it costs as much as reading it.
+/// Like [`mechanism`], but writes the parameter into `params`, because moving a `Params` value costs as much as parsing
+/// it.
 ///
 /// # Safety
 /// As for [`mechanism`].
@@ -186,7 +187,7 @@ unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T
     if pointer.is_null() || length != size_of::<T>() as CK_ULONG {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: it has the size of a `T`, which is plain data.
+    // SAFETY: the caller's buffer has exactly the size of a `T`, and `T` is plain data.
     unsafe { read(pointer.cast()) }
 }
 
@@ -213,7 +214,8 @@ unsafe fn read_params_into(
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
         match shape {
-            // Without a parameter, programs leave both fields uninitialised, so they are ignored.
+            // For a mechanism without a parameter, programs may leave `pParameter` and `ulParameterLen` uninitialised,
+            // so both are ignored.
             ParamShape::None => *out = Params::None,
             ParamShape::OptionalIv(_) | ParamShape::Eddsa | ParamShape::SignContext if pointer.is_null() => {
                 *out = Params::None;
@@ -287,8 +289,8 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
             ParamShape::Ccm => {
                 let input: CK_CCM_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::Ccm {
-                    // A length that does not fit is larger than any message, so it is refused when the data turns
-                    // out shorter.
+                    // A length that overflows `usize` is clamped. No message is that long, so the operation later fails
+                    // because the data is shorter than declared.
                     data_length: usize::try_from(input.ulDataLen).unwrap_or(usize::MAX),
                     nonce: copy_bytes(input.pNonce, input.ulNonceLen)?,
                     aad: copy_bytes(input.pAAD, input.ulAADLen)?,
@@ -366,7 +368,8 @@ unsafe fn read_shared_data(
     unsafe { copy_bytes(pointer, length) }
 }
 
-/// A little-endian block number of 4 or 8 bytes, and a nonce. Both lengths are given in bits.
+/// Reads CK_CHACHA20_PARAMS: a little-endian block counter of 4 or 8 bytes, and a nonce. The structure gives both
+/// lengths in bits.
 unsafe fn chacha20(input: CK_CHACHA20_PARAMS) -> Result<Params> {
     if !matches!(input.blockCounterBits, 32 | 64) || !matches!(input.ulNonceBits, 64 | 96 | 192) {
         return Err(Error::MechanismParamInvalid);
@@ -382,7 +385,8 @@ unsafe fn chacha20(input: CK_CHACHA20_PARAMS) -> Result<Params> {
     Ok(Params::ChaCha20 { block, nonce })
 }
 
-/// The 12-byte nonce of RFC 8439. The standard gives its length in bits, many clients give it in bytes.
+/// Reads the 12-byte nonce of RFC 8439. PKCS#11 specifies its length in bits, but many clients pass bytes, so both 96
+/// and 12 are accepted.
 unsafe fn short_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u8; 12]> {
     if !matches!(length, 12 | 96) {
         return Err(Error::MechanismParamInvalid);
@@ -392,7 +396,7 @@ unsafe fn short_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u8; 12]> 
     bytes[..].try_into().map_err(|_| Error::MechanismParamInvalid)
 }
 
-/// The context of a signature, and whether the signature is hedged.
+/// Builds the signing parameters from the caller's context string and hedging preference.
 unsafe fn sign_context(
     hedge: CK_HEDGE_TYPE,
     context: *const u8,
@@ -409,7 +413,7 @@ unsafe fn sign_context(
 
 /// Returns the hash, the hash of MGF1, and the label.
 unsafe fn oaep(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> {
-    // Source 0 with no data is how several clients say "no label".
+    // Several clients express "no label" as a source of 0 with no data, so that is accepted too.
     let labelled = input.source == CKZ_DATA_SPECIFIED;
     if !labelled && (input.source != 0 || input.ulSourceDataLen != 0) {
         return Err(Error::MechanismParamInvalid);

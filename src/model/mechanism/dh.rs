@@ -13,7 +13,7 @@ use strongroom_crypto::dh::{Group, PRIVATE_BITS};
 use strongroom_crypto::{Secret, pkcs8};
 
 const KEYS: &[u64] = &[CKK_DH];
-/// Bits of the prime.
+/// The minimum and maximum size of the prime, in bits.
 const SIZES: (u64, u64) = (2048, 8192);
 
 /// The group of a key. `DomainParamsInvalid` for a group that is not supported.
@@ -52,8 +52,8 @@ pub(super) fn unwrapped_material(group: &Group, private: Secret) -> Result<KeyMa
     private_material(group, private)
 }
 
-/// Bits of the new private key: CKA_VALUE_BITS, or [`PRIVATE_BITS`]. They must be at least twice the group's strength
-/// (SP 800-56A §5.6.1.1.1), and fewer than those of q, which has one bit less than the prime.
+/// Returns the bit length of a new private key: CKA_VALUE_BITS, or [`PRIVATE_BITS`] by default. The length must be at
+/// least twice the group's security strength (SP 800-56A §5.6.1.1.1), and less than the bit length of q = (p - 1) / 2.
 fn private_bits(group: &Group, private: &Object) -> Result<usize> {
     let Some(requested) = private.number(CKA_VALUE_BITS) else { return Ok(PRIVATE_BITS) };
     let size = 8 * group.length() as u64;
@@ -69,7 +69,8 @@ fn generate_pair(_: Params, public: &Object, private: &Object) -> Result<(KeyMat
     Ok((vec![(CKA_VALUE, Value::Bytes(value)), info], private_material(&group, secret)?))
 }
 
-/// The shared secret. For a shorter key, the secret's leading bytes are left out, as the standard says.
+/// Computes the shared secret. If a shorter key is requested, the secret's leading bytes are dropped, as PKCS#11
+/// specifies.
 fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let Params::Other(BytesOrKey::Bytes(peer)) = params else { return Err(Error::MechanismParamInvalid) };
     if key.class() != CKO_PRIVATE_KEY {

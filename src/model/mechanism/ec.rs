@@ -65,9 +65,9 @@ fn verify_hashed(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
     Ok(Box::new(HashThenVerify::new(hash, move |digest, signature| verify(&key, digest, signature))))
 }
 
-/// ECDH. It is the same with and without cofactor: the Weierstrass curves have cofactor 1, and X25519 clears its own.
-/// With CKD_NULL a shorter key lacks the leading bytes, as the standard says; a KDF makes exactly the length that is
-/// asked for.
+/// Performs ECDH. The standard and cofactor variants give the same result, because the Weierstrass curves have cofactor
+/// 1 and X25519 clears its cofactor itself. With CKD_NULL, the secret is truncated by dropping leading bytes, as
+/// PKCS#11 specifies. A KDF outputs exactly the requested length.
 fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let Params::Ecdh { kdf, shared, public } = params else { return Err(Error::MechanismParamInvalid) };
     let secret = if key.key_type() == Some(CKK_EC_MONTGOMERY) {

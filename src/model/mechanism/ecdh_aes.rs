@@ -13,7 +13,7 @@ use strongroom_crypto::{Secret, aes, ec};
 const ECDH_KEY_TYPES: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
 const SIZES: (u64, u64) = (224, 521);
 
-/// Bytes of a point as it stands before a wrapped key.
+/// Returns the length in bytes of the ephemeral public point that precedes the wrapped key.
 fn point_length(key: &Key) -> Result<usize> {
     match key.key_type() {
         Some(CKK_EC_MONTGOMERY) => Ok(montgomery::curve(key.object())?.length()),
@@ -40,8 +40,8 @@ fn ephemeral_agreement(key: &Key) -> Result<(Vec<u8>, Secret)> {
     Ok((private.public_point()?, private.agree(point_octets(curve, point)?)?))
 }
 
-/// The intermediate AES key. Without a KDF, the shared secret must have exactly its length: implementations differ in
-/// which end of a longer one they take.
+/// Derives the intermediate AES key. Without a KDF, the shared secret must be exactly as long as the AES key, because
+/// implementations disagree about which end of a longer secret to use.
 fn derive_kek(params: Params, secret: &Secret) -> Result<Secret> {
     let Params::EcdhAes { key_bits: bits @ (128 | 192 | 256), kdf, shared } = params else {
         return Err(Error::MechanismParamInvalid);

@@ -101,6 +101,7 @@ pub(super) fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>>
 
 pub const ROWS: &[Mechanism] = &[
     row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    // This row also generates: GnuTLS before 3.8 asks for Ed25519 keys by the mechanism that signs.
+    // CKM_EDDSA also generates key pairs, because GnuTLS before 3.8 passes the signing mechanism to generate Ed25519
+    // keys.
     row!(CKM_EDDSA, ParamShape::Eddsa, KEYS, SIZES, true, generate_pair: generate_pair, sign: sign, verify: verify),
 ];

@@ -11,7 +11,8 @@ const KEYS: &[u64] = &[CKK_AES];
 const SIZES: (u64, u64) = (16, 32);
 const BLOCK: usize = 16;
 
-/// The leading bytes of the ciphertext, as many as the new key needs; `DataLenRange` if the data is shorter than that.
+/// Encrypts the data and returns the first `length` bytes of the ciphertext. Returns `DataLenRange` if the data is
+/// shorter than `length`.
 fn derive_by_encryption(
     key: &Key,
     mode: Mode,

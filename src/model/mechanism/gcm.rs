@@ -10,18 +10,18 @@ use strongroom_crypto::{Direction, Hash, Secret};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// A GCM encryption. A first message that comes whole is encrypted by the prepared key; one that comes in parts, and
-/// every later message, goes through `stream`.
+/// A GCM encryption. If the first message is single-part, it is encrypted directly with the key's cached context. A
+/// multi-part message, and every later message, uses `stream`.
 struct GcmSeal {
     key: Arc<Key>,
     iv: Iv,
     aad: Vec<u8>,
     tag_length: usize,
-    /// Kept from one message to the next.
+    /// The streaming cipher context, which is reused across messages.
     stream: Option<GcmStream>,
     /// Whether the stream has been initialised for the current message.
     is_started: bool,
-    /// This is not the first message.
+    /// Whether the operation has been restarted for a second or later message.
     is_restarted: bool,
 }
 
@@ -229,8 +229,9 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
     })
 }
 
-/// GCM for data rather than keys. Programs written for AWS CloudHSM pass zeros and expect the token to generate the IV.
-/// Using the zeros as the IV would reuse the nonce for every message, so they are accepted once at most.
+/// Starts GCM on data, as opposed to key wrapping. Programs written for AWS CloudHSM pass an all-zero IV and expect the
+/// token to generate one. Using those zeros for every message would reuse the nonce, so an all-zero IV is accepted at
+/// most once for a key.
 pub(super) fn gcm_for_data(
     key: Arc<Key>,
     params: Params,

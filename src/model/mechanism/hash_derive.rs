@@ -16,7 +16,8 @@ macro_rules! hashed {
     };
 }
 
-/// SHAKE gives any length. A key without one gets twice the function's strength.
+/// Defines a SHAKE derivation mechanism. If the template specifies no key length, the default is twice the function's
+/// security strength.
 macro_rules! shake {
     ($id:ident, $function:ident, $usual:expr) => {
         row!($id, ParamShape::None, BASE_KEY_TYPES, SIZES, false,

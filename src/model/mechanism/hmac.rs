@@ -1,5 +1,6 @@
-//! HMAC, whole or shortened (PKCS#11 3.2 §6.19 to §6.35). Keys are generic secrets, or of the key type for the hash's
-//! HMAC. With BLAKE2b it is HMAC too, as the names and the next standard's drafts say, and not BLAKE2b's keyed form.
+//! HMAC, full-length or truncated (PKCS#11 3.2 §6.19 to §6.35). Keys are generic secrets, or have the HMAC key type of
+//! the hash. The BLAKE2b mechanisms also compute HMAC rather than keyed BLAKE2b, as their names and the drafts of the
+//! next PKCS#11 version say.
 
 use super::operation::MacVerify;
 use super::secret::MAX_SECRET_LENGTH;
@@ -17,7 +18,7 @@ struct Mac {
     length: usize,
     /// Whether the parameter gives the MAC's length.
     truncate: bool,
-    /// The running HMAC, once data came in parts.
+    /// The HMAC state of a multi-part operation. `None` until the first part arrives.
     parts: Option<Box<Hmac>>,
 }
 

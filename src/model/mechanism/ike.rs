@@ -42,7 +42,7 @@ fn parameter_and_data(params: Params) -> Result<(Ike, Secret)> {
     Ok((ike, whole))
 }
 
-/// SKEYID or SKEYSEED: exactly as long as the function's result.
+/// Derives SKEYID or SKEYSEED. The key must be exactly as long as the PRF output.
 fn derive_skeyid(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, whole) = parameter_and_data(params)?;
     let (key, data) = if ike.data_as_key { (&whole[..], key.value()) } else { (key.value(), &whole[..]) };
@@ -50,7 +50,7 @@ fn derive_skeyid(key: &Arc<Key>, params: Params, length: Option<usize>) -> Resul
     if length.is_none_or(|length| length == output.len()) { Ok(output) } else { Err(Error::KeySizeRange) }
 }
 
-/// SKEYID_d, SKEYID_a and SKEYID_e: at most as long as the function's result.
+/// Derives SKEYID_d, SKEYID_a or SKEYID_e. The key may be at most as long as the PRF output.
 fn derive_skeyid_subkey(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, whole) = parameter_and_data(params)?;
     let mut output = with_prf(ike.prf, key.value(), |prf| prf.run(&whole))?;
@@ -70,8 +70,8 @@ fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Res
     with_prf(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
 }
 
-/// RFC 2409 §5.5 and appendix B. Without a seed, a base key that is long enough is cut; if it is too short, the chain
-/// begins with a zero byte.
+/// Expands IKEv1 key material (RFC 2409 §5.5 and appendix B). Without a seed, a base key that is long enough is simply
+/// truncated. Otherwise the seedless feedback chain starts from a single zero byte.
 fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, seed) = parameter_and_data(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;

@@ -33,8 +33,8 @@ pub fn validate_import(object: &Object) -> Result<KeyMaterial> {
     }
 }
 
-/// Whether a CKA_PUBLIC_KEY_INFO that came with a key is that key's. Its algorithm may be encoded in another way, and
-/// its point may be compressed.
+/// Checks that the CKA_PUBLIC_KEY_INFO supplied with a key matches the one computed from the key. The supplied value
+/// may encode the algorithm differently, and may use a compressed point.
 fn public_key_info_matches(supplied: &[u8], own: &[u8]) -> bool {
     let (Some(supplied), Some(own)) = (pkcs8::public_bits(supplied), pkcs8::public_bits(own)) else {
         return false;
@@ -147,7 +147,8 @@ pub fn strip_zero_padding(class: u64, mut bytes: Secret, declared_length: Option
     };
     let fill = length.and_then(|length| bytes.get(length..));
     if let (Some(length), true) = (length, fill.is_some_and(|fill| fill.iter().all(|byte| *byte == 0))) {
-        // No more zeros than the wrapping appends, or a template could shorten a long key.
+        // Strip only as many zeros as key wrapping could have added. Otherwise a template with a short length could
+        // truncate a longer key that ends in zeros.
         if length.max(9).next_multiple_of(8) == bytes.len() {
             bytes.truncate(length);
         }
@@ -328,14 +329,14 @@ pub(super) fn unknown_curve(params: &[u8]) -> Error {
     }
 }
 
-/// The point of an Edwards or Montgomery curve, `length` bytes. It comes in a DER OCTET STRING (the standard's form) or
-/// bare.
+/// Returns the `length` bytes of an Edwards or Montgomery point. The input may be a DER OCTET STRING, as PKCS#11
+/// specifies, or raw bytes.
 pub(super) fn raw_point_octets(length: usize, bytes: &[u8]) -> Result<&[u8]> {
     let inner = bytes.strip_prefix(&[OCTET_STRING, length as u8]).filter(|rest| rest.len() == length);
     Some(inner.unwrap_or(bytes)).filter(|point| point.len() == length).ok_or(Error::AttributeValueInvalid)
 }
 
-/// The octets of a point. They come in a DER OCTET STRING (the standard's form) or bare.
+/// Returns the bytes of an EC point. The input may be a DER OCTET STRING, as PKCS#11 specifies, or raw bytes.
 pub(super) fn point_octets(curve: Curve, bytes: &[u8]) -> Result<&[u8]> {
     let length = curve.field_length();
     let plausible = |point: &&[u8]| point.len() == 1 + 2 * length || point.len() == 1 + length;

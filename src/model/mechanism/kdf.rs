@@ -14,7 +14,8 @@ use strongroom_crypto::{Secret, cancellation, derive};
 
 pub(super) const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
-/// The types of key that HKDF and SP 800-108 derive from: keys for HMAC. AES keys, the last, are for the PRF AES-CMAC.
+/// The base key types that HKDF and SP 800-108 accept. All are HMAC key types, except the last entry, CKK_AES, which is
+/// for the AES-CMAC PRF.
 pub(super) const BASE_KEY_TYPES: &[u64] = &{
     let mut bases = [CKK_GENERIC_SECRET; HMAC_KEY_TYPES.len() + 3];
     bases[1] = CKK_HKDF;
@@ -25,7 +26,8 @@ pub(super) const BASE_KEY_TYPES: &[u64] = &{
 
 const HMAC_KEYS: &[u64] = BASE_KEY_TYPES.split_at(BASE_KEY_TYPES.len() - 1).0;
 
-/// Extract alone gives exactly the hash's length; with expand, the template must give the length.
+/// Runs HKDF. With the extract step alone, the output has the length of the hash. With the expand step, the template
+/// must specify the length.
 fn hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let Params::Hkdf { extract, expand, hash, salt, info } = params else {
         return Err(Error::MechanismParamInvalid);
@@ -107,8 +109,8 @@ pub(super) fn sp800_108_any_key_type(
     sp800_108::derive(&prf, &mode, &fields, &lengths)
 }
 
-/// The PBKDF2 iteration limit for clients of a service. It amounts to a few seconds, and the computation is not
-/// cancelled if the client disconnects.
+/// The maximum number of PBKDF2 iterations that a remote client may request. The limit keeps the computation to a few
+/// seconds, because it is not cancelled if the client disconnects.
 const MAX_CLIENT_PBKDF2_ITERATIONS: u64 = 1 << 24;
 
 fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {

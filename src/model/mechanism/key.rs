@@ -18,8 +18,8 @@ use strongroom_crypto::{
     triple_des,
 };
 
-/// A decrypted object and, if it is a key, its parsed form. Shared by `Arc`, never changed: a changed object is a new
-/// `Key`.
+/// A decrypted object and, if it is a key, its parsed key material. A `Key` is immutable and shared through `Arc`;
+/// modifying an object creates a new `Key`.
 pub struct Key {
     object: Object,
     cached: CachedAttributes,
@@ -37,7 +37,7 @@ struct CachedAttributes {
     size: u64,
     restricted: bool,
     validity: Option<Validity>,
-    /// The CK_BBOOL attributes that are true, by [`bit`].
+    /// A bit set of the CK_BBOOL attributes that are true. [`bit`] gives the mask for each attribute.
     flags: u32,
 }
 
@@ -59,7 +59,7 @@ impl CachedAttributes {
 /// A keyed HMAC state, cached for the hash that the key was first used with.
 enum CachedHmac {
     Named(Hash, Hmac),
-    /// With SHA-512/t, and t in bits.
+    /// An HMAC-SHA-512/t state. The first field is t, in bits.
     Sha512T(usize, sha512_t::Hmac),
 }
 
@@ -119,8 +119,8 @@ pub(super) fn curve(object: &Object) -> Result<Curve> {
     Curve::from_params(params).ok_or_else(|| unknown_curve(params))
 }
 
-/// Size in the unit of `Mechanism::sizes`: bits for RSA and EC, bytes for most others (ML-DSA, SLH-DSA and
-/// ML-KEM: of the public key).
+/// Returns the key size in the unit of `Mechanism::sizes`: bits for RSA and EC, bytes for most other types. For ML-DSA,
+/// SLH-DSA and ML-KEM, the size is that of the public key.
 pub(super) fn size(object: &Object) -> u64 {
     match object.key_type() {
         Some(CKK_RSA) => bit_length(object.bytes(CKA_MODULUS)),
@@ -172,17 +172,18 @@ impl Key {
         }
     }
 
-    /// CKA_STRONGROOM_AUDIT_USE: each operation with it is recorded before it begins.
+    /// Whether CKA_STRONGROOM_AUDIT_USE is set, so that each operation with this key is written to the audit log before
+    /// it begins.
     pub fn audits_use(&self) -> bool {
         self.flag(CKA_STRONGROOM_AUDIT_USE)
     }
 
-    /// CKA_STRONGROOM_SUSPENDED.
+    /// Whether the key is suspended (CKA_STRONGROOM_SUSPENDED).
     pub fn is_suspended(&self) -> bool {
         self.flag(CKA_STRONGROOM_SUSPENDED)
     }
 
-    /// Its start and end dates, if it has any.
+    /// The key's start and end dates, if it has any.
     pub fn validity(&self) -> Option<Validity> {
         self.cached.validity
     }
@@ -329,12 +330,12 @@ impl Key {
         curve(&self.object)
     }
 
-    /// The AES-GCM key schedule, made once.
+    /// Returns the AES-GCM key schedule, which is computed on first use and cached.
     pub fn gcm(&self) -> Result<&aes::GcmKey> {
         self.gcm.get_or_try_init(|| aes::GcmKey::new(self.value()))
     }
 
-    /// The AES key schedules for key wrap, made once.
+    /// Returns the AES key schedules for key wrapping, which are computed on first use and cached.
     pub fn aes_key_wrap(&self) -> Result<&aes::key_wrap::WrappingKey> {
         match self.parsed()? {
             ParsedKey::AesWrapping(key) => Ok(key),

@@ -6,7 +6,7 @@ use super::params::Iv;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::random;
 
-/// What the parameter of a message looks like in C.
+/// The C structure type of a per-message parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageShape {
     /// CK_GCM_MESSAGE_PARAMS.
@@ -21,18 +21,19 @@ pub enum MessageShape {
 pub struct MessageParams {
     pub shape: MessageShape,
     pub nonce: Vec<u8>,
-    /// If set, the token makes the nonce, except for its first `fixed_bits` bits.
+    /// If set, the token generates the nonce, but keeps the first `fixed_bits` bits that the caller supplied.
     pub fixed_bits: Option<usize>,
-    /// Has the length of the tag from the start. Encryption fills it in; decryption compares with it.
+    /// The authentication tag, already sized to the tag length. Encryption writes the tag here; decryption reads the
+    /// expected tag from here.
     pub tag: Vec<u8>,
-    /// Only for CCM: bytes of the data that follows.
+    /// The length of the message in bytes. Only CCM uses it.
     pub data_length: usize,
 }
 
 /// The minimum number of random bits in a generated nonce (SP 800-38D §8.2.2).
 const MIN_RANDOM_BITS: usize = 96;
-/// The minimum for CCM, whose nonces can be as short as 7 bytes. Such a nonce is fully random, and a key may use fewer
-/// of them.
+/// The minimum number of random bits for CCM, whose nonces can be as short as 7 bytes. A nonce this short must be
+/// entirely random, and the key reaches its nonce limit sooner.
 const MIN_CCM_RANDOM_BITS: usize = 56;
 
 impl MessageParams {

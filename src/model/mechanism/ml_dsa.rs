@@ -1,7 +1,7 @@
-//! ML-DSA and HashML-DSA (PKCS#11 3.2 §6.67, FIPS 204): over a message, over a digest that the caller made, or over a
-//! message that is hashed first. Signatures may have a context, and are hedged unless the caller wants them
-//! deterministic. A mechanism number of Strongroom's own signs a message representative (μ) that the caller made, as
-//! AWS CloudHSM does (FIPS 204, Algorithm 7, step 6).
+//! ML-DSA and HashML-DSA signatures (PKCS#11 3.2 §6.67, FIPS 204). The input is a message, a digest computed by the
+//! caller, or a message that the token hashes first. Signatures may have a context string, and are hedged unless the
+//! caller requests deterministic signing. A vendor-defined mechanism signs a message representative (μ) computed by the
+//! caller, as AWS CloudHSM does (FIPS 204, Algorithm 7, step 6).
 
 use super::operation::{BufferedTransform, BufferedVerifier};
 use super::seeded;
@@ -16,7 +16,7 @@ use strongroom_crypto::prehash::{PreHash, PreHasher};
 use strongroom_crypto::resumable::Resumable;
 
 pub(super) const KEYS: &[u64] = &[CKK_ML_DSA];
-/// Bytes of the public key: the standard's unit for ML-DSA.
+/// The minimum and maximum ML-DSA key size. PKCS#11 measures it as the length of the public key in bytes.
 pub(super) const SIZES: (u64, u64) = (1312, 2592);
 
 seeded::parameter_sets!(CKP_ML_DSA_44: MlDsa44, CKP_ML_DSA_65: MlDsa65, CKP_ML_DSA_87: MlDsa87);
@@ -54,7 +54,7 @@ impl Message {
         if let Message::Hashed(_, hasher) = self { hasher.resumable() } else { None }
     }
 
-    /// `of_digest` makes the representative from a digest.
+    /// Returns the message representative (μ). For a pre-hashed message, `of_digest` computes μ from the digest.
     fn finish(
         &mut self,
         of_digest: impl FnOnce(PreHash, &[u8]) -> Result<Representative>,
@@ -94,7 +94,7 @@ impl Transform for Signing {
     }
 }
 
-/// `hash`: the message is hashed first.
+/// Starts a signing operation. If `hash` is set, the message is pre-hashed with it (HashML-DSA).
 fn sign(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn Transform>> {
     let (deterministic, context, _) = signing_options(params)?;
     let private = key.ml_dsa_private()?;
@@ -188,8 +188,9 @@ fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     })
 }
 
-/// Checks the parameter for a representative that the caller made ("external mu"), and returns whether the signature is
-/// deterministic. The context must be empty: it is already in the representative.
+/// Checks the parameter for signing a caller-computed message representative ("external mu"), and returns whether
+/// signing is deterministic. The context string must be empty, because the caller has already hashed it into the
+/// representative.
 fn check_external_mu_params(params: Params) -> Result<bool> {
     match signing_options(params)? {
         (deterministic, context, _) if context.is_empty() => Ok(deterministic),

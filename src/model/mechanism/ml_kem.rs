@@ -1,5 +1,4 @@
-//! ML-KEM (PKCS#11 3.2 §6.68, FIPS 203): a secret shared with the holder of the private key, by C_EncapsulateKey and
-//! C_DecapsulateKey.
+//! ML-KEM key encapsulation (PKCS#11 3.2 §6.68, FIPS 203), for C_EncapsulateKey and C_DecapsulateKey.
 
 use super::seeded;
 use super::{KeyMaterial, Mechanism, ParamShape, Params, row};
@@ -9,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::ml_kem::{PrivateKey, PublicKey, SEED, Set};
 
 const KEYS: &[u64] = &[CKK_ML_KEM];
-/// Bytes of the public key: the standard's unit for ML-KEM.
+/// The minimum and maximum ML-KEM key size. PKCS#11 measures it as the length of the public key in bytes.
 const SIZES: (u64, u64) = (800, 1568);
 
 seeded::parameter_sets!(CKP_ML_KEM_512: MlKem512, CKP_ML_KEM_768: MlKem768, CKP_ML_KEM_1024: MlKem1024);

@@ -74,7 +74,7 @@ pub type StartDigest = fn(Params) -> Result<Box<dyn Transform>>;
 pub type StartCipher = fn(Arc<Key>, Params, Direction) -> Result<Box<dyn Transform>>;
 pub type StartSign = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
 pub type StartVerify = fn(Arc<Key>, Params) -> Result<Box<dyn Verifier>>;
-/// Takes a signature that `sign` made, and returns the data in it.
+/// Starts a verify-recover operation, which returns the data embedded in a signature.
 pub type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
 /// Makes the value of a secret key from its checked template.
 pub type Generate = fn(Params, &Object) -> Result<Secret>;
@@ -86,12 +86,12 @@ pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 /// same input. The slice lists the valid lengths of a secret key, and the synthetic key has one of them; an empty slice
 /// allows any.
 pub type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
-/// `length` is how many bytes the new key needs; `None` asks for all that the mechanism yields. If a call makes several
-/// keys, their bytes follow those of the first.
+/// Derives key bytes from a base key. The last argument is the length of the new key; `None` requests the mechanism's
+/// full output. If one call derives several keys, the result is their concatenation.
 pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
 
-/// From a private key, two templates for its public key: the key material, and attributes that the caller's template
-/// may override.
+/// Builds two templates for the public key of a private key. The first holds the key material, and the second holds
+/// attributes that the caller's template may override.
 pub type DerivePublicKey = fn(&Key) -> Result<(Template, Template)>;
 
 /// Encapsulates a new shared secret to a public key, and returns (ciphertext, secret).
@@ -104,24 +104,24 @@ pub struct Mechanism {
     /// CKM_ number and name.
     pub id: u64,
     pub name: &'static str,
-    /// What its parameter looks like in C.
+    /// The C type of the mechanism's parameter.
     pub params: ParamShape,
-    /// CKK_ of the keys it takes or makes; empty for digests.
+    /// The key types (CKK_…) that the mechanism accepts or generates. Empty for digests.
     pub keys: &'static [u64],
     /// Smallest and largest key, in the unit that the standard names for the mechanism: bits for RSA and EC, bytes for
     /// most others (for ML-DSA, SLH-DSA and ML-KEM bytes of the public key). (0, 0) where there is none.
     pub sizes: (u64, u64),
-    /// Approved by FIPS 140-3, if parameters and keys also pass the checks in `approval`. Signatures over digests that
-    /// the token did not make are not approved.
+    /// Whether the mechanism is approved under FIPS 140-3, provided that its parameters and keys also pass the checks
+    /// in `approval`. Signing a digest that was computed outside the token is not approved.
     pub approved: bool,
     pub digest: Option<StartDigest>,
     pub cipher: Option<StartCipher>,
     pub sign: Option<StartSign>,
     pub verify: Option<StartVerify>,
-    /// The shape of each message's parameter, if the mechanism also encrypts messages.
+    /// The C type of the per-message parameter, if the mechanism supports message-based encryption.
     pub message: Option<MessageShape>,
-    /// Reads the data out of a signature that contains it, so that it need not be sent beside the signature. `sign`
-    /// makes these signatures.
+    /// Starts a verify-recover operation, which extracts the signed data from a signature. The matching sign-recover
+    /// operation uses `sign`.
     pub recover: Option<StartRecover>,
     pub generate: Option<Generate>,
     pub generate_pair: Option<GeneratePair>,
@@ -256,7 +256,8 @@ fn is_switch_on(needs: Option<AllowSwitch>, allowed: AllowedSwitches) -> bool {
     needs.is_none_or(|switch| allowed.has(switch))
 }
 
-/// Prime fields; curves given by OID or name; points written uncompressed, and read compressed too.
+/// The EC capability flags: curves are over prime fields and are specified by OID or name. Points are output
+/// uncompressed, and accepted in either form.
 const EC_FLAGS: u64 = CKF_EC_F_P | CKF_EC_OID | CKF_EC_CURVENAME | CKF_EC_UNCOMPRESS | CKF_EC_COMPRESS;
 
 impl Mechanism {
@@ -301,8 +302,8 @@ impl Mechanism {
         matches!(self.id, CKM_AES_KEY_WRAP | cloudhsm::KEY_WRAP_NO_PAD)
     }
 
-    /// The key sizes that C_GetMechanismInfo reports. The standard's unit for a mechanism is not always that of its
-    /// keys, and for some mechanisms the sizes are those of the keys that they make.
+    /// Returns the key sizes that C_GetMechanismInfo reports. They can differ from `sizes`: PKCS#11 specifies bits
+    /// instead of bytes for some mechanisms, and the size of the output key for others.
     pub fn reported_key_sizes(&self) -> (u64, u64) {
         let (min, max) = self.sizes;
         match self.id {
@@ -332,8 +333,8 @@ impl Mechanism {
         self
     }
 
-    /// `MechanismInvalid` if a switch is off that the mechanism needs for the use that `flag` (CKF_…) names, or if the
-    /// token serves only approved mechanisms and this one is not approved.
+    /// Checks that the mechanism is enabled for the operation `flag` (CKF_…). Returns `MechanismInvalid` if a required
+    /// `[slot.allow]` switch is off, or if the token is in approved-only mode and the mechanism is not approved.
     pub fn check_enabled(&self, allowed: AllowedSwitches, flag: u64) -> Result<()> {
         if allowed.is_approved_only() {
             approval::mechanism(self).map_err(Unapproved::refused)?;

@@ -48,7 +48,7 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial,
     Ok(key_pair_material(public, private_material(curve, Secret::random(curve.length())?)?))
 }
 
-/// The secret shared with a peer, whose point comes bare or in an OCTET STRING.
+/// Computes the shared secret with a peer. The peer's point may be raw or in a DER OCTET STRING.
 pub(super) fn agree(key: &Key, peer: &[u8]) -> Result<Secret> {
     let curve = curve(key.object())?;
     let peer = raw_point_octets(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;

@@ -25,7 +25,7 @@ impl Key {
         if generated.fetch_add(nonces, Ordering::Relaxed) <= MAX_NONCES_PER_KEY - nonces {
             return Ok(());
         }
-        // The count stays at the limit, however often a program tries.
+        // Reset the counter to the limit, so that repeated attempts cannot make it overflow.
         generated.store(MAX_NONCES_PER_KEY, Ordering::Relaxed);
         Err(Error::KeyFunctionNotPermitted
             .because(format_args!("key {} has reached its limit of 2^32 nonces: rotate it", self.id())))

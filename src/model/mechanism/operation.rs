@@ -11,7 +11,7 @@ use strongroom_crypto::resumable::Resumable;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// Encrypt, decrypt, digest or sign.
+/// A running encryption, decryption, digest or signing operation.
 pub trait Transform: Send {
     /// The maximum output of `update` for `input` more bytes (0 for digest and sign).
     fn update_length(&self, _input: usize) -> usize {
@@ -27,7 +27,7 @@ pub trait Transform: Send {
     fn one_shot_length(&self, _input: usize) -> usize {
         self.finish_length()
     }
-    /// The whole operation at once, without `update` before it. `input` and `out` do not overlap.
+    /// Runs the operation in a single part, with no preceding `update`. `input` and `out` do not overlap.
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
         let written = self.update(input, out)?;
         Ok(written + self.finish(&mut out[written..])?)
@@ -68,7 +68,7 @@ pub trait Transform: Send {
 /// A running verification of a signature or MAC.
 pub trait Verifier: Send {
     fn update(&mut self, data: &[u8]) -> Result<()>;
-    /// `SignatureInvalid`, or `SignatureLenRange`.
+    /// Verifies the signature over the data so far. Fails with `SignatureInvalid` or `SignatureLenRange`.
     fn finish(&mut self, signature: &[u8]) -> Result<()>;
     fn one_shot(&mut self, data: &[u8], signature: &[u8]) -> Result<()> {
         self.update(data)?;
@@ -197,7 +197,8 @@ impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> HashThenSign<W> {
     }
 }
 
-/// The digest of all data so far, and its length. It is on the stack: no hash gives more than 64 bytes.
+/// Returns the digest of all data so far, and its length. The digest fits a stack array, because no hash outputs more
+/// than 64 bytes.
 fn digest(context: &mut Context) -> ([u8; 64], usize) {
     let (mut digest, length) = ([0; 64], context.length());
     context.finish(&mut digest[..length]);

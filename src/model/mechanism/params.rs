@@ -38,7 +38,7 @@ pub enum ParamShape {
     Ecdh,
     /// CK_ECDH_AES_KEY_WRAP_PARAMS.
     EcdhAes,
-    /// The peer's public value as it is, of any length.
+    /// The peer's public value as raw bytes, of any length.
     PublicValue,
     /// None, or CK_EDDSA_PARAMS.
     Eddsa,
@@ -70,7 +70,7 @@ pub enum ParamShape {
     TlsExtendedMasterDh,
     /// CK_TLS12_KEY_MAT_PARAMS.
     TlsKeys,
-    /// CK_TLS12_KEY_MAT_PARAMS. No initialisation vectors are made, whatever it says about them.
+    /// CK_TLS12_KEY_MAT_PARAMS, but no IVs are derived, even if the parameter requests them.
     TlsSafeKeys,
     /// CK_TLS_KDF_PARAMS.
     TlsKdf,
@@ -109,7 +109,8 @@ pub enum Params {
         mgf: Hash,
         label: Vec<u8>,
     },
-    /// Bits of the intermediate AES key that wraps the key; the rest is for OAEP, which encrypts the AES key.
+    /// RSA-AES key wrap. `key_bits` is the size of the intermediate AES key. The other fields are the OAEP parameters
+    /// for encrypting that key.
     RsaAes {
         key_bits: usize,
         hash: Hash,
@@ -149,7 +150,8 @@ pub enum Params {
         shared: Vec<u8>,
         public: Vec<u8>,
     },
-    /// Bits of the intermediate AES key that wraps the key; KDF and shared data as for ECDH.
+    /// ECDH-AES key wrap. `key_bits` is the size of the intermediate AES key. `kdf` and `shared` mean the same as in
+    /// `Ecdh`.
     EcdhAes {
         key_bits: usize,
         kdf: Option<AgreementKdf>,
@@ -159,7 +161,8 @@ pub enum Params {
         prehash: bool,
         context: Vec<u8>,
     },
-    /// The signature is hedged unless `deterministic`. `hash` made the digest, if the parameter names one.
+    /// Options for ML-DSA and SLH-DSA. Signing is hedged unless `deterministic` is set. `hash` is the algorithm that
+    /// the caller used to pre-hash the message, if any.
     SignContext {
         deterministic: bool,
         context: Vec<u8>,
@@ -184,7 +187,8 @@ pub enum Params {
     BitPosition(usize),
     TlsSecret(TlsSecretParams),
     TlsKeys(TlsKeys),
-    /// For the verify_data of a `finished` message: its length in bytes, and whether the server sends it.
+    /// Parameters for the verify_data of a TLS Finished message: its length in bytes, and whether the server or the
+    /// client sends it.
     TlsMac {
         hash: Hash,
         length: usize,
@@ -205,7 +209,7 @@ impl Params {
         matches!(self, Params::Gcm { iv, .. } if iv.is_zero())
     }
 
-    /// Whether the token made the IV of AES-GCM.
+    /// Whether the token generated the AES-GCM IV.
     pub fn has_generated_iv(&self) -> bool {
         matches!(self, Params::Gcm { iv, .. } if iv.is_generated())
     }
@@ -237,7 +241,8 @@ impl Params {
         }
     }
 
-    /// Bits of the intermediate AES key between a wrapping key and the key it wraps, where the caller chooses them.
+    /// Returns the size in bits of the intermediate AES key of RSA-AES or ECDH-AES key wrap, or `None` for other
+    /// parameters.
     pub fn intermediate_key_bits(&self) -> Option<u64> {
         match self {
             Params::RsaAes { key_bits, .. } | Params::EcdhAes { key_bits, .. } => Some(*key_bits as u64),
@@ -245,7 +250,7 @@ impl Params {
         }
     }
 
-    /// The inputs that may be keys, for the session to look up.
+    /// Returns the inputs that may be key handles, so that the session can replace the handles with key values.
     pub fn inputs<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
         match self {
             Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().collect(),
@@ -269,7 +274,7 @@ pub struct PrfKeyInput {
     pub is_cipher_mac: bool,
 }
 
-/// Bytes that the caller gave, or the value of one of their keys.
+/// A mechanism input: either bytes supplied by the caller, or the value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BytesOrKey {
     Bytes(Vec<u8>),
@@ -299,11 +304,12 @@ impl BytesOrKey {
 pub struct TlsSecretParams {
     pub hash: Hash,
     pub seed: Vec<u8>,
-    /// Whether it is a master secret.
+    /// Whether the derived secret is a master secret.
     pub master: bool,
 }
 
-/// TLS 1.2's key block: how many bytes a MAC key, a key and an initialisation vector have. The block has two of each.
+/// The layout of a TLS 1.2 key block: the lengths in bytes of a MAC key, an encryption key and an IV. The block
+/// contains two of each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsKeys {
     pub hash: Hash,
@@ -334,7 +340,7 @@ pub struct Kdf {
     pub initial: Vec<u8>,
     /// Templates of the keys that are derived after the first.
     pub additional_keys: Vec<Template>,
-    /// Lengths of these further keys in bytes. The session fills them in.
+    /// The lengths in bytes of the `additional_keys`. The session fills them in.
     pub lengths: Vec<usize>,
 }
 
@@ -347,7 +353,7 @@ pub enum Prf {
 }
 
 impl Prf {
-    /// Length of its result in bytes.
+    /// The PRF's output length in bytes.
     pub fn length(self) -> usize {
         match self {
             Prf::Hmac(hash) => hash.length(),
@@ -387,7 +393,7 @@ pub struct Iv {
     long: Vec<u8>,
     short: [u8; 16],
     length: u8,
-    /// Whether the token made it, at random.
+    /// Whether the token generated this IV at random.
     generated: bool,
 }
 
@@ -402,7 +408,7 @@ impl Iv {
         self.generated
     }
 
-    /// Whether it is 12 zeros that the caller gave.
+    /// Whether the caller supplied an IV of 12 zero bytes.
     pub fn is_zero(&self) -> bool {
         **self == [0; 12] && !self.generated
     }

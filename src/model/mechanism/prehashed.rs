@@ -7,8 +7,8 @@ use strongroom_crypto::Hash;
 /// An upper bound for input that [`extract_digest`] recognises, in bytes.
 pub const MAX_INPUT_BYTES: usize = 128;
 
-/// The digest that `input` is, or holds as a DigestInfo (RFC 8017 §9.2). `None` if the mechanism takes a message, or if the
-/// input cannot be a digest.
+/// Returns the digest in a signature's `input`, which is either a bare digest or a DigestInfo (RFC 8017 §9.2). Returns
+/// `None` if the mechanism signs whole messages, or if the input cannot be a digest.
 pub fn extract_digest<'a>(mechanism: &Mechanism, input: &'a [u8]) -> Option<&'a [u8]> {
     Hash::ALL.into_iter().find_map(|hash| {
         let digest = match mechanism.id {

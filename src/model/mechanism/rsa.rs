@@ -1,5 +1,5 @@
-//! RSA (PKCS#11 3.2 §6.1). Keys are generated from 2048 bits on; imported ones are used from 1024 on, for old
-//! signatures and archives.
+//! RSA mechanisms (PKCS#11 3.2 §6.1). Generated keys have at least 2048 bits. Imported keys may be as small as 1024
+//! bits, to support old signatures and archives.
 
 use super::import::{rsa_private_material, rsa_public_material};
 use super::key::strip_leading_zeros;
@@ -36,7 +36,8 @@ fn generate_pair(public: &Object, generator: Generator) -> Result<(KeyMaterial, 
     Ok((rsa_public_material(&parts.public), rsa_private_material(parts)))
 }
 
-/// A pair by ANSI X9.31. Its size is a multiple of 256 bits, its exponent 65537 or more.
+/// Generates a key pair according to ANSI X9.31. The size must be a multiple of 256 bits, and the exponent at least
+/// 65537.
 fn generate_x931(bits: usize, exponent: &[u8]) -> Result<RsaParts> {
     if !bits.is_multiple_of(256) {
         return Err(Error::KeySizeRange);
@@ -47,7 +48,7 @@ fn generate_x931(bits: usize, exponent: &[u8]) -> Result<RsaParts> {
     x931::generate(bits, exponent)
 }
 
-/// A private operation that gives one block: sign or raw.
+/// Starts a private-key operation (signing or raw RSA) whose output is as long as the modulus.
 fn private_block(
     key: Arc<Key>,
     f: impl Fn(&rsa::PrivateKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
@@ -62,7 +63,7 @@ fn private_block(
     )))
 }
 
-/// A public operation that gives one block: encrypt.
+/// Starts a public-key encryption, whose output is as long as the modulus.
 fn public_block(
     key: Arc<Key>,
     f: impl Fn(&rsa::PublicKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
@@ -229,7 +230,7 @@ fn pss_verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     verification(key, move |key, digest, signature| key.verify_pss(hash, mgf, salt, digest, signature))
 }
 
-/// DigestInfo around a digest, on the stack.
+/// Encodes a digest as a DigestInfo, and returns a stack buffer and the length used.
 fn digest_info(hash: Hash, digest: &[u8]) -> ([u8; 96], usize) {
     let (prefix, mut info) = (hash.digest_info_prefix(), [0; 96]);
     info[..prefix.len()].copy_from_slice(prefix);

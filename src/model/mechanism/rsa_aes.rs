@@ -7,7 +7,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, aes};
 
-/// Bytes of the AES key, then OAEP's hash, MGF1's hash and the label.
+/// Returns the AES key length in bytes, the OAEP hash, the MGF1 hash and the label.
 fn parse_params(params: Params) -> Result<(usize, Hash, Hash, Vec<u8>)> {
     match params {
         Params::RsaAes { key_bits: bits @ (128 | 192 | 256), hash, mgf, label } => {
@@ -26,7 +26,8 @@ pub fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
     Ok(Secret::from(wrapped))
 }
 
-/// The AES key may have another length than the parameter says: clients pass any, and decryption shows the right one.
+/// Unwraps a key. The AES key size in the parameter is ignored, because clients pass arbitrary values and OAEP
+/// decryption reveals the real length.
 pub fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
     let (_, hash, mgf, label) = parse_params(params)?;
     let private = key.rsa_private()?;

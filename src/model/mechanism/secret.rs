@@ -6,7 +6,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-/// The longest generic secret or HMAC key in bytes, made or imported.
+/// The maximum length in bytes of a generic secret or HMAC key, whether generated or imported.
 pub(super) const MAX_SECRET_LENGTH: u64 = 1 << 20;
 
 /// A random key of the template's length; `TemplateIncomplete` without CKA_VALUE_LEN,
@@ -25,7 +25,8 @@ fn any_length(length: u64) -> bool {
     (1..=MAX_SECRET_LENGTH).contains(&length)
 }
 
-/// Sizes are in the standard's units: bits for generic secrets, bytes for keys of one hash.
+/// Defines a key generation mechanism. PKCS#11 reports sizes in bits for generic secrets (`$unit` is 8), and in bytes
+/// for hash-specific HMAC keys (`$unit` is 1).
 macro_rules! secret {
     ($id:ident, $key_type:ident, $unit:expr) => {
         secret!($id, $key_type, $unit, true)

@@ -15,7 +15,7 @@ pub(super) trait SeededKey: Sized {
     fn from_expanded(set: Self::Set, expanded: &[u8]) -> Result<Self>;
     fn expanded(&self) -> Result<Secret>;
     fn public(&self) -> Result<Vec<u8>>;
-    /// CKA_PARAMETER_SET and OID of its set.
+    /// Returns the CKA_PARAMETER_SET value and the OID of the key's parameter set.
     fn set(&self) -> (u64, &'static [u8]);
 }
 
@@ -32,7 +32,7 @@ macro_rules! parameter_sets {
             }
         }
 
-        /// CKA_PARAMETER_SET.
+        /// Returns the CKA_PARAMETER_SET value of a parameter set.
         pub fn number(set: Set) -> u64 {
             match set {
                 $(Set::$set => $number,)+

@@ -1,5 +1,5 @@
-//! SHA-512/t (PKCS#11 3.2 §6.26): the parameter is t, in bits. Its HMAC with a chosen length is not here: the
-//! standard's parameter for it is one number, and it would need two, t and the length.
+//! The SHA-512/t mechanisms (PKCS#11 3.2 §6.26), whose parameter is t in bits. The truncated (general-length) HMAC is
+//! not supported: it needs both t and the MAC length, but PKCS#11 gives it only one parameter.
 
 use super::concatenate::truncate_to_key_length;
 use super::kdf::BASE_KEY_TYPES;
@@ -18,7 +18,7 @@ fn bits(params: &Params) -> Result<usize> {
 
 /// A digest or MAC whose state is consumed when it finishes.
 struct SingleUseHash<S> {
-    /// `None` after the end.
+    /// The hash state, or `None` once the operation has finished.
     state: Option<S>,
     length: usize,
     update: fn(&mut S, &[u8]),

@@ -1,6 +1,6 @@
-//! SLH-DSA and HashSLH-DSA (PKCS#11 3.2 §6.69, FIPS 205): over a message, over a digest that the caller made, or over a
-//! message that is hashed first. Signatures may have a context, and are hedged unless the caller wants them
-//! deterministic.
+//! SLH-DSA and HashSLH-DSA signatures (PKCS#11 3.2 §6.69, FIPS 205). The input is a message, a digest computed by the
+//! caller, or a message that the token hashes first. Signatures may have a context string, and are hedged unless the
+//! caller requests deterministic signing.
 
 use super::ml_dsa::{required_prehash, signing_options};
 use super::operation::{BufferedTransform, BufferedVerifier};
@@ -15,7 +15,7 @@ use strongroom_crypto::resumable::Resumable;
 use strongroom_crypto::slh_dsa::{self, PrivateKey, PublicKey, Set};
 
 const KEYS: &[u64] = &[CKK_SLH_DSA];
-/// Bytes of the public key: the standard's unit for SLH-DSA.
+/// The minimum and maximum SLH-DSA key size. PKCS#11 measures it as the length of the public key in bytes.
 const SIZES: (u64, u64) = (32, 64);
 
 /// `TemplateIncomplete` if the object names no parameter set, `ParameterSetNotSupported` if it names an unknown one.
@@ -24,7 +24,7 @@ pub(super) fn parameter_set(object: &Object) -> Result<Set> {
     Set::ALL.into_iter().find(|set| number(*set) == wanted).ok_or(Error::ParameterSetNotSupported)
 }
 
-/// CKA_PARAMETER_SET.
+/// Returns the CKA_PARAMETER_SET value of a parameter set.
 pub fn number(set: Set) -> u64 {
     match set {
         Set::Sha2_128s => CKP_SLH_DSA_SHA2_128S,

@@ -9,7 +9,7 @@ use cryptoki_sys::*;
 /// The maximum security strength of any key, in bits.
 const MAX_STRENGTH: u64 = 256;
 
-/// The strength that a size reaches, from a table of (smallest size, strength).
+/// Returns the security strength for a key size, from a table of (minimum size, strength).
 fn look_up(size: u64, table: &[(u64, u64)]) -> u64 {
     table.iter().rev().find(|(from, _)| size >= *from).map_or(0, |(_, bits)| *bits)
 }
@@ -19,7 +19,7 @@ pub(super) fn of_modulus(size: u64) -> u64 {
     look_up(size, &[(1024, 80), (2048, 112), (3072, 128), (7680, 192), (15360, 256)])
 }
 
-/// The strength of a secret key, by its bytes. Not for XTS, whose keys are two in one.
+/// Returns the strength of a secret key of `size` bytes. Does not apply to XTS keys, which consist of two AES keys.
 pub fn of_secret(size: u64) -> u64 {
     (8 * size).min(MAX_STRENGTH)
 }
@@ -29,7 +29,7 @@ pub fn bits(key: &Key) -> u64 {
     of_type_and_size(key.class(), key.key_type(), key.size())
 }
 
-/// The strength of an object that is not a key in use yet.
+/// Like `bits`, but for an `Object` that has not been made into a `Key` yet.
 pub fn of_object(object: &Object) -> u64 {
     of_type_and_size(object.class(), object.key_type(), size(object))
 }
@@ -40,11 +40,11 @@ fn of_type_and_size(class: u64, key_type: Option<u64>, size: u64) -> u64 {
         Some(CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY) => {
             look_up(size, &[(160, 80), (224, 112), (255, 128), (384, 192), (448, 224), (512, 256)])
         }
-        // By the length of the public key.
+        // For the post-quantum types, `size` is the length of the public key in bytes.
         Some(CKK_ML_KEM) => look_up(size, &[(800, 128), (1184, 192), (1568, 256)]),
         Some(CKK_ML_DSA) => look_up(size, &[(1312, 128), (1952, 192), (2592, 256)]),
         Some(CKK_DES3) => 112,
-        // XTS has two keys in one, and only the first hides the data.
+        // An XTS key consists of two AES keys, and only the first encrypts the data, so half of the bits count.
         Some(CKK_AES_XTS) => 4 * size,
         Some(CKK_SLH_DSA) => look_up(size, &[(32, 128), (48, 192), (64, 256)]),
         _ if class == CKO_SECRET_KEY => of_secret(size),

@@ -29,7 +29,7 @@ const UNSUPPORTED_REASONS: [(&str, &str); 9] = [
     ("KRM_SSHKDF_DERIVE", "Kryoptic's own, for SSH's keys"),
 ];
 
-/// The products that have a mechanism, by Strongroom's name for it.
+/// Maps each mechanism name, as Strongroom spells it, to the other products that support the mechanism.
 fn peers() -> BTreeMap<&'static str, Vec<&'static str>> {
     let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (product, lines) in PEERS {
@@ -79,7 +79,8 @@ pub fn sizes(row: &Mechanism) -> String {
     }
 }
 
-/// The switch of `[slot.allow]` that the mechanism needs, and for which use if not for all.
+/// Describes the `[slot.allow]` switch that the mechanism needs, and names the operation if only wrapping or unwrapping
+/// needs it.
 pub fn required_switch(row: &Mechanism) -> String {
     let of_wrap = match (row.wrap_needs, row.unwrap_needs) {
         (Some(switch), Some(_)) => Some((switch, " to wrap and unwrap")),
@@ -98,8 +99,8 @@ fn group<'a, Cells: PartialEq>(rows: &mut Vec<(Vec<&'a str>, Cells)>, name: &'a 
     }
 }
 
-/// Both tables in Markdown: Strongroom's mechanisms, and the ones that only others have. Mechanisms of a family with the same
-/// cells share a row.
+/// Renders two Markdown tables: Strongroom's mechanisms, and the mechanisms that only other products support.
+/// Mechanisms of one family with identical properties share a row.
 pub fn markdown() -> String {
     let mut text =
         String::from("| mechanism | can | key sizes | FIPS-approved | needs |\n|---|---|---|---|---|\n");

@@ -20,8 +20,8 @@ use strongroom_crypto::{Secret, tls12};
 /// Bytes of a master secret, and of RSA's pre-master secret.
 pub const MASTER_SECRET_LENGTH: usize = 48;
 
-/// The mechanisms that a master secret may be used with. HMAC is not one: TLS 1.2 derives keys by HMAC under the master
-/// secret, so a MAC could be such a key.
+/// The mechanisms that a master secret may be used with. HMAC is excluded: TLS 1.2 derives its keys with HMAC under the
+/// master secret, so a caller could compute those keys as MACs.
 pub const MASTER_SECRET_MECHANISMS: &[u64] = &[
     CKM_TLS12_KEY_AND_MAC_DERIVE,
     CKM_TLS12_KEY_SAFE_DERIVE,
@@ -36,7 +36,8 @@ pub fn is_tls_derivation(mechanism: &Mechanism) -> bool {
     mechanism.derive.is_some() && ROWS.iter().any(|row| row.id == mechanism.id)
 }
 
-/// The labels of `finished` messages. Their MACs are public, so no key is derived under these labels.
+/// The PRF labels of TLS Finished messages. Their MACs are sent to the peer, so no key may be derived with these
+/// labels.
 const FINISHED: [&[u8]; 2] = [b"server finished", b"client finished"];
 
 /// Derives a master secret. With `with_version`, appends the protocol version from the RSA pre-master secret, or zeros
@@ -56,7 +57,7 @@ fn derive_master_secret(key: &Key, params: &Params, with_version: bool) -> Resul
     Ok(Secret::from([&output[..], &version].concat()))
 }
 
-/// A secret for another protocol (RFC 5705).
+/// Exports keying material for another protocol (RFC 5705).
 fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let Params::TlsSecret(TlsSecretParams { hash, seed, .. }) = params else {
         return Err(Error::MechanismParamInvalid);

@@ -27,7 +27,7 @@ pub fn find_weakness(object: &Object) -> Option<&'static str> {
     if bit_length(object.bytes(CKA_PRIVATE_EXPONENT)) <= half {
         return Some("its private exponent is small (Wiener)");
     }
-    // FIPS 186-5 A.1.3.
+    // FIPS 186-5 A.1.3 requires |p - q| > 2^(nlen/2 - 100).
     let apart = bit_length(&difference(object.bytes(CKA_PRIME_1), object.bytes(CKA_PRIME_2)));
     (apart + 100 <= half).then_some("its primes are close together (Fermat)")
 }
@@ -101,7 +101,8 @@ mod tests {
             let product = ROCA_PRIMES.iter().fold(1u128, |product, prime| product * u128::from(*prime));
             let mut modulus = (product + 1).to_be_bytes().to_vec();
             modulus.resize(256, 0);
-            // Multiplied by 256^n it would lose the pattern, so the number is moved to the end.
+            // The zero padding must lead rather than trail: trailing zeros would multiply the number and destroy the
+            // ROCA pattern.
             modulus.rotate_right(240);
             object.set(CKA_MODULUS, Value::Bytes(modulus));
         };

@@ -1,5 +1,5 @@
-//! AES-XCBC-MAC (PKCS#11 3.2 §6.13.7; RFC 3566), whole and of 96 bits, under keys of 128 bits as the RFC has it. Plain
-//! CBC-MAC (CKM_AES_MAC) is not here: from the MACs of messages of two lengths, anybody can forge a third.
+//! AES-XCBC-MAC and AES-XCBC-MAC-96 (PKCS#11 3.2 §6.13.7; RFC 3566), with 128-bit keys as the RFC specifies. Plain
+//! CBC-MAC (CKM_AES_MAC) is not supported, because it can be forged when messages vary in length.
 
 use super::operation::MacVerify;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};

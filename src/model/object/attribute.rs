@@ -1,13 +1,13 @@
-//! Attribute types, their shapes, and values that own their bytes.
+//! Attribute types, the data type of each, and owned attribute values.
 //!
-//! To add an attribute: a row in the table below, and rows in `rules/rows.rs` for the classes that have it.
+//! To add an attribute, add a row to the table below, and rows in `rules/rows.rs` for the classes that have it.
 
 use super::Template;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-/// CK_ATTRIBUTE_TYPE, widened.
+/// A CK_ATTRIBUTE_TYPE, as a 64-bit number on every platform.
 pub type AttributeType = u64;
 
 /// The data type of an attribute's value.
@@ -67,7 +67,7 @@ pub const CKA_STRONGROOM_GIVEN_BY: AttributeType = CKA_VENDOR_DEFINED as Attribu
 
 macro_rules! attributes {
     (Bool: $($flag:ident),+; $($shape:ident: $($name:ident),+;)*) => {
-        /// Every known attribute: type, name, shape.
+        /// Every known attribute, as (attribute type, name, data type).
         pub const KNOWN_ATTRIBUTES: &[(AttributeType, &str, AttributeShape)] =
             &[$(($flag, stringify!($flag), AttributeShape::Bool),)+ $($(($name, stringify!($name), AttributeShape::$shape),)+)*];
 
@@ -98,7 +98,7 @@ macro_rules! attributes {
 }
 
 attributes! {
-    // In the order of their numbers.
+    // Keep the boolean attributes sorted by their numeric attribute type.
     Bool: CKA_TOKEN, CKA_PRIVATE, CKA_TRUSTED, CKA_SENSITIVE, CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN,
         CKA_SIGN_RECOVER, CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DERIVE, CKA_EXTRACTABLE, CKA_LOCAL,
         CKA_NEVER_EXTRACTABLE, CKA_ALWAYS_SENSITIVE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE,
@@ -127,7 +127,7 @@ attributes! {
         CKA_DECAPSULATE_TEMPLATE;
 }
 
-/// The shape of an attribute; `None` if it is unknown.
+/// Returns the data type of an attribute's value, or `None` for an unknown attribute.
 pub fn shape(kind: AttributeType) -> Option<AttributeShape> {
     row(kind).map(|(_, shape)| shape)
 }

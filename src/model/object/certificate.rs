@@ -51,7 +51,8 @@ impl CertificateStatus {
         })
     }
 
-    /// What is appended to the label of a certificate that is stored beside a valid one.
+    /// Returns the suffix for the label of an expired or not yet valid certificate that is stored alongside a valid
+    /// one.
     pub fn label_suffix(self) -> &'static str {
         match self {
             CertificateStatus::NotYetValid => ".upcoming",
@@ -69,9 +70,10 @@ pub fn without_period_suffix(label: &str) -> &str {
     suffixes.find_map(|suffix| label.strip_suffix(suffix)).unwrap_or(label)
 }
 
-/// A moment in the form of [`validity`], which sorts as text.
+/// Formats a time as YYYYMMDDHHMMSSZ, like [`validity`], so that times can be compared as strings.
 pub fn timestamp(at: SystemTime) -> Vec<u8> {
-    // RFC 3339 has no year after 9999, and `humantime` none before 1970.
+    // Clamp the time, because RFC 3339 cannot represent years after 9999, and `humantime` cannot format years before
+    // 1970.
     let last = UNIX_EPOCH + std::time::Duration::from_secs(253_402_300_799);
     let text = humantime::format_rfc3339_seconds(at.clamp(UNIX_EPOCH, last)).to_string();
     text.bytes().filter(|byte| byte.is_ascii_digit() || *byte == b'Z').collect()

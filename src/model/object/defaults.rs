@@ -1,12 +1,12 @@
-//! The defaults of other tokens, for attributes that a template leaves out. They apply to slots whose configuration
-//! names such a token.
+//! Attribute defaults that emulate other tokens (AWS CloudHSM and SoftHSM2). They apply to attributes that a template
+//! omits, on slots that are configured to emulate such a token.
 //!
-//! CloudHSM's values are those of its user guide. SoftHSM2's are those that version 2.6.1 returns
-//! (`pkcs11-tests/tests/defaults.rs` asks it). Key types that the other token does not have are not listed here,
-//! and keep the defaults of `rules/rows.rs`. `token/policy/defaults/page.rs` writes the tables in the pages about
-//! these tokens from this file.
+//! CloudHSM's values come from its user guide. SoftHSM2's are those that version 2.6.1 returns, which
+//! `pkcs11-tests/tests/defaults.rs` checks. Key types that the other token lacks are not listed here, and keep the
+//! defaults of `rules/rows.rs`. `token/policy/defaults/tests.rs` checks the tables in the guides for these tokens
+//! against this file.
 //!
-//! To add a token: its name in `config::Defaults`, and its rows.
+//! To emulate another token, add its name to `config::Defaults` and its rows here.
 
 use super::AttributeType;
 use crate::config::Defaults;
@@ -24,7 +24,7 @@ enum Creation {
 
 struct Row {
     class: u64,
-    /// Empty if the class is not one of keys.
+    /// The key types that the row applies to. Empty if the class is not a key class.
     key_types: &'static [u64],
     creation: Creation,
     defaults: &'static [(AttributeType, bool)],
@@ -157,9 +157,9 @@ pub fn has_default(token: Defaults, default: (AttributeType, bool)) -> bool {
     rows(token).iter().any(|row| row.defaults.contains(&default))
 }
 
-/// The defaults of that token for a new object of a class and key type. `generated`: it is made by C_GenerateKey or
-/// C_GenerateKeyPair. The attributes that protect a key come first, then its uses, with those that programs need
-/// most at the front.
+/// Returns the emulated token's defaults for a new object of a class and key type. `generated` is true for
+/// C_GenerateKey and C_GenerateKeyPair. Protection attributes come first, followed by the usages, with the most
+/// commonly needed usage first.
 pub fn for_object(
     token: Defaults,
     class: u64,

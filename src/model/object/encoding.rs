@@ -1,15 +1,15 @@
-//! The stored form of an object: count (u32), then for each attribute its type (u64), the shape
-//! (u8), a length (u32) and the bytes; all little-endian, independent of the size of CK_ULONG.
+//! The storage encoding of an object: an attribute count (u32), then for each attribute its type (u64), a value tag
+//! (u8), a length (u32) and the value's bytes. All integers are little-endian, and independent of the size of CK_ULONG.
 //!
-//! | shape | value |
+//! | tag | value |
 //! |---|---|
-//! | 1, 2 | true or false as one byte; a number u64 |
+//! | 1, 2 | a boolean as one byte; a number as u64 |
 //! | 3, 4 | bytes; secret bytes |
-//! | 5 | a date: 8 digits, or nothing |
-//! | 6 | mechanisms, each u64 |
-//! | 7 | attributes in this same form. A list of other things has its entries numbered from 0 |
+//! | 5 | a date: 8 digits, or empty |
+//! | 6 | mechanisms, each a u64 |
+//! | 7 | nested attributes in this same encoding. Other lists use the index, from 0, as the attribute type |
 //!
-//! CKA_UNIQUE_ID is the record's id. In a public object, CKA_STRONGROOM_OWNER is the id of the user who made it.
+//! CKA_UNIQUE_ID is the record's ID. In a public object, CKA_STRONGROOM_OWNER is the ID of the user who created it.
 
 use super::{AttributeType, Object, Template, Value};
 use strongroom_base::error::{Error, Result};

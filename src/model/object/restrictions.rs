@@ -36,9 +36,9 @@ const ALL: RawId = [0; 16];
 /// Which value of an attribute is more restrictive. Dates compare as digit strings, and an empty date means no limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stricter {
-    /// True, or the later day.
+    /// The greater value is stricter: true for a flag, or the later date.
     Greater,
-    /// False, or the earlier day.
+    /// The lesser value is stricter: false for a flag, or the earlier date.
     Less,
 }
 
@@ -46,7 +46,7 @@ enum Stricter {
 struct Rule {
     kind: AttributeType,
     stricter: Stricter,
-    /// No owner can lift it.
+    /// Whether the restriction is irreversible, so that not even the owner can lift it.
     is_permanent: bool,
 }
 
@@ -108,9 +108,9 @@ pub fn copy_stricter(from: &Object, to: &mut Object) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Subject {
     kind: AttributeType,
-    /// With CKA_STRONGROOM_SHARED_WITH: the user who may use the key, or may not.
+    /// For CKA_STRONGROOM_SHARED_WITH, the user whose access is granted or revoked. Otherwise `ALL`.
     user: RawId,
-    /// [`ALL`], or the id of the one version that is meant.
+    /// The ID of the key version that the statement applies to, or [`ALL`].
     version: RawId,
 }
 
@@ -155,7 +155,7 @@ pub struct StatementAuthor {
 /// All restriction statements for one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restrictions {
-    /// Sorted.
+    /// The statements, kept in sorted order.
     statements: Vec<Statement>,
     /// The version vector: the highest statement number seen from each author.
     version_vector: BTreeMap<RawId, u64>,
@@ -240,8 +240,8 @@ impl Restrictions {
         }
     }
 
-    /// An owner changed attributes of a key. `version`: `None` for all versions, or the id of the one that was meant.
-    /// The caller writes the changes to those versions, too.
+    /// Records an owner's changes to a key's restrictions. `version` is the ID of the affected key version, or `None`
+    /// for all versions. The caller must also write the changes to the attributes of those versions.
     pub fn change(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
         for (kind, value) in changes.iter().filter(|(kind, _)| is_restriction(*kind)) {
             self.set_value(writer, (*kind, ALL), version, &value.to_c());
@@ -263,7 +263,7 @@ impl Restrictions {
         self.in_force(Stricter::Less, subject) == Some(&[0])
     }
 
-    /// A pending version became active. The version before it has a grace period.
+    /// Records that a pending key version became active. The previous version enters its grace period.
     pub fn finish_rotation(&mut self, writer: StatementAuthor, active: ActiveVersion) {
         self.set_active_record(
             writer,
@@ -292,7 +292,8 @@ impl Restrictions {
         self.active_record().map(|active_record| active_record.version)
     }
 
-    /// Forgets the active version, so that only the versions' own records say which are retired.
+    /// Removes the statement that names the active version. Afterwards, only each version's own attributes say whether
+    /// it is retired.
     pub fn clear_active_version(&mut self) {
         self.statements.retain(|one| one.subject.kind != CKA_STRONGROOM_VERSION);
     }

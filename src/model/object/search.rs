@@ -32,8 +32,8 @@ const INDEXED: &[AttributeType] = &[
 fn canonical_point(bytes: &[u8]) -> Cow<'_, [u8]> {
     let mut reader = Reader::new(bytes);
     let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
-    // A bare uncompressed point begins with 4, the tag of an OCTET STRING, and its second byte may look like a
-    // length.
+    // A leading tag is not enough to recognise DER: a raw uncompressed point also begins with 4, the OCTET STRING tag,
+    // and its second byte may look like a length. So the point length is checked too.
     let is_point = |length: usize| {
         Edwards::ALL.iter().any(|curve| curve.length() == length)
             || Montgomery::ALL.iter().any(|curve| curve.length() == length)
@@ -59,12 +59,13 @@ fn term(kind: AttributeType, value: &Value) -> Option<SearchTerm> {
     }
 }
 
-/// The terms under which an object is found.
+/// Returns the search terms under which an object is indexed.
 pub fn terms(object: &Object) -> Vec<SearchTerm> {
     INDEXED.iter().filter_map(|kind| term(*kind, object.get(*kind)?)).collect()
 }
 
-/// The terms of a search template, the most selective first. They only narrow the search down; [`matches`] decides.
+/// Returns the search terms of a template, the most selective first. The terms only select candidates; [`matches`]
+/// makes the final decision.
 pub fn query(template: &Template) -> Vec<SearchTerm> {
     let given = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);
     INDEXED.iter().filter_map(|kind| given(kind).and_then(|(kind, value)| term(*kind, value))).collect()

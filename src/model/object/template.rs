@@ -125,9 +125,9 @@ fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> R
     Ok(())
 }
 
-/// Defaults CKA_PRIVATE to false for a session key when nobody is logged in, since it could not be private. The
-/// standard leaves this default to the token, and OpenSSL's provider imports keys this way to derive from them.
-/// Generated keys still need a login, because the program may simply have forgotten to log in.
+/// Defaults CKA_PRIVATE to false for a session key when nobody is logged in, because a private object cannot be created
+/// without a login. PKCS#11 leaves this default to the token, and OpenSSL's provider relies on it to import base keys
+/// for derivation. Generating a key still needs a login, because the program may simply have forgotten to log in.
 fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
     let said = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
     if caller == CallerRole::Public && origin != Origin::Generated && !object.is_token() && !said {
@@ -181,10 +181,10 @@ impl ObjectBuilder {
         Ok(builder)
     }
 
-    /// `class` and `key_type` are what the mechanism makes. The template may repeat them but not contradict them
-    /// (`TemplateInconsistent`). For `Created` both are `None`, and the template names them. Errors:
-    /// `TemplateIncomplete`, `TemplateInconsistent`, `AttributeReadOnly`, `AttributeTypeInvalid`,
-    /// `AttributeValueInvalid`.
+    /// Validates a template and fills in its defaults. `class` and `key_type` are those that the mechanism produces.
+    /// The template may repeat them but not contradict them (`TemplateInconsistent`). For `Origin::Created` both are
+    /// `None`, and the template specifies them. Errors: `TemplateIncomplete`, `TemplateInconsistent`,
+    /// `AttributeReadOnly`, `AttributeTypeInvalid`, `AttributeValueInvalid`.
     fn validate(
         (origin, class, key_type, caller): CreationContext,
         template: Template,
@@ -248,7 +248,8 @@ impl ObjectBuilder {
             return Ok(());
         }
         validity::check(object)?;
-        // CKA_ALWAYS_AUTHENTICATE requires the user's PIN at each use, but a public object has no such user.
+        // CKA_ALWAYS_AUTHENTICATE asks for the user's PIN at each use, so it is valid only for private objects, which
+        // need a login.
         if object.flag(CKA_ALWAYS_AUTHENTICATE) && !object.is_private() {
             return Err(Error::TemplateInconsistent);
         }
@@ -273,9 +274,10 @@ impl ObjectBuilder {
         &self.object
     }
 
-    /// Adds key material and what follows from it (CKA_MODULUS, CKA_VALUE, CKA_EC_POINT,
-    /// CKA_KEY_GEN_MECHANISM, …). `AttributeValueInvalid` if a value from the caller contradicts it. Only the
-    /// material of an imported key may differ, because it is put in normal form.
+    /// Adds the key material and the attributes computed from it (CKA_MODULUS, CKA_VALUE, CKA_EC_POINT,
+    /// CKA_KEY_GEN_MECHANISM, …), and returns the finished object. Returns `AttributeValueInvalid` if the caller's
+    /// template contradicts one of these values. For an imported key the material may differ from the template, because
+    /// importing normalises its encoding.
     pub fn complete(mut self, material: impl IntoIterator<Item = (AttributeType, Value)>) -> Result<Object> {
         for (kind, value) in material {
             let given = self.object.get(kind);
@@ -308,7 +310,8 @@ fn check_change(
     to: &Value,
     caller: CallerRole,
 ) -> Result<()> {
-    // Refused before any comparison, so that nobody can find out a hidden value by guessing.
+    // Reject changes to key material before comparing values. Otherwise the result would tell a caller whether a guess
+    // of the secret value was right.
     if rule.has(rules::HIDDEN) {
         return Err(Error::AttributeReadOnly);
     }
@@ -321,7 +324,8 @@ fn check_change(
         || rule.has(rules::STAYS_FALSE) && *to == Value::Bool(false);
     let back = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
     let erased = rule.has(rules::ERASABLE) && to.bytes().is_some_and(<[u8]>::is_empty);
-    // An officer's trust covers only the usages that the key had at the time. A retired key can gain no usages at all.
+    // An officer marks a key as trusted for the usages that it has then, so only an officer may add a usage to a
+    // trusted key. Nobody may add a usage to a retired key.
     let new_use = rule.has(rules::USAGE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
     // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may only be stored elsewhere or be more
@@ -330,7 +334,7 @@ fn check_change(
         is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::ERASABLE) && !one_way;
     let officers = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
     let longer = rule.kind == CKA_END_DATE && !version::can_set_end_date(object, to);
-    // A copy must not escape the auditing of the original.
+    // Copying a key must not turn off the auditing of its use.
     let escapes_audit = rule.kind == CKA_STRONGROOM_AUDIT_USE
         && how == rules::MODIFIABLE_ON_COPY
         && *to == Value::Bool(false);
@@ -368,9 +372,9 @@ fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRol
     Ok(result)
 }
 
-/// The object after C_SetAttributeValue: all changes or none. `ActionProhibited` if it may not be modified (only an
-/// officer may modify a trusted certificate). `AttributeReadOnly` for an attribute that never changes, or only in
-/// the other direction.
+/// Returns the object as modified by C_SetAttributeValue, applying either all changes or none. Returns
+/// `ActionProhibited` if the object may not be modified (only an officer may modify a trusted certificate). Returns
+/// `AttributeReadOnly` for a read-only attribute, or for an attempt to revert a one-way attribute.
 pub fn modify(object: &Object, changes: Template, caller: CallerRole) -> Result<Object> {
     if is_read_only(object, caller) {
         return Err(Error::ActionProhibited);

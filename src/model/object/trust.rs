@@ -25,7 +25,7 @@ const DISTRUST: u64 = CKT_NOT_TRUSTED as u64;
 /// The greatest CK_TRUST.
 const MAX_TRUST_VALUE: u64 = CKT_TRUST_MUST_VERIFY_TRUST as u64;
 
-/// Sets CKA_PRIVATE if the template leaves it out.
+/// Defaults CKA_PRIVATE to true for a trust object that a non-officer stores on the token.
 pub fn fill(object: &mut Object, caller: CallerRole) {
     if object.get(CKA_PRIVATE).is_none() && object.is_token() && caller != CallerRole::Officer {
         object.set(CKA_PRIVATE, Value::Bool(true));

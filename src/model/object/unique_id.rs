@@ -37,7 +37,7 @@ impl Object {
         self.id_in_memory
     }
 
-    /// The text; empty for an object that has no id yet.
+    /// Returns CKA_UNIQUE_ID as text, or an empty value if the object has no ID yet.
     pub fn unique_id(&self) -> Cow<'_, [u8]> {
         match (self.get(CKA_UNIQUE_ID), &self.id_in_memory) {
             (None, Some(id)) => Cow::Owned(text(id).to_vec()),

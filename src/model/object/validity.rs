@@ -19,7 +19,7 @@ pub struct Validity {
     until: Day,
 }
 
-/// The uses that continue after the last day.
+/// The usages that remain allowed after a key's end date.
 const RECIPIENT_USAGES: [AttributeType; 5] =
     [CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DECRYPT, CKA_UNWRAP, CKA_DECAPSULATE];
 

@@ -16,9 +16,9 @@ use super::{Object, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 
-/// The usages that a retired version loses: those that protect new data. CKA_DERIVE stays for private and secret keys,
-/// because ECDH needs it to decrypt old data, and data keys are derived from a master key with it. It cannot be limited
-/// to such uses, and a removed usage can never be restored.
+/// The usages that a retired version loses: those that protect new data. CKA_DERIVE is not among them, because
+/// decrypting old data may need it, for ECDH or to derive a data key from a master key. Derivation cannot be limited to
+/// those cases, and a removed usage can never be restored.
 const ORIGINATOR_USAGES: [AttributeType; 5] =
     [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
@@ -58,7 +58,7 @@ pub fn without_past_end(object: &Object, today: [u8; 8]) -> Object {
     object
 }
 
-/// Whether a key's end date may be set to `date`. That of a retired version can only move earlier.
+/// Whether a key's end date may be set to `date`. The end date of a retired version can only be moved earlier.
 pub fn can_set_end_date(object: &Object, date: &Value) -> bool {
     let last = end_date(object).filter(|_| is_retired(object));
     last.is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))
@@ -84,7 +84,8 @@ pub fn retire(object: &Object) -> Object {
             old.set(usage, Value::Bool(false));
         }
     }
-    // The keys that it wrapped are still secret, so from now on only a trusted key may wrap it.
+    // A retired wrapping key still protects the keys that were wrapped with it. From now on, it may itself be wrapped
+    // only by a trusted key.
     if object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP) && object.flag(CKA_SENSITIVE) {
         old.set(CKA_WRAP_WITH_TRUSTED, Value::Bool(true));
     }
@@ -96,8 +97,9 @@ pub fn retire(object: &Object) -> Object {
     old
 }
 
-/// Like [`retire`], for a rotation without a pending period. A secret key keeps its CKA_ID: programs store that beside
-/// their ciphertext, and without authentication another key would silently decrypt it to the wrong plaintext.
+/// Like [`retire`], for a rotation without a pending period. A secret key keeps its CKA_ID, because programs store the
+/// ID beside their ciphertext. If the ID moved to the new version, an unauthenticated cipher mode would silently
+/// decrypt old data to the wrong plaintext.
 pub fn retire_immediately(object: &Object) -> Object {
     let mut old = retire(object);
     if object.class() == CKO_SECRET_KEY {
@@ -155,7 +157,8 @@ pub fn inherit_id(object: &mut Object, replaced: &Object) {
     }
 }
 
-/// Returns the key as it is while its next version is pending: only the series is added, which links the two.
+/// Returns a copy of the key with CKA_STRONGROOM_SERIES set, which links the key to its pending next version. Nothing
+/// else changes.
 pub fn with_series(object: &Object) -> Object {
     let mut old = object.clone();
     old.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(object)));

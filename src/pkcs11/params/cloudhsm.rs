@@ -25,11 +25,11 @@ struct LengthFormat {
     ulWidthInBits: CK_ULONG,
 }
 
-/// These fields come in the caller's order.
+/// Data parameter types that the KDF concatenates in the order in which the caller lists them.
 const ITERATION_VARIABLE: CK_ULONG = 1;
 const DKM_LENGTH: CK_ULONG = 2;
 const BYTE_ARRAY: CK_ULONG = 3;
-/// These fields come in any order, each exactly once.
+/// Data parameter types that the caller may list in any order. Each must occur exactly once.
 const COUNTER_FORMAT: CK_ULONG = 4;
 const PRF_LABEL: CK_ULONG = 5;
 const PRF_CONTEXT: CK_ULONG = 6;

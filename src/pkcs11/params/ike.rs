@@ -15,7 +15,8 @@ fn generic_secret_template() -> Template {
     vec![(CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET))]
 }
 
-/// Returns the template of a key for the pseudo-random function itself. Only one key type fits it.
+/// Returns the default template for a derived key that will itself key the PRF `id`. Its key type is the one specific
+/// to that PRF.
 fn prf_key_template(id: CK_MECHANISM_TYPE) -> Result<Template> {
     let types = mechanism::find(id)?.keys;
     let own = types.iter().find(|kind| **kind != CKK_GENERIC_SECRET).ok_or(Error::MechanismParamInvalid)?;

@@ -171,9 +171,9 @@ const PBKDF2_PRFS: &[(CK_PKCS5_PBKD2_PSEUDO_RANDOM_FUNCTION_TYPE, Hash)] = &[
     (CKP_PKCS5_PBKD2_HMAC_SHA512_256, Hash::Sha512_256),
 ];
 
-/// Reads the newer structure, or the older one of the same size. The older one has a pointer to the password's
-/// length where the newer one has the length itself. No password is as long as the lowest address that a system
-/// maps, so the number shows which it is.
+/// Reads CK_PKCS5_PBKD2_PARAMS2, or the older CK_PKCS5_PBKD2_PARAMS, which has the same size. The older structure has a
+/// pointer to the password length where the newer one has the length itself. A value below the lowest mappable address
+/// is taken as a length, and any other value as a pointer.
 pub unsafe fn pbkdf2(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
     const LOWEST_ADDRESS: CK_ULONG = 1 << 16;
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
@@ -186,7 +186,7 @@ pub unsafe fn pbkdf2(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
         }
         let length = match input.ulPasswordLen {
             length if length < LOWEST_ADDRESS => length,
-            // The older structure, or a length that no password has.
+            // The value is too large for a password length, so treat it as the length pointer of the older structure.
             pointer => {
                 read_if_mapped(pointer as *const CK_ULONG).map_err(|_| Error::MechanismParamInvalid)?
             }

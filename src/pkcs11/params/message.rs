@@ -185,7 +185,7 @@ pub unsafe fn read_wrap_params(
         if fixed_bits.is_some() {
             declare_in_out(nonce_pointer, nonce.len());
         }
-        // The length is that of the key, so the parameter does not give it.
+        // The data to encrypt is the wrapped key, whose length the caller does not specify, so `data_length` is 0.
         let message = MessageParams { shape, nonce, fixed_bits, tag: vec![0; tag_bits / 8], data_length: 0 };
         Ok(Some((row, message, aad)))
     }

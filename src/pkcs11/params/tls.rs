@@ -118,7 +118,7 @@ unsafe fn keys(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: bool) -> Result<Para
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let out = read(input.pReturnedKeyMaterial).map_err(|_| Error::MechanismParamInvalid)?;
-        // The four handles come first, and then the pointers to the vectors.
+        // The output structure starts with four key handles, followed by the two IV pointers.
         declare_in_out(input.pReturnedKeyMaterial, 4 * size_of::<CK_OBJECT_HANDLE>());
         declare_output(out.pIVClient, vector);
         declare_output(out.pIVServer, vector);

@@ -16,7 +16,7 @@ fn sp800_38a_examples() {
     for (id, params, expected) in [
         (CKM_AES_ECB, Params::None, "3ad77bb40d7a3660a89ecaf32466ef97f5d3d58503b9699de785895a96fdbaaf"),
         (CKM_AES_CBC, iv(), "7649abac8119b246cee98e9b12e9197d5086cb9b507219ee95db113a917678b2"),
-        // F.3.1 has only 16 bits of data.
+        // The CFB1 example in SP 800-38A, F.3.1, has only 16 bits of data.
         (CKM_AES_CFB1, iv(), "68b3"),
         (
             CKM_AES_CTR,
@@ -176,7 +176,7 @@ fn invalid_wrapped_keys_are_rejected() {
             Some(Error::EncryptedDataLenRange),
         );
     }
-    // Plaintext that is too short, or no multiple of 8 bytes, is filled up with zeros.
+    // Plaintext that is too short, or not a multiple of 8 bytes, is padded with zeros.
     for (length, filled) in [(8, 16), (17, 24)] {
         let plain = seeded_bytes(length, 1);
         let wrapped = row.wrap.unwrap()(&kek, Params::None, &plain).unwrap();
@@ -200,7 +200,8 @@ fn aes_keys_are_16_24_or_32_bytes() {
     }
 }
 
-/// RFC 3962, appendix B. Kerberos puts the last block before the shortened one, even if no block is shortened.
+/// Checks the vectors of RFC 3962, appendix B. They need reordering, because Kerberos always swaps the last two blocks,
+/// even if the last one is complete.
 #[test]
 fn ciphertext_stealing_of_rfc3962() {
     let key = aes_key(b"chicken teriyaki");
@@ -274,7 +275,7 @@ fn pkcs7_key_wrap_equals_plain_wrap_of_padded_key() {
         assert_eq!(encrypt(CKM_AES_KEY_WRAP_PKCS7, &key, Params::None, &plain).unwrap(), sealed);
         assert_eq!(decrypt(CKM_AES_KEY_WRAP_PKCS7, &key, Params::None, &sealed).unwrap(), plain);
     }
-    // Padding of nine bytes, of none, with one byte unlike the others, and longer than the data.
+    // Invalid padding: a count of nine, a count of zero, inconsistent bytes, and a count longer than the data.
     for wrong in [[9; 16], [0; 16], std::array::from_fn(|n| if n == 15 { 2 } else { 1 }), [17; 16]] {
         let sealed = encrypt(CKM_AES_KEY_WRAP, &key, Params::None, &wrong).unwrap();
         let opened = decrypt(CKM_AES_KEY_WRAP_PKCS7, &key, Params::None, &sealed);

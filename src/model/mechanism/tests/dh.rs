@@ -29,7 +29,7 @@ fn both_parties_derive_the_same_secret() {
         let secret = agree(&ours, their_public.value(), None).unwrap();
         assert_eq!(secret.len(), prime.len());
         assert_eq!(agree(&theirs, our_public.value(), None), Ok(secret.clone()));
-        // A shorter key loses its leading bytes.
+        // A shorter key is the secret without its leading bytes.
         assert_eq!(agree(&theirs, our_public.value(), Some(32)).unwrap()[..], secret[secret.len() - 32..]);
         let long = agree(&theirs, our_public.value(), Some(prime.len() + 1));
         assert_eq!(long.err(), Some(Error::KeySizeRange));

@@ -52,7 +52,7 @@ fn invalid_peer_points_are_rejected() {
     let (other, _) = ec_pair(Curve::Secp256k1);
     let (longer, _) = ec_pair(Curve::P384);
     let (other, longer) = (octets(&other), octets(&longer));
-    // X9.62's hybrid form, which has the sign of y beside y itself.
+    // The hybrid point encoding of X9.62, which contains both y and its parity.
     let hybrid = [&[6 + (point[64] & 1)], &point[1..]].concat();
     for bad in [&off_curve[..], &point[1..], &point[..64], &[], &[0], &other, &longer, &hybrid] {
         let refused = agree(&private, ecdh(None, b"", bad), None);
@@ -254,7 +254,7 @@ fn ed448_context_and_ed448ph_match_rfc8032() {
     }
 }
 
-/// Anybody can make signatures that a key of small order verifies: (0, 1), (0, -1) and (1, 0) of Ed448.
+/// Anyone can forge signatures for a public key of small order. The Ed448 points tested are (0, 1), (0, -1) and (1, 0).
 #[test]
 fn ed448_keys_of_small_order_are_refused() {
     let curve = (CKA_EC_PARAMS, strongroom_crypto::Edwards::Ed448.oid_der());

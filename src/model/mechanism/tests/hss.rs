@@ -26,7 +26,8 @@ fn verifies_rfc_8554_signatures() {
             |message: &[u8], signature: &[u8]| verify(CKM_HSS, &key, Params::None, message, signature);
         assert_eq!(check(message, signature), Ok(()));
         assert_eq!(check(&message[1..], signature), Err(Error::SignatureInvalid));
-        // Levels, leaf, type, randomness, chains, path of the upper tree; the lower tree's key; its signature.
+        // Corrupt one byte in each part of the signature: the level count; the upper tree's leaf index, type,
+        // randomiser, hash chains and authentication path; the lower tree's public key; and the lower tree's signature.
         for position in [3, 7, 11, 12, 500, 1300, 1400, 1500, signature.len() - 1] {
             let mut changed = signature.clone();
             changed[position] ^= 1;

@@ -63,7 +63,7 @@ fn rsa_primes_may_come_in_either_order() {
         (CKA_COEFFICIENT, &[]),
     ];
     assert_signs(&import_rsa(&swapped).unwrap());
-    // The coefficient belongs to the other order of the primes.
+    // With the primes swapped, the original CRT coefficient is wrong, so the import fails.
     assert_eq!(import_rsa(&swapped[..4]).err(), Some(Error::AttributeValueInvalid));
 }
 

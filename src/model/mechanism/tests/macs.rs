@@ -90,7 +90,8 @@ const KNOWN_ANSWERS: &[(u64, u64, u64, &str, &str)] = &[
         "5a4bfeab6166427c7a3647b747292b8384537cdb89afb3bf5665e4c5e709350b
          287baec921fd7ca0ee7a0c31d022a95e1fc92ba9d77df883960275beb4e62024",
     ),
-    // By Python's hashlib, which has the reference implementation (RFC 7693, appendix A, has the first of 512).
+    // The BLAKE2b values were computed with Python's hashlib, which uses the reference implementation. The BLAKE2b-512
+    // digest is also in RFC 7693, appendix A.
     (
         CKM_BLAKE2B_160,
         CKM_BLAKE2B_160_HMAC,

@@ -5,7 +5,7 @@ use super::sample_params::params_for;
 use super::*;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
-/// A parameter of the row's shape.
+/// Returns valid sample parameters for a mechanism.
 fn params(row: &Mechanism) -> Params {
     params_for(row, 0)
 }
@@ -50,7 +50,7 @@ fn lengths(row: &Mechanism) -> &'static [usize] {
         CKM_AES_KEY_WRAP_KWP | CKM_AES_KEY_WRAP_PAD => &[1, 8, 20, 64],
         CKM_RSA_PKCS_PSS | CKM_HASH_ML_DSA | CKM_HASH_SLH_DSA => &[32],
         _ if row.name == "CKM_STRONGROOM_ML_DSA_MU" => &[64],
-        // Slow without optimisation.
+        // Test only one length, because SLH-DSA is slow in unoptimised builds.
         _ if row.keys == [CKK_SLH_DSA] => &[300],
         CKM_RSA_AES_KEY_WRAP
         | CKM_ECDH_AES_KEY_WRAP
@@ -58,7 +58,7 @@ fn lengths(row: &Mechanism) -> &'static [usize] {
         | CKM_ECDH_X_AES_KEY_WRAP => &[1, 32, 1217],
         CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP => &[0, 1, 100],
         CKM_RSA_X_509 => &[1, 200, 255],
-        // There are many curves.
+        // Test fewer lengths, because each one runs on every curve.
         _ if row.keys == [CKK_EC] => &[0, 17, 300],
         _ => &[0, 1, 15, 16, 17, 64, 300],
     }
@@ -68,7 +68,7 @@ fn lengths(row: &Mechanism) -> &'static [usize] {
 fn is_deterministic(row: &Mechanism, direction: Direction) -> bool {
     let random_cipher = matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP) && row.cipher.is_some();
     let random_signature = row.keys == [CKK_EC] || row.params == ParamShape::Pss;
-    // The token makes the IV.
+    // This mechanism generates a random IV itself.
     let random_cipher = random_cipher || row.name == "CKM_CLOUDHSM_AES_GCM";
     !(random_signature || random_cipher && direction == Direction::Encrypt)
 }
@@ -268,7 +268,7 @@ fn swapped_public_and_private_keys_are_rejected() {
 fn generated_secrets_are_random_and_have_the_requested_length() {
     for row in all() {
         let Some(generate) = row.generate else { continue };
-        // Its keys have one length, and the template gives none.
+        // Triple DES keys have a fixed length, which the template does not specify.
         if row.id == CKM_DES3_KEY_GEN {
             continue;
         }
@@ -284,7 +284,7 @@ fn generated_secrets_are_random_and_have_the_requested_length() {
         let value = || Value::Secret(generate(params(row), &template).unwrap());
         let made = || key_with_material(template.clone(), vec![(CKA_VALUE, value())]);
         assert_eq!((made().value().len(), made().size()), (32, 32), "{}", row.name);
-        // The same password gives the same key.
+        // Only PBKDF2 is deterministic: the same password gives the same key.
         assert_eq!(made().value() == made().value(), row.id == CKM_PKCS5_PBKD2, "{}", row.name);
     }
 }

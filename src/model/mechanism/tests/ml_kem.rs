@@ -44,7 +44,8 @@ fn wycheproof() {
                 let what = format!("{name:?} {}", test.tc_id);
                 let good = test.result == TestResult::Valid;
                 if group.test_type == TestGroupTypeId::MlKemEncaps {
-                    // The token makes the randomness here; `crypto/vectors.rs` tests encapsulation with a given one.
+                    // The token generates its own randomness, so only the key import is checked here.
+                    // `crypto/vectors.rs` tests encapsulation with fixed randomness.
                     let key = import(CKO_PUBLIC_KEY, set, &[(CKA_VALUE, test.encaps_key.as_ref().unwrap())]);
                     assert_eq!(key.is_ok(), good, "{what}");
                     public_keys += 1;
@@ -116,7 +117,8 @@ fn imports_are_checked() {
         assert_eq!(private_key(&[(CKA_VALUE, &value[1..])]).err(), bad);
         let other = pair(number).1;
         assert_eq!(private_key(&[(CKA_SEED, &seed), (CKA_VALUE, other.value())]).err(), bad);
-        // One byte in each part: the secret vector, the public key, its hash. (The rejection value may be anything.)
+        // Corrupt one byte in each part of the private key: the secret vector, the public key, and the public key's
+        // hash. The implicit rejection value is skipped, because any value is valid.
         let length = set.private_length();
         for at in [5, length - 96 - 32, length - 64, length - 33] {
             let mut wrong = value.clone();

@@ -87,7 +87,7 @@ fn aes_key(value: &[u8]) -> Arc<Key> {
     secret_key(CKK_AES, value)
 }
 
-/// (public, private), made by the row.
+/// Generates a key pair with the mechanism `id`, and returns (public, private).
 fn generate_pair(id: u64, template: Object) -> Result<(Arc<Key>, Arc<Key>)> {
     let row = find(id)?;
     let nothing = object(CKO_PRIVATE_KEY, row.keys[0], &[]);

@@ -53,7 +53,7 @@ fn prehashed_input_gives_the_same_signature() {
         assert_eq!(verify(CKM_HASH_SLH_DSA, &public, given(), &digest, &whole), Ok(()));
         let short = sign(CKM_HASH_SLH_DSA, &private, given(), &digest[1..]);
         assert_eq!(short.err(), Some(Error::DataLenRange));
-        // The signature does not hold for the message itself in the pure form.
+        // A pre-hash signature must not verify as a pure signature of the same message.
         let pure = verify(CKM_SLH_DSA, &public, context(b"c", true, None), b"message", &whole);
         assert_eq!(pure, Err(Error::SignatureInvalid));
     }

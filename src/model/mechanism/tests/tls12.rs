@@ -55,7 +55,7 @@ fn only_a_valid_protocol_version_is_returned() {
     }
 }
 
-/// A `finished` MAC is public, so its label must not be usable to derive a key.
+/// The MAC in a Finished message is public, so deriving a key with a Finished label would reveal that key.
 #[test]
 fn finished_labels_cannot_derive_keys() {
     let (key, row) = (secret_key(CKK_GENERIC_SECRET, &hex(MASTER)), find(CKM_TLS_KDF).unwrap());

@@ -13,13 +13,14 @@ fn curve(curve: EllipticCurve) -> Option<Curve> {
     vector_names::curve(curve).filter(|curve| Curve::ALL.contains(curve))
 }
 
-/// The row whose name is this pattern with the hash for `#`: `CKM_ECDSA_#`.
+/// Finds a mechanism by a name pattern such as `CKM_ECDSA_#`, in which `#` stands for the hash's name.
 fn find_by_pattern(pattern: &str, hash: Hash) -> Option<&'static Mechanism> {
     let hash = format!("{hash:?}").to_uppercase();
     all().find(|row| row.name == pattern.replace('#', &hash))
 }
 
-/// Compares a test's outcome with the published one; returns 1, to count.
+/// Asserts that an outcome matches the vector's expected result. Returns 1, so that callers can count the vectors
+/// checked.
 fn assert_expected<T: std::fmt::Debug>(result: TestResult, outcome: &Result<T>, context: &str) -> usize {
     match result {
         TestResult::Valid => assert!(outcome.is_ok(), "{context}: {outcome:?}"),
@@ -46,8 +47,8 @@ fn ecdsa_signatures() {
                 let context = format!("{name:?} {}", test.tc_id);
                 let half = test.sig.len() / 2;
                 if test.flags.contains(&ecdsa::TestFlag::SignatureSize) && half < curve.field_length() {
-                    // Short halves are invalid in P1363 but valid in PKCS#11, where they mean the same as with their
-                    // leading zeros.
+                    // An r and s shorter than the field are invalid in IEEE P1363. PKCS#11 allows them, and treats them
+                    // as if they were padded with leading zeros.
                     let zeros = vec![0; curve.field_length() - half];
                     let whole = [&zeros[..], &test.sig[..half], &zeros[..], &test.sig[half..]].concat();
                     assert_eq!(outcome, verify(row.id, &key, Params::None, &test.msg, &whole), "{context}");
@@ -227,7 +228,8 @@ fn aes_gcm() {
     }
 }
 
-/// The data unit's number has 8 bytes in these vectors, the lowest first. AES-192 has no XTS.
+/// The vectors give the XTS tweak as 8 little-endian bytes. Vectors with AES-192 keys are skipped, because XTS does not
+/// define that size.
 #[test]
 fn aes_xts() {
     let mut seen = 0;
@@ -288,7 +290,7 @@ fn aes_key_wrap() {
     }
 }
 
-/// The row whose parameter is a length, for a set of MACs, and the type of its keys.
+/// Returns the general-length MAC mechanism for a Wycheproof algorithm, and its key type.
 fn mac_row(algorithm: mac::Algorithm) -> Option<(&'static Mechanism, u64)> {
     let name = format!("{algorithm:?}").to_uppercase();
     if name == "AESCMAC" {
@@ -334,7 +336,8 @@ fn ccm_and_chacha20_poly1305() {
                 let (nonce, aad) = (test.nonce.to_vec(), test.aad.to_vec());
                 let params = match <[u8; 12]>::try_from(&nonce[..]) {
                     Ok(nonce) if id == CKM_CHACHA20_POLY1305 => Params::ChaCha20Poly1305 { nonce, aad },
-                    // A nonce of another length is refused earlier, when the parameter in C is read.
+                    // Other nonce lengths cannot be tested here, because they are already rejected when the C parameter
+                    // is parsed.
                     Err(_) if id == CKM_CHACHA20_POLY1305 => continue,
                     _ => {
                         Params::Ccm { data_length: test.pt.len(), nonce, aad, tag_length: group.tag_size / 8 }
@@ -444,8 +447,8 @@ fn rsa_oaep_ciphertexts() {
     assert!(seen > 700, "{seen}");
 }
 
-/// Bad padding gives random bytes, never an error that would make an oracle. Only a block of the wrong length or size
-/// is refused.
+/// Bad padding yields pseudorandom bytes (implicit rejection), because an error would be a padding oracle. Only a
+/// ciphertext of the wrong length, or one that is not less than the modulus, is rejected.
 #[test]
 fn rsa_pkcs1_ciphertexts() {
     for name in rsa_pkcs1_decrypt::TestName::all() {

@@ -1,13 +1,14 @@
-//! The part of a key's rotation history that outlives a restore.
+//! The part of a key's rotation history that survives a restore from backup.
 //!
 //! A restore may make an earlier version active again, so the statement about the active version can go backwards. The
-//! facts here only grow: which version numbers were used, and which versions were retired as compromised. Released builds
-//! carry these statements along and ignore them.
+//! facts recorded here only grow: which version numbers were used, and which versions were retired as compromised.
+//! Older releases preserve these statements but ignore them.
 
 use super::{ALL, RawId, Restrictions, StatementAuthor, Stricter, Subject};
 use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
 
-/// For all versions, the subject of a [`History`]. For one version, 1 if it is retired whatever its number.
+/// The (attribute, user) pair that identifies history statements. A statement for all versions holds a [`History`]. A
+/// statement for one version holds 1 if that version is retired regardless of its version number.
 const HISTORY: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, ALL);
 
 /// A key's active version.
@@ -17,13 +18,13 @@ pub struct ActiveVersion {
     pub id: RawId,
 }
 
-/// Stored as three big-endian numbers of 8 bytes, in this order.
+/// A key's rotation history. It is stored as three 8-byte big-endian numbers, in field order.
 #[derive(Clone, Copy, Default)]
 struct History {
     /// Versions with a lower number were retired as compromised.
     compromised_below: u64,
-    /// The last immediate rotation that `compromised_below` accounts for. A later one was made by a build that does not
-    /// record its reason, and counts as a compromise.
+    /// The version number of the last immediate rotation that is reflected in `compromised_below`. Any later immediate
+    /// rotation was made by an older release that does not record a reason, so it is treated as a compromise.
     accounted: u64,
     /// The highest number that an active version ever had.
     highest: u64,
@@ -48,7 +49,7 @@ impl Restrictions {
         all
     }
 
-    /// Records the active version together with the history. `ended`: versions before this number have no grace period.
+    /// Records the active version together with the history. Versions numbered below `ended` have no grace period.
     fn activate(&mut self, writer: StatementAuthor, active: ActiveVersion, ended: u64, history: History) {
         self.set_active_record(writer, active.number, active.id, ended);
         let subject = Subject::of_all(HISTORY.0, HISTORY.1);
@@ -57,7 +58,8 @@ impl Restrictions {
         self.add(writer, subject, value.map(u64::to_be_bytes).as_flattened(), Vec::new());
     }
 
-    /// A rotation retired all earlier versions at once. `compromised`: because they may be known to others.
+    /// Records a rotation that retires all earlier versions immediately. `compromised` means that their key material
+    /// may have leaked.
     pub fn rotate_immediately(&mut self, writer: StatementAuthor, active: ActiveVersion, compromised: bool) {
         let mut history = self.history();
         if compromised {
@@ -66,7 +68,8 @@ impl Restrictions {
         self.activate(writer, active, active.number, history);
     }
 
-    /// A restore made this version the active one. `known`: the key's restrictions before the restore and in the backup.
+    /// Records that a restore made this version active. `known` holds the key's restrictions from before the restore
+    /// and from the backup.
     pub fn restore_active(
         &mut self,
         writer: StatementAuthor,
@@ -88,7 +91,7 @@ impl Restrictions {
         self.active_record().map(|record| ActiveVersion { number: record.number, id: record.version })
     }
 
-    /// Versions with a lower number were retired as compromised.
+    /// Returns the version number below which all versions were retired as compromised.
     pub fn compromised_below(&self) -> u64 {
         self.history().compromised_below
     }
@@ -113,7 +116,8 @@ impl Restrictions {
         }
     }
 
-    /// Suspends one version, for a caller who cannot open it.
+    /// Suspends one key version by a statement alone, for a caller that cannot decrypt the key to change its
+    /// attributes.
     pub fn suspend(&mut self, writer: StatementAuthor, version: RawId) {
         self.set_for_version(writer, (CKA_STRONGROOM_SUSPENDED, ALL), version, &[1]);
     }

@@ -1,15 +1,17 @@
-//! Reconciles the restrictions record with a key's own attributes, which are all that builds without such records know.
+//! Reconciles a key's restrictions record with its attributes, for compatibility with older releases that know only the
+//! attributes.
 //!
-//! A change of a restriction is written to the record and to the attributes of each version, so that those builds enforce it.
-//! If one of them later writes a stricter attribute, that wins over the record. The token tells which build wrote a key last
-//! (`token/objects/restrictions.rs`).
+//! A changed restriction is written both to the record and to the attributes of each key version, so that older
+//! releases enforce it too. If an older release later writes a stricter attribute, that attribute overrides the record.
+//! The token detects which release last wrote a key (`token/objects/restrictions.rs`).
 
 use super::{ALL, RULES, RawId, Restrictions, Rule, Subject, bytes, set};
 use crate::object::{Object, Template, version};
 use cryptoki_sys::CKA_END_DATE;
 
-/// In a statement's list of exceptions, which no version matches: its author also wrote the value to the attributes of all
-/// versions concerned. Released builds keep it, and do not set it: they changed the attributes of one version only.
+/// A marker in a statement's exception list, which matches no real key version. It means that the statement's author
+/// also wrote the value to the attributes of every affected version. Older releases preserve the marker but never set
+/// it, because they changed the attributes of only one version.
 pub(super) const WRITTEN_TO_VERSIONS: RawId = [0xff; 16];
 
 /// The restrictions that an owner can lift.
@@ -46,8 +48,10 @@ impl Restrictions {
         self.exceeded(object, id).next().is_some()
     }
 
-    /// As [`Restrictions::apply`], for a version that an older build wrote last. A stricter attribute stays if it must be
-    /// newer than the record: every build writes a change to the active version, but not every build to the others.
+    /// Like [`Restrictions::apply`], for a key version that an older release wrote last. An attribute that is stricter
+    /// than the record is kept if it is certain to be newer than the record. That is the case for the active version,
+    /// to which every release writes each change. For other versions it is the case only if all statements carry
+    /// `WRITTEN_TO_VERSIONS`.
     pub fn apply_keeping_stricter(&self, object: &mut Object, id: RawId) {
         let is_active = self.active_version_id().map_or(version::number(object) == 1, |active| active == id);
         let was_written = |rule: &&Rule| {
@@ -61,7 +65,7 @@ impl Restrictions {
         stricter.iter().for_each(|(kind, value)| set(object, *kind, value));
     }
 
-    /// Whether a liftable restriction was changed since the record was as `earlier`.
+    /// Whether any liftable restriction has changed compared with the `earlier` state of this record.
     pub fn changed_since(&self, earlier: &Restrictions) -> bool {
         let is_liftable = |kind| liftable().any(|rule| rule.kind == kind);
         self.statements.iter().any(|one| is_liftable(one.subject.kind) && !earlier.statements.contains(one))

@@ -24,7 +24,8 @@ pub enum Default {
     Absent,
     Flag(bool),
     Number(u64),
-    /// The same as another flag of the object, which must have a smaller number.
+    /// The same value as another flag of the object. That flag's attribute type must be numerically smaller, so that
+    /// its default is set first.
     Follows(AttributeType),
     /// True, unless the template asks for one of these uses.
     Unless(&'static [AttributeType]),
@@ -40,28 +41,29 @@ pub struct AttributeRule {
     pub bit: u32,
 }
 
-/// C_CreateObject needs it in the template (footnote 1).
+/// The attribute is required in the template of C_CreateObject (footnote 1 of the PKCS#11 attribute tables).
 pub const REQUIRED_ON_CREATE: u32 = 1;
-/// C_GenerateKey or C_GenerateKeyPair needs it in the template (footnote 3).
+/// The attribute is required in the template of C_GenerateKey or C_GenerateKeyPair (footnote 3).
 pub const REQUIRED_ON_GENERATE: u32 = 2;
 /// Not allowed in a template for generate, unwrap or derive, because the mechanism produces it (footnotes 4 and 6).
 pub const SET_BY_MECHANISM: u32 = 4;
-/// Never in a template: the token computes it (footnotes 2, 4 and 6 together).
+/// The token computes the attribute, so no template may contain it (footnotes 2, 4 and 6 together).
 pub const COMPUTED: u32 = 8;
-/// C_SetAttributeValue may change it (footnote 8).
+/// C_SetAttributeValue may change the attribute (footnote 8).
 pub const MODIFIABLE: u32 = 16;
-/// C_CopyObject may change it.
+/// C_CopyObject may change the attribute.
 pub const MODIFIABLE_ON_COPY: u32 = 32;
-/// Hidden when the key is sensitive or not extractable (footnote 7).
+/// The attribute cannot be read if the key is sensitive or non-extractable (footnote 7).
 pub const HIDDEN: u32 = 64;
 /// Once true, always true (footnote 11).
 pub const STAYS_TRUE: u32 = 128;
 /// Once false, always false (footnote 12).
 pub const STAYS_FALSE: u32 = 256;
-/// Only an officer may make it true, or false again (footnote 10). The standard lets anyone take trust away. Here,
-/// a user who did that could then decrypt what the trusted key wrapped.
+/// Only an officer may set or clear the attribute (footnote 10). PKCS#11 lets anyone clear CKA_TRUSTED. Strongroom does
+/// not, because a user could then enable decryption on the wrapping key and decrypt the keys that it wrapped.
 pub const OFFICER_ONLY: u32 = 512;
-/// C_SetAttributeValue and C_CopyObject may make it empty, nothing else (CKA_CHECK_VALUE, §4.10.2).
+/// C_SetAttributeValue and C_CopyObject may set the attribute to an empty value, but to no other (CKA_CHECK_VALUE,
+/// §4.10.2).
 pub const ERASABLE: u32 = 1024;
 /// A permission to use the key. While the key is trusted, only an officer may add one.
 pub const USAGE: u32 = 2048;
@@ -139,12 +141,14 @@ impl AttributeRules {
         self.0.rows.iter()
     }
 
-    /// The CK_BBOOL attributes with a fixed default, by [`attribute::bit`], and those of them that are true.
+    /// Returns two bit masks (see [`attribute::bit`]): the CK_BBOOL attributes that have a fixed default, and those
+    /// whose default is true.
     pub fn fixed_flags(&self) -> (u32, u32) {
         self.0.flags
     }
 
-    /// The rows whose default depends on other attributes, or is a number, or that a template may have to name.
+    /// Returns the rules that must be evaluated for each new object: required attributes, numeric defaults, and
+    /// defaults that depend on other attributes.
     pub fn other_defaults(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
         self.0.evaluated_rows.iter()
     }

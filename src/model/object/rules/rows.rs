@@ -20,8 +20,8 @@ use cryptoki_sys::*;
 /// The rule flags of a usage attribute such as CKA_SIGN.
 const USAGE_FLAGS: u32 = MODIFIABLE | MODIFIABLE_ON_COPY | super::USAGE;
 
-/// Usages that turn off the default data usages. A key created to wrap or unwrap keys can process data only if its
-/// template also asks for that.
+/// Key wrapping usages. If a template requests one of them, usages such as sign and decrypt default to false instead of
+/// true, and must be requested explicitly.
 const WRAP_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 
 /// Like [`WRAP_USAGES`], for secret keys, where CKA_DERIVE has the same effect.
@@ -69,7 +69,7 @@ const CERTIFICATE: &[AttributeRule] = &[
     bytes(CKA_HASH_OF_ISSUER_PUBLIC_KEY, 0),
     number(CKA_JAVA_MIDP_SECURITY_DOMAIN, CK_SECURITY_DOMAIN_UNSPECIFIED, 0),
     number(CKA_NAME_HASH_ALGORITHM, CKM_SHA_1, 0),
-    // NSS stores the address of a mail certificate in it.
+    // NSS stores the email address of a certificate in this attribute.
     bytes(CKA_NSS_EMAIL, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
@@ -94,7 +94,7 @@ const TRUST: &[AttributeRule] = &[
 /// Profiles (§4.14).
 const PROFILE: &[AttributeRule] = &[bytes(CKA_PROFILE_ID, 0)];
 
-/// Validations. Only the `fips` build has such an object, and only one (`token/profile.rs`).
+/// Validation objects. Only the `fips` build has one (`token/objects/profile.rs`).
 const VALIDATION: &[AttributeRule] = &[
     bytes(CKA_VALIDATION_TYPE, 0),
     bytes(CKA_VALIDATION_VERSION, 0),
@@ -118,7 +118,7 @@ const KEY: &[AttributeRule] = &[
     flag(CKA_LOCAL, false, COMPUTED),
     bytes(CKA_KEY_GEN_MECHANISM, COMPUTED),
     bytes(CKA_ALLOWED_MECHANISMS, 0),
-    // Stored only when it is given: a key without it is not audited.
+    // This flag is stored only if the template sets it. Without it, the key's use is not audited.
     bytes(CKA_STRONGROOM_AUDIT_USE, MODIFIABLE | MODIFIABLE_ON_COPY),
     number(CKA_OBJECT_VALIDATION_FLAGS, 0, COMPUTED),
     // Can be changed even if the key is not CKA_MODIFIABLE, so `token` handles it separately from other changes.
@@ -146,8 +146,8 @@ const PUBLIC_KEY: &[AttributeRule] = &[
     bytes(CKA_NSS_DB, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
-/// Private keys (§4.9). Private and sensitive by default, extractable only if asked for. Signing with recovery must
-/// be asked for: otherwise a key could still sign after CKA_SIGN was taken from it.
+/// Private keys (§4.9). By default they are private, sensitive and non-extractable. CKA_SIGN_RECOVER defaults to false,
+/// because otherwise a key could still sign after its CKA_SIGN was cleared.
 const PRIVATE_KEY: &[AttributeRule] = &[
     flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | STAYS_TRUE),
     bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
@@ -199,8 +199,8 @@ const SECRET_KEY: &[AttributeRule] = &[
     bytes(CKA_STRONGROOM_SHARED_WITH, MODIFIABLE_ON_COPY),
 ];
 
-/// RSA public keys (§6.1.2). SunPKCS11 makes them without naming any use, and then recovers data from signatures
-/// with them (Cipher with a public key, NONEwithRSA). So a key that verifies also recovers.
+/// RSA public keys (§6.1.2). CKA_VERIFY_RECOVER defaults to the value of CKA_VERIFY, because SunPKCS11 creates these
+/// keys without any usage attribute and then uses them for verify-recover (Cipher with a public key, NONEwithRSA).
 const RSA_PUBLIC: &[AttributeRule] = &[
     bytes(CKA_MODULUS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_MODULUS_BITS, REQUIRED_ON_GENERATE),
@@ -355,10 +355,10 @@ tables! {
     GENERIC_SECRET_KEY: GENERIC_SECRET, SECRET_KEY, KEY, STORAGE;
 }
 
-/// Returns the table of a class other than a key class.
+/// Returns the rule table for an object class that is not a key class.
 ///
-/// There is no CKO_HW_FEATURE, because the clock is the host's, and no CKO_MECHANISM, because no parameter set is
-/// missing. CKO_DOMAIN_PARAMETERS and CKO_OTP_KEY belong to unsupported mechanisms.
+/// CKO_HW_FEATURE is not supported, because the token uses the host's clock. CKO_MECHANISM is not needed, because every
+/// parameter set is supported. CKO_DOMAIN_PARAMETERS and CKO_OTP_KEY belong to unsupported mechanisms.
 pub(super) fn of_class(class: u64) -> Option<&'static Table> {
     match class {
         CKO_DATA => Some(&DATA_OBJECT),

@@ -8,9 +8,11 @@ use crate::object::AttributeType;
 #[derive(Debug)]
 pub struct Table {
     pub rows: &'static [AttributeRule],
-    /// The CK_BBOOL attributes with a fixed default, by [`attribute::bit`], and those of them that are true.
+    /// Two bit masks (see [`attribute::bit`]): the CK_BBOOL attributes that have a fixed default, and those whose
+    /// default is true.
     pub flags: (u32, u32),
-    /// The rows whose default depends on other attributes, or is a number, or that a template may have to name.
+    /// The rules that must be evaluated for each new object: required attributes, numeric defaults, and defaults that
+    /// depend on other attributes.
     pub evaluated_rows: &'static [AttributeRule],
 }
 
@@ -104,7 +106,7 @@ pub const fn more<const COUNT: usize>(rows: &[AttributeRule]) -> [AttributeRule;
     table
 }
 
-/// The bits of the CK_BBOOL attributes with a fixed default: of all, and of those that are true.
+/// Returns two bit masks: the CK_BBOOL attributes that have a fixed default, and those whose default is true.
 pub const fn flags(rows: &[AttributeRule]) -> (u32, u32) {
     let (mut row, mut all, mut set) = (0, 0, 0);
     while row < rows.len() {

@@ -23,10 +23,10 @@ fn rules_are_sorted_and_name_known_attributes() {
             let context = format!("{class} {key_type:?} {:#x}", rule.kind);
             let shape = attribute::shape(rule.kind).unwrap_or_else(|| panic!("{context} is unknown"));
             let boolean = matches!(rule.default, Default::Flag(_) | Default::Follows(_) | Default::Unless(_));
-            // Strongroom's own flags are not stored by default, and still read as false.
+            // Vendor-defined flags have no default rule: they are not stored unless set, and read as false.
             let flag = shape == AttributeShape::Bool && rule.kind < CKA_VENDOR_DEFINED as AttributeType;
             assert_eq!(boolean, flag, "{context}");
-            // Rows are sorted, so the flag that is followed already has its default.
+            // Defaults are filled in attribute order, so a flag must sort after the flag whose value it copies.
             if let Default::Follows(other) = rule.default {
                 assert!(other < rule.kind, "{context}");
                 assert!(
@@ -34,7 +34,8 @@ fn rules_are_sorted_and_name_known_attributes() {
                     "{context}"
                 );
             }
-            // An `Unless` default reacts to what the caller requests, so the flags that it names must default to false.
+            // An `Unless` default is true unless the caller sets one of the listed flags. That only works if those
+            // flags default to false.
             if let Default::Unless(others) = rule.default {
                 let is_false =
                     |other: &_| rules.find(*other).is_none_or(|rule| rule.default == Default::Flag(false));

@@ -165,12 +165,12 @@ fn required_attributes_are_necessary_and_sufficient() {
     }
 }
 
-/// Some value of an attribute's shape.
+/// Returns an arbitrary value of the right data type for an attribute.
 fn some_value(kind: AttributeType) -> Value {
     use super::super::AttributeShape;
     match attribute::shape(kind).unwrap() {
         AttributeShape::Bool => Value::Bool(true),
-        // Every key is version 1.
+        // Every key starts at version 1, so another number is needed for the value to count as a change.
         AttributeShape::Ulong if kind == attribute::CKA_STRONGROOM_VERSION => Value::Ulong(9),
         AttributeShape::Ulong => Value::Ulong(1),
         AttributeShape::Bytes => Value::Bytes(vec![9]),
@@ -417,7 +417,7 @@ mod never_weaker {
         })
     }
 
-    /// What must hold between an object and whatever a user made of it.
+    /// Checks that an object which a user modified or copied is at least as well protected as the original.
     fn check(before: &Object, after: &Object) -> std::result::Result<(), TestCaseError> {
         for kind in [CKA_PRIVATE, CKA_SENSITIVE, CKA_WRAP_WITH_TRUSTED, CKA_TRUSTED] {
             prop_assert!(!before.flag(kind) || after.flag(kind), "{}", attribute_label(kind));
