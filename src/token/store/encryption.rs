@@ -1,4 +1,4 @@
-//! Encryption of record bodies and audit lines, with keys derived from the token's key ring (`ring`).
+//! Encryption of record bodies and audit lines, with keys derived from the token's key ring (`key_ring.rs`).
 //!
 //! A body is a 16-byte salt followed by the AES-256-GCM ciphertext and tag. The key is HMAC(base key, salt) and the
 //! nonce is zero: every salt gives a fresh key, so no key and nonce pair repeats. The associated data is the token id
