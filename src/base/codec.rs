@@ -12,9 +12,9 @@ use std::cell::Cell;
 #[derive(Debug, PartialEq, Eq)]
 pub enum DecodeError {
     Malformed,
-    /// The message has a name that only the peer knows, because the peer is newer.
+    /// The message contains a name, such as a field name, that this version does not know. The peer is probably newer.
     Unknown(String),
-    /// There is not enough memory to decode it.
+    /// There is not enough memory to decode the message.
     TooLarge,
 }
 
@@ -46,7 +46,7 @@ pub trait Field {
 /// Encodes a message. The allocator zeroizes the buffer when it is freed, like all heap memory.
 pub struct Writer(Encoder<Vec<u8>>);
 
-/// Writing into memory cannot fail.
+/// Runs an encoder call and discards its result, because writing into memory cannot fail.
 macro_rules! put {
     ($($work:tt)*) => { let _ = $($work)*; };
 }
@@ -80,7 +80,8 @@ impl Writer {
 
 /// Resource limits for decoding one message.
 pub struct DecodeLimits {
-    /// The remaining number of list items and fields. An item takes more memory than its encoding does.
+    /// How many more list items and map fields may be decoded. They are limited separately from the message length,
+    /// because a decoded item takes more memory than its encoding.
     items: Cell<usize>,
     room_for: AllocationCheck,
 }
@@ -285,7 +286,7 @@ impl Field for Error {
     }
 }
 
-/// Encoded as the value, or as a map with a single field `error`.
+/// A successful result is encoded as its value. An error is encoded as a map with the single field `error`.
 impl<T: Field> Field for Answer<T> {
     fn write(&self, to: &mut Writer) {
         match self {

@@ -1,14 +1,15 @@
-//! A registry of the library's open sockets and event queues, so that a forked child can close them. Otherwise the
-//! child would keep them open after its parent exits: connections that etcd or a service must hold, and event queues
-//! that are never read.
+//! A registry of the library's open sockets and event queues, so that a forked child can close them.
+//!
+//! Otherwise the child would keep them open after its parent exits. etcd or a service would then have to maintain dead
+//! connections, and the event queues would never be read.
 
 use crate::lock::locked;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::{Mutex, MutexGuard};
 
-/// A file descriptor, and the identity of the file that it referred to when it was opened. A program that closes all
-/// descriptors may reuse the number.
+/// A file descriptor, with the device and inode that it referred to when it was opened. These detect reuse of the
+/// descriptor number, which can happen after the application closes all its descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Descriptor {
     pub number: RawFd,
@@ -22,7 +23,8 @@ pub fn lock() -> MutexGuard<'static, Vec<Descriptor>> {
     locked(&REGISTRY)
 }
 
-/// Empties the registry. In a forked child, the result is the inherited descriptors that it must close.
+/// Empties the registry and returns its contents. A forked child calls this to find the inherited descriptors that it
+/// must close.
 pub fn take_inherited() -> Vec<Descriptor> {
     std::mem::take(&mut locked(&REGISTRY))
 }
@@ -43,8 +45,8 @@ impl DescriptorRegistration {
         locked(&REGISTRY).retain(|open| *open != self.0);
     }
 
-    /// Whether the descriptor still refers to the same file. A program that closes all descriptors may have reused the
-    /// number.
+    /// Returns whether the descriptor still refers to the same file. An application that closes all its descriptors may
+    /// have reused the descriptor number for another file.
     pub fn is_same_file(&self, open: &impl AsFd) -> bool {
         rustix::fs::fstat(open)
             .is_ok_and(|found| (found.st_dev, found.st_ino) == (self.0.device, self.0.inode))

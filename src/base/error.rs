@@ -27,7 +27,8 @@ macro_rules! codes {
                 match self { $(Error::$name => $code,)* }
             }
 
-            /// The error with this return value. `GeneralError` for one that this library never returns.
+            /// Converts a PKCS#11 return value to an error. A value that this library never returns becomes
+            /// `GeneralError`.
             pub const fn of(code: CK_RV) -> Error {
                 match code {
                     $($code => Error::$name,)*
@@ -371,16 +372,16 @@ impl Error {
 
 thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
-    // Collected while the call trace or a service requests them. This has no destructor, because other libraries may
-    // still call this one while a thread exits.
+    // The causes of errors, collected only while the call trace or a service needs them. This thread-local has no
+    // destructor, because other libraries may still call into this library while the thread exits.
     static REASONS: RefCell<ManuallyDrop<Option<Reasons>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 /// Errors and their causes.
 pub type Reasons = Vec<(Error, String)>;
 
-/// Runs `f`, and returns its result with the causes that [`Error::because`] logged during it. An enclosing call
-/// receives them too.
+/// Runs `f`, and returns its result together with the causes that [`Error::because`] logged while it ran. If calls to
+/// this function are nested, the outer call also receives those causes.
 pub fn with_reasons<T>(f: impl FnOnce() -> T) -> (T, Reasons) {
     let mut outer = REASONS.with_borrow_mut(|reasons| reasons.replace(Vec::new()));
     let result = f();
@@ -401,7 +402,8 @@ impl Drop for QuietGuard {
     }
 }
 
-/// Whether `f` succeeds. A failure is expected here, so neither the log nor the trace shows its cause.
+/// Runs `f` and returns whether it succeeded. Use this where failure is expected: the cause is neither logged nor
+/// traced.
 pub fn succeeds<T>(f: impl FnOnce() -> Result<T>) -> bool {
     quietly(f).is_ok()
 }

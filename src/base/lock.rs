@@ -1,8 +1,9 @@
-//! Ranked locks, built on those of the standard library. A thread must take locks in ascending rank.
+//! Locks with a fixed locking order, built on the standard library's locks. Each lock has a rank, and a thread must
+//! take locks in ascending rank.
 //!
-//! A standard library lock is a single word, with no external wait queue, so a forked child can release what the
-//! forking thread held. parking_lot has a process-wide wait queue, which a thread that does not exist in the child
-//! might have been changing.
+//! The standard library's locks are used because they are safe across `fork`: each is a single word with no external
+//! wait queue, so the child can release the locks that the forking thread held. parking_lot has a process-wide wait
+//! queue, which another thread might have been modifying at the time of the fork.
 //!
 //! A panic does not poison a lock: the data stays as the panicking call left it.
 //!
@@ -32,8 +33,8 @@ mod order {
     use std::cell::Cell;
 
     thread_local! {
-        // One bit for each rank held. This has no destructor, because other libraries may still call this one while a
-        // thread exits.
+        // One bit for each lock rank that this thread holds. This thread-local has no destructor, because other
+        // libraries may still call into this library while the thread exits.
         static HELD: Cell<u16> = const { Cell::new(0) };
     }
 
@@ -87,8 +88,8 @@ impl<G: DerefMut> DerefMut for Guard<G> {
     }
 }
 
-/// Locks an unranked mutex, ignoring poisoning. Such a lock is either a leaf, under which no other lock of this library
-/// is taken, or belongs to the CLI and is taken first.
+/// Locks a mutex that has no rank, ignoring poisoning. Two kinds of mutex need no rank: leaf locks, under which no
+/// other lock of this library is taken, and the CLI's locks, which are taken before all others.
 pub fn locked<T>(lock: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -128,7 +129,8 @@ impl<T> Mutex<T> {
 pub type ForkGuard<'a, T> = std::sync::RwLockWriteGuard<'a, T>;
 
 impl<T> RwLock<T> {
-    /// Locks without a check of the rank, because during a fork one thread holds all locks of a rank at once.
+    /// Takes the write lock without checking the lock order. Before a fork, one thread must hold several locks of the
+    /// same rank, which the check would reject.
     pub fn write_for_fork(&self) -> ForkGuard<'_, T> {
         self.inner.write().unwrap_or_else(PoisonError::into_inner)
     }

@@ -44,7 +44,7 @@ impl Problem {
         Problem { advice: Some(advice.into()), ..self }
     }
 
-    /// Prefixes the message with a file name, unless it already starts with it.
+    /// Prefixes the message with a file name, unless the message already starts with that name.
     pub fn about(mut self, file: &str) -> Problem {
         if !self.message.starts_with(file) {
             self.message = format!("{file}: {}", self.message);

@@ -20,7 +20,8 @@ pub fn needs_escape(c: char) -> bool {
         || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}')
 }
 
-/// Replaces each character that [`needs_escape`], except those in `keep`, with what `escape` writes.
+/// Replaces each character for which [`needs_escape`] is true with the text that `escape` writes for it. Characters in
+/// `keep` are left unchanged.
 pub fn escape_with<'a>(text: &'a str, keep: &[char], escape: impl Fn(char, &mut String)) -> Cow<'a, str> {
     let is_unsafe = |c: char| !matches!(c, ' '..='~') && needs_escape(c) && !keep.contains(&c);
     let Some(first) = text.find(is_unsafe) else { return Cow::Borrowed(text) };
@@ -55,7 +56,8 @@ pub fn log_message(text: &str) -> String {
 /// Rewrites serialized JSON so that unsafe characters in its strings are `\uXXXX` escapes (RFC 8259 §7). The values do not
 /// change. Newlines stay: valid JSON has them only between tokens.
 pub fn escape_json(json: &str) -> Cow<'_, str> {
-    // Every audit entry passes here, and most are plain ASCII. A serializer has escaped the C0 controls already.
+    // Fast path: this function runs for every audit entry, and most entries are plain ASCII. The JSON serializer has
+    // already escaped the C0 control characters, so only DEL needs a check.
     if json.is_ascii() && !json.as_bytes().contains(&0x7f) {
         return Cow::Borrowed(json);
     }

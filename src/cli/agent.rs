@@ -24,7 +24,7 @@ use tokio::signal::unix::{SignalKind, signal};
 pub struct Agent {
     #[command(flatten)]
     typed: TypedOptions,
-    /// Print a unit file for systemd instead. The unit keeps the other options.
+    /// Print a systemd unit file instead of running the agent. The other options are copied into the unit.
     #[arg(long)]
     print_unit: bool,
     /// If another agent is already running, wait and take over when it exits.
@@ -69,7 +69,7 @@ const CONNECTED: u8 = 1;
 const PARTITIONED: u8 = 2;
 const CATCHING_UP: u8 = 3;
 
-/// Reports the agent's state to the service manager. The library itself writes the log lines about it.
+/// Reports the agent's state to systemd. State changes are not logged here, because the library already logs them.
 #[derive(Default)]
 struct SystemdNotifier {
     last_state: AtomicU8,
@@ -127,8 +127,8 @@ impl sync::AgentHooks for SystemdNotifier {
 }
 
 impl Agent {
-    /// Renders the systemd unit. It names the configuration and slot explicitly, because a service would not find them
-    /// by default.
+    /// Renders the systemd unit. The unit names the configuration file and the slot explicitly, because a systemd
+    /// service would not find them by default.
     fn unit(&self, context: &mut Context) -> Result<String, Failure> {
         let slot = context.slot()?;
         let command = UnitCommand::repeat(context, &["agent"], &self.typed)?;

@@ -39,32 +39,34 @@ pub struct FilterOptions {
     /// Only entries about this user, under all former names: what the user did, and what was done to the user.
     #[arg(long, value_name = "NAME")]
     about: Option<String>,
-    /// Only what was done to or with this object: its CKA_UNIQUE_ID.
+    /// Only entries about the object with this CKA_UNIQUE_ID.
     #[arg(long)]
     object: Option<String>,
 }
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Show the audit log, the newest entry last; with --json a line each, as it is stored. Needs an officer.
+    /// Show the audit log, oldest entry first. With --json, print each entry as one line, as it is stored. Needs an
+    /// officer.
     List {
         #[command(flatten)]
         wanted: FilterOptions,
-        /// How many entries, counted from the newest [default: all].
+        /// Show only this many of the newest entries [default: all].
         #[arg(long)]
         last: Option<usize>,
     },
-    /// Show new entries as they are recorded, until you stop it; --json as for `list`. Needs an officer.
+    /// Show new entries as they are recorded, until interrupted. With --json, the format is that of `list`. Needs an
+    /// officer.
     Follow {
         #[command(flatten)]
         wanted: FilterOptions,
     },
-    /// Sign the audit log and write it out as it is stored, for keeping elsewhere. Needs an officer.
+    /// Sign the audit log and export it in its stored format, for archiving. Needs an officer.
     Export {
-        /// A new file [default: standard output].
+        /// The file to create [default: standard output].
         #[arg(long = "out", alias = "output", value_name = "FILE")]
         output: Option<PathBuf>,
-        /// The first entry: one more than the last of an earlier export.
+        /// The number of the first entry to export. To continue an earlier export, add one to its last entry number.
         #[arg(long, default_value_t = 1)]
         from: u64,
     },
@@ -72,10 +74,10 @@ pub enum Command {
     Verify {
         /// An exported file [default: the token's own audit log].
         export: Option<PathBuf>,
-        /// The public key for it (`audit key`), if the token is not at hand.
+        /// The public key that verifies the export, as printed by `audit key`. Needed if the token is not available.
         #[arg(long = "audit-key", alias = "key", value_name = "FILE", requires = "export")]
         key: Option<PathBuf>,
-        /// An earlier export, which the token's audit log must continue.
+        /// An earlier export. Checks that the token's audit log is a continuation of it.
         #[arg(long, value_name = "FILE", conflicts_with = "export")]
         against: Option<PathBuf>,
     },
@@ -84,11 +86,11 @@ pub enum Command {
         /// Remove what is older than this: 2026-01-01T00:00:00Z, or 90d for ninety days ago.
         #[arg(long)]
         before: String,
-        /// The export that keeps the removed entries.
+        /// An export file that contains the entries to be removed.
         #[arg(long, value_name = "FILE")]
         exported: PathBuf,
     },
-    /// Print the public key that the audit log is signed with, as PEM: keep it apart from the token.
+    /// Print the public key that verifies the audit log, as PEM. Store it separately from the token.
     Key,
 }
 
@@ -99,7 +101,7 @@ struct VerifyReport {
     first: u64,
     last: u64,
     checkpoints: u64,
-    /// The last entry that a signature covers; 0 if there is none.
+    /// The number of the last entry that is covered by a signature, or 0 if no entry is signed.
     signed: u64,
     faults: Vec<String>,
 }
@@ -207,7 +209,7 @@ fn filter(
     Ok((AuditFilter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
 }
 
-/// Returns the ID of a different user with the requested name, if this entry mentions one.
+/// Returns the ID of a user in this entry who has the same name as the requested user but is a different account.
 fn other_user_with_name(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> {
     let same = |person: &&AuditPrincipal| person.name == named.name && !named.matches(person);
     entry.principals().find(same).map(|person| person.id.clone())
@@ -260,7 +262,7 @@ fn follow(context: &mut Context, wanted: &FilterOptions) -> CommandResult {
     let (filter, officer) = filter(context, wanted)?;
     let (json, token) = (context.options.json, context.ready_token()?);
     let mut next = 1;
-    // Entries from before the start are skipped, unless --since asks for them.
+    // Entries recorded before this command started are skipped, unless `--since` is specified.
     let mut is_past_backlog = wanted.since.is_some();
     loop {
         let mut is_output_open = true;
@@ -298,7 +300,7 @@ fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -
     }
     let (destination, mut out): (String, Box<dyn Write>) = match output {
         Some(path) => {
-            // Only officers may read the audit log.
+            // Create the file with restricted permissions, because only officers may read the audit log.
             let file = create_new(path, Contents::Secret)?;
             (name(path), Box::new(BufWriter::new(file)))
         }
@@ -374,7 +376,7 @@ fn report_verification(verified: VerifyReport) -> CommandResult {
 
 fn format_entry(entry: &AuditEntry, line: &[u8], json: bool) -> String {
     if json {
-        // Entries of earlier releases are stored unescaped.
+        // Escape on output, because earlier releases stored entries unescaped.
         return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
     // The user name of a failed login and the program name are untrusted. Escape them so that they cannot inject

@@ -1,5 +1,7 @@
-//! `strongroom backup`: creates, verifies and restores backups. Creating, scheduling and pruning need an officer, as
-//! does restoring over an existing token. Without an existing token, the backup's secret is enough.
+//! `strongroom backup`: creates, verifies and restores backups.
+//!
+//! An officer must log in to create, schedule or prune backups, and to restore over an existing token. If there is no
+//! token yet, the backup's passphrase or recovery key is enough to restore.
 
 mod notices;
 mod restore;
@@ -30,7 +32,7 @@ pub enum Command {
     Create {
         #[command(flatten)]
         recipients: RecipientOptions,
-        /// The file to make [default: a name with label and time, in the folder].
+        /// The file to create [default: a file in the backup directory, named after the token's label and the time].
         #[arg(long, value_name = "FILE", conflicts_with = "folder")]
         out: Option<PathBuf>,
         /// The destination directory [default: `backups` beside the token's file].
@@ -45,7 +47,7 @@ pub enum Command {
         /// The folder [default: the schedule's, or `backups` beside the token's file].
         #[arg(long)]
         folder: Option<PathBuf>,
-        /// As --folder.
+        /// The same as --folder.
         #[arg(hide = true, conflicts_with = "folder")]
         place: Option<PathBuf>,
     },
@@ -100,7 +102,7 @@ pub fn resolve_backup_path(token: &Token, file: &Path) -> PathBuf {
     if !file.exists() && listed.exists() { listed } else { file.to_owned() }
 }
 
-/// One line for `status`: the schedule, and when the last backup was made.
+/// Returns the backup line of `strongroom status`, which shows the schedule and the time of the last backup.
 pub fn status_line(token: &Token) -> Result<String, Error> {
     let schedule = match token.schedule()? {
         Some(schedule) => format!("every {} hours", schedule.every_hours),

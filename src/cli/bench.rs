@@ -25,7 +25,7 @@ pub struct Bench {
     /// How many threads work at once [default: one for each processor].
     #[arg(long, value_name = "NUMBER")]
     threads: Option<NonZeroUsize>,
-    /// How long each figure is measured.
+    /// How long each operation is measured.
     #[arg(long, value_name = "SECONDS", default_value_t = 0.5)]
     seconds: f32,
 }
@@ -37,7 +37,7 @@ struct Row {
     by_all_threads: Option<u64>,
 }
 
-/// One kind of operation to measure, called the way programs call it.
+/// One operation to benchmark. It is invoked in the same way as an application would invoke it.
 struct Benchmark {
     work: &'static str,
     /// The key generation mechanism and template; `None` for a digest, which has no key.
@@ -87,7 +87,7 @@ fn tasks() -> Vec<Benchmark> {
 }
 
 impl Benchmark {
-    /// Makes a session key that signs or encrypts.
+    /// Generates the session key that this benchmark signs or encrypts with.
     fn key(&self, library: &Library, session: u64) -> std::result::Result<Option<Handle>, Failure> {
         let Some((key_generation, kind)) = &self.key_generation else { return Ok(None) };
         let with = |more: &[(u64, Value)]| [&kind[..], more].concat();
@@ -130,7 +130,7 @@ impl Benchmark {
         Ok(count)
     }
 
-    /// Operations per second of all these sessions together.
+    /// Runs the operation in all these sessions concurrently, and returns the total operations per second.
     fn rate(
         &self,
         library: &Library,

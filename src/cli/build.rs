@@ -1,5 +1,5 @@
-//! Build script: drops AWS-LC's exit-time destructors, as in the shared library, and sets `LIBRARY` to that library's
-//! path for builds that embed it.
+//! The build script of the CLI. It removes AWS-LC's exit-time destructors, as the shared library's build does. It also
+//! sets `LIBRARY` to the shared library's path, for builds that embed the library.
 
 fn main() {
     if std::env::var_os("CARGO_CFG_WINDOWS").is_some() {

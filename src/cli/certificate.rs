@@ -37,7 +37,7 @@ use x509_parser::parse_x509_certificate;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Import certificates of PEM or DER files; one that belongs to a key of the token gets its CKA_ID.
+    /// Import certificates from PEM or DER files. A certificate that matches a key in the token gets that key's CKA_ID.
     #[command(override_usage = "strongroom certificate import <FILE>... [OPTIONS]")]
     Import {
         /// Files, or folders with files called .pem, .crt, .cer or .der.
@@ -76,7 +76,7 @@ pub enum Command {
         /// How many days it is valid.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
         days: u64,
-        /// Make it a CA's certificate: its key may sign others.
+        /// Create a CA certificate, whose key may sign other certificates.
         #[arg(long)]
         ca: bool,
     },
@@ -89,7 +89,7 @@ pub enum Command {
     Sign(sign::Sign),
     /// Delete a certificate. Only the user who imported it or an officer can.
     Delete {
-        /// The label or id of the certificate, or of its key if that has only one.
+        /// The label or id of the certificate. The key's label or id also works if the key has only one certificate.
         certificate: String,
     },
 }
@@ -105,7 +105,7 @@ struct CertificateRow {
     id: String,
 }
 
-/// An attribute's bytes. Empty if the object has none.
+/// Returns the value of an attribute as bytes, or an empty vector if the object does not have the attribute.
 pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8>, Failure> {
     match session.attributes(certificate, [kind])?.first() {
         Some(Ok(value)) => Ok(value.bytes().unwrap_or_default().to_vec()),
@@ -119,7 +119,8 @@ pub fn expiry_date(certificate: &X509Certificate<'_>) -> String {
     format_timestamp(end).chars().take(10).collect()
 }
 
-/// Returns a certificate's row for JSON and for the table. The latter's state includes the remaining time.
+/// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
+/// shows the time until expiry.
 fn rows(session: &Session, certificate: Handle) -> Result<(CertificateRow, CertificateRow), Failure> {
     let text =
         |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());

@@ -18,10 +18,11 @@ use strongroom_replication::join;
 use strongroom_token::backup::{BackupFile, parse_id};
 use strongroom_token::{PendingJoin, Token};
 
-/// Make this host, which has no token, the first member of a copy of a cluster, at the etcd of its configuration.
+/// Create a copy of a cluster, with this host as its first member.
 ///
-/// The copy has the same users, passwords and keys, and its own members. Nothing goes from one cluster
-/// to the other by itself: `key replicate` and `user replicate` take what is made later.
+/// This host must not have a token yet. The copy uses the etcd in this host's configuration. It has the same users,
+/// passwords and keys as the source, but separate members. Later changes are not replicated between the two clusters
+/// automatically: use `key replicate` and `user replicate` to copy new keys and users.
 #[derive(clap::Args)]
 pub struct Clone {
     /// Clone from a backup of the source cluster. Needs the backup's secret.
@@ -30,17 +31,17 @@ pub struct Clone {
     from_backup: Option<PathBuf>,
     #[command(flatten)]
     secret: BackupSecretOptions,
-    /// The public key that the log in the backup must be signed with: a file that `audit key` wrote.
+    /// Require the backup's audit log to be signed with this public key, a file written by `audit key`.
     #[arg(long, value_name = "FILE", requires = "from_backup")]
     audit_key: Option<PathBuf>,
-    /// Clone from the live cluster whose etcd a slot of this configuration names [default: the present one]. An officer
-    /// on a member approves with `cluster approve --as-clone`, as for a joining host.
+    /// Clone from a running cluster, whose etcd is configured in this file [default: the current configuration]. An
+    /// officer must approve the request on a member of that cluster, with `cluster approve --as-clone`.
     #[arg(long, value_name = "CONFIG")]
     from_config: Option<PathBuf>,
-    /// That slot's number [default: 0].
+    /// The slot that describes the source cluster in that configuration [default: 0].
     #[arg(long, value_name = "NUMBER")]
     from_slot: Option<u64>,
-    /// This host's name among the members [default: the host's].
+    /// This host's member name in the new cluster [default: the host name].
     #[arg(long)]
     name: Option<String>,
     /// How long to wait for the officer's approval, in seconds.
@@ -86,7 +87,7 @@ impl Clone {
         let no_backup = |error| unusable_backup(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let header = BackupFile::open(file).map_err(no_backup)?.header;
-        // The header is not authenticated yet: reading the backup does that.
+        // The header is not authenticated at this point. It is authenticated later, when the backup is decrypted.
         let id = parse_id(&header.token).ok_or_else(|| no_backup(Error::EncryptedDataInvalid))?;
         require_unused_prefix(etcd, id)?;
         let secret = self.secret.read()?;

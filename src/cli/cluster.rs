@@ -17,8 +17,8 @@ pub enum Command {
         /// The token's label, which programs show; at most 32 bytes.
         #[arg(long, default_value = "strongroom", value_parser = label)]
         label: String,
-        /// What a password reset does to the user's keys; cannot be changed later [default: the configuration's, which
-        /// is keeps unless it says otherwise].
+        /// What a password reset does to the user's keys. Cannot be changed later [default: `reset_policy` in the
+        /// configuration, or `keeps`].
         #[arg(long, value_enum, value_name = "POLICY")]
         reset_policy: Option<PolicyName>,
         /// With `quorum`: how many officers reset a password together [default: 2].
@@ -47,7 +47,7 @@ pub fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(i64::from(min)..=i64::from(max))
 }
 
-/// The reset policy that the options name; `None` if they name none.
+/// Builds the reset policy from the command-line options. Returns `None` if no policy was specified.
 pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
     match (name, threshold) {
         (Some(PolicyName::Quorum), number) => {
@@ -112,7 +112,7 @@ fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> 
     activate_without_user(context, label, policy, &password)
 }
 
-/// Makes the token with its first officer, and says which users to create next.
+/// Initialises the token with only its first officer, and returns output that explains which users to create next.
 pub fn activate_without_user(
     context: &mut Context,
     label: &str,

@@ -1,8 +1,8 @@
 //! Shell completion for commands, options, key types, and the names of keys, certificates and users.
 //!
-//! It never prompts for a password, and waits at most [`LOOKUP_TIMEOUT`]. Without a login it offers only public names.
-//! It logs in only with the terminal's login, or with a password from the environment if the user has no failed logins,
-//! so completion cannot lock an account.
+//! Completion never prompts for a password, and waits at most [`LOOKUP_TIMEOUT`]. Without a login it offers only public
+//! names. Completion must not lock an account, so it logs in in only two cases: the terminal has a stored login, or the
+//! environment has a password and its user has no failed logins.
 
 use crate::context::{Context, Options};
 use crate::key::find::CLASSES;
@@ -56,7 +56,7 @@ enum NameKind {
     KeyType,
 }
 
-/// What Tab offers for `key create --type`.
+/// The key types offered as completions for `key create --type`.
 const KEY_TYPES: [&str; 20] = [
     "AES-128",
     "AES-192",
@@ -80,7 +80,7 @@ const KEY_TYPES: [&str; 20] = [
     "X25519",
 ];
 
-/// The kind of name that an argument of a command takes, unless clap knows its values itself.
+/// Returns the kind of name that an argument takes, or `None` if the argument needs no dynamic completion.
 fn name_kind(group: &str, argument: &Arg) -> Option<NameKind> {
     let is_text = argument.get_value_parser().type_id() == ValueParser::string().type_id();
     let value = argument.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
@@ -119,7 +119,8 @@ fn candidates(kind: NameKind) -> Vec<CompletionCandidate> {
     }
     identity::disable_prompts();
     let (done, found) = channel();
-    // If the thread blocks on a locked file or an unresponsive service, it ends with the process.
+    // Look up the names in a separate thread, so that the wait can time out. If the thread blocks on a locked file or
+    // an unresponsive service, it is abandoned and ends when the process exits.
     std::thread::spawn(move || {
         let mut context = Context::new(options());
         let names = names(&mut context, kind).unwrap_or_default();
@@ -143,7 +144,8 @@ fn options() -> Options {
     }
 }
 
-/// Returns whether a name needs no shell quoting. A label can contain any text, including shell commands.
+/// Returns whether a name needs no shell quoting. Only such names are offered, because a label can contain any text,
+/// including shell commands.
 fn is_shell_safe(name: &str) -> bool {
     !name.is_empty()
         && name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+' | '/'))
@@ -156,7 +158,7 @@ fn names(context: &mut Context, kind: NameKind) -> Result<Vec<String>, Failure> 
     }
     let session = context.session()?;
     if context.terminal().is_some() || can_try_password(context) {
-        // Without a login there are still public objects.
+        // Ignore a failed login: public objects can still be listed.
         let _ = context.log_in(None);
     }
     let classes = match kind {

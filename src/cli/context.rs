@@ -50,12 +50,13 @@ pub struct Context {
     pub options: Options,
     pub interactive: bool,
     config: Option<Config>,
-    /// The --durability that `config` is read with. It is fixed from then on, also in the interactive mode.
+    /// The `--durability` value that was applied when the configuration was loaded. It cannot change afterwards, even
+    /// in interactive mode.
     durability: Option<String>,
     near: near::Near,
     /// The open sessions by slot ID. Each has a separate login.
     sessions: Vec<(u64, Rc<Session>)>,
-    /// The password that was given for this command. The interactive mode keeps none.
+    /// The password supplied for this command. Always `None` in interactive mode, which does not retain passwords.
     pub password: Option<Secret>,
 }
 
@@ -142,7 +143,8 @@ impl Context {
     /// Returns a read-write session on the slot, whether local or remote.
     pub fn session(&mut self) -> Result<Rc<Session>, Failure> {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
-        // Created on every call: this checks the token but opens nothing yet.
+        // For a local slot, create a session object on every call. This checks that the token is still usable, and does
+        // not open a PKCS#11 session yet.
         let near = remote.is_none().then(|| self.near_session()).transpose()?;
         self.sessions.retain(|(_, session)| !session.is_closed());
         if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
@@ -161,7 +163,7 @@ impl Context {
         Ok(session)
     }
 
-    /// The user who logged in earlier in the interactive mode.
+    /// Returns the user who is already logged in, from an earlier command in interactive mode.
     pub fn logged_in(&mut self) -> Result<Option<User>, Failure> {
         let id = self.slot_id();
         match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_closed()) {
@@ -175,12 +177,14 @@ impl Context {
         self.log_in_with(needed, false)
     }
 
-    /// Logs in, and notes the options that the login overrode. With `new_password`, --password-file and --password-fd hold
-    /// the password that the command gives to another user.
+    /// Logs in, and records a warning for each option that had no effect on the login. If `new_password` is set,
+    /// `--password-file` and `--password-fd` are not used to log in: they hold the password that the command assigns to
+    /// another user.
     fn log_in_with(&mut self, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
         let login = identity::log_in(self, needed, new_password)?;
         let User { name, role } = &login.user;
-        // `user create --role` is another option, so the command line cannot tell whether this one was given.
+        // Check the parsed global `--role` here. `user create` has a different option with the same name, so the raw
+        // command line does not show which of the two was passed.
         if self.options.identity.role.is_some_and(|given| Role::from(given) != *role) {
             ignored::warn_unless(
                 false,
@@ -227,7 +231,7 @@ impl Context {
     }
 }
 
-/// Builds the failure for a service on which no session could be opened.
+/// Builds the error message for a failed connection to a service.
 pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {

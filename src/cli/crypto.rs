@@ -1,5 +1,5 @@
-//! `strongroom crypto`: signs, verifies, encrypts, decrypts and hashes a text or a file, through sessions as
-//! programs do.
+//! `strongroom crypto`: signs, verifies, encrypts, decrypts and hashes text or files. It uses PKCS#11 sessions, as an
+//! application would.
 
 mod choice;
 mod data;
@@ -62,7 +62,7 @@ pub enum Command {
         #[arg(long, value_name = "FILE", conflicts_with = "signature")]
         signature_path: Option<PathBuf>,
     },
-    /// Encrypt a file. The random IV that it needs is put before the ciphertext.
+    /// Encrypt a file. If the mechanism needs an IV, a random one is prepended to the ciphertext.
     Encrypt(OperationOptions),
     /// Decrypt the output of `crypto encrypt`, including that of earlier versions of the key.
     Decrypt(OperationOptions),
@@ -93,7 +93,7 @@ pub struct OperationOptions {
     out: Option<PathBuf>,
 }
 
-/// Signs a document with a key; an ECDSA signature is in DER, as certificates have it.
+/// Signs a document with a key. An ECDSA signature is returned in DER, the format that certificates use.
 pub fn sign_document(
     context: &mut Context,
     session: &Session,
@@ -146,7 +146,8 @@ impl OperationOptions {
         Ok((session, key))
     }
 
-    /// Opens the data, reads its parameters, logs in, and finds the key if `usage` did not.
+    /// Prepares the operation: opens the input, builds the mechanism parameters, logs in, and finds the key unless it
+    /// is already in `found`.
     fn task(
         &self,
         context: &mut Context,
@@ -232,7 +233,8 @@ fn verify(
         true => signature::from_der(supplied, curve(&session, task.key)),
         false => None,
     };
-    // The length decides first: a raw signature may happen to be valid DER.
+    // Detect the signature format. A raw signature may happen to be valid DER, so a signature with the exact length of
+    // a raw signature is treated as raw.
     let is_der = as_der.as_ref().is_some_and(|raw| raw.len() != supplied.len());
     let format = format.unwrap_or(if is_der { Format::Der } else { Format::Raw });
     let signature = match format {
@@ -256,7 +258,8 @@ fn verify(
                 "if the key has earlier versions, or signs in an unusual way, log in with --user NAME.";
             Err(Failure::from(error).next(next))
         }
-        // A long pipe has been consumed and cannot be replayed for the other key versions.
+        // Try the other versions of the key. This is impossible for long piped input, which has been consumed and
+        // cannot be read again.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
             for other in versions::others(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {

@@ -45,7 +45,7 @@ pub struct Doctor {
 #[serde(rename_all = "lowercase")]
 enum State {
     Ok,
-    /// Absent, and not required.
+    /// The checked item is absent, but it is optional.
     None,
     Look,
     Wrong,
@@ -164,7 +164,8 @@ struct TableRow {
     found: String,
 }
 
-/// The table, with `wrong` in red and `look` in yellow. The colours are added last, because a table escapes control characters.
+/// Renders the table with the state `wrong` in red and the state `look` in yellow. The colours are added after
+/// rendering, because the table renderer would escape their control characters.
 fn coloured_table(lines: &[TableRow]) -> Vec<u8> {
     let table = Output::rows("findings", lines.iter().collect()).render_text();
     let mut rows: Vec<String> =

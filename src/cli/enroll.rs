@@ -23,8 +23,9 @@ use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
 
 /// Make this machine a client of a token on other hosts.
 ///
-/// Makes a key here, gets its certificate, and adds the slot to the configuration: the one that --config names or the library
-/// finds, else /etc/strongroom/config.toml for root and ~/.config/strongroom/config.toml for others.
+/// Generates a client key, obtains a certificate for it, and adds the slot to the configuration file. That file is the
+/// one named by --config or found by the library. If there is none, it is /etc/strongroom/config.toml for root and
+/// ~/.config/strongroom/config.toml for other users.
 #[derive(clap::Args)]
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
@@ -38,11 +39,11 @@ pub struct Enroll {
     /// Instead of enrolling, refresh the pinned host keys from the cluster, after a host was added or removed.
     #[arg(long)]
     update: bool,
-    /// Trust exactly the hosts in this line of `strongroom serve host-key` instead: after a host's key was renewed. - reads it
-    /// from standard input.
+    /// Instead of enrolling, replace the pinned host keys with those in this line, which `strongroom serve host-key`
+    /// prints. Use it after a host's key was renewed. Pass - to read the line from standard input.
     #[arg(long, value_name = "LINE", num_args = 1..)]
     trust: Vec<String>,
-    /// With --trust: even if no host answers with these keys now.
+    /// With --trust: pin the keys even if no host currently responds with one of them.
     #[arg(long, conflicts_with_all = ["line", "update"])]
     force: bool,
     /// Use the machine's configuration, which services read, even if this account has its own: /etc/strongroom/config.toml, or
@@ -81,7 +82,7 @@ pub fn address(text: &str) -> Result<Address, &'static str> {
         .ok_or("a host and its port are needed, such as hsm-a:9466")
 }
 
-/// Checks that a slot can have these hosts.
+/// Checks that a host list has no duplicates and no more than `MAX_HOSTS` entries.
 pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
     if hosts.len() > MAX_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
         return Err(Failure::usage(format!(
@@ -142,7 +143,8 @@ impl Enroll {
         written: &files::WrittenFiles,
     ) -> Output {
         let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
-        // The output already repeats the options that the user typed, so add only the others.
+        // Collect the options for the suggested next command. Options that the user typed are added to suggested
+        // commands automatically, so only the others are needed here.
         let mut options = String::new();
         if self.machine && Config::default_path().as_deref() != Some(file) {
             options += &format!(" --config {}", quoted(file));
@@ -171,10 +173,11 @@ impl Enroll {
     }
 }
 
-/// Returns how many of the line's first hosts must respond before it is used, because no checksum confirms their
-/// addresses.
+/// Returns how many hosts, counted from the start of the enrolment line, must be probed before the line is used,
+/// because no checksum confirms their addresses.
 ///
-/// Scripts may replace addresses, which a checksum cannot distinguish from a typo. A mistyped address does not respond.
+/// A checksum mismatch may be a typo, or a script may have replaced the addresses on purpose. Probing distinguishes the
+/// two cases, because a mistyped address does not respond.
 fn unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
@@ -209,14 +212,15 @@ fn accept(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Fai
     })
 }
 
-/// Pins the host keys that all responding hosts agree on. A removed host therefore cannot keep itself trusted, as long
-/// as another host responds.
+/// Updates the pinned host keys to those that every responding host lists as a cluster member. A removed host therefore
+/// cannot keep itself trusted, as long as another host responds.
 fn update(context: &mut Context) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
     for (_, answer) in hosts::probe_all(slot) {
         let trouble = match answer {
-            // A partitioned host has a stale list, but it may still exclude a removed host.
+            // Use the member list of a partitioned host too. The list may be stale, but it can still exclude a removed
+            // host.
             Ok(answer) => {
                 let trouble = answer.problem();
                 lists.push(answer.hosts.keys);
@@ -242,8 +246,8 @@ fn update(context: &mut Context) -> CommandResult {
     Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
-/// Pins host keys that an operator supplied out of band. They cannot be fetched from a host: anyone with the old key
-/// could substitute others.
+/// Pins host keys that an operator supplied out of band. Renewed keys cannot be fetched from a host, because anyone who
+/// has stolen the old key could impersonate the host and supply their own keys.
 fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     if !force && !is_accepted_by(slot, path, &hosts)? {
@@ -272,7 +276,7 @@ fn is_accepted_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result
     Ok(hosts::probe_all(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
 }
 
-/// The chosen slot, and the file with this client's key for it.
+/// Returns the selected remote slot and the path of its client identity file.
 fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure> {
     let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
     slot.ok_or_else(|| {

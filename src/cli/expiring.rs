@@ -1,4 +1,5 @@
-//! `strongroom expiring`: everything in the configured slots that expires within a given time, with an exit code for timers.
+//! `strongroom expiring`: lists the certificates, keys and enrolments that expire within a given time. The exit code
+//! shows whether any need renewal, for use in scheduled jobs.
 
 use crate::Run;
 use crate::certificate::expiry::{self, ExpiringItem, Kind, Lifetime, field, unix_seconds};
@@ -23,7 +24,7 @@ pub struct Expiring {
     within: Horizon,
 }
 
-/// A duration, and how it was typed.
+/// The parsed `--within` duration, and its original text for use in messages.
 #[derive(Clone)]
 struct Horizon(Duration, String);
 
@@ -129,7 +130,7 @@ fn slots(context: &mut Context) -> Result<Vec<u64>, Failure> {
         }
     }
     slots.sort_unstable();
-    // Without any token, checking the default slot gives the usual advice.
+    // If no slot has a token, check the default slot anyway, so that the user gets the standard "no token yet" error.
     Ok(if slots.is_empty() { vec![context.slot_id()] } else { slots })
 }
 
@@ -147,7 +148,8 @@ fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
         match checked {
             Ok(true) => {}
             Ok(false) => scan.without_login.push(slot.to_string()),
-            // The expired enrolment is the cause, and is listed.
+            // The slot is unreachable because this client's enrolment has expired. That expiry is already in the list,
+            // so print only a notice.
             Err(failure) if is_locked_out => notice(format!("{}.", failure.message_and_advice().0)),
             Err(failure) if slots.len() == 1 && items.is_empty() => return Err(failure),
             Err(failure) => scan.errors.push(format!("Slot {slot}: {}", failure.to_single_line())),
@@ -157,8 +159,8 @@ fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
     Ok(scan)
 }
 
-/// Adds everything with an end date in the context's slot, and returns whether somebody is logged in there. Logs in only
-/// with `may_log_in`, and only if a user or a password is given.
+/// Adds every item with an expiry date in the current slot to `items`, and returns whether a user is logged in to that
+/// slot. Logs in only if `may_log_in` is set and a user or password was supplied.
 fn check_slot(
     context: &mut Context,
     may_log_in: bool,
@@ -178,7 +180,8 @@ fn check_slot(
     Ok(session.logged_in()?.is_some())
 }
 
-/// Adds the keys that have an end date; a pair counts once. Returns the SubjectPublicKeyInfo of each retired key.
+/// Adds the keys that have an end date to `items`, with one item per key pair. Returns the SubjectPublicKeyInfo of each
+/// retired key.
 fn add_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Result<Vec<Vec<u8>>, Failure> {
     let attributes = [CKA_LABEL, CKA_UNIQUE_ID, CKA_PUBLIC_KEY_INFO, CKA_END_DATE, CKA_STRONGROOM_RETIRED];
     let (mut retired, mut private_keys) = (Vec::new(), HashSet::new());

@@ -9,7 +9,8 @@ use strongroom_model::key_rule::Rule;
 
 #[derive(clap::Args)]
 pub struct Explain {
-    /// CKR_PIN_INCORRECT, pin-incorrect, 0xa0, 160, a part of a name, or a program's message; without it all codes.
+    /// An error code, such as CKR_PIN_INCORRECT, pin-incorrect, 0xa0 or 160. Part of a name, or a program's error
+    /// message, also works [default: list all codes].
     #[arg(value_name = "CODE")]
     words: Vec<String>,
 }
@@ -43,7 +44,8 @@ pub fn find(text: &str) -> Option<Error> {
         .copied()
 }
 
-/// The code in a program's output: `rv = CKR_PIN_INCORRECT (0xa0)`, `PinIncorrect`, `C_Login: 160`.
+/// Finds an error code within a program's error message, such as `rv = CKR_PIN_INCORRECT (0xa0)`, `PinIncorrect` or
+/// `C_Login: 160`.
 fn find_within(text: &str) -> Option<Error> {
     let words: Vec<&str> = text
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
@@ -77,7 +79,7 @@ const RULES: [(Error, &[Rule]); 5] = [
 #[derive(Serialize)]
 struct RuleRow {
     rule: &'static str,
-    /// The switch in `[slot.allow]`.
+    /// The `[slot.allow]` setting that relaxes the rule.
     loosened_by: &'static str,
 }
 

@@ -41,13 +41,13 @@ pub struct IdentityOptions {
     /// Who runs the command [default: the slot's default officer or user, as the command needs].
     #[arg(long, alias = "officer", global = true, value_name = "NAME")]
     pub user: Option<String>,
-    /// That user's role. Goes before the subcommand; not needed if the user is named.
+    /// The role of the user who runs the command. Must precede the subcommand; not needed with --user.
     #[arg(long, value_enum, value_name = "CU|CO")]
     pub role: Option<RoleName>,
-    /// A file with that user's password, or with the new password when an officer assigns one.
+    /// A file with the password of the user who runs the command, or with the new password when an officer assigns one.
     #[arg(long, global = true, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
-    /// An open file descriptor with that user's password.
+    /// Like --password-file, but reads from an open file descriptor.
     #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "password_file", hide = cfg!(windows))]
     pub password_fd: Option<u32>,
     /// A file with the officer's password.
@@ -99,12 +99,12 @@ pub fn secret_from_env(name: &str) -> Option<Secret> {
         .map(|value| Secret::from(value.into_encoded_bytes()))
 }
 
-/// The name, if there is one, and the password in `STRONGROOM_PIN`.
+/// Reads the optional user name and the password from `STRONGROOM_PIN`.
 fn pin() -> Option<(Option<String>, Secret)> {
     pin_from_env("STRONGROOM_PIN")
 }
 
-/// The `name:password`, or the password alone, in a variable.
+/// Reads an environment variable that holds `name:password` or only a password.
 pub fn pin_from_env(variable_name: &str) -> Option<(Option<String>, Secret)> {
     let pin = secret_from_env(variable_name)?;
     match pin.iter().position(|byte| *byte == b':') {
@@ -152,7 +152,7 @@ fn read_password(path: &Path) -> Result<Secret, Failure> {
     Ok(password)
 }
 
-/// The file that an option names, directly or by its descriptor.
+/// Returns the path of a password file that was specified either by name or as a file descriptor.
 fn file_of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<PathBuf, Failure>> {
     match (file, descriptor) {
         (Some(path), _) => Some(Ok(path.into())),
@@ -252,7 +252,8 @@ impl IdentityOptions {
         password_from_option(self.officer_password_file.as_deref(), self.officer_password_fd)
     }
 
-    /// The password of the user who acts, from everywhere but `STRONGROOM_PIN`.
+    /// Reads the acting user's password from an option, an environment variable or a prompt. `STRONGROOM_PIN` is not
+    /// consulted here.
     fn password(&self, role: Role, name: &str, new_password: bool) -> Result<Secret, Failure> {
         let own = || if new_password { None } else { self.user_password_option() };
         let (supplied, variable_name, option) = match role {
@@ -332,12 +333,13 @@ impl IdentityOptions {
     /// Reads the initial password of a token's first officer.
     #[cfg(unix)]
     pub fn first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
-        // Each descriptor is read only once: it is empty afterwards.
+        // Read each password option at most once, because a file descriptor is empty after the first read.
         let supplied = self.officer_password_option().or_else(|| self.user_password_option());
         supplied.unwrap_or_else(|| self.officers_first_password(slot))
     }
 
-    /// The first officer's password for `strongroom init`, where --password-file is the first user's.
+    /// Reads the first officer's password for `strongroom init`. `--password-file` is not used, because in that command
+    /// it holds the first crypto user's password.
     #[cfg(unix)]
     pub fn officers_first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         if let Some(supplied) = self.officer_password_option() {
@@ -357,8 +359,8 @@ impl IdentityOptions {
         prompt_new_password(&format!("Password for the officer {name}"), instead, password_lengths(slot))
     }
 
-    /// Reads a new password. `own` means that users change their own password; the options and variables without `new`
-    /// in their names then hold the current one and are not used.
+    /// Reads a new password. Set `own` when users change their own password. In that case `--password-file`,
+    /// `--password-fd` and `STRONGROOM_PASSWORD` hold the current password, so they are not used for the new one.
     #[cfg(unix)]
     pub fn new_password(
         &self,
@@ -391,7 +393,7 @@ impl IdentityOptions {
 struct Actor {
     name: String,
     role: Role,
-    /// From `STRONGROOM_PIN`.
+    /// The password, if it came from `STRONGROOM_PIN` or the terminal login.
     password: Option<Secret>,
 }
 
@@ -416,7 +418,8 @@ fn actor(
         None => role_of_environment()?,
     };
     let default = |role| default_user(session, role);
-    // `STRONGROOM_PIN` may be set for other commands: a user of another role in it is ignored.
+    // Ignore `STRONGROOM_PIN` if its user has the wrong role for this command, because the variable may have been set
+    // for other commands.
     let fits = |role: Role| needed.is_none_or(|needed| needed == role);
     let (mut name, mut password, mut wrong_role_user) = (identity.user.clone(), None, None);
     let of_terminal = || {
@@ -532,8 +535,9 @@ fn locked_officer(session: &Session, name: &str) -> Failure {
     ))
 }
 
-/// Builds the failure for a wrong password. Unless `is_named`, it suggests `--user`: further attempts could lock out
-/// the default user instead. `source` is the variable that supplied the password.
+/// Builds the error for a wrong password. If no user was named explicitly (`is_named` is false), the error suggests
+/// `--user`: the password may be another user's, and retrying could lock out the default user. `source` is the
+/// environment variable that supplied the password.
 fn wrong_password(
     session: &Session,
     (name, role): (&str, Role),

@@ -1,8 +1,9 @@
-//! Warns of options that were given and have no effect.
+//! Warns about command-line options that have no effect.
 //!
-//! Scripts written for earlier releases pass such options, so none is refused here. [`RULES`] lists the cases that follow from
-//! the command line alone. A command that finds out only while it runs calls [`warn_unless`]. Options that every command takes are
-//! accepted silently where they mislead nobody, such as `--password-file` on a command that needs no login.
+//! Such options are not rejected, because scripts written for earlier releases pass them. [`RULES`] lists the cases
+//! that can be detected from the command line alone. For cases that are detected only at run time, the command calls
+//! [`warn_unless`]. An unused global option causes no warning if it is harmless, such as `--password-file` on a command
+//! that needs no login.
 
 use crate::output::print_stderr;
 use clap::parser::ValueSource;
@@ -19,7 +20,8 @@ pub struct CommandLine {
     pub command: String,
     /// The values of each option by its long name with dashes, and of each positional argument by its id.
     arguments: BTreeMap<String, Vec<OsString>>,
-    /// Options that stand before a subcommand which takes them, too, as `--name=value`. clap does not pass them down.
+    /// Options that were placed before a subcommand although the subcommand also accepts them, formatted as
+    /// `--name=value`. clap does not pass such options on to the subcommand.
     pub misplaced: Vec<OsString>,
 }
 
@@ -76,7 +78,7 @@ impl CommandLine {
         self.has(one) && self.has(other) && self.arguments.get(one) != self.arguments.get(other)
     }
 
-    /// Whether a `NAME=VALUE` of `option` sets this attribute.
+    /// Returns whether `option` has a `NAME=VALUE` argument that sets this attribute.
     fn assigns(&self, option: &str, attribute: &str) -> bool {
         self.has_value(option, |assignment| {
             let name = assignment.split('=').next().unwrap_or_default().to_ascii_lowercase();
@@ -93,7 +95,7 @@ fn option_words(long: &str, values: &[OsString]) -> Vec<OsString> {
 
 /// Options that have no effect on some commands.
 struct Rule {
-    /// Full names. An empty list stands for every command that has the options.
+    /// The full names of the commands that the rule covers. An empty list means every command that has these options.
     commands: &'static [&'static str],
     options: &'static [&'static str],
     applies: fn(&CommandLine) -> bool,
@@ -102,7 +104,8 @@ struct Rule {
 
 const KEY_PASSWORD: &[&str] = &["--key-password-file", "--key-password-fd"];
 
-/// Some rows repeat a `requires` of clap, which does not enforce it once a conflicting argument is present.
+/// The known cases of options that have no effect. Some rules duplicate a clap `requires` constraint, because clap
+/// stops enforcing that constraint when a conflicting argument is present.
 const RULES: &[Rule] = &[
     Rule {
         commands: &["init", "cluster activate"],
@@ -245,14 +248,14 @@ const RULES: &[Rule] = &[
 enum Status {
     Given,
     Ignored(String),
-    /// It had an effect, or the warning was shown.
+    /// No warning is pending: the option had an effect, or its warning has been printed.
     Settled,
 }
 
 static OPTIONS: Mutex<BTreeMap<String, Status>> = Mutex::new(BTreeMap::new());
 
-/// Resets the state for a new command and prints the warnings from [`RULES`]. They are printed at once, because a
-/// service never finishes.
+/// Resets the state for a new command and prints the warnings from [`RULES`]. The warnings are printed before the
+/// command runs, because long-running commands such as `serve` never finish.
 pub fn begin(line: &CommandLine) {
     *locked(&OPTIONS) = line.arguments.keys().map(|name| (name.clone(), Status::Given)).collect();
     for rule in RULES {

@@ -15,8 +15,8 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
 use strongroom_token::Access;
 
-/// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file, the user's from
-/// STRONGROOM_PASSWORD or --password-file; what is not there is asked for.
+/// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file. The user's password comes
+/// from STRONGROOM_PASSWORD or --password-file. The command prompts for a password that is not supplied.
 #[derive(clap::Args)]
 #[command(
     after_help = "One choice cannot be undone: the reset policy says whether an officer can give a user a new password and \
@@ -27,14 +27,14 @@ pub struct Init {
     /// The token's label, which programs show; at most 32 bytes.
     #[arg(long, default_value = "strongroom", value_parser = label)]
     label: String,
-    /// What a password reset does to the user's keys; cannot be changed later. With `quorum`, only the first officer is
-    /// created [default: the configuration's, which is keeps unless it says otherwise].
+    /// What a password reset does to the user's keys. Cannot be changed later. With `quorum`, only the first officer is
+    /// created [default: `reset_policy` in the configuration, or `keeps`].
     #[arg(long, value_enum, value_name = "POLICY")]
     reset_policy: Option<PolicyName>,
     /// With `quorum`: how many officers reset a password together [default: 2].
     #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
     reset_threshold: Option<u32>,
-    /// Succeed without a change if the slot has a token already, whatever its label, users and reset policy are.
+    /// If the slot already has a token, succeed without changing it, even if its label, users or reset policy differ.
     #[arg(long)]
     skip_existing: bool,
 }
@@ -91,7 +91,7 @@ impl Run for Init {
         context.ensure_no_token()?;
         let (officer, user) = (&slot.default_officer, &slot.default_user);
         let identity = context.options.identity.clone();
-        // Each password is checked before the next one is asked for, and before anything is made.
+        // Check the length of each password before prompting for the next one, and before creating the token.
         let fits = |password: Secret| match password_lengths(&slot).contains(&password.len()) {
             true => Ok(password),
             false => Err(password_length_error(slot.min_pin_length)),
@@ -106,7 +106,8 @@ impl Run for Init {
             ));
         }
         let password = identity.new_password(&slot, None, user, false).and_then(fits)?;
-        // Ask after the passwords, so that input prepared for their prompts is not consumed by this one.
+        // Prompt for the reset policy after the passwords, so that this prompt does not consume input meant for the
+        // password prompts.
         let asks = slot.reset_policy == ResetPolicy::Keeps
             && !context.options.json
             && prompts_for_password(&identity);

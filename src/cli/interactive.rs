@@ -1,5 +1,5 @@
-//! `strongroom interactive`: the same commands at a prompt, with history and completion. A login lasts until
-//! logout. No command takes a password as part of its line, so the history has none.
+//! `strongroom interactive`: runs the CLI's commands at a prompt, with history and completion. A login lasts until
+//! logout. No command takes a password as an argument, so the history never contains passwords.
 
 use crate::context::{Context, Options};
 use crate::output::{self, CommandResult, Failure, Output};
@@ -94,7 +94,8 @@ fn history() -> Option<PathBuf> {
     Some(folder.join("history"))
 }
 
-/// Whether a line may go into the history. Data to sign or encrypt may be secret, so a line with --data may not.
+/// Returns whether a line may be saved in the history. Lines with `--data` are excluded, because the data to sign or
+/// encrypt may be secret.
 fn is_safe_for_history(words: &[String]) -> bool {
     !words.iter().any(|word| word == "--data" || word.starts_with("--data="))
 }
@@ -118,7 +119,7 @@ impl Run for Interactive {
         editor.set_helper(Some(CommandCompleter { command: command_tree() }));
         let history = history().filter(|_| !self.no_history);
         if let Some(path) = &history {
-            // Fails the first time, when there is no history yet.
+            // Ignore errors: on the first run, the history file does not exist yet.
             let _ = editor.load_history(path);
         }
         let base = context.options.clone();
@@ -143,7 +144,8 @@ impl Run for Interactive {
             // Failing to save the history is not an error.
             let _ = editor.save_history(path);
         }
-        // An interactive user has already seen each failure. A script has only the exit code.
+        // Return an error for earlier failed commands only if the input is a script, which depends on the exit code. An
+        // interactive user has already seen each failure.
         if any_failed && !ask::is_interactive() { Err(Failure::reported()) } else { Ok(Output::silent()) }
     }
 }

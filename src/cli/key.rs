@@ -41,9 +41,9 @@ use versions::VersionScope;
 pub enum Command {
     /// List the keys you own, those shared with you, and public keys.
     ///
-    /// ID is CKA_UNIQUE_ID. A terminal also shows KEY ID, the CKA_ID of pkcs11-tool and URIs. Either names a key, as its
-    /// label does.
-    /// A terminal shows a key pair in one row; a pipe and --json get a row for each half.
+    /// The ID column is CKA_UNIQUE_ID. On a terminal there is also a KEY ID column: the CKA_ID that pkcs11-tool and
+    /// PKCS#11 URIs use. Commands accept either ID in place of a label. On a terminal, a key pair is shown in one row.
+    /// In piped output and with --json, the public and private keys have separate rows.
     List {
         /// Only keys whose label contains this text, in upper or lower case.
         #[arg(value_name = "TEXT")]
@@ -55,10 +55,10 @@ pub enum Command {
     /// Make a key or a key pair.
     #[command(visible_alias = "generate", override_usage = "strongroom key create <LABEL> [OPTIONS]")]
     Create(create::Create),
-    /// Make a secret key, with every option.
+    /// Generate a secret key, with the full set of options.
     #[command(subcommand)]
     GenerateSymmetric(generate::Symmetric),
-    /// Make a key pair, with every option.
+    /// Generate a key pair, with the full set of options.
     #[command(subcommand)]
     GenerateAsymmetricPair(generate::Pair),
     Import(import::Import),
@@ -69,16 +69,16 @@ pub enum Command {
     WrapFor(transport::WrapFor),
     /// Export a key of yours, wrapped (encrypted) by another key.
     Wrap(wrap::Wrap),
-    /// Import a key that a key of the token unwraps.
+    /// Import a wrapped key by unwrapping it with a key in the token.
     Unwrap(wrap::Unwrap),
-    /// Change an attribute of a key of yours; an officer says which keys are trusted.
+    /// Change an attribute of one of your keys. Only an officer can mark a key as trusted.
     SetAttribute(attributes::SetAttribute),
     /// Write the public key of a key pair as PEM.
     #[command(visible_alias = "export")]
     GenerateFile {
         /// The key's label or its id.
         key: String,
-        /// The file's form.
+        /// The file format.
         #[arg(long, value_enum, default_value = "pem")]
         encoding: FileEncoding,
         /// The file to write [default: standard output].
@@ -126,7 +126,7 @@ pub enum Command {
     Lifecycle(lifecycle::Command),
 }
 
-/// A key and users.
+/// The arguments of `key share` and `key unshare`: a key, and the users whose access changes.
 #[derive(clap::Args)]
 pub struct Sharing {
     /// The key's label or its id.
@@ -134,7 +134,7 @@ pub struct Sharing {
     /// The users (CU).
     #[arg(value_name = "NAME", required_unless_present = "with")]
     names: Vec<String>,
-    /// The same users as an option.
+    /// The user names, as an option instead of positional arguments.
     #[arg(long, hide = true, num_args = 1.., value_name = "NAME")]
     with: Vec<String>,
     #[command(flatten)]

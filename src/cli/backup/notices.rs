@@ -1,4 +1,5 @@
-//! The part of a restore's output that names changed keys, dropped objects, locked users and untrusted keys.
+//! Formats the warnings that follow a restore: keys whose active version changed, dropped objects, locked users, and
+//! keys that stay untrusted.
 
 use super::restore::MAX_LISTED_OBJECTS;
 use crate::output::Output;
@@ -13,7 +14,7 @@ pub fn add_fields(output: Output, notices: &RestoreNotices) -> Output {
 
 pub fn lines(notices: &RestoreNotices) -> Vec<String> {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
-    // Unusable keys are always listed, regardless of the limit.
+    // Keys that are unusable after the restore are always listed, even beyond `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
         keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
     let mut lines: Vec<_> =

@@ -23,16 +23,16 @@ pub struct Restore {
     file: PathBuf,
     #[command(flatten)]
     secret: BackupSecretOptions,
-    /// Only this user, with their keys and what is shared with them.
+    /// Restore only this user, with their keys and the objects shared with them.
     #[arg(long, value_name = "NAME", conflicts_with = "only_key")]
     only_user: Option<String>,
-    /// Only the key with this CKA_UNIQUE_ID, in all versions that are missing; or any other object.
+    /// Restore only the object with this CKA_UNIQUE_ID. For a key, all missing versions are restored.
     #[arg(long, value_name = "ID")]
     only_key: Option<String>,
-    /// Only this version of a key, or any other object: its CKA_UNIQUE_ID.
+    /// Restore only the key version, or other object, with this CKA_UNIQUE_ID.
     #[arg(long, value_name = "ID", conflicts_with_all = ["only_user", "only_key"])]
     only_version: Option<String>,
-    /// Also replace what is newer.
+    /// Overwrite data even if it is newer than the backup.
     #[arg(long)]
     force: bool,
     /// Merge into this host's running cluster: missing records are replicated to all members. Newer records are kept,
@@ -46,7 +46,7 @@ pub struct Restore {
     /// cluster was formed.
     #[arg(long, requires = "merge", conflicts_with_all = ["only_user", "only_key", "only_version"])]
     with_unknown: bool,
-    /// The public key that the log inside must be signed with: a file that `audit key` wrote.
+    /// Require the backup's audit log to be signed with this public key, a file written by `audit key`.
     #[arg(long, value_name = "FILE")]
     audit_key: Option<PathBuf>,
 }
@@ -83,8 +83,8 @@ impl Run for Restore {
         let terms =
             RestoreOptions { force: self.force, audit_key, cluster, include_unknown: self.with_unknown };
         let header = BackupFile::open(file).map_err(failed)?.header;
-        // Check this before reading a password: the officer password of the backup's token would count as a failed
-        // login on this one.
+        // Check for a token mismatch before reading a password. The user would probably enter the officer password of
+        // the backup's token, which would count as a failed login on the existing token.
         if is_of_another_token(token, &header.token) {
             return Err(token_mismatch(file, token.path()));
         }
@@ -115,7 +115,8 @@ impl Run for Restore {
     }
 }
 
-/// Returns whether a token exists and has a different ID. The serial number is a prefix of the ID.
+/// Returns whether a token exists whose ID differs from `id`. It compares the token's serial number, which is a prefix
+/// of the token's ID.
 fn is_of_another_token(token: &Token, id: &str) -> bool {
     token.file_exists() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
 }
@@ -133,7 +134,8 @@ fn token_mismatch(backup: &Path, token: &Path) -> Failure {
     ))
 }
 
-/// The failure for a present token that cannot be opened, so that no officer can log in to restore over it.
+/// Builds the error for an existing token that cannot be opened. No officer can log in to such a token, so it cannot be
+/// restored over.
 fn existing_token_unusable(path: &Path) -> Failure {
     Failure::new(format!("The present token {} cannot be used; nothing was restored.", path.display())).next(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
@@ -162,8 +164,8 @@ fn restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Out
 /// The maximum number of objects listed in a message. Unusable keys are listed in addition.
 pub(super) const MAX_LISTED_OBJECTS: usize = 20;
 
-/// Reports the restore of one user or key. Lists restored sharing and trust, which may have been revoked since the
-/// backup.
+/// Builds the output after restoring a single user or key. The output lists any sharing and trust settings that were
+/// restored, because they may have been revoked since the backup.
 fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path: &Path) -> Output {
     let RestoreOutcome { users, objects, skipped: left_out, merged, details: returned, notices, .. } =
         restored;

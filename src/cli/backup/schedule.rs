@@ -23,7 +23,7 @@ const UNIT_NAME: &str = "strongroom-backup";
 pub struct ScheduleArgs {
     #[command(subcommand)]
     command: Option<Subcommand>,
-    /// How often: 1h to 31days, in whole hours.
+    /// The interval between backups: 1h to 31days, in whole hours.
     #[arg(long, value_parser = hours, default_value = "24h")]
     every: u32,
     /// How long backups are kept, in days.
@@ -32,10 +32,10 @@ pub struct ScheduleArgs {
     /// The destination directory [default: `backups` beside the token's file].
     #[arg(long)]
     folder: Option<PathBuf>,
-    /// A recovery public key; may be given again.
+    /// A recovery public key to encrypt the backups for. May be repeated.
     #[arg(long, value_name = "PUBLIC KEY", required = true)]
     recipient: Vec<String>,
-    /// A folder for the systemd units [default: they are shown].
+    /// Write the systemd units to this directory [default: print them].
     #[arg(long, value_name = "FOLDER")]
     systemd: Option<PathBuf>,
 }
@@ -44,7 +44,7 @@ pub struct ScheduleArgs {
 enum Subcommand {
     /// Show the schedule. Needs no login.
     Show,
-    /// End the schedule.
+    /// Remove the backup schedule.
     Off,
 }
 
@@ -105,7 +105,7 @@ impl ScheduleArgs {
             Some(folder) => folder.clone(),
             None => token.path().with_file_name("backups"),
         };
-        // The timer runs in another working directory.
+        // Store an absolute path, because the scheduled job runs in a different working directory.
         let absolute = std::path::absolute(&folder);
         let folder = absolute.map_err(|e| Failure::new(format!("{}: {e}.", folder.display())))?;
         let schedule = BackupSchedule {
@@ -161,8 +161,8 @@ fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str)
          [Service]\nType=oneshot\n{user}UMask=0077\nNice=10\nIOSchedulingClass=idle\nExecStart={command}\n\
          RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING}"
     );
-    // `OnCalendar` also counts time spent suspended. Intervals that it cannot express use `OnUnitActiveSec`, which does
-    // not.
+    // Prefer `OnCalendar`, which also counts the time that the machine is suspended. Fall back to `OnUnitActiveSec`,
+    // which ignores that time, for intervals that `OnCalendar` cannot express.
     let when = match every_hours {
         ..24 => format!("OnCalendar=*-*-* 00/{every_hours}:00:00"),
         24..=720 if every_hours.is_multiple_of(24) => {

@@ -1,5 +1,5 @@
-//! The secrets that open backups, and the recipients that backups are made for: passphrases and recovery keys, from
-//! files, the environment or the terminal.
+//! Reads backup credentials from files, the environment or the terminal: the passphrases and recovery public keys that
+//! a backup is encrypted for, and the secret that decrypts it.
 
 use crate::Run;
 use crate::context::Context;
@@ -21,10 +21,10 @@ const PROMPT: &str = "Passphrase of the backup";
 /// The recipients for which a backup is encrypted.
 #[derive(clap::Args)]
 pub struct RecipientOptions {
-    /// A recovery public key; may be given again.
+    /// A recovery public key to encrypt the backup for. May be repeated.
     #[arg(long, value_name = "PUBLIC KEY")]
     recipient: Vec<String>,
-    /// A file with a passphrase [default: STRONGROOM_BACKUP_PASSPHRASE; without a recipient it is asked for].
+    /// A file with a passphrase [default: STRONGROOM_BACKUP_PASSPHRASE; prompts if there is no --recipient].
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
 }
@@ -108,7 +108,8 @@ impl BackupSecretOptions {
 
 #[derive(clap::Subcommand)]
 pub enum RecoveryKeys {
-    /// Make a recovery key. The private key goes into a file, for a safe; the public key is shown. Needs no login.
+    /// Generate a recovery key. Writes the private key to a file for offline storage, and prints the public key. Needs
+    /// no login.
     Generate {
         /// A new file for the private key.
         #[arg(long, value_name = "FILE")]

@@ -22,8 +22,8 @@ struct PssParameters {
 }
 
 fn pss(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
-    // CAs accept only SHA-2. The hash's identifier is taken from its DigestInfo prefix: SEQUENCE { identifier, OCTET
-    // STRING }.
+    // CAs accept only SHA-2, so the call to `rsa_signature_oid` rejects other hashes. The hash's AlgorithmIdentifier is
+    // then taken from its DigestInfo prefix, which has the form `SEQUENCE { identifier, OCTET STRING }`.
     rsa(hash)?;
     let identifier = AlgorithmIdentifierOwned::from_der(hash.digest_info_prefix().get(2..17)?).ok()?;
     let mask =

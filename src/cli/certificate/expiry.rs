@@ -1,4 +1,5 @@
-//! When certificates, keys and enrolments expire: the data behind `expiring`, `doctor` and `certificate list`.
+//! Finds out when certificates, keys and client enrolments expire. Used by the commands `expiring`, `doctor` and
+//! `certificate list`.
 
 use super::file;
 use super::names::{common_name, rfc4514};
@@ -112,7 +113,7 @@ pub struct ExpiringItem {
     /// CKA_UNIQUE_ID; empty for clients.
     pub id: String,
     pub lifetime: Lifetime,
-    /// Whether it has a successor, so that its expiry needs no action.
+    /// Whether the item has already been replaced by a newer one, so that its expiry needs no action.
     pub is_replaced: bool,
 }
 
@@ -120,13 +121,16 @@ pub struct ExpiringItem {
 pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
     [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_SUBJECT, CKA_PUBLIC_KEY_INFO];
 
-/// The bytes of one attribute in a row of a listing; empty if the object has none.
+/// Returns the bytes of the attribute at index `at` in a row of an object listing. The result is empty if the object
+/// does not have the attribute.
 pub fn field(row: &[Result<Value, Error>], at: usize) -> &[u8] {
     row.get(at).and_then(|value| value.as_ref().ok()?.bytes()).unwrap_or_default()
 }
 
-/// Whether a certificate can take the place of an older one with the same key and subject. A CA's is renewed only by a CA
-/// certificate from the same issuer: one from another issuer is a cross-certificate, or a root that others trust.
+/// Returns whether the certificate `new` counts as a renewal of `old`, which has the same key and subject.
+///
+/// A CA certificate is renewed only by another CA certificate from the same issuer. If the issuers differ, one of the
+/// two is a cross-certificate or a root that others trust, so both are still needed.
 pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
     !is_ca(old) || (is_ca(new) && issuer(old) == issuer(new))
 }
@@ -143,8 +147,10 @@ fn issuer(der: &[u8]) -> Option<String> {
     content.take_tlv(SEQUENCE).map(rfc4514)
 }
 
-/// The certificates in rows of [`CERTIFICATE_ATTRIBUTES`]. One is replaced if its key is among `retired_keys`
-/// (SubjectPublicKeyInfo), or if a valid certificate with the same key and subject ends later and [`can_replace`] it.
+/// Builds an expiry item for each certificate in `rows`, whose columns are [`CERTIFICATE_ATTRIBUTES`].
+///
+/// A certificate is marked as replaced in two cases: its SubjectPublicKeyInfo is in `retired_keys`, or a valid
+/// certificate with the same key and subject expires later and [`can_replace`] it.
 pub fn certificates(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
@@ -182,7 +188,7 @@ pub fn list_certificates(
     Ok(certificates(&session.list(template, CERTIFICATE_ATTRIBUTES, usize::MAX)?.0, retired_keys, now))
 }
 
-/// The token's invitations, and its clients that were enrolled for a limited time.
+/// Returns expiry items for the token's invitations, and for the clients that were enrolled for a limited time.
 #[cfg(unix)]
 pub fn clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
     let items = token.clients()?.into_iter().filter_map(|client| {
@@ -193,7 +199,8 @@ pub fn clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Err
     Ok(items.collect())
 }
 
-/// This machine's enrolment for a slot, by the certificate in its identity file. `None`: it has none, or that never expires.
+/// Returns the expiry of this machine's enrolment for a remote slot, read from the certificate in the slot's identity
+/// file. Returns `None` if there is no identity file, or if the certificate never expires.
 pub fn enrolment(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
     let der = pem::read_der(path, "CERTIFICATE")?;

@@ -1,4 +1,5 @@
-//! The files of the certificate commands: reads certificates and requests, and writes the result of `--out`.
+//! File input and output for the certificate commands: reads certificates and requests, and writes results to the
+//! `--out` file.
 
 use crate::context::Context;
 use crate::key::write_public;
@@ -29,7 +30,8 @@ impl Kind {
         }
     }
 
-    /// PEM labels have older forms with a prefix, such as `NEW CERTIFICATE REQUEST` (RFC 7468 §5.1, §7).
+    /// Returns the kind of document that a PEM label denotes. Only the end of the label is compared, because legacy
+    /// labels have a prefix, such as `NEW CERTIFICATE REQUEST` (RFC 7468 §5.1, §7).
     fn of_label(label: &str) -> Option<Kind> {
         let kinds = [("CERTIFICATE", Kind::Certificate), ("CERTIFICATE REQUEST", Kind::Request)];
         kinds.into_iter().find(|(end, _)| label.ends_with(end)).map(|(_, kind)| kind)
@@ -44,7 +46,7 @@ impl Kind {
     }
 }
 
-/// The DER of the first document of the `wanted` kinds in a file, which may be PEM, DER or plain base64.
+/// Reads a file in PEM, DER or plain base64, and returns the DER of the first document whose kind is in `wanted`.
 pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
     let name = path.display();
     let bytes = std::fs::read(path)
@@ -117,13 +119,13 @@ fn is_truncated(der: &[u8]) -> bool {
     der.first() == Some(&SEQUENCE) && SliceReader::new(der).is_ok_and(announces_more)
 }
 
-/// Where a certificate or a request goes.
+/// The output options for a certificate or a request.
 #[derive(clap::Args)]
 pub struct Destination {
     /// The file to write [default: standard output].
     #[arg(long = "out", alias = "path", value_name = "FILE")]
     path: Option<PathBuf>,
-    /// Replace the file of --out if it exists. It keeps its owner and permissions.
+    /// Overwrite the --out file if it exists. The file keeps its owner and permissions.
     #[arg(long, requires = "path")]
     force: bool,
 }
@@ -133,7 +135,8 @@ impl Destination {
         self.path.is_none()
     }
 
-    /// Refuses an existing file. Call it before signing, so that no certificate is issued and then lost.
+    /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
+    /// issued and then lost.
     pub fn check(&self, context: &mut Context) -> Result<(), Failure> {
         self.path.iter().try_for_each(|path| check_output(context, path))?;
         match &self.path {

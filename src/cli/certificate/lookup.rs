@@ -70,7 +70,8 @@ impl StoredCertificate {
         found.ok().flatten().map(|(_, identifier)| identifier.0)
     }
 
-    /// Compares the key alone: a certificate may restrict an RSA key to PSS, which changes the algorithm's OID.
+    /// Returns whether this certificate is for `key`. Only the public key bits are compared, because a certificate may
+    /// restrict an RSA key to PSS, which changes the algorithm's OID.
     pub fn is_for(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
         self.parsed.tbs_certificate().subject_public_key_info().subject_public_key == key.subject_public_key
     }
@@ -79,8 +80,8 @@ impl StoredCertificate {
         self.parsed.tbs_certificate().subject_public_key_info()
     }
 
-    /// Whether this is the certificate of the issuer of `other`. Where the signature cannot be checked, as with SHA-1, the
-    /// names and key identifiers decide.
+    /// Returns whether `other` was issued by this certificate. If the signature cannot be verified, as with SHA-1, only
+    /// the names and key identifiers are compared.
     fn has_issued(&self, session: &Session, (der, other): (&[u8], &Certificate)) -> bool {
         let content = other.tbs_certificate();
         if format_name(self.subject()).to_lowercase() != format_name(content.issuer()).to_lowercase() {
@@ -97,7 +98,7 @@ impl StoredCertificate {
     }
 }
 
-/// The one certificate with this label or id.
+/// Finds the certificate with this label or ID. Fails unless exactly one matches.
 fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
     match find_by_name(session, name, &[CKO_CERTIFICATE])?[..] {
         [one] => Ok(one),
@@ -108,12 +109,13 @@ fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
     }
 }
 
-/// As [`by_name`]; if no certificate has the name, the preferred certificate of the key that has it.
+/// Like [`by_name`], but if no certificate has this name, finds the key with this name and returns its preferred
+/// certificate.
 pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find(session, name, false)
 }
 
-/// As [`by_name_or_key`], but does not choose among several certificates of a key.
+/// Like [`by_name_or_key`], but fails if the key has several certificates.
 pub fn by_name_or_only_of_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find(session, name, true)
 }
@@ -157,8 +159,8 @@ fn preferred<'a>(
     all.iter().filter(|one| one.is_for(key)).max_by_key(|one| preference(&one.der, now))
 }
 
-/// Returns the certificate to renew for this private key: its own or, after a rotation, that of the latest version that
-/// has one.
+/// Returns the certificate to renew for this private key. If the key has no certificate, as after a rotation, returns
+/// the certificate of the newest key version that has one.
 pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificate>, Failure> {
     let all = StoredCertificate::all(session)?;
     if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred(&all, &key)) {
@@ -166,7 +168,8 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificat
     }
     let series = bytes(session, key, CKA_STRONGROOM_SERIES)?;
     let mut versions = Vec::new();
-    // The series is the id of the first version, which may itself be in no series.
+    // The series ID is the unique ID of the key's first version. That version may lack the series attribute, so search
+    // by both attributes.
     for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID].into_iter().filter(|_| !series.is_empty()) {
         let template = [(kind, Value::Bytes(series.clone())), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))];
         for row in session.list(template, [CKA_STRONGROOM_VERSION, CKA_PUBLIC_KEY_INFO], usize::MAX)?.0 {
@@ -179,7 +182,8 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificat
     Ok(versions.iter().find_map(|(_, key)| preferred(&all, key)).cloned())
 }
 
-/// The DER of a certificate, followed by that of its issuers up to a self-signed root. Warns if the token lacks one.
+/// Builds the certificate chain, as DER, from `leaf` up to a self-signed root. Prints a warning if an issuer's
+/// certificate is missing from the token.
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
     let (all, now) = (StoredCertificate::all(session)?, SystemTime::now());
     let mut last = Certificate::from_der(&leaf).map_err(|_| {
@@ -192,7 +196,8 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         if issuers.iter().any(|one| one.der == last_der) {
             return Ok(chain);
         }
-        // CAs that certify each other would form a cycle.
+        // Skip issuers that are already in the chain, because CAs that cross-certify each other would cause an endless
+        // loop.
         issuers.retain(|one| !chain.contains(&one.der));
         let is_valid =
             |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == Some(CertificateStatus::Valid);
@@ -203,8 +208,8 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
             let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for(one.key()));
             others.any(|other| other.has_issued(session, (&one.der, &one.parsed)) && is_new_key(other))
         };
-        // Prefer the longer chain, which works for clients that trust either CA. Prefer a root to a certificate whose
-        // issuer is missing.
+        // Prefer an issuer certificate that extends the chain, such as a cross-certificate: the longer chain works for
+        // clients that trust either CA. Next, prefer a root to a certificate whose issuer is missing.
         let rank = |one: &&StoredCertificate| {
             let is_root = one.subject() == one.parsed.tbs_certificate().issuer();
             (is_valid(one), is_ca(&one.der), extends_chain(one), is_root, preference(&one.der, now))

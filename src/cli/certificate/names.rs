@@ -16,8 +16,8 @@ const COMMON_NAME: &str = "2.5.4.3";
 const COUNTRY: &str = "2.5.4.6";
 const ORGANIZATIONAL_UNIT: &str = "2.5.4.11";
 
-/// Attribute types that are printed by name: those of RFC 4514 §3, and others that CAs commonly use. The first name of an
-/// OID is printed, and all are read.
+/// Attribute types that are printed by name: those of RFC 4514 §3, and others that CAs commonly use. If an OID has
+/// several names, all are accepted as input and the first is used for output.
 const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
     ("CN", COMMON_NAME),
     ("SN", "2.5.4.4"),
@@ -48,8 +48,8 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
     ("jurisdictionC", "1.3.6.1.4.1.311.60.2.1.3"),
 ];
 
-/// The DER of a distinguished name as an RFC 4514 string: the last RDN first. Unknown attribute types and values that are not
-/// text are written in hex (§2.4), and so is a name that cannot be parsed.
+/// Formats the DER of a distinguished name as an RFC 4514 string, with the last RDN first. Unknown attribute types and
+/// non-text values are written in hex (§2.4). A name that cannot be parsed is written entirely in hex.
 pub fn rfc4514(der: &[u8]) -> String {
     const SET: u8 = 0x31;
     let text = || {
@@ -69,7 +69,8 @@ pub fn rfc4514(der: &[u8]) -> String {
     text().unwrap_or_else(|| format!("#{}", hex(der)))
 }
 
-/// [`rfc4514`] of a parsed name. Equal texts mean equal names, even if their string types differ.
+/// Formats a parsed name with [`rfc4514`]. Two names with the same text are equal, even if their ASN.1 string types
+/// differ.
 pub fn format_name(name: &Name) -> String {
     rfc4514(&name.to_der().unwrap_or_default())
 }
@@ -78,7 +79,8 @@ pub fn format_name(name: &Name) -> String {
 fn format_attribute(oid: &str, value: &[u8]) -> String {
     let name = ATTRIBUTE_TYPES.iter().find(|(_, known)| *known == oid).map(|(name, _)| *name);
     let as_text = name.zip(decode_string(value)).and_then(|(name, text)| {
-        // The dotted form is exempt from the length checks, so an overlong common name reads back too.
+        // Use the first form that can be parsed again. The dotted OID form is exempt from the length checks, so it also
+        // works for an overlong common name.
         let forms = [name, oid].map(|kind| format!("{kind}={}", escape(&text)));
         let fits = |parsed: AttributeTypeAndValue| text.is_ascii() || parsed.value.tag() == Tag::Utf8String;
         forms.into_iter().find(|form| parse_attribute(form).is_ok_and(fits))
@@ -86,7 +88,7 @@ fn format_attribute(oid: &str, value: &[u8]) -> String {
     as_text.unwrap_or_else(|| format!("{oid}=#{}", hex(value)))
 }
 
-/// The text in the DER of an ASN.1 string.
+/// Decodes a DER-encoded ASN.1 string to text.
 fn decode_string(der: &[u8]) -> Option<String> {
     let value = Any::from_der(der).ok()?;
     let (bytes, utf8) = (value.value(), String::from_utf8(value.value().to_vec()).ok());
@@ -111,7 +113,7 @@ fn escape(value: &str) -> String {
         match c {
             '"' | '+' | ',' | ';' | '<' | '>' | '\\' => text.extend(['\\', c]),
             '#' | ' ' if at == 0 => text.extend(['\\', c]),
-            // Not `\ `, which would lose its space wherever a line is trimmed.
+            // A trailing space is also written in hex. The escape `\ ` would lose its space if the line were trimmed.
             _ if needs_escape(c) || (c.is_whitespace() && at + c.len_utf8() == value.len()) => {
                 text.extend(c.to_string().bytes().map(|byte| format!("\\{byte:02X}")));
             }
@@ -127,8 +129,9 @@ pub fn common_name(name: &Name) -> Option<String> {
     decode_string(&attribute.value.to_der().ok()?)
 }
 
-/// The default subject of a request for a host: `CN=HOST,OU=LABEL`. CAs check the common name against the hosts, so the
-/// key's label goes into the unit, where an import finds it again with [`label_in`].
+/// Builds the default subject of a request for a host: `CN=HOST,OU=LABEL`. The key's label cannot be the common name,
+/// because CAs check the common name against the host names. It is stored in the OU instead, where [`label_in`] finds
+/// it when the certificate is imported.
 pub fn host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
     let common_name = (host.len() <= MAX_COMMON_NAME_LENGTH).then(|| format!("CN={}", escape(host)));
     let unit = label.filter(|label| *label != host).map(|label| format!("OU={}", escape(label)));
@@ -136,7 +139,8 @@ pub fn host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
     if parts.is_empty() { Ok(Name::default()) } else { subject(&parts.join(",")) }
 }
 
-/// The key's label, if the DER of a subject has one of the default forms: that of [`host_subject`], or `CN=LABEL`.
+/// Extracts the key's label from a DER-encoded subject. Returns `None` unless the subject has a default form:
+/// `CN=LABEL`, or the form that [`host_subject`] builds.
 pub fn label_in(subject: &[u8]) -> Option<String> {
     let name = Name::from_der(subject).ok()?;
     let types: Vec<_> = name.iter().map(|attribute| attribute.oid.to_string()).collect();
@@ -166,7 +170,7 @@ pub fn format_alternative_name(name: &GeneralName) -> String {
     }
 }
 
-/// An IPv4 or IPv6 address; bytes of another length in hex.
+/// Formats an IPv4 or IPv6 address. Input of any other length is formatted as hex.
 pub fn format_address(bytes: &[u8]) -> String {
     match (<[u8; 4]>::try_from(bytes), <[u8; 16]>::try_from(bytes)) {
         (Ok(four), _) => IpAddr::from(four).to_string(),
@@ -201,8 +205,9 @@ fn escape_char(c: char) -> String {
     }
 }
 
-/// Converts OpenSSL's form, without its first slash, to RFC 4514. A backslash escapes the next character. `+` begins another
-/// attribute of the same RDN only before `TYPE=`, so `CN=C++ team` needs no escapes.
+/// Converts a name in OpenSSL's `/TYPE=value/…` form to RFC 4514. `rest` is the text after the first slash. A backslash
+/// escapes the next character. A `+` starts another attribute of the same RDN only if `TYPE=` follows, so `CN=C++ team`
+/// needs no escapes.
 fn from_slash_form(mut rest: &str) -> Result<String, String> {
     let is_attribute = |text: &str| {
         text.split_once('=').is_some_and(|(kind, _)| parse_attribute(&format!("{kind}=XX")).is_ok())

@@ -1,4 +1,4 @@
-//! Reads a certificate request (PKCS#10, RFC 2986), including the harmless deviations of common tools.
+//! Parses a certificate request (PKCS#10, RFC 2986). Tolerates the harmless encoding mistakes that common tools make.
 
 use super::file::{self, Kind};
 use super::names::format_alternative_name;
@@ -26,7 +26,7 @@ pub struct Request {
     pub signed: SignedStructure,
     pub subject: Name,
     pub public_key: SubjectPublicKeyInfoOwned,
-    /// Each requested list of extensions.
+    /// The requested extensions, as one encoded list for each extension request in the attributes.
     extensions: Vec<Any>,
 }
 
@@ -40,7 +40,8 @@ impl Request {
         const ATTRIBUTES: u8 = 0xa0;
         let signed = SignedStructure::from_der(Reader::new(der).take_tlv(SEQUENCE)?).ok()?;
         let mut info = Reader::new(signed.to_be_signed.value());
-        // There is only one version, but old certbot releases wrote the number of X.509 v3.
+        // Ignore the version number. PKCS#10 has only one version, but old certbot releases wrote the version number of
+        // X.509 v3 here.
         info.take(INTEGER)?;
         let subject = Name::from_der(info.take_tlv(SEQUENCE)?).ok()?;
         let public_key = SubjectPublicKeyInfoOwned::from_der(info.take_tlv(SEQUENCE)?).ok()?;

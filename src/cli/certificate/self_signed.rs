@@ -25,7 +25,7 @@ use x509_cert::name::Name;
 use x509_cert::request::{self, CertReqInfo, ExtensionReq};
 use x509_cert::time::Validity;
 
-/// The subject key and its names.
+/// The options that select the key, the subject and the host names of a new request or certificate.
 #[derive(clap::Args)]
 pub struct SubjectOptions {
     /// The key's label or its id.
@@ -77,8 +77,8 @@ impl SubjectOptions {
             None => first_host.is_none() || common_name(current.subject()).is_none_or(is_host),
         });
         let subject = match (renewed, &self.subject, first_host) {
-            // Reuse the old encoding even if `--subject` is equal: some programs compare names byte by byte, including
-            // string types.
+            // Reuse the old certificate's encoding of the subject, even if `--subject` specifies the same name. Some
+            // programs compare names byte by byte, including the ASN.1 string types.
             (Some(renewed), ..) => renewed.subject().clone(),
             (None, Some(subject), _) => subject.clone(),
             (None, None, Some(host)) => {

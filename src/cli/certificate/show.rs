@@ -27,7 +27,7 @@ use x509_parser::parse_x509_certificate;
 struct CertificateDetails {
     subject: String,
     issuer: String,
-    /// Host names, addresses and the like.
+    /// The subject alternative names, such as host names and IP addresses.
     names: Vec<String>,
     valid_from: String,
     valid_until: String,
@@ -140,8 +140,8 @@ fn show_file(path: &Path) -> CommandResult {
     }))
 }
 
-/// Shows a certificate or request from a file, or a certificate in the token. An unrelated file of the same name does
-/// not shadow the token's certificate.
+/// Shows a certificate or request from a file, or a certificate in the token. If `wanted` names a file that is neither
+/// a certificate nor a request, the token is searched for that name too.
 pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
     let path = Path::new(wanted);
     let (session, found) = if path.exists() && !path.is_dir() {
@@ -149,7 +149,8 @@ pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
-        // Treat "not found" as success here, so that a bad file does not trigger a password prompt.
+        // A failed lookup is turned into `Ok(None)`, because `find` would otherwise prompt for a password and retry
+        // when the real problem is a bad file.
         let Ok((session, Some(found))) =
             context.find(|session| Ok(lookup::by_name_or_key(session, wanted).ok()))
         else {

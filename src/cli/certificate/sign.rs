@@ -90,7 +90,7 @@ impl Use {
     }
 }
 
-/// Whether a certificate is for this key and allows it to sign others.
+/// Returns whether this is a CA certificate for the signer's key that permits signing certificates.
 fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
     let content = certificate.tbs_certificate();
     let is_ca = matches!(content.get_extension::<BasicConstraints>(), Ok(Some((_, basic))) if basic.ca);
@@ -101,7 +101,8 @@ fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
     *content.subject_public_key_info() == signer.info && is_ca && signs
 }
 
-/// The DER of the certificate in a file, or without a file that of all certificates in the token.
+/// Returns the DER of the certificate in `file`. If no file is specified, returns the DER of every certificate in the
+/// token.
 pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
     if let Some(path) = file {
         return Ok(vec![file::read(path, &[Kind::Certificate])?.1]);
@@ -192,7 +193,7 @@ impl Sign {
             extensions.push(extension(false, &ExtendedKeyUsage(uses))?);
         }
         let names = alternative_names(&self.hosts)?.or_else(|| request.alternative_names());
-        // RFC 5280 §4.1.2.6.
+        // RFC 5280 §4.1.2.6 requires a CA certificate to have a subject.
         if subject.is_empty() && self.ca {
             return Err(Failure::new("The request has an empty subject, but a CA's certificate needs one.")
                 .next("add --subject NAME."));
@@ -245,7 +246,7 @@ pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     let issued = show::IssuedSummary::of(&der).map_err(encoding_failure)?;
     let text = pem::encode("CERTIFICATE", der);
     let answer = args.out.write(context, "certificate", &text, json!({ "key": args.key, "pem": text }))?;
-    // Without --out, standard output is the PEM alone.
+    // Without `--out`, standard output must contain only the PEM, so the summary goes to standard error.
     if args.out.is_standard_output() && !context.options.json {
         notice(format!("Issued a certificate.\n{issued}"));
     }

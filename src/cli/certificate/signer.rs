@@ -1,4 +1,4 @@
-//! A key of the token that signs certificates and requests (RFC 5280, RFC 2986).
+//! Signs certificates and certificate requests with a key in the token (RFC 5280, RFC 2986).
 
 use super::{algorithm, bytes};
 use crate::context::Context;

@@ -5,14 +5,14 @@ use std::time::SystemTime;
 use strongroom_model::object::certificate::{CertificateStatus, validity};
 use x509_parser::certificate::X509Certificate;
 
-/// A certificate "expires soon" when its remaining time is below both this and a third of its lifetime. Renewal tools
-/// act before that.
+/// A certificate is reported as "expires soon" when its remaining time is less than this threshold and also less than a
+/// third of its lifetime. Automatic renewal tools normally renew it earlier than that.
 pub const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
 
 pub const EXPIRED: &str = "expired";
 pub const EXPIRES_SOON: &str = "expires soon";
 
-/// `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
+/// Returns the certificate's validity state: `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
 pub fn state(certificate: &X509Certificate<'_>, now: SystemTime) -> &'static str {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
     let validity = certificate.validity();
@@ -25,8 +25,9 @@ pub fn state(certificate: &X509Certificate<'_>, now: SystemTime) -> &'static str
     }
 }
 
-/// Ranks the certificates of one key; the greatest is the one to use. That is the valid one that ends last, else the one
-/// that becomes valid first, else the one that expired last.
+/// Returns a sort key for choosing among the certificates of one key; the greatest is preferred. The order of
+/// preference is: the valid certificate that expires last, then the future certificate that becomes valid first, then
+/// the most recently expired certificate.
 pub fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
     let [start, end] = validity(der).unwrap_or_default();
     let period = CertificateStatus::of(der, now);

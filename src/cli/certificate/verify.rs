@@ -1,5 +1,5 @@
-//! Verifies the signature of a request or a certificate. The AlgorithmIdentifier is parsed, because tools encode the same
-//! algorithm in several ways.
+//! Verifies the signature of a request or a certificate. The AlgorithmIdentifier is parsed rather than compared byte by
+//! byte, because tools encode the same algorithm in several ways.
 
 use super::signer::encoding_failure;
 use crate::crypto::default_mechanism::MechanismChoice;
@@ -30,7 +30,8 @@ enum Algorithm {
         salt_length: usize,
     },
     Ecdsa(Hash),
-    /// EdDSA, ML-DSA and SLH-DSA, which sign the whole message and have the OID of their key.
+    /// EdDSA, ML-DSA and SLH-DSA. They sign the whole message without pre-hashing, and their signature OID is the same
+    /// as their key OID.
     Pure,
 }
 
@@ -67,7 +68,8 @@ const INSECURE_ALGORITHMS: &[(&str, &str)] = &[
     ("1.2.840.10045.4.1", "SHA-1"),
 ];
 
-/// RSASSA-PSS-params (RFC 4055 §3.1). An absent field has its default: SHA-1, MGF1 with SHA-1, 20 bytes, and 1.
+/// RSASSA-PSS-params (RFC 4055 §3.1). The defaults for absent fields are: hash SHA-1, MGF1 with SHA-1, a 20-byte salt,
+/// and trailer field 1.
 #[derive(Default, Sequence)]
 struct PssParameters {
     #[asn1(context_specific = "0", optional = "true")]
@@ -120,7 +122,8 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
     }
 }
 
-/// Only PSS has parameters. Those of the others, NULL or absent, are ignored.
+/// Parses a signature AlgorithmIdentifier. Only PSS has meaningful parameters. For other algorithms the parameters,
+/// normally NULL or absent, are ignored.
 fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Result<Algorithm, Failure> {
     let oid = identifier.oid.to_string();
     if let Some((_, hash)) = INSECURE_ALGORITHMS.iter().find(|(known, _)| *known == oid) {
@@ -135,7 +138,7 @@ fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Resul
 }
 
 impl Algorithm {
-    /// The mechanism that verifies it with a key of this type.
+    /// Returns the PKCS#11 mechanism that verifies this algorithm's signatures with a key of this type.
     fn usage(self, key_type: u64) -> Option<MechanismChoice> {
         let hash = match (self, key_type) {
             (Algorithm::Pkcs1(hash) | Algorithm::Pss { hash, .. }, CKK_RSA)
@@ -159,7 +162,7 @@ impl Algorithm {
     }
 }
 
-/// Reads and checks the key that is to verify a signature.
+/// Parses the public key that will verify a signature, and rejects it if its type or parameters are not acceptable.
 fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey, Failure> {
     let der = info.to_der().map_err(encoding_failure)?;
     certifiable_public_key(&der).map_err(|failure| {

@@ -35,7 +35,7 @@ impl Near {
 pub struct LocalLogin {
     pub login: Arc<Login>,
     pub session: u64,
-    /// As for [`LoggedIn`].
+    /// The password supplied for this command, as in [`LoggedIn`].
     pub password: Option<Secret>,
 }
 
@@ -88,8 +88,8 @@ impl Context {
         })
     }
 
-    /// Returns the initialised library. The slot's `defaults` are for programs and are ignored, so that commands create
-    /// the same objects in every slot.
+    /// Returns the initialised library. The slots' `defaults` settings are meant for applications and are ignored here,
+    /// so that a command creates the same objects in every slot.
     pub fn library(&mut self) -> Result<&'static Library, Failure> {
         if self.near.library.is_none() {
             let mut config = self.config()?.clone();
@@ -100,13 +100,13 @@ impl Context {
         self.near.library.ok_or_else(|| Error::GeneralError.into())
     }
 
-    /// The slot's token, initialised or not.
+    /// Returns the slot's token, which may not be initialised yet.
     pub fn token(&mut self) -> Result<&'static Token, Failure> {
         let id = self.slot()?.id;
         Ok(self.library()?.token(id)?)
     }
 
-    /// The slot's token, which is initialised but may be damaged.
+    /// Returns the slot's token, or fails if its file does not exist. The token may be damaged.
     pub fn present_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.token()?;
         if token.file_exists() {
@@ -134,7 +134,7 @@ impl Context {
         ))
     }
 
-    /// The slot's token, which is initialised and can be used.
+    /// Returns the slot's token, or fails unless it is initialised and usable.
     pub fn ready_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.present_token()?;
         token.check_ready().map_err(|error| unusable(token, error))?;
@@ -181,7 +181,7 @@ impl Context {
     }
 }
 
-/// The failure for a token that cannot be opened or read. The library's log has the reasons.
+/// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
 pub fn unusable(token: &Token, error: Error) -> Failure {
     if let Some((found, next)) = permission_denied::diagnose(token.path()) {
         return Failure::new(format!("{found}.")).next(next);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
 pub struct InputOptions {
-    /// A file with the data; without any, standard input.
+    /// The input file [default: standard input].
     #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
     file: Option<PathBuf>,
     /// The data as text.
@@ -20,7 +20,7 @@ pub struct InputOptions {
     /// A file with the data, as an option instead of FILE.
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     data_path: Option<PathBuf>,
-    /// --data is base64.
+    /// Decode the value of --data from base64.
     #[arg(long, requires = "data")]
     base64: bool,
 }
@@ -78,7 +78,8 @@ impl InputOptions {
 fn open(mut file: File) -> io::Result<From> {
     if let Some(end) = system::length(&file)? {
         let start = file.stream_position()?;
-        // Kernel pseudo-files report a length of zero.
+        // Files in kernel pseudo-filesystems report a length of zero although they have content, so a file that appears
+        // empty is read like a pipe.
         if end > start {
             return Ok(From::File(file, start, end));
         }
@@ -170,8 +171,8 @@ impl InputSource {
         Ok(())
     }
 
-    /// Passes the first `until` bytes to `each` in chunks of `limit` bytes; only the last may be shorter. A pipe that
-    /// was not spooled is empty on a second call.
+    /// Passes the first `until` bytes of the input to `each`, in chunks of `limit` bytes; only the last chunk may be
+    /// shorter. Piped input can be read only once unless it was spooled: a second call sees no data.
     pub fn for_each_chunk<E: std::convert::From<Failure>>(
         &mut self,
         limit: usize,

@@ -1,5 +1,5 @@
-//! Chooses a key's default mechanism for commands without `--mechanism`, and the hash that the command computes first
-//! if the mechanism does not hash.
+//! Chooses a key's default mechanism when a command has no `--mechanism`. If that mechanism signs a digest, also
+//! chooses the hash that the command applies to the input first.
 
 use super::data::InputSource;
 use crate::mechanism::find_mechanism;
@@ -22,7 +22,7 @@ pub struct MechanismChoice {
 }
 
 impl MechanismChoice {
-    /// A mechanism that takes the data as it is.
+    /// Selects a mechanism that receives the input directly, without the command hashing it first.
     pub fn without_prehash(mechanism: &'static Mechanism) -> MechanismChoice {
         MechanismChoice { mechanism, hash: None }
     }
@@ -56,7 +56,7 @@ impl MechanismChoice {
     }
 }
 
-/// The hash that is about as strong as the curve.
+/// Returns a hash function whose security strength matches the curve's.
 fn hash_for(curve: Curve) -> Hash {
     match curve.bits() {
         ..384 => Hash::Sha256,
@@ -93,7 +93,8 @@ fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static
     }
 }
 
-/// Mechanisms that sign a hash, for keys that allow none of the others.
+/// Returns the mechanisms that sign a precomputed digest, each with the hash to use. They are the fallback for keys
+/// that allow no hash-and-sign mechanism.
 fn candidates_for_hashes(key_type: u64, curve: Option<Curve>) -> &'static [(&'static str, Hash)] {
     match key_type {
         CKK_RSA => &[("rsa-pkcs", Hash::Sha256), ("rsa-pkcs-pss", Hash::Sha256)],
@@ -110,7 +111,7 @@ fn candidates_for_hashes(key_type: u64, curve: Option<Curve>) -> &'static [(&'st
 struct KeyProfile {
     key_type: u64,
     curve: Option<Curve>,
-    /// `CKA_ALLOWED_MECHANISMS`. Empty allows all.
+    /// The key's `CKA_ALLOWED_MECHANISMS`. An empty list allows all mechanisms.
     allowed: Vec<u64>,
 }
 
@@ -135,7 +136,7 @@ fn key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
 pub fn for_key(session: &Session, key: u64, purpose: Purpose) -> Result<MechanismChoice, Failure> {
     let KeyProfile { key_type, curve, mut allowed } = key_profile(session, key)?;
     if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
-        // An unrestricted public key follows its private key's allowed mechanisms.
+        // If a public key has no list of allowed mechanisms, use the list of its private key.
         let private = super::choice::paired_key(session, key, CKO_PRIVATE_KEY)?;
         allowed = private
             .map(|private| key_profile(session, private))

@@ -35,7 +35,7 @@ impl<'a> Sink<'a> {
         let open = |path| PendingFile::for_output(context, path, contents).map(|draft| (path, draft));
         // Plaintexts are printed as they are, signatures and ciphertexts in base64.
         let as_text = matches!(contents, Contents::Public);
-        // An empty file is what `mktemp` leaves: nothing is lost with it.
+        // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let before = out.and_then(|path| path.metadata().ok());
         let replaces = before.is_some_and(|before| before.is_file() && before.len() > 0);
         let file = out.map(open).transpose()?;

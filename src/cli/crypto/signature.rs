@@ -33,7 +33,7 @@ pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result
 }
 
 impl Format {
-    /// Refuses DER for a mechanism whose signatures have one form only.
+    /// Rejects the DER format for any mechanism other than ECDSA, whose signatures alone have two encodings.
     pub fn check(self, mechanism: &Mechanism) -> Result<(), Failure> {
         match self == Format::Der && !is_ecdsa(mechanism) {
             true => Err(Failure::usage(format!(
@@ -52,7 +52,8 @@ pub fn to_der(raw: &[u8]) -> Vec<u8> {
     element(SEQUENCE, &[&integer(r), &integer(s)])
 }
 
-/// The reverse of `to_der`. `None` if it is no such sequence, or its numbers are too long for the curve.
+/// Converts a DER signature to raw `r || s`. Returns `None` if the input is not a SEQUENCE of two integers, or if an
+/// integer is too long for the curve.
 pub fn from_der(der: &[u8], curve: Curve) -> Option<Vec<u8>> {
     let mut outer = Reader::new(der);
     let mut inner = outer.sequence()?;

@@ -107,8 +107,8 @@ pub fn run(
     Ok(emit(&session.end(purpose)?)?)
 }
 
-/// Decrypts a long AES-GCM ciphertext in two passes: the first verifies the tag, the second yields the plaintext. This
-/// avoids buffering without releasing unauthenticated data.
+/// Decrypts a long AES-GCM ciphertext in two passes: the first verifies the tag, and the second produces the plaintext.
+/// No unauthenticated plaintext is released, and the data does not have to fit in memory.
 fn decrypt_twice(
     session: &Session,
     source: &mut InputSource,
@@ -160,7 +160,8 @@ impl CryptoTask {
             && source.length() > Some(session.max_part_length() as u64)
         {
             match decrypt_twice(session, source, emit) {
-                // An older service does not support two passes. The operation is still active, so fall back to one.
+                // An older service does not support two-pass decryption. The operation is still active after this
+                // error, so fall back to a single pass.
                 Err(OperationError::Refused(Error::FunctionNotSupported)) => {}
                 done => return done,
             }

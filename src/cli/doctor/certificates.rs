@@ -11,7 +11,7 @@ use strongroom_token::{Access, Token};
 
 pub use expiry::abridge_names;
 
-/// All findings about certificates.
+/// Checks for certificates that have expired, will expire soon, or do not match their key.
 pub fn expiring(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
     let mismatched = mismatched(format!("{check} and keys"), token);
     near_expiry(check, token, now).into_iter().chain(mismatched)
@@ -38,7 +38,8 @@ fn near_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding>
     Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE))
 }
 
-/// Enrolled clients whose certificates have expired or soon will. Invitations last an hour, and get no warning.
+/// Warns about enrolled clients whose certificates have expired or will expire soon. Invitations are skipped, because
+/// they are valid for only an hour.
 pub fn expiring_clients(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let mut clients = expiry::clients(token).ok()?;
     clients.retain(|client| client.kind == expiry::Kind::Client);

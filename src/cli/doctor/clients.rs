@@ -27,7 +27,8 @@ fn module_paths(text: &str) -> Vec<PathBuf> {
     words.filter(|word| word.contains(NAME) && word.ends_with(".so")).map(PathBuf::from).collect()
 }
 
-/// The finding for configuration files that may name the module. `how` says where a user sets it up.
+/// Checks whether any of these configuration files refers to the Strongroom module, and whether that module file
+/// exists. `how` is the setup hint shown if none does.
 fn module_finding(check: &str, files: Vec<(PathBuf, String)>, how: &str) -> Finding {
     let mut named = files.into_iter().map(|(path, text)| (path, module_paths(&text)));
     let Some((path, modules)) = named.find(|(_, modules)| !modules.is_empty()) else {
@@ -83,7 +84,7 @@ fn java() -> Finding {
     let mut directories: Vec<PathBuf> = named.into_iter().collect();
     let installed = std::fs::read_dir("/usr/lib/jvm").into_iter().flatten().flatten();
     directories.extend(installed.map(|entry| entry.path().join("conf/security")));
-    // java.security names a file, and that file names the module.
+    // `java.security` refers to a SunPKCS11 configuration file, which in turn contains the module's path.
     let mut files = Vec::new();
     for directory in directories {
         let Some((_, text)) = read(directory.join("java.security")) else { continue };

@@ -125,7 +125,8 @@ fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     Some(Finding::ok(check, found))
 }
 
-/// Reports the attribute defaults applied to templates, and those omitted because of the key protection rules.
+/// Reports the default attribute values that the slot adds to templates, and the defaults that it skips because a key
+/// protection rule forbids them.
 fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     let Some(token) = slot.defaults else { return Vec::new() };
     let found = format!(
@@ -148,8 +149,8 @@ fn unreadable(check: String, path: &Path, error: &std::io::Error) -> Finding {
     Finding::error(check, found, "Restore it, or run this as the user who owns it.")
 }
 
-/// Checks that only the owner can write to the directory, since any writer could replace the token. A group that shares
-/// the token is allowed to.
+/// Checks that only the owner can write to the token's directory, since any writer could replace the token. Group write
+/// access is accepted if the token is shared with that group.
 fn directory(check: String, path: &Path) -> Finding {
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -187,7 +188,7 @@ fn is_group_shared(token: &Path, folder: &Metadata) -> bool {
     std::fs::metadata(token).is_ok_and(|file| file.gid() == folder.gid() && file.mode() & 0o020 != 0)
 }
 
-/// Checks that a file is closed to users outside its owner and group.
+/// Checks that a file grants no permissions to users other than its owner and group.
 fn file_permissions(check: String, path: &Path) -> Finding {
     match std::fs::metadata(path) {
         Err(error) => unreadable(check, path, &error),
@@ -196,7 +197,8 @@ fn file_permissions(check: String, path: &Path) -> Finding {
     }
 }
 
-/// Notes that `one_host_only` is set: the file may then be on a shared disk, where a second host would corrupt it.
+/// Reports that `one_host_only` is set. This setting allows the token's file on a shared disk, where access from a
+/// second host would corrupt it.
 fn one_host(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = "one_host_only: no other host may use this file, not even for a moment";
     slot.one_host_only.then(|| Finding::ok(check, found))
@@ -253,7 +255,7 @@ fn seal(check: String, slot: &SlotConfig) -> Finding {
     }
 }
 
-/// The seals that need attention.
+/// Reports seals that were tampered with, or left over from an interrupted rotation.
 fn seals(check: String, token: &Token) -> Option<Finding> {
     let all = token.seals().unwrap_or_default();
     let numbers = |state: SealState| {
@@ -284,7 +286,8 @@ fn near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Findi
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
-/// The finding for a token that cannot be opened. The reason is in the library's log, which the command prints last.
+/// Builds the finding for a token that cannot be opened. The cause is in the library's log, which `doctor` prints at
+/// the end of its output.
 fn unusable(check: String, error: Error) -> Finding {
     let next = match error {
         Error::DeviceError => error.remedy(),

@@ -34,7 +34,7 @@ fn check_writable(path: &Path) -> std::io::Result<()> {
 fn summarize_errors(text: &str) -> Vec<Finding> {
     let mut seen: BTreeMap<&str, (usize, &str)> = BTreeMap::new();
     for line in text.lines() {
-        // `time level CKR_CODE: reason`
+        // A log line has the format `time level CKR_CODE: reason`.
         let Some(at) = line.find("CKR_") else { continue };
         let (code, reason) = line[at..].split_once(':').unwrap_or((&line[at..], ""));
         let entry = seen.entry(code).or_default();

@@ -30,13 +30,13 @@ pub fn records(check: String, token: &Token) -> Finding {
     }
 }
 
-/// All findings about keys.
+/// Checks for keys that are usable without a login, and for rotations that were never finished.
 pub fn key_findings(check: String, token: &Token) -> impl Iterator<Item = Finding> {
     let pending = long_pending(format!("{check} in rotation"), token, SystemTime::now());
     usable_without_login(check, token).into_iter().chain(pending)
 }
 
-/// Versions that have been pending for more than a week: their rotation was probably forgotten.
+/// Warns about key versions that have been pending for more than a week, because their rotation was probably forgotten.
 fn long_pending(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
     let week_ago = time(now.checked_sub(WEEK)?);
@@ -54,7 +54,7 @@ fn long_pending(check: String, token: &Token, now: SystemTime) -> Option<Finding
     (!pending.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
-/// Keys that anybody can use without a login. pkcs11-tool makes such keys unless --private is given.
+/// Warns about keys that anyone can use without a login. pkcs11-tool creates such keys unless `--private` is passed.
 fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
     let anonymous = Access { login: None, write: false, session: 0 };
     let of_class =
@@ -67,8 +67,8 @@ fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
     (count > 0).then(|| Finding::warning(check, found, next))
 }
 
-/// Reports private keys that Java does not list. Only tokens in which Java generated keys are checked; those keys have
-/// no public key object.
+/// Reports private keys that Java does not list because they have no certificate. The check runs only on tokens in
+/// which Java has generated keys, recognisable by private keys that have no public key object.
 pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
     if token.meets_public_certificates_profile().unwrap_or(true) {
         return None;
@@ -118,7 +118,8 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
         );
     }
     match schedule {
-        // Twice the interval: a timer may be late, and a host asleep.
+        // Allow twice the scheduled interval before reporting an error, because the timer may fire late or the host may
+        // have been suspended.
         Some(schedule) if age > schedule.interval() * 2 => Finding::error(
             check,
             format!("every {} hours, and {made}", schedule.every_hours),

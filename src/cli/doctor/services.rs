@@ -20,7 +20,7 @@ fn expiring_enrolment(slot: &RemoteSlot) -> Option<Finding> {
     Some(Finding::warning(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT))
 }
 
-/// The token's public certificates that have expired or soon will.
+/// Warns about public certificates in the token that have expired or will expire soon.
 fn expiring_certificates(slot: &RemoteSlot, session: &Session) -> Option<Finding> {
     let now = SystemTime::now();
     let found = expiry::warning(&expiry::list_certificates(session, &[], now).ok()?, now)?;
@@ -56,7 +56,8 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
     let answers = Finding::ok(&name, format!("answers at {}", slot.display_addresses()));
     match Session::connect(slot) {
         Ok(session) => [answers].into_iter().chain(expiring_certificates(slot, &session)).collect(),
-        // A service too old for this command still works for programs.
+        // Report success: a service that is too old for this command's administration protocol still works for PKCS#11
+        // applications.
         Err(ConnectError::UnsupportedProtocol) => vec![answers],
         Err(why) => {
             let (found, next) = connection_failure(slot, &why).message_and_advice();

@@ -1,6 +1,7 @@
-//! The checksums of enrolment lines and `--trust` lines. They detect accidents, not tampering.
+//! The checksums of enrolment lines and `--trust` lines. They detect typos and truncation, not tampering.
 //!
-//! Released clients accept no further field in an enrolment line, but treat its code as opaque. So the checksums are part of it:
+//! Clients of earlier releases reject an enrolment line with an additional field, but treat the invitation code as
+//! opaque. The checksums are therefore embedded in that code:
 //!
 //! | bytes of the code | content |
 //! |---|---|
@@ -8,8 +9,8 @@
 //! | 3 to 12 | 80 random bits |
 //! | 13 to 15 | the secret checksum: a hash of the code's other bytes, the slot and the host's key |
 //!
-//! An older host's code is all random, and matches neither. Damage to one part of a new line leaves the other checksum valid,
-//! which tells it from an old line.
+//! Older hosts generate a fully random code, which matches neither checksum. If one part of a new line is damaged, the
+//! other checksum still matches, so a damaged line can be distinguished from an old one.
 
 #[cfg(unix)]
 use base64::Engine;
@@ -27,11 +28,13 @@ const SECRET_CHECKSUM_OFFSET: usize = 13;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChecksumVerdict {
     Intact,
-    /// It has no checksums, or both parts are damaged.
+    /// Neither checksum matches: the invitation is from an older host, or both its addresses and its secret are
+    /// damaged.
     Unchecked,
     /// The slot or the secret has changed.
     Mistyped,
-    /// Only the addresses have changed. It was printed with this number of them.
+    /// The secret is intact, but the addresses differ from the original ones. The value is the original number of
+    /// addresses.
     OtherAddresses(usize),
 }
 
@@ -76,8 +79,8 @@ pub fn verify(invitation: &Invitation) -> ChecksumVerdict {
     }
 }
 
-/// Whether one typo explains that both checksums are invalid: one in the address checksum itself, or two exchanged characters
-/// at a border between the parts.
+/// Returns whether a single typo explains why both checksums are invalid. That is the case if the typo is in the
+/// address checksum itself, or if two characters were swapped at a boundary between parts of the line.
 fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     let mut corrected = invitation.clone();
     corrected.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
@@ -92,7 +95,8 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     exchanged.chain([corrected]).any(|invitation| validity(&invitation) == (true, true))
 }
 
-/// `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that a line cannot lose it by being cut.
+/// Formats host keys as a `--trust` line, `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that it survives if the
+/// line is truncated.
 #[cfg(unix)]
 pub fn trust_line(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();

@@ -31,12 +31,13 @@ enum Change {
     AddSlot {
         /// The configuration's present content.
         before: Vec<u8>,
-        /// A configuration without slots means one local slot, which must then be written out.
+        /// Whether the implicit default slot must be written out explicitly. A configuration without slots implies one
+        /// local slot, which would disappear when the first `[[slot]]` is added.
         keeps_default_slot: bool,
         /// A validated copy of the new configuration, which also reserves disk space for the change.
         trial: NamedTempFile,
     },
-    /// The configuration has the slot, and its key file gets a new key.
+    /// The slot is already configured, so only the key in its identity file is replaced.
     ReplaceKey { path: PathBuf, backup: Option<NamedTempFile> },
 }
 
@@ -58,7 +59,8 @@ pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
 }
 
 impl EnrolmentPlan {
-    /// `wanted`: the slot's number on this machine, if the user chose one.
+    /// Checks and prepares everything that the enrolment will write. `wanted` is the slot number on this machine, if
+    /// the user chose one.
     pub fn prepare(
         file: &Path,
         wanted: Option<u64>,
@@ -159,7 +161,7 @@ fn add_slot(
         return Err(Failure::new(format!("{} cannot have another slot {id}.", file.display()))
             .next("leave --slot out, or name another one."));
     }
-    // Another slot may name a file that is missing at the moment.
+    // Avoid file names that another slot refers to, even if that file is currently missing.
     let is_named = |path: &PathBuf| {
         let mut named = config.remote.iter().filter_map(|slot| slot.identity.as_deref());
         named.any(|named| named.file_name() == path.file_name())
@@ -174,7 +176,8 @@ fn add_slot(
         service_slot: invitation.slot,
     };
     let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {
-        // A symbolic link may point to another directory.
+        // The configuration file does not exist yet, so check that it can be created. If its path is a dangling
+        // symbolic link, check the directory of the link's target.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let target =
                 std::fs::read_link(file).map_or(file.to_owned(), |link| parent_directory(file).join(link));

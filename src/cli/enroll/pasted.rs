@@ -1,7 +1,8 @@
-//! Finds an enrolment line or a `--trust` line in pasted text. It opens no connection.
+//! Finds an enrolment line or a `--trust` line in pasted text, without any network access.
 //!
-//! Every character that no line contains separates words: blanks, line ends, quotes, mail's `>`, and the continuation characters
-//! of shells. A line is a run of whole words, joined again.
+//! Pasted lines may be wrapped or quoted. The text is therefore split into words at every character that cannot occur
+//! in a valid line: spaces, line breaks, quotes, the `>` of quoted email, and shell continuation characters.
+//! Consecutive words are then joined to reconstruct the line.
 
 use super::checksum::{self, ChecksumVerdict};
 use crate::output::{Failure, print_stderr};
@@ -14,14 +15,16 @@ use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
-/// The lengths in base64 of an invitation's code with its host's key, and of a key alone.
+/// The length in base64 characters of an invitation code followed by its host's key. `KEY_CHARACTERS` is the length of
+/// a key alone.
 pub const SECRET_CHARACTERS: usize = 64;
 const KEY_CHARACTERS: usize = 43;
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
 /// The maximum length of an address list. A DNS name has up to 253 characters.
 const MAX_ADDRESS_LIST_BYTES: usize = MAX_HOSTS * 260;
-/// Bounds the search in text that is full of short words.
+/// The maximum number of words that are joined into an address list. It limits the search time in text with many short
+/// words.
 const MAX_WORDS_IN_ADDRESS_LIST: usize = 512;
 
 /// The text of these arguments, or of standard input for `-`.
@@ -72,14 +75,15 @@ impl Words {
         self.starts.binary_search(&position).is_ok()
     }
 
-    /// The base64 text of exactly this length at `start`, if no more follows in the same word.
+    /// Returns the `length` base64 characters at `start`. Returns `None` if there are fewer, or if further base64
+    /// characters follow in the same word.
     fn base64_at(&self, start: usize, length: usize) -> Option<&str> {
         let text = self.joined.get(start..start + length).filter(|text| text.chars().all(is_base64))?;
         let end = start + length;
         (self.is_start(end) || !self.joined[end..].starts_with(is_base64)).then_some(text)
     }
 
-    /// `/SLOT/SECRET`, if that is at this position.
+    /// Returns the `/SLOT/SECRET` suffix of an enrolment line, if one begins at `start`.
     fn tail_at(&self, start: usize) -> Option<&str> {
         let (slot, _) = self.joined[start + 1..].split_once('/')?;
         slot.parse::<u32>().ok()?;
@@ -87,7 +91,8 @@ impl Words {
         self.base64_at(secret, SECRET_CHARACTERS).map(|_| &self.joined[start..secret + SECRET_CHARACTERS])
     }
 
-    /// The text of this range, with a comma between words that are addresses: some shells split arguments at commas.
+    /// Joins the words that begin at `starts` into an address list. A comma is inserted between adjacent addresses,
+    /// because some shells split arguments at commas.
     fn address_list(&self, starts: &[usize], end: usize) -> String {
         let mut list = String::new();
         for (index, start) in starts.iter().enumerate() {
@@ -102,7 +107,8 @@ impl Words {
         list
     }
 
-    /// Returns the candidate invitations that end with this tail, shortest first, each with the text before it.
+    /// Returns every invitation that can be parsed from the words before the `/SLOT/SECRET` suffix `tail`, shortest
+    /// first. Each comes with the text that precedes it.
     fn candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
         let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
         let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
@@ -128,7 +134,8 @@ fn is_address(text: &str) -> bool {
 pub struct EnrolmentLine {
     pub invitation: Invitation,
     pub verdict: ChecksumVerdict,
-    /// Whether no checksum confirms where the line begins, so that its first address may have lost or gained a word.
+    /// Whether the start of the line is a guess that no checksum confirms. If so, the first address may be missing a
+    /// word, or include a word of the surrounding text.
     pub has_uncertain_start: bool,
 }
 
@@ -179,7 +186,8 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
         return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
             .next("copy all of it."));
     };
-    // Released versions take the last word, whatever comes before it.
+    // For compatibility with earlier releases, accept an enrolment line that is the last word of the text, even if
+    // other enrolment lines precede it.
     let is_last_word = words.joined.ends_with(&last.invitation.to_string());
     if !is_last_word && lines.iter().any(|line| line.invitation.code != last.invitation.code) {
         return Err(Failure::usage("This text has several enrolment lines.")
@@ -220,7 +228,7 @@ pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
     found.pop().ok_or(failure)
 }
 
-/// Reads what follows `keys:`. `None` if that is no list of keys.
+/// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
 fn keys_at(words: &Words, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
     let checksum = checksum.filter(|checksum| checksum.len() < KEY_CHARACTERS);

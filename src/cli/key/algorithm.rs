@@ -10,7 +10,8 @@ use strongroom_model::object::attribute::AttributeType;
 /// The length of the secret that `key create --type HMAC` makes.
 pub const HMAC_BYTES: u64 = 32;
 
-/// The algorithm of a key with these attributes, if there is a more exact name than that of its CKA_KEY_TYPE.
+/// Returns the algorithm name of a key with these attributes, such as `RSA-3072`. Returns `None` if there is no name
+/// more specific than its `CKA_KEY_TYPE`.
 pub fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -> Option<String> {
     let bytes = |kind| attribute(kind).and_then(Value::bytes);
     let number = |kind| match attribute(kind) {

@@ -25,17 +25,17 @@ use strongroom_model::object::restrictions::is_restriction;
 use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::Role;
 
-/// The DER tag (X.680 §8.6).
+/// The DER tag of PrintableString (X.680 §8.6).
 const PRINTABLE_STRING: u8 = 0x13;
 
 #[derive(clap::Args)]
 pub struct SetAttribute {
-    /// The key's label or its id; an officer names a user's secret key by its id, to trust it.
+    /// The key's label or id. To trust a user's secret key, an officer must specify its id.
     key: String,
-    /// Such as label, extractable or trusted; with or without CKA_.
+    /// The attribute to change, such as label, extractable or trusted. The prefix CKA_ is optional.
     #[arg(long)]
     name: String,
-    /// true or false, a text, hex after 0x, a date (2030-12-31).
+    /// The new value: true or false, text, hex with a 0x prefix, or a date (2030-12-31).
     #[arg(long, allow_hyphen_values = true)]
     value: String,
     /// The key class, if several keys have that name [default: private or secret; an officer: public].
@@ -73,7 +73,7 @@ fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// A day of the calendar, YYYY-MM-DD or YYYYMMDD; an empty text removes the date.
+/// Parses a date in the form YYYY-MM-DD or YYYYMMDD. An empty string gives an empty date, which clears the attribute.
 fn date(text: &str) -> Option<Value> {
     let digits = text.replace('-', "");
     let whole: [u8; 8] = match digits.is_empty() {
@@ -126,7 +126,8 @@ fn pair(text: &str) -> Result<Assignment, String> {
     parse(name, value)
 }
 
-/// `NAME=VALUE` for a new key. Refuses token=false: a session key would be gone when the command ends.
+/// Parses a `NAME=VALUE` attribute for a new key. Rejects `token=false`, because a session key would be destroyed when
+/// the command exits.
 pub fn assignment(text: &str) -> Result<Assignment, String> {
     match pair(text)? {
         (CKA_TOKEN, Value::Bool(false)) => {
@@ -148,24 +149,26 @@ pub fn filter(text: &str) -> Result<Assignment, String> {
     }
 }
 
-/// The filter `curve=NAME` or `key-type=NAME`, for a curve as `key info` names it.
+/// Parses the filter `curve=NAME` or `key-type=NAME`, where NAME is a curve name as printed by `key info`.
 fn curve_term(term: &str) -> Option<Assignment> {
     let (name, value) = term.split_once('=')?;
     let names_curve = name == "curve" || attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
-    // CKA_EC_PARAMS may hold a curve's name as a PrintableString, so the library knows these names.
+    // Look up the curve by encoding its name as a PrintableString. That is a valid form of `CKA_EC_PARAMS`, so the
+    // library's parser knows the curve names.
     let curve = Curve::from_params(&der::element(PRINTABLE_STRING, &[value.as_bytes()]));
     curve.filter(|_| names_curve).map(|curve| (CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())))
 }
 
-/// The bytes that a text stands for, if it is hex without `0x` for an attribute that commands print that way.
+/// Decodes a value that is written as hex without the `0x` prefix. This applies only to `CKA_ID` and `CKA_CHECK_VALUE`,
+/// which commands print in that form.
 fn bare_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(value.bytes()?).ok()?;
     let is_printed_as_hex = matches!(*kind, CKA_ID | CKA_CHECK_VALUE) && !text.is_empty();
     hex(text).ok().filter(|_| is_printed_as_hex).map(|bytes| bytes.0)
 }
 
-/// Resolves the filter's terms that are written as commands print them: a CKA_ID or check value in hex without `0x`, and a
-/// label with escapes. A term keeps its literal meaning if an object matches that.
+/// Converts filter values that were copied from command output to their stored form: a `CKA_ID` or check value in hex
+/// without `0x`, or a label with escape sequences. A value is left unchanged if an object matches it literally.
 pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
     let mut resolved = filter.to_vec();
     for term in &mut resolved {

@@ -22,7 +22,7 @@ pub struct Create {
     /// The key's label. Both keys of a pair get it.
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     label: String,
-    /// Such as P-256, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC.
+    /// The key type, such as P-256, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC.
     #[arg(long = "type", short, value_name = "TYPE", default_value = "P-256", value_parser = key_type)]
     kind: KeyType,
     /// CKA_ID in hex [default: a random one for a pair].
@@ -31,8 +31,8 @@ pub struct Create {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME")]
     share_with: Vec<String>,
-    /// Succeed without a change if you already have this key. Otherwise a script creates a second key with the same
-    /// label.
+    /// If you already have this key, succeed without creating another. Without this option, rerunning a script creates
+    /// a second key with the same label.
     #[arg(long)]
     skip_existing: bool,
 }

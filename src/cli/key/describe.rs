@@ -37,7 +37,7 @@ pub struct KeyDetails {
     #[serde(flatten)]
     row: Row,
     key_type: String,
-    /// Bits; for an EC key, those of the field.
+    /// The key size in bits. For an EC key, this is the size of the curve's field.
     size: Option<u64>,
     curve: Option<&'static str>,
     /// CKA_ID.
@@ -181,8 +181,8 @@ pub fn info(session: &Session, key: Handle) -> CommandResult {
     }))
 }
 
-/// Returns the SubjectPublicKeyInfo of the only key pair with this name. It is enough that the public or the private
-/// key exists.
+/// Returns the SubjectPublicKeyInfo of the key pair with this name, and fails if the name is ambiguous. Only one of the
+/// public and the private key has to exist.
 pub fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {

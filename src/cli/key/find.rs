@@ -13,8 +13,9 @@ use strongroom_model::token::Handle;
 pub const CLASSES: [(&str, u64); 3] =
     [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
 
-/// A shorter CKA_ID identifies a key only with a `0x` prefix. Labels such as `01` are as common as such ids, and a
-/// script that deletes by label must not hit another key.
+/// The minimum length of a `CKA_ID` that is accepted as a key name without a `0x` prefix. Shorter hex strings such as
+/// `01` are common as labels too, and a script that deletes a key by label must not delete another key whose ID happens
+/// to match.
 const MIN_BARE_ID_BYTES: usize = 8;
 
 /// The maximum number of ids in an error message.
@@ -26,7 +27,7 @@ pub fn id_as_name(id: &[u8]) -> String {
     format!("{prefix}{}", format::hex(id))
 }
 
-/// The reverse of [`id_as_name`].
+/// Parses a key name as a `CKA_ID` in hex. This is the inverse of [`id_as_name`].
 fn name_as_id(name: &str) -> Option<Vec<u8>> {
     let (digits, min_bytes) = name.strip_prefix("0x").map_or((name, MIN_BARE_ID_BYTES), |digits| (digits, 1));
     hex(digits).ok().map(|Bytes(id)| id).filter(|id| id.len() >= min_bytes)
@@ -120,7 +121,7 @@ pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failur
             count += session.find(terms)?.len();
         }
         if count > 1 {
-            // Java shows no public keys.
+            // Mention Java only for private and secret keys, because Java does not list public keys.
             let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
             notice(format!(
                 "{count} {word}keys are called {label} now; programs that search by label may use any of \

@@ -49,7 +49,7 @@ pub struct SecretKeyOptions {
     /// CKA_ID in hex.
     #[arg(long, value_name = "HEX", value_parser = hex)]
     id: Option<Bytes>,
-    /// Such as extractable=true or sign=false.
+    /// Key attributes, such as extractable=true or sign=false.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
     attributes: Vec<Assignment>,
     /// Users (CU) who may use the key.
@@ -123,7 +123,8 @@ pub enum Pair {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum CurveName {
-    // Too weak to recommend, but `key info` names it for imported keys.
+    // Hidden from the help because P-224 is too weak to recommend. It is accepted because `key info` prints this name
+    // for imported keys.
     #[value(name = "p224", aliases = ["p-224", "secp224r1"], hide = true)]
     P224,
     #[value(name = "p256", aliases = ["p-256", "prime256v1", "secp256r1"])]
@@ -208,10 +209,10 @@ pub struct KeyPairOptions {
     /// CKA_ID of both keys in hex [default: a random one].
     #[arg(long, value_name = "HEX", value_parser = hex)]
     id: Option<Bytes>,
-    /// Such as wrap=true.
+    /// Attributes of the public key, such as wrap=true.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
     public_attributes: Vec<Assignment>,
-    /// Such as extractable=true or sign=false.
+    /// Attributes of the private key, such as extractable=true or sign=false.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
     private_attributes: Vec<Assignment>,
     /// Users (CU) who may use the private key.
@@ -262,7 +263,7 @@ fn generation_failure(error: Error) -> Failure {
     }
 }
 
-/// CKA_UNIQUE_ID of a new object.
+/// Returns the `CKA_UNIQUE_ID` of a newly generated key.
 fn unique_id(session: &Session, key: Handle) -> Result<String, Failure> {
     let values = session.attributes(key, [CKA_UNIQUE_ID])?;
     match values.into_iter().next() {

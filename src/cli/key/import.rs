@@ -1,6 +1,8 @@
-//! `key import`: imports keys that were generated elsewhere. Each file, and each object of another token, is one
-//! transaction: once it is reported as imported, all of it is stored, whatever happens later. CKA_LOCAL,
-//! CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE are always false for imported keys.
+//! `key import`: imports keys that were generated elsewhere.
+//!
+//! Each file, or each object from another token, is imported in its own transaction. Once a file is reported as
+//! imported, all its contents are stored, even if a later file fails. `CKA_LOCAL`, `CKA_ALWAYS_SENSITIVE` and
+//! `CKA_NEVER_EXTRACTABLE` are always false for imported keys.
 
 pub mod options;
 #[cfg(unix)]
@@ -29,11 +31,11 @@ use strongroom_keyfile::read;
 use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use wrapped::{KeyTypeClass, WrappedKeyImport};
 
-/// Bring in keys that were made elsewhere: `key import FILE` finds out what the file is.
+/// Import keys that were generated elsewhere. `key import FILE` detects the file's format.
 ///
-/// It reads private and public keys and certificates, one or many in a file: PEM and DER (PKCS#8, PKCS#1, SEC 1, X.509,
-/// PKCS#7), PKCS#12, JSON Web Keys, TLS secrets of Kubernetes, and the keys of OpenSSH and PuTTY; encrypted ones, too. The
-/// commands below take one kind each.
+/// A file may contain one or more private keys, public keys and certificates, and may be encrypted. The supported
+/// formats are PEM and DER (PKCS#8, PKCS#1, SEC 1, X.509, PKCS#7), PKCS#12, JSON Web Keys, Kubernetes TLS secrets, and
+/// OpenSSH and PuTTY keys. Each subcommand below imports one specific kind of input.
 #[derive(clap::Args)]
 #[command(
     subcommand_negates_reqs = true,
@@ -54,7 +56,7 @@ pub struct Import {
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Keys and certificates of PEM or DER files: PKCS#8 (encrypted or not), SEC1, PKCS#1, X.509.
+    /// Import keys and certificates from PEM or DER files: PKCS#8 (encrypted or not), SEC1, PKCS#1, X.509.
     #[command(override_usage = "strongroom key import pem <FILE>... [OPTIONS]")]
     Pem {
         /// Files, or directories with .pem, .key, .der, .crt or .cer files.
@@ -65,7 +67,7 @@ pub enum Command {
         #[command(flatten)]
         placing: ImportOptions,
     },
-    /// Keys with their certificates of PKCS#12 files.
+    /// Import keys and their certificates from PKCS#12 files.
     #[command(override_usage = "strongroom key import pkcs12 <FILE>... [OPTIONS]")]
     Pkcs12 {
         /// Files, or directories with .p12 or .pfx files.
@@ -76,11 +78,11 @@ pub enum Command {
         #[command(flatten)]
         placing: ImportOptions,
     },
-    /// Keys and certificates of another token, such as SoftHSM2's, by its PKCS#11 library.
+    /// Import keys and certificates from another token, such as SoftHSM2, through its PKCS#11 library.
     #[command(override_usage = "strongroom key import pkcs11 <MODULE> [OPTIONS]")]
     #[cfg(unix)]
     Pkcs11(pkcs11::Pkcs11),
-    /// Secret keys, a file for each.
+    /// Import secret keys, one from each file.
     #[command(
         visible_alias = "raw",
         override_usage = "strongroom key import secret <FILE>... --key-type <KEY_TYPE> [OPTIONS]"
@@ -98,7 +100,7 @@ pub enum Command {
         #[command(flatten)]
         placing: ImportOptions,
     },
-    /// A key that was wrapped with the public key of a transport key pair (CKM_RSA_AES_KEY_WRAP).
+    /// Import a key that was wrapped with the public key of a transport key pair (CKM_RSA_AES_KEY_WRAP).
     #[command(
         override_usage = "strongroom key import wrapped <FILE> --transport <KEY> --key-type-class <CLASS> [OPTIONS]"
     )]
@@ -289,7 +291,8 @@ fn import_each<T>(
 }
 
 fn output(noun: &str, rows: Vec<Row>) -> Output {
-    // Print the notes only now: the error for a failed file would include all earlier notices as its causes.
+    // Print the notices only after all files have been processed. If they were printed earlier, the error for a later
+    // failed file would list them among its causes.
     rows.iter().flat_map(|row| row.notes.clone()).for_each(notice);
     let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
     let with_dates = rows.iter().any(|row| row.dates.is_some());

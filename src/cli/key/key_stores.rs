@@ -13,8 +13,8 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
-/// Rejects a key with which KMS signs its requests. Such a key must be changed with `rotate-credentials`, so that KMS
-/// can be given the new one.
+/// Rejects a key that AWS KMS uses to sign its requests. Such a key must be changed with `kms rotate-credentials`, so
+/// that the new key can be passed to KMS.
 pub fn reject_kms_credentials(session: &Session, key: Handle) -> Result<(), Failure> {
     match store_of_credentials(session, key)? {
         None => Ok(()),
@@ -25,8 +25,8 @@ pub fn reject_kms_credentials(session: &Session, key: Handle) -> Result<(), Fail
     }
 }
 
-/// Returns the key store for which this key is a valid credential. It is shared with KMS, so nothing else may change
-/// it.
+/// Returns the name of the key store for which this key is a valid credential. AWS KMS has a copy of such a key, so
+/// ordinary key commands must not change it.
 fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>, Failure> {
     let label = state::text(session, key, CKA_LABEL)?;
     let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
@@ -59,8 +59,8 @@ pub fn is_used_by_kms(session: &Session, key: Handle) -> Result<bool, Failure> {
     Ok(!own(session, entry)?.is_empty())
 }
 
-/// Finds the matching objects that the user created. Other users can publish, share or transfer objects that look the
-/// same.
+/// Finds the matching objects that the current user created. Objects from other users are excluded, because they could
+/// publish, share or transfer a look-alike object.
 fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
     let mut own = Vec::new();
     for object in session.find(template)? {

@@ -25,13 +25,13 @@ use strongroom_model::token::Handle;
 pub enum Command {
     /// Create a new version of a key of yours.
     ///
-    /// The new one, LABEL.next, is for the same users, and is pending: programs still use the old one. For a secret key
-    /// that has a pending version already, the command fails.
+    /// The new version, LABEL.next, is shared with the same users. It is pending: programs still use the old version.
+    /// The command fails for a secret key that already has a pending version.
     ///
-    /// The new one becomes active, and gets the key's label and CKA_ID, when you import a certificate for it or use
-    /// --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only verifies,
-    /// decrypts, unwraps and derives. For a key pair without a certificate in the token, you are asked at a terminal
-    /// whether its public key is known elsewhere.
+    /// The new version becomes active, and gets the key's label and CKA_ID, when you import a certificate for it or use
+    /// --finish. The old version is then renamed LABEL.v1. It remains fully usable until the end of the next day; after
+    /// that it can only verify, decrypt, unwrap and derive. If a key pair has no certificate in the token and you are
+    /// at a terminal, the command asks whether its public key is known elsewhere.
     Rotate(Rotate),
     /// List the versions of a key.
     Versions {
@@ -54,7 +54,8 @@ pub enum Command {
     },
     /// Set the first and the last day (UTC) on which a key of yours may be used, with all its versions.
     ///
-    /// Before the first day nothing is done with it. After the last one it verifies, decrypts and unwraps.
+    /// Before the first day, the key cannot be used at all. After the last day, it can still verify, decrypt and
+    /// unwrap.
     SetValidity {
         /// The key's label or its id.
         key: String,
@@ -64,7 +65,7 @@ pub enum Command {
         /// The last day, as YYYY-MM-DD, or none.
         #[arg(long, value_name = "DATE", value_parser = date, required_unless_present = "from")]
         until: Option<Date>,
-        /// Also the public keys of yours that belong to it.
+        /// Also set the dates on the matching public keys that you own.
         #[arg(long)]
         with_public: bool,
         #[command(flatten)]
@@ -74,13 +75,13 @@ pub enum Command {
     Delete {
         /// The key's label or its id.
         key: String,
-        /// Also the public keys of yours that belong to it; they could still verify.
+        /// Also delete the matching public keys that you own. Otherwise they can still verify signatures.
         #[arg(long)]
         with_public: bool,
         /// The class of the key [default: private or secret]. Use public for a public key without a private key.
         #[arg(long, value_parser = attributes::class, conflicts_with = "with_public")]
         class: Option<u64>,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -129,7 +130,7 @@ struct Version {
     version: u64,
     label: String,
     state: &'static str,
-    /// RFC 3339, UTC.
+    /// The creation time, in RFC 3339 format and UTC.
     made_at: String,
     id: String,
     #[serde(skip)]

@@ -1,4 +1,4 @@
-//! `key list`, and the row by which other commands describe a key.
+//! Implements `key list`, and defines the table row that other commands also use to describe a key.
 
 use super::find::{CLASSES, id_as_name};
 use super::state::{IN_USE, PENDING, STATE_ATTRIBUTES, date_in_days, state_of};
@@ -23,11 +23,11 @@ pub struct Row {
     pub label: String,
     pub class: &'static str,
     pub owner: String,
-    /// Only the owner sees this; empty for others.
+    /// The users with whom the key is shared. Empty unless the current user owns the key.
     pub shared_with: Vec<String>,
     pub id: String,
     pub state: &'static str,
-    /// Not in `key info`, which says it more exactly.
+    /// The key type. It is omitted from `key info`, which has a more precise field.
     #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
     pub kind: &'static str,
     /// The user who transferred the key to its owner. Omitted if none of the listed keys was transferred.
@@ -35,7 +35,7 @@ pub struct Row {
     pub given_by: Option<String>,
     /// The type with its curve, size or parameter set.
     pub algorithm: String,
-    /// CKA_ID in hex. Only a terminal shows it in a list; `key info` has its own field for it.
+    /// The `CKA_ID` in hex. `key list` shows it only on a terminal, and `key info` uses a separate field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
 }
@@ -70,7 +70,7 @@ fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value>
     values.get(ROW_ATTRIBUTES.iter().position(|describe_key| *describe_key == kind)?)?.as_ref().ok()
 }
 
-/// The series and the number of a version that is not retired.
+/// Returns the series ID and version number of a key version, or `None` if the version is retired.
 fn live_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
     let Value::Ulong(number) = value(values, CKA_STRONGROOM_VERSION)? else { return None };
     let series = value(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
@@ -97,7 +97,8 @@ impl ActiveVersions {
         active.lower(keys);
         if !is_complete {
             for series in active.0.keys().cloned().collect::<Vec<_>>() {
-                // A first version from a backup that was made before its rotation is in no series.
+                // Search by unique ID as well. A key's first version has no series attribute if it was restored from a
+                // backup made before the key was rotated.
                 for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
                     active.lower(
                         &session.list([(kind, Value::Bytes(series.clone()))], ROW_ATTRIBUTES, usize::MAX)?.0,
@@ -226,7 +227,8 @@ pub fn list(
     }
     let class_order = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
     rows.sort_by(|(a, _), (b, _)| (class_order(a), &a.label, &a.id).cmp(&(class_order(b), &b.label, &b.id)));
-    // Released scripts pick ids out of this output with `grep -oE '[0-9a-f-]{36}'`, which would also match a CKA_ID.
+    // Omit the `CKA_ID` from output for scripts. Existing scripts extract unique IDs with `grep -oE '[0-9a-f-]{36}'`,
+    // which would also match a `CKA_ID`.
     let for_scripts = rows.iter().map(|(row, _)| Row { key_id: None, ..row.clone() }).collect();
     if !is_for_terminal {
         return Ok(Output::rows("keys", for_scripts));
@@ -235,8 +237,8 @@ pub fn list(
     Ok(Output::rows_with_table("keys", for_scripts, merge_pairs(table)))
 }
 
-/// The table for a terminal: one row for each key pair, and the algorithm without the type. Scripts count and match the rows
-/// of the full table, so a pipe keeps getting that.
+/// Builds the compact table shown on a terminal: each key pair becomes one row, and the type column is dropped. Piped
+/// output keeps the full table, because scripts count and match its rows.
 fn merge_pairs(rows: Vec<Row>) -> Vec<Row> {
     let (private, public) = (CLASSES[0].0, CLASSES[2].0);
     // A private and a public key are merged into one row only if all these fields match.

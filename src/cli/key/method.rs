@@ -10,14 +10,14 @@ use strongroom_model::mechanism::{Mechanism, Params};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum WrapMethod {
-    /// RSA-OAEP of an AES key that wraps the key: keys of any size.
+    /// Wrap the key with a temporary AES key, which is encrypted with RSA-OAEP. For keys of any size.
     RsaAes,
-    /// RSA-OAEP: secret keys, which are short.
+    /// Encrypt the key directly with RSA-OAEP. Only for secret keys, which are short enough.
     RsaOaep,
     /// AES key wrap with padding (RFC 5649): keys of any size.
     #[value(alias = "aes-kwp")]
     AesZeroPad,
-    /// AES key wrap (RFC 3394): keys of a multiple of 8 bytes.
+    /// AES key wrap (RFC 3394). The key's length must be a multiple of 8 bytes.
     #[value(alias = "aes-kw")]
     AesNoPad,
 }
@@ -42,7 +42,7 @@ impl WrapMethod {
     }
 }
 
-/// The hashes of OAEP.
+/// The options that select the hash functions for RSA-OAEP.
 #[derive(clap::Args)]
 pub struct OaepHashes {
     /// RSA: the hash of OAEP.

@@ -47,7 +47,7 @@ pub fn display_name(session: &Session, key: Handle) -> Result<String, Failure> {
     Ok(printable(&id).unwrap_or_default().to_owned())
 }
 
-/// The keys without a label that have this name: the label of their certificate, else their own CKA_ID.
+/// Finds unlabelled keys by display name: first by the label of their certificate, then by their `CKA_ID` as text.
 pub fn find_unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut ids = Vec::new();
     for certificate in certificates(session, (CKA_LABEL, name.as_bytes()))? {
@@ -88,8 +88,9 @@ pub fn argument(name: &str) -> String {
     quoted(Path::new(&escaped(name)))
 }
 
-/// The labels, among objects that match `terms`, which a person sees as `name` although their bytes differ: those with
-/// trailing zero bytes, with characters that output escapes, or with bytes that are not UTF-8.
+/// Returns the labels that are displayed as `name` although their bytes differ from it, among the objects that match
+/// `terms`. Such a label has trailing zero bytes, characters that are escaped in output, or bytes that are not valid
+/// UTF-8.
 pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Result<Vec<Value>, Failure> {
     let is_printed_as_name = |label: &[u8]| {
         let text = String::from_utf8_lossy(label);
@@ -104,7 +105,7 @@ pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Resu
     Ok(labels)
 }
 
-/// The keys with one of the [`labels_printed_as`] this name.
+/// Finds the keys whose label is displayed as `name`; see [`labels_printed_as`].
 pub fn find_by_printed_label(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes {
@@ -116,7 +117,8 @@ pub fn find_by_printed_label(session: &Session, name: &str, classes: &[u64]) -> 
     Ok(found)
 }
 
-/// The labels of all certificates that the user sees, by CKA_ID: read once for a whole list of keys.
+/// A map from `CKA_ID` to label for all certificates visible to the user. It is read once and reused for a whole key
+/// listing.
 pub struct CertificateLabels(HashMap<Vec<u8>, String>);
 
 impl CertificateLabels {
@@ -127,7 +129,7 @@ impl CertificateLabels {
             let [Ok(Value::Bytes(id)), label] = &values[..] else { continue };
             let label = label.as_ref().ok().and_then(Value::bytes).unwrap_or_default();
             let known: &mut String = labels.entry(id.clone()).or_default();
-            // An expired or not yet valid certificate names its key only if there is no other.
+            // Use the label of an expired or not yet valid certificate only if the key has no other certificate.
             let is_set_aside = without_period_suffix(known) != known.as_str();
             if known.is_empty() || (is_set_aside && !label.is_empty()) {
                 *known = String::from_utf8_lossy(label).into_owned();

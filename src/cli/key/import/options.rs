@@ -34,7 +34,8 @@ pub struct KeyPassword {
 }
 
 impl KeyPassword {
-    /// Reads a password from a file or a variable once. Without one, it prompts for each key file.
+    /// Returns a source of key file passwords. A password from a file or an environment variable is read once and
+    /// reused. Otherwise the user is prompted for each key file.
     pub fn reader(&self) -> PasswordSource<'_> {
         let mut cached: Option<Secret> = None;
         PasswordSource::new(move |path| {

@@ -28,7 +28,8 @@ const CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
 
 #[derive(clap::Args)]
 pub struct Pkcs11 {
-    /// The other token's library, such as /usr/lib/softhsm/libsofthsm2.so; its PIN: STRONGROOM_FROM_PIN, or it is asked for.
+    /// The source token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so. The PIN is read from
+    /// STRONGROOM_FROM_PIN, or prompted for.
     module: PathBuf,
     /// The other token's label [default: the only token there].
     #[arg(long, value_name = "LABEL")]
@@ -54,7 +55,7 @@ impl From<ModuleError> for ImportError {
     }
 }
 
-/// Slot and label of the token to import from.
+/// Selects the token to import from, and returns its slot ID and label.
 fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), Failure> {
     let mut tokens = module.tokens()?;
     let labels = tokens.iter().map(|(_, label)| label.as_str()).collect::<Vec<_>>().join(", ");
@@ -136,7 +137,8 @@ impl SourceObject {
         )))
     }
 
-    /// The attribute that identifies a private key: its modulus, or the point of the one public key with its CKA_ID.
+    /// Returns a public attribute that identifies this private key: its RSA modulus, or the EC point of the public key
+    /// with the same `CKA_ID`, if there is exactly one.
     fn public_part(&self, session: &Session<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
         let value = |object, kind| session.attribute(object, kind).ok().flatten().map(|value| value.to_vec());
         if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
@@ -150,7 +152,8 @@ impl SourceObject {
         Some((CKA_EC_POINT, Value::Bytes(value(public_key, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
     }
 
-    /// Returns the result for a non-extractable private key if it has already been imported from its original file.
+    /// Checks whether this non-extractable private key is already in the destination token, because it was imported
+    /// from its original file. If so, returns a result that reports it as present.
     fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<ImportResult> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
@@ -161,7 +164,8 @@ impl SourceObject {
         Some(ImportResult { label, id: key.bytes(CKA_ID), present: true, ..ImportResult::default() })
     }
 
-    /// Exports a key whose value is unreadable: the source token wraps it, and it is unwrapped in this process.
+    /// Exports a key whose value cannot be read. The source token wraps the key under a temporary AES key, and this
+    /// process unwraps it.
     fn export_by_wrapping(&self, session: &Session<'_>) -> Result<Secret, ImportError> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
@@ -210,8 +214,8 @@ impl SourceObject {
 
 impl Pkcs11 {
     pub fn run(&self, context: &mut Context) -> CommandResult {
-        // Opens this token first: another copy of this library, such as one behind p11-kit's proxy, could take it
-        // otherwise.
+        // Open the destination token before loading the module. The module may load another copy of Strongroom, for
+        // example through p11-kit's proxy, and that copy could otherwise claim the token's file first.
         context.session()?;
         let module = Module::load(&self.module)?;
         if module.manufacturer()? == MANUFACTURER {

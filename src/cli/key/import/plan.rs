@@ -40,7 +40,7 @@ pub struct ImportOptions {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     pub share_with: Vec<String>,
-    /// Keep the certificate that a renewed one would replace: one of the same key and subject.
+    /// Keep an existing certificate with the same key and subject, instead of replacing it with the imported one.
     #[arg(long)]
     pub beside: bool,
     /// Skip what the token already has, without an error.
@@ -83,7 +83,7 @@ pub struct ImportResult {
     pub created: Vec<String>,
     /// Whether everything was already in the token.
     pub present: bool,
-    /// When its first certificate becomes valid and when it expires, as RFC 3339.
+    /// The start and end of the validity period of the source's first certificate, in RFC 3339 format.
     pub dates: Option<[String; 2]>,
     pub finished: Vec<FinishedRotation>,
     /// Notices for the user.
@@ -97,7 +97,8 @@ struct ImportPlanner<'a> {
     /// The label for unnamed objects: the name of their file or token.
     fallback: &'a str,
     new: Vec<Template>,
-    /// Searches that found nothing. Creation requires that they still find nothing, which detects concurrent imports.
+    /// The search templates that matched no existing object. The token creates the new objects only if these still
+    /// match nothing, which detects concurrent imports.
     absent: Vec<Template>,
     created: Vec<String>,
     /// Public keys processed so far: SubjectPublicKeyInfo, label and id.
@@ -108,7 +109,8 @@ struct ImportPlanner<'a> {
     existing_public_labels: Vec<String>,
     /// Label and id of the first object.
     first: Option<(String, Vec<u8>)>,
-    /// The object to report: the first new key; or, unless a key was there before, the first new object.
+    /// The object shown in the result: the first new private or secret key. If the source has no such key, new or
+    /// existing, it is the first new public key or certificate.
     reported: Option<Reported>,
     /// The plan for each certificate.
     renewals: Vec<Renewal>,
@@ -121,7 +123,7 @@ struct ImportPlanner<'a> {
     notes: Vec<String>,
 }
 
-/// The object that represents its source in the result.
+/// The label, ID and dates of the one object that is shown in the result row for an imported source.
 struct Reported {
     label: String,
     id: Vec<u8>,
@@ -202,8 +204,8 @@ impl<'a> ImportPlanner<'a> {
         std::iter::once(label.clone()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
-    /// The CKA_ID for a public key: the one of --id, else that of the same key pair in the token, else one computed
-    /// from the key.
+    /// Chooses the `CKA_ID` for a key pair. Uses `--id` if specified, then the ID of the same key pair if it is already
+    /// in the token, and otherwise an ID computed from the public key.
     fn id(&self, public_key_parts: &ValidatedPublicKey) -> Result<Vec<u8>, Failure> {
         if let Some(Bytes(id)) = &self.placing.id {
             return Ok(id.clone());
@@ -230,7 +232,8 @@ impl<'a> ImportPlanner<'a> {
         base
     }
 
-    /// `restricted`: attributes that follow from limits in the file, such as PSS only.
+    /// Plans the import of a private key and its public key. `restricted` holds the attributes that enforce
+    /// restrictions stated in the key file, such as signing with PSS only.
     fn private(
         &mut self,
         key: &PrivateKey,
@@ -293,8 +296,8 @@ impl<'a> ImportPlanner<'a> {
         Ok(())
     }
 
-    /// Plans to set the CKA_ID of an existing certificate to that of its key. Another program may have stored it with a
-    /// different one.
+    /// Plans to set an existing certificate's `CKA_ID` to the ID of its key, because another program may have stored
+    /// the certificate with a different ID.
     fn link_to_key(&mut self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
         for there in find_stored(self.session, CKO_CERTIFICATE, terms)? {
             if (AttributeReader { session: self.session, key: there }).bytes(CKA_ID) != id {
@@ -304,7 +307,7 @@ impl<'a> ImportPlanner<'a> {
         Ok(())
     }
 
-    /// `file`: all certificates of the same source.
+    /// Plans the import of a certificate. `file` holds all certificates from the same source.
     fn certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
         let broken = || Failure::new("A certificate in it is damaged.");
         let (rest, certificate) = parse_x509_certificate(der).map_err(|_| broken())?;
@@ -379,7 +382,8 @@ fn already_exists_error(label: &str) -> Failure {
         .next("--skip-existing treats that as success; `strongroom key list` shows it.")
 }
 
-/// Explains the token's refusal of a weak RSA key, which it reports as a reason that names the option.
+/// Converts an error from object creation. If the token rejected a weak RSA key, adds advice. That case is recognised
+/// by the name of the `[slot.allow]` setting in the logged cause.
 fn creation_failure(error: Error) -> ImportError {
     let (option, logged) = (AllowSwitch::WeakRsaKeys.name(), reasons());
     let is_weak = logged.iter().any(|reason| reason.contains(option));
@@ -482,8 +486,8 @@ impl ImportPlanner<'_> {
     }
 }
 
-/// Returns what [`import_items`] would, without storing anything. The token validates the objects as session objects,
-/// which are destroyed at once.
+/// Performs a dry run of [`import_items`], and returns the same result without storing anything. To have the token
+/// validate the objects, they are created as session objects and destroyed at once.
 #[cfg(unix)]
 pub fn preview(
     session: &Session,

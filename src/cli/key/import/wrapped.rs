@@ -24,7 +24,7 @@ pub enum KeyTypeClass {
 }
 
 impl KeyTypeClass {
-    /// Class and key type.
+    /// Returns the `CKA_CLASS` and `CKA_KEY_TYPE` attributes for this kind of key.
     fn terms(self) -> [(u64, Value); 2] {
         let (class, key_type) = match self {
             KeyTypeClass::Aes => (CKO_SECRET_KEY, CKK_AES),
@@ -62,7 +62,8 @@ fn unwrap_failure(error: Error) -> Failure {
 }
 
 impl WrappedKeyImport<'_> {
-    /// Unwraps the key, unless one of `absent` is in the token.
+    /// Unwraps the key. Returns `None` without creating it if an object in the token matches one of the search
+    /// templates in `absent`.
     fn open(
         &self,
         session: &Session,

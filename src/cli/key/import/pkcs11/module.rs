@@ -38,7 +38,8 @@ pub struct Module {
 macro_rules! call {
     ($module:expr, $name:ident($($argument:expr),*)) => {{
         let code = match $module.functions.$name {
-            // SAFETY: pointers are to values that live over the call, each with its length where the standard has one.
+            // SAFETY: every pointer argument refers to a value that outlives the call, and is passed with its correct
+            // length wherever PKCS#11 requires one.
             Some(function) => unsafe { function($($argument),*) },
             None => CKR_FUNCTION_NOT_SUPPORTED,
         };
@@ -60,7 +61,7 @@ impl Module {
     pub fn load(path: &Path) -> Result<Module, Failure> {
         let display_path = path.display();
         let next = "name the other token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
-        // The dynamic linker searches only the system directories for a bare file name.
+        // Resolve the path first. Given a bare file name, the dynamic linker would search only the system directories.
         let resolved_path = real_path(path).unwrap_or_else(|_| path.into());
         // SAFETY: loading runs the library's initialisers, which we cannot check. The user explicitly asked to load it.
         let library = unsafe { Pkcs11::new(&resolved_path) }
@@ -70,7 +71,8 @@ impl Module {
             // SAFETY: the function has this type in every PKCS#11 library.
             unsafe { function(&mut list) };
         }
-        // SAFETY: NULL, or the library's table, which lives as long as the library.
+        // SAFETY: `list` is either NULL or points to the library's function table, which is valid while the library is
+        // loaded.
         let functions = unsafe { list.as_ref() }.copied();
         let functions = functions
             .ok_or_else(|| Failure::new(format!("{display_path} is no PKCS#11 library.")).next(next))?;
@@ -89,7 +91,7 @@ impl Module {
         Ok(text(&info.manufacturerID))
     }
 
-    /// Slots and labels of the initialised tokens.
+    /// Returns the slot ID and label of each initialised token.
     pub fn tokens(&self) -> ModuleResult<Vec<(CK_SLOT_ID, String)>> {
         let mut count = 0;
         call!(self, C_GetSlotList(CK_TRUE, null_mut(), &mut count))?;
@@ -142,7 +144,8 @@ impl Session<'_> {
         Ok(found)
     }
 
-    /// `None` if the object has no such attribute, or does not reveal it.
+    /// Reads an attribute of an object. Returns `None` if the object has no such attribute, or the attribute is
+    /// sensitive.
     pub fn attribute(
         &self,
         object: CK_OBJECT_HANDLE,
@@ -180,7 +183,8 @@ impl Session<'_> {
         Ok(CK_MECHANISM { mechanism, pParameter: null_mut(), ulParameterLen: 0 })
     }
 
-    /// Wraps a key under an AES key, which is a session object that is destroyed afterwards.
+    /// Wraps `key` under the AES key `wrapping_key`. The AES key is created as a session object and destroyed
+    /// afterwards.
     pub fn wrap(&self, key: CK_OBJECT_HANDLE, wrapping_key: &Secret) -> ModuleResult<Vec<u8>> {
         let mut mechanism = self.key_wrap()?;
         let mut template = [

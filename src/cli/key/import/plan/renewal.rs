@@ -23,7 +23,7 @@ use x509_parser::parse_x509_certificate;
 
 const IMPORT_AGAIN: &str = " Import it again when it is valid.";
 
-/// A rotation whose pending version is the certificate's key.
+/// An unfinished key rotation, in which the imported certificate is for the pending key version.
 struct Rotation {
     active: Handle,
     pending: Handle,
@@ -43,27 +43,30 @@ pub struct Renewal {
     period: CertificateStatus,
     /// The beginning and the end of the certificate's validity, as RFC 3339.
     pub dates: [String; 2],
-    /// The certificate itself, if the token has it already.
+    /// The handle of the imported certificate, if it is already in the token.
     present: Option<Handle>,
-    /// The certificates that it replaces.
+    /// The stored certificates that the imported certificate replaces.
     replaced: Vec<Handle>,
-    /// The other certificates of its key, which stay.
+    /// The other stored certificates for the same key, which are kept.
     kept: Vec<Handle>,
-    /// The label of a certificate with the same key and subject, without the suffix of one that is not valid.
+    /// The label of a stored certificate with the same key and subject. Any suffix that marks it as expired or not yet
+    /// valid is removed.
     pub inherited_label: Option<String>,
-    /// The label of its key, if the certificate has a default subject, which contains that label.
+    /// The label of the certificate's key, if the certificate has a default subject, which contains that label.
     pub key_label: Option<String>,
-    /// Whether this is a non-CA certificate whose key has a CA certificate with the same subject. That one is kept.
+    /// Whether the imported certificate is not a CA certificate, but its key has a CA certificate with the same
+    /// subject. The CA certificate is then kept.
     is_beside_ca: bool,
-    /// A valid certificate with the same key and subject is imported with it.
+    /// Whether the imported file also contains a valid certificate with the same key and subject.
     has_valid_in_file: bool,
     rotation: Option<Rotation>,
-    /// The label under which it is stored.
+    /// The label under which the certificate is stored.
     label: String,
 }
 
 impl Renewal {
-    /// `file`: all certificates that are imported with this one. `beside`: nothing is to be replaced.
+    /// Decides which stored certificates the new certificate replaces. `file` holds all certificates from the same
+    /// source. If `beside` is set, nothing is replaced.
     pub fn plan(
         session: &Session,
         (der, new): (&[u8], &X509Certificate<'_>),
@@ -94,7 +97,8 @@ impl Renewal {
                 continue;
             }
             let old = parse_x509_certificate(&value).ok().map(|(_, old)| old);
-            // A default subject identifies the key, whichever host name it contains.
+            // Default subjects contain the key's label. Two of them with the same label count as the same subject, even
+            // if their host names differ.
             let has_same_label = |old: &X509Certificate<'_>| {
                 plan.key_label.is_some()
                     && !is_ca(&value)
@@ -131,8 +135,8 @@ impl Renewal {
         self.period == CertificateStatus::Valid && self.present.is_some_and(has_suffix)
     }
 
-    /// Fails if the service is too old to check certificate dates. It would finish the rotation with an invalid
-    /// certificate, which cannot be undone.
+    /// Fails if the certificate is not currently valid, would finish a key rotation, and the service is too old to
+    /// check certificate dates. Such a service would finish the rotation anyway, which cannot be undone.
     fn check_service(&self, session: &Session) -> Result<(), Failure> {
         if self.period == CertificateStatus::Valid || self.rotation.is_none() || self.present.is_some() {
             return Ok(());
@@ -194,7 +198,8 @@ impl Renewal {
             if !self.activates_stored(session) {
                 return Ok(None);
             }
-            // Finishing the rotation gives the certificate its label. That also works for one of another user.
+            // If a rotation is pending, finish it, which also gives the certificate its regular label. Unlike a direct
+            // label change, this works even if another user owns the certificate.
             match &self.rotation {
                 Some(rotation) if !is_retired(session, rotation.active)? => {
                     session.finish_rotation(rotation.active)?;
@@ -238,7 +243,8 @@ impl Renewal {
         self.finished_rotation(session, notes)
     }
 
-    /// Appends a suffix to the labels of the key's invalid certificates that have `label`, which is the valid one's now.
+    /// Renames the key's expired and not yet valid certificates that are labelled `label`, by appending a suffix. A
+    /// search for `label` then finds only the valid certificate.
     fn relabel_invalid(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
         for &other in self.kept.iter().filter(|other| label_of(session, **other) == label) {
             let period = period_of(&AttributeReader { session, key: other }.bytes(CKA_VALUE));
@@ -293,12 +299,14 @@ impl Renewal {
     }
 }
 
-/// A certificate whose dates cannot be read counts as valid, as it does in the token.
+/// Returns whether the certificate is currently valid, expired or not yet valid. A certificate whose dates cannot be
+/// parsed counts as valid, as it does in the token.
 fn period_of(der: &[u8]) -> CertificateStatus {
     CertificateStatus::of(der, SystemTime::now()).unwrap_or(CertificateStatus::Valid)
 }
 
-/// The label in a default subject, if the certificate's key is in the token and has that label.
+/// Returns the key label contained in the certificate's default subject, but only if the certificate's key is in the
+/// token and has that label.
 fn key_label_in_subject(
     session: &Session,
     certificate: &X509Certificate<'_>,
@@ -315,11 +323,12 @@ fn key_label_in_subject(
 }
 
 fn has_same_subject(old: &X509Certificate<'_>, new: &X509Certificate<'_>) -> bool {
-    // As text: programs encode the same name in different ways.
+    // Compare the subjects as text, because programs encode the same name in different ways.
     old.subject().to_string() == new.subject().to_string()
 }
 
-/// Whether `der` is a valid certificate with the key and the identity of `new`.
+/// Returns whether `der` is a currently valid certificate that has the same key and subject as `new`, and that `new`
+/// could replace.
 fn is_valid_for(der: &[u8], (new_der, new): (&[u8], &X509Certificate<'_>)) -> bool {
     let Ok((_, other)) = parse_x509_certificate(der) else { return false };
     other.public_key().raw == new.public_key().raw

@@ -1,4 +1,5 @@
-//! Plans the import of a secret key. The token does not reveal its keys, so they are compared by their check values.
+//! Plans the import of a secret key. The token does not reveal stored key values, so duplicates are detected by
+//! comparing check values.
 
 use super::{ImportPlanner, find_stored, label_of, search_template};
 use crate::key::describe::AttributeReader;
@@ -46,7 +47,8 @@ impl ImportPlanner<'_> {
         let check_value_of = |key| AttributeReader { session, key }.bytes(CKA_CHECK_VALUE);
         let mut terms = vec![(CKA_VALUE_LEN, Value::Ulong(length as u64)), text(CKA_LABEL, label)];
         for key in find_stored(session, CKO_SECRET_KEY, &terms)? {
-            // After a rotation, the imported key is an earlier version of the key that has its label.
+            // Compare with all versions of the key. If the key was rotated since an earlier import, the imported value
+            // matches an earlier version.
             let versions = session.versions(key).unwrap_or_default();
             let mut candidates = std::iter::once(key).chain(versions);
             if let Some(same) = candidates.find(|key| check_value_of(*key) == check_value) {
@@ -65,7 +67,7 @@ impl ImportPlanner<'_> {
                 .push(format!("{label} has no check value, so only its label and length were compared."));
             return Ok(Some(label.into()));
         } else if other == check_value {
-            // A concurrent import created it between the two searches.
+            // A concurrent import created the same key between the two searches.
             return Ok(Some(label.into()));
         }
         Err(Failure::new(format!("A different key is called {label}; nothing was imported."))
