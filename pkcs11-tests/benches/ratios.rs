@@ -211,9 +211,9 @@ fn main() {
     let only = std::env::var("ONLY").unwrap_or_default();
     let is_selected = |part: &str| part.contains(&only) && !quick;
     let report = measure(&subjects, quick, &only, &mut missed_targets);
-    if let Some(folder) = out {
-        std::fs::write(folder.join("speed.json"), report.json()).expect("speed.json");
-        std::fs::write(folder.join("speed.svg"), report.svg_chart()).expect("speed.svg");
+    if let Some(directory) = out {
+        std::fs::write(directory.join("speed.json"), report.json()).expect("speed.json");
+        std::fs::write(directory.join("speed.svg"), report.svg_chart()).expect("speed.svg");
     }
     if is_selected("calls") {
         calls::calls(path, &mut missed_targets);

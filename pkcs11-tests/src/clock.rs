@@ -14,8 +14,8 @@ pub fn shifted_clock_env(shift: &str) -> Vec<(String, String)> {
 /// Returns the path of libfaketime, for `LD_PRELOAD`.
 pub fn faketime_library() -> String {
     let folders = std::fs::read_dir("/usr/lib").expect("libraries").flatten();
-    let faketime_library = folders.map(|folder| folder.path().join("faketime/libfaketime.so.1"));
-    let faketime_library =
-        faketime_library.into_iter().find(|path| path.exists()).expect("libfaketime; ci/install libfaketime");
-    faketime_library.to_str().expect("path").to_owned()
+    let library = folders.map(|directory| directory.path().join("faketime/libfaketime.so.1"));
+    let library =
+        library.into_iter().find(|path| path.exists()).expect("libfaketime; ci/install libfaketime");
+    library.to_str().expect("path").to_owned()
 }

@@ -13,9 +13,9 @@ pub fn leak_copy<T: Clone + 'static>(items: &[T]) -> *mut T {
     if items.is_empty() {
         return null_mut();
     }
-    let leak_copy = Box::leak(items.to_vec().into_boxed_slice());
-    register_buffer(leak_copy.as_ptr().addr(), size_of_val(leak_copy));
-    leak_copy.as_mut_ptr()
+    let kept = Box::leak(items.to_vec().into_boxed_slice());
+    register_buffer(kept.as_ptr().addr(), size_of_val(kept));
+    kept.as_mut_ptr()
 }
 
 pub fn ecdh(kind: CK_MECHANISM_TYPE, kdf: CK_EC_KDF_TYPE, shared: &[u8], point: &[u8]) -> CK_MECHANISM {

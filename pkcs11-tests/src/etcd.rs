@@ -265,9 +265,9 @@ impl Etcd {
     /// Writes junk under `prefix` until etcd's storage quota is exhausted.
     pub fn exhaust_quota(&self, prefix: &str) {
         let junk = vec![b'x'; 1 << 20];
-        let room = (0..100)
+        let capacity = (0..100)
             .take_while(|number| self.etcdctl_with_input(&["put", &format!("{prefix}{number}")], &junk));
-        assert!(room.count() < 100, "it takes everything");
+        assert!(capacity.count() < 100, "it takes everything");
     }
 
     /// Writes junk under all these names in one transaction. etcd must run with `--max-txn-ops`.

@@ -85,13 +85,13 @@ pub fn decode_response(response: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
 
 /// Encodes a response with this return value and these writes to client memory.
 pub fn encode_response(code: u64, written: &[(u64, Vec<u8>)]) -> Vec<u8> {
-    let mut encode_response = [&code.to_le_bytes()[..], &(written.len() as u32).to_le_bytes()].concat();
+    let mut response = [&code.to_le_bytes()[..], &(written.len() as u32).to_le_bytes()].concat();
     for (address, bytes) in written {
-        encode_response.extend(address.to_le_bytes());
-        encode_response.extend((bytes.len() as u32).to_le_bytes());
-        encode_response.extend(bytes);
+        response.extend(address.to_le_bytes());
+        response.extend((bytes.len() as u32).to_le_bytes());
+        response.extend(bytes);
     }
-    encode_response
+    response
 }
 
 /// Returns a handler for a mock service that forwards each message to the real service and returns its response.

@@ -31,16 +31,16 @@ pub fn build(directory: &Path) -> PathBuf {
 
 /// Builds the file `c/NAME.c` into a folder, as a library to preload.
 pub fn build_preload_library(directory: &Path, name: &str) -> PathBuf {
-    let build_preload_library = directory.join(name).with_extension("so");
+    let preloaded = directory.join(name).with_extension("so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("c").join(name).with_extension("c");
     let built = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-Wall", "-Wextra", "-Werror", "-o"])
-        .args([&build_preload_library, &source])
+        .args([&preloaded, &source])
         .arg("-ldl")
         .status()
         .expect("a C compiler");
     assert!(built.success());
-    build_preload_library
+    preloaded
 }
 
 /// Returns the environment that makes a process count its file operations in a directory, and inject the fault `mode`

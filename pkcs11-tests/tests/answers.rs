@@ -153,8 +153,8 @@ fn key_wrap_accepts_keys_of_any_length() {
         let sealed = wrap_key(at, session, &mut kind, under, secret).expect("C_WrapKey");
         assert_eq!(sealed.len(), sealed_length, "{length}");
         let secret_of = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
-        let said = [&secret_of[..], &[number(CKA_VALUE_LEN, length)]].concat();
-        let back = unwrap_key(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
+        let output = [&secret_of[..], &[number(CKA_VALUE_LEN, length)]].concat();
+        let back = unwrap_key(at, session, (&mut kind, under), &sealed, &output).expect("C_UnwrapKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         assert_eq!(check_value(back), check_value(secret), "{length}");
         // A length that would truncate more than the padding is rejected.
@@ -164,8 +164,8 @@ fn key_wrap_accepts_keys_of_any_length() {
     }
     for (pair, key_type) in [(module.ec(session, P256), CKK_EC), (module.rsa(session), CKK_RSA)] {
         let sealed = wrap_key(at, session, &mut kind, under, pair.private).expect("C_WrapKey");
-        let said = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, key_type)];
-        let back = unwrap_key(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
+        let output = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, key_type)];
+        let back = unwrap_key(at, session, (&mut kind, under), &sealed, &output).expect("C_UnwrapKey");
         let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("its public half");
         assert_eq!(info(back), info(pair.private));
     }
@@ -208,12 +208,12 @@ fn wrap_parameters_support_token_generated_nonce() {
         let sealed = wrap_key(at, session, &mut with, under, key).expect("C_WrapKey");
         assert_eq!(sealed.len(), 32 + 16, "the tag comes after the key");
         assert_ne!(nonce, vec![0; length], "{kind:#x}");
-        let said = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
-        let back = unwrap_key(at, session, (&mut with, under), &sealed, &said).expect("C_UnwrapKey");
+        let output = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
+        let back = unwrap_key(at, session, (&mut with, under), &sealed, &output).expect("C_UnwrapKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         assert_eq!(check_value(back), check_value(key));
         aad[0] ^= 1;
-        let other = unwrap_key(at, session, (&mut with, under), &sealed, &said);
+        let other = unwrap_key(at, session, (&mut with, under), &sealed, &output);
         assert_eq!(other, Err(CKR_WRAPPED_KEY_INVALID), "the additional data count");
         // These parameters are for wrapping only.
         assert_eq!(call!(module, C_EncryptInit, session, &mut with, key), CKR_MECHANISM_PARAM_INVALID);

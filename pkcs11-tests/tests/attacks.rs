@@ -37,22 +37,20 @@ struct AttackFixture {
 fn attack_fixture() -> &'static AttackFixture {
     static PLACE: OnceLock<AttackFixture> = OnceLock::new();
     PLACE.get_or_init(|| {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let config: PathBuf = folder.path().join("config.toml");
+        let directory = tempfile::tempdir().expect("temporary folder");
+        let config: PathBuf = directory.path().join("config.toml");
         let mut text = String::new();
         for slot in 0..=FIRST_OFFICER_SLOT + 1 {
             text += &format!("[[slot]]\nid = {slot}\npath = \"{slot}.db\"\n");
             text += "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
-            if let Some(switch) =
-                slot.checked_sub(1).and_then(|attack_fixture| ALLOW_SWITCHES.get(attack_fixture))
-            {
+            if let Some(switch) = slot.checked_sub(1).and_then(|index| ALLOW_SWITCHES.get(index)) {
                 text += &format!("[slot.allow]\n{switch} = true\n");
             }
         }
         std::fs::write(&config, text).expect("configuration");
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
-        AttackFixture { module, made: Mutex::default(), _folder: folder }
+        AttackFixture { module, made: Mutex::default(), _folder: directory }
     })
 }
 

@@ -120,7 +120,7 @@ fn key_lifecycle_and_wrapping_are_recorded() {
     let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let mut named = Vec::new();
-    let told = entries_during(fixture, || {
+    let report = entries_during(fixture, || {
         let under = aes(fixture, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]);
         let key = aes(fixture, &[yes(CKA_EXTRACTABLE)]);
         let (public, private) =
@@ -137,19 +137,19 @@ fn key_lifecycle_and_wrapping_are_recorded() {
         module.destroy(session, again).expect("C_DestroyObject");
     });
     let expected = ["generate", "generate", "generate-pair", "wrap", "unwrap", "create", "modify", "destroy"];
-    assert_eq!(events(&told), expected);
-    let objects: Vec<_> = told.iter().map(|entry| entry["objects"].clone()).collect();
+    assert_eq!(events(&report), expected);
+    let objects: Vec<_> = report.iter().map(|entry| entry["objects"].clone()).collect();
     let (under, key, public, private) = (&named[0], &named[1], &named[2], &named[3]);
     let about = |ids: &[&String]| serde_json::json!(ids);
     assert_eq!(objects[..4], [about(&[under]), about(&[key]), about(&[public, private]), about(&[key])]);
     assert_eq!(objects[4..], [&named[4], &named[5], &named[5], &named[4]].map(|id| about(&[id])));
     assert_eq!(
-        (&told[3]["details"]["under"], &told[4]["details"]["under"]),
+        (&report[3]["details"]["under"], &report[4]["details"]["under"]),
         (&about(&[under])[0], &about(&[under])[0])
     );
-    assert_eq!(told[2]["details"]["mechanism"], "CKM_EC_KEY_PAIR_GEN");
-    assert!(told.iter().all(|entry| entry["actor"]["name"] == "user" && entry["actor"]["role"] == "CU"));
-    let all = format!("{told:?}");
+    assert_eq!(report[2]["details"]["mechanism"], "CKM_EC_KEY_PAIR_GEN");
+    assert!(report.iter().all(|entry| entry["actor"]["name"] == "user" && entry["actor"]["role"] == "CU"));
+    let all = format!("{report:?}");
     assert!(!all.contains("label that") && !all.contains("another"), "{all}");
     let of_key = entries(fixture, &["--object", key]);
     assert_eq!(events(&of_key), ["generate", "wrap"]);
@@ -160,7 +160,7 @@ fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
     let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let key = aes(fixture, &[]);
-    let told = entries_during(fixture, || {
+    let report = entries_during(fixture, || {
         let own = [number(CKA_VALUE_LEN, 32), no(CKA_TOKEN), yes(CKA_WRAP)];
         let passing = module.generate(session, CKM_AES_KEY_GEN, &own).expect("session key");
         let other = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
@@ -171,7 +171,7 @@ fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
         let bad = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 33), yes(CKA_TOKEN)]);
         assert!(bad.is_err());
     });
-    assert_eq!(told, Vec::<Value>::new(), "session objects, uses of a plain key, calls that failed");
+    assert_eq!(report, Vec::<Value>::new(), "session objects, uses of a plain key, calls that failed");
 }
 
 #[test]
@@ -180,22 +180,22 @@ fn audit_use_attribute_records_each_use() {
     let (module, session) = (&fixture.module, fixture.session);
     let key = aes(fixture, &[yes(AUDIT_USE)]);
     assert_eq!(module.attribute(session, key, AUDIT_USE), Ok(vec![CK_TRUE]));
-    let told = entries_during(fixture, || {
+    let report = entries_during(fixture, || {
         assert_eq!((0..3).map(|_| cmac(fixture, key)).max(), Some(CKR_OK));
         let mut wrong = mechanism(CKM_ECDSA);
         assert_eq!(call!(module, C_SignInit, session, &mut wrong, key), CKR_KEY_TYPE_INCONSISTENT);
     });
-    assert_eq!(events(&told), ["use", "use", "use"], "one for each, none for what did not begin");
-    let details = (&told[0]["details"]["purpose"], &told[0]["details"]["mechanism"]);
+    assert_eq!(events(&report), ["use", "use", "use"], "one for each, none for what did not begin");
+    let details = (&report[0]["details"]["purpose"], &report[0]["details"]["mechanism"]);
     assert_eq!(details, (&"sign".into(), &"CKM_AES_CMAC".into()));
-    assert_eq!(told[0]["objects"][0], id(fixture, key).as_str());
+    assert_eq!(report[0]["objects"][0], id(fixture, key).as_str());
     // The owner may stop the recording of uses, and that is recorded.
-    let told = entries_during(fixture, || {
+    let report = entries_during(fixture, || {
         set(fixture, key, &no(AUDIT_USE));
         assert_eq!(cmac(fixture, key), CKR_OK);
     });
-    assert_eq!(events(&told), ["modify"]);
-    assert_eq!(told[0]["details"]["attributes"], "CKA_STRONGROOM_AUDIT_USE");
+    assert_eq!(events(&report), ["modify"]);
+    assert_eq!(report[0]["details"]["attributes"], "CKA_STRONGROOM_AUDIT_USE");
     let plain = aes(fixture, &[]);
     assert_eq!(module.attribute(session, plain, AUDIT_USE), Ok(vec![CK_FALSE]), "not stored, and answered");
 }
@@ -225,7 +225,7 @@ fn unauthenticated_caller_cannot_flood_log_with_session_keys() {
 fn module_logins_are_recorded() {
     let (_alone, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.open());
-    let told = entries_during(fixture, || {
+    let report = entries_during(fixture, || {
         check(call!(module, C_Logout, session)).expect("logout");
         let (mut name, mut pin) = (*b"mallory", *b"guess");
         let code = call!(module, C_LoginUser, session, CKU_USER, pin.as_mut_ptr(), 5, name.as_mut_ptr(), 7);
@@ -239,23 +239,23 @@ fn module_logins_are_recorded() {
         let person = if entry["actor"].is_null() { &entry["user"] } else { &entry["actor"] };
         format!("{} {}", entry["event"].as_str().expect("event"), person["name"].as_str().expect("name"))
     };
-    let told: Vec<_> = told.iter().map(about).collect();
+    let report: Vec<_> = report.iter().map(about).collect();
     // The officer's login is recorded only as a repeat, because the officer already logged in when the token was
     // created.
-    assert_eq!(told[..2], ["logout user", "login-failed mallory"]);
-    assert_eq!(told[2..4], ["logins-repeated so", "password-reset so"], "{told:?}");
-    assert!(told[4..].contains(&"login user".to_owned()), "{told:?}");
+    assert_eq!(report[..2], ["logout user", "login-failed mallory"]);
+    assert_eq!(report[2..4], ["logins-repeated so", "password-reset so"], "{report:?}");
+    assert!(report[4..].contains(&"login user".to_owned()), "{report:?}");
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-fn openssl(words: &[&str], folder: &Path) -> Output {
-    Command::new("openssl").args(words).current_dir(folder).output().expect("openssl must be installed")
+fn openssl(words: &[&str], directory: &Path) -> Output {
+    Command::new("openssl").args(words).current_dir(directory).output().expect("openssl must be installed")
 }
 
 /// The hash of a line, computed by openssl.
-fn sha256(line: &str, folder: &Path) -> String {
-    std::fs::write(folder.join("line"), line).expect("line");
-    let ran = openssl(&["dgst", "-sha256", "-r", "line"], folder);
+fn sha256(line: &str, directory: &Path) -> String {
+    std::fs::write(directory.join("line"), line).expect("line");
+    let ran = openssl(&["dgst", "-sha256", "-r", "line"], directory);
     text(&ran.stdout)[..64].to_owned()
 }
 
@@ -263,8 +263,8 @@ fn sha256(line: &str, folder: &Path) -> String {
 fn export_is_verifiable_with_openssl() {
     let (_alone, fixture) = (serial_guard(), fixture());
     aes(fixture, &[]);
-    let folder = tempfile::tempdir().expect("folder");
-    let place = |name: &str| folder.path().join(name).display().to_string();
+    let directory = tempfile::tempdir().expect("folder");
+    let place = |name: &str| directory.path().join(name).display().to_string();
     run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
     assert!(
         !audit(fixture, &["export", "--output", &place("log.jsonl")]).status.success(),
@@ -277,7 +277,7 @@ fn export_is_verifiable_with_openssl() {
     for line in &lines {
         let entry: Value = serde_json::from_str(line).expect("JSON");
         assert_eq!(entry["previous"], previous.as_str());
-        previous = sha256(line, folder.path());
+        previous = sha256(line, directory.path());
     }
     let last: Value = serde_json::from_str(lines.last().expect("a line")).expect("JSON");
     assert_eq!(last["event"], "checkpoint");
@@ -301,15 +301,15 @@ fn export_is_verifiable_with_openssl() {
         "-sigfile",
         "signature",
     ];
-    let ran = openssl(&check, folder.path());
+    let ran = openssl(&check, directory.path());
     assert!(ran.status.success(), "{}{}", text(&ran.stdout), text(&ran.stderr));
 }
 
 #[test]
 fn verify_reports_tampered_export() {
     let (_alone, fixture) = (serial_guard(), fixture());
-    let folder = tempfile::tempdir().expect("folder");
-    let place = |name: &str| folder.path().join(name).display().to_string();
+    let directory = tempfile::tempdir().expect("folder");
+    let place = |name: &str| directory.path().join(name).display().to_string();
     run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
     std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
     let whole = std::fs::read_to_string(place("log.jsonl")).expect("export");
@@ -342,23 +342,23 @@ fn verify_reports_tampered_export() {
 #[test]
 fn token_log_must_extend_earlier_export() {
     let (_alone, fixture) = (serial_guard(), fixture());
-    let folder = tempfile::tempdir().expect("folder");
-    let export = folder.path().join("log.jsonl").display().to_string();
+    let directory = tempfile::tempdir().expect("folder");
+    let export = directory.path().join("log.jsonl").display().to_string();
     run_ok(fixture, &["export", "--output", &export]);
     aes(fixture, &[]);
     run_ok(fixture, &["verify", "--against", &export]);
     // A copy of the token that then receives different entries. Its log is complete and signed, but diverges from the
     // exported one.
     for name in ["config.toml", "token.db", "token.db-wal", "token.seal"] {
-        std::fs::copy(fixture.directory().join(name), folder.path().join(name)).expect("copy");
+        std::fs::copy(fixture.directory().join(name), directory.path().join(name)).expect("copy");
     }
     let copy = |words: &[&str]| {
         let mut command = Command::new(tool_path());
-        command.arg("--config").arg(folder.path().join("config.toml")).arg("audit").args(words);
+        command.arg("--config").arg(directory.path().join("config.toml")).arg("audit").args(words);
         command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").output().expect("strongroom")
     };
     assert!(copy(&["verify", "--against", &export]).status.success(), "a copy of now has it all");
-    let others = folder.path().join("other.jsonl").display().to_string();
+    let others = directory.path().join("other.jsonl").display().to_string();
     let ran = copy(&["export", "--output", &others]);
     assert!(ran.status.success(), "{}", text(&ran.stderr));
     run_ok(fixture, &["verify", &others]);
@@ -394,12 +394,12 @@ fn follow_prints_new_entries() {
     command.arg("--config").arg(&fixture.config).args(["audit", "follow", "--json", "--event", "generate"]);
     command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").stdout(std::process::Stdio::piped());
     let mut follower = command.spawn().expect("strongroom");
-    let told = BufReader::new(follower.stdout.take().expect("output"));
+    let report = BufReader::new(follower.stdout.take().expect("output"));
     let before = entries(fixture, &["--event", "generate"]).len();
     // `follow` may skip entries before its own login, so wait for that.
     let by = |pid: u32| entries(fixture, &[]).iter().any(|entry| entry["process"]["pid"] == pid);
     while !by(follower.id()) {}
-    let maker = std::thread::spawn(move || told.lines().next().expect("a line").expect("text"));
+    let maker = std::thread::spawn(move || report.lines().next().expect("a line").expect("text"));
     let mut made = before;
     while !maker.is_finished() {
         aes(fixture, &[]);

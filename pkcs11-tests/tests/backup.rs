@@ -42,9 +42,9 @@ fn run_ok(config: &Path, words: &[&str]) -> String {
 
 fn assert_fails(config: &Path, words: &[&str], why: &str) {
     let ran = strongroom(config, words);
-    let said = text(&ran);
-    assert_eq!(ran.status.code(), Some(1), "{words:?}: {said}");
-    assert!(said.contains(why) && said.contains("What to do: "), "{words:?}: {said}");
+    let output = text(&ran);
+    assert_eq!(ran.status.code(), Some(1), "{words:?}: {output}");
+    assert!(output.contains(why) && output.contains("What to do: "), "{words:?}: {output}");
 }
 
 /// A token with the default user and bob, and a recovery key.
@@ -59,18 +59,18 @@ struct BackupFixture {
 
 impl BackupFixture {
     fn new() -> BackupFixture {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         let (module, recovery_directory) = (Module::load(), tempfile::tempdir().expect("temporary folder"));
         module.initialize(&config).expect("C_Initialize");
         module.create_token();
         create_crypto_user(&config, "bob", b"bob-9876");
         let key = recovery_directory.path().join("recovery");
-        let told =
+        let report =
             run_ok(&config, &["backup", "recovery-key", "generate", "--out", key.to_str().expect("path")]);
-        let public = told.lines().next().expect("a line").to_owned();
+        let public = report.lines().next().expect("a line").to_owned();
         assert!(public.starts_with("strongroom-recovery-"));
         assert_eq!(mode(&key), 0o600);
-        BackupFixture { module, folder, recovery_directory, config, public }
+        BackupFixture { module, folder: directory, recovery_directory, config, public }
     }
 
     fn path(&self, name: &str) -> String {
@@ -145,9 +145,9 @@ fn lost_host_is_fully_restored_elsewhere() {
     site.finalize();
 
     // On another host, which has only the backup file and the recovery key.
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     let recovery = site.recovery();
-    let moved = folder.path().join("carried.strongroom-backup");
+    let moved = directory.path().join("carried.strongroom-backup");
     std::fs::copy(&file, &moved).expect("copy");
     let moved = moved.to_str().expect("path");
     let counted = run_ok(&config, &["backup", "verify", "--json", moved, "--recovery-key", &recovery]);
@@ -260,7 +260,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
     let (recovery, other, words) = (site.recovery(), site.path("other"), site.path("words"));
     run_ok(&site.config, &["backup", "recovery-key", "generate", "--out", &other]);
     std::fs::write(&words, "no such words\n").expect("passphrase");
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     for config in [&site.config, &config] {
         let restore = |file: &str, more: &[&str], why: &str| {
             assert_fails(config, &[&["backup", "restore", file, "--force"], more].concat(), why);
@@ -294,7 +294,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
             );
         }
     }
-    assert!(!folder.path().join("token.db").exists(), "no half token");
+    assert!(!directory.path().join("token.db").exists(), "no half token");
     run_ok(&site.config, &["verify"]);
     run_ok(&site.config, &["backup", "restore", &file, "--recovery-key", &recovery]);
     // If nobody can log in to the present token, restoring over it fails, and the message says why.

@@ -18,9 +18,9 @@ struct CrashFixture {
     preloaded: PathBuf,
 }
 
-fn strongroom(folder: &Path, words: &[&str]) -> Command {
+fn strongroom(directory: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(tool_path());
-    command.arg("--config").arg(folder.join("config.toml")).args(words);
+    command.arg("--config").arg(directory.join("config.toml")).args(words);
     command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").env("STRONGROOM_PASSWORD", "user-1234");
     command.env("STRONGROOM_BACKUP_PASSPHRASE", "many long words");
     command
@@ -30,8 +30,8 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-fn run_ok(folder: &Path, words: &[&str]) -> String {
-    let ran = strongroom(folder, words).output().expect("strongroom");
+fn run_ok(directory: &Path, words: &[&str]) -> String {
+    let ran = strongroom(directory, words).output().expect("strongroom");
     assert!(ran.status.success(), "{words:?}: {}", text(&ran));
     text(&ran)
 }
@@ -48,12 +48,12 @@ impl CrashFixture {
     /// Creates two templates. `token` has a token with alice, a backup of it, and bob, who was added later. `nothing`
     /// has only the backup.
     fn new() -> CrashFixture {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let preloaded = pkcs11_tests::steps::build(folder.path());
-        let (token, nothing) = (folder.path().join("token"), folder.path().join("nothing"));
-        for folder in [&token, &nothing] {
-            std::fs::create_dir(folder).expect("folder");
-            std::fs::write(folder.join("config.toml"), CONFIG).expect("configuration");
+        let directory = tempfile::tempdir().expect("temporary folder");
+        let preloaded = pkcs11_tests::steps::build(directory.path());
+        let (token, nothing) = (directory.path().join("token"), directory.path().join("nothing"));
+        for directory in [&token, &nothing] {
+            std::fs::create_dir(directory).expect("folder");
+            std::fs::write(directory.join("config.toml"), CONFIG).expect("configuration");
         }
         run_ok(&token, &["cluster", "activate"]);
         run_ok(&token, &["user", "create", "alice"]);
@@ -61,7 +61,7 @@ impl CrashFixture {
         run_ok(&token, &["backup", "create", "--out", backup.to_str().expect("path")]);
         run_ok(&token, &["user", "create", "bob"]);
         std::fs::copy(&backup, nothing.join("a.strongroom-backup")).expect("copy");
-        CrashFixture { folder, preloaded }
+        CrashFixture { folder: directory, preloaded }
     }
 
     fn fresh(&self, base: &str) -> tempfile::TempDir {
@@ -83,9 +83,9 @@ fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn users(folder: &Path) -> Vec<String> {
+fn users(directory: &Path) -> Vec<String> {
     let json: serde_json::Value =
-        serde_json::from_str(&run_ok(folder, &["user", "list", "--json"])).expect("JSON");
+        serde_json::from_str(&run_ok(directory, &["user", "list", "--json"])).expect("JSON");
     let users = json["data"]["users"].as_array().expect("users");
     let names = users.iter().map(|user| user["username"].as_str().expect("name").to_owned());
     // Ignore the host's identity, which stays with the token file.
@@ -93,14 +93,14 @@ fn users(folder: &Path) -> Vec<String> {
 }
 
 /// Checks that every file named like a backup verifies, and that only a killed process leaves a temporary file behind.
-fn check_backups(folder: &Path, what: &str) -> bool {
-    run_ok(folder, &["verify"]);
-    assert_eq!(users(folder), ["alice", "bob", "so"], "{what}");
-    let Ok(entries) = std::fs::read_dir(folder.join("new")) else { return false };
+fn check_backups(directory: &Path, what: &str) -> bool {
+    run_ok(directory, &["verify"]);
+    assert_eq!(users(directory), ["alice", "bob", "so"], "{what}");
+    let Ok(entries) = std::fs::read_dir(directory.join("new")) else { return false };
     let names: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     let is_backup = |path: &&PathBuf| path.extension().is_some_and(|e| e == "strongroom-backup");
     for backup in names.iter().filter(is_backup) {
-        run_ok(folder, &["backup", "verify", backup.to_str().expect("path")]);
+        run_ok(directory, &["backup", "verify", backup.to_str().expect("path")]);
     }
     let drafts = names.iter().filter(|path| !is_backup(path)).count();
     assert!(drafts == 0 || what.contains("kill") || what.contains("torn"), "{what}: {names:?}");
@@ -108,16 +108,16 @@ fn check_backups(folder: &Path, what: &str) -> bool {
 }
 
 /// The backup is older than the user bob, so a restored token does not have that user.
-fn check_restored(folder: &Path, what: &str) -> bool {
-    run_ok(folder, &["verify"]);
-    run_ok(folder, &["audit", "verify"]);
-    let users = users(folder);
+fn check_restored(directory: &Path, what: &str) -> bool {
+    run_ok(directory, &["verify"]);
+    run_ok(directory, &["audit", "verify"]);
+    let users = users(directory);
     assert!(users == ["alice", "so"] || users == ["alice", "bob", "so"], "{what}: {users:?}");
     users.len() == 2
 }
 
-fn check_new_host(folder: &Path, what: &str) -> bool {
-    folder.join("token.db").exists() && check_restored(folder, what)
+fn check_new_host(directory: &Path, what: &str) -> bool {
+    directory.join("token.db").exists() && check_restored(directory, what)
 }
 
 const SCENARIOS: [Scenario; 3] = [
@@ -146,15 +146,15 @@ const SCENARIOS: [Scenario; 3] = [
 fn run(
     place: &CrashFixture,
     scenario: &Scenario,
-    folder: &Path,
+    directory: &Path,
     mode: &str,
     step: usize,
 ) -> (Output, Vec<String>) {
-    let list = (scenario.words)(folder);
+    let list = (scenario.words)(directory);
     let log =
-        place.folder.path().join(format!("{}.steps", folder.file_name().expect("name").to_string_lossy()));
-    let mut command = strongroom(folder, &list.iter().map(String::as_str).collect::<Vec<_>>());
-    command.env("LD_PRELOAD", &place.preloaded).env("STEPS_FOLDER", folder).env("STEPS_LOG", &log);
+        place.folder.path().join(format!("{}.steps", directory.file_name().expect("name").to_string_lossy()));
+    let mut command = strongroom(directory, &list.iter().map(String::as_str).collect::<Vec<_>>());
+    command.env("LD_PRELOAD", &place.preloaded).env("STEPS_FOLDER", directory).env("STEPS_LOG", &log);
     command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string());
     let output = command.output().expect("strongroom");
     let steps = std::fs::read_to_string(&log).expect("steps").lines().map(str::to_owned).collect();
@@ -163,8 +163,8 @@ fn run(
 }
 
 fn inject_fault(place: &CrashFixture, scenario: &Scenario, mode: &str, step: usize, kind: &str) -> bool {
-    let folder = place.fresh(scenario.base);
-    let path = folder.path();
+    let directory = place.fresh(scenario.base);
+    let path = directory.path();
     let (output, _) = run(place, scenario, path, mode, step);
     let what = format!("{:?} {mode} at step {step} ({kind})", (scenario.words)(Path::new("")));
     let done = (scenario.check)(path, &what);

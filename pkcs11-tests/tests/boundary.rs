@@ -261,7 +261,7 @@ fn assert_only_succeed(codes: &[(&str, CK_RV)], fine: &[&str], refusals: &[CK_RV
 fn every_function_survives_null_and_garbage_arguments() {
     let module = Module::load();
     assert_all_report_not_initialized(&module);
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
     let mut busy = BusySession::new(&module);

@@ -256,8 +256,8 @@ fn nested_templates_round_trip() {
     lengths.sort_unstable();
     assert_eq!(lengths, [(CKA_LABEL, 7), (CKA_EXTRACTABLE, 1)]);
     let (mut first, mut second) = ([0u8; 7], [0u8; 7]);
-    for (entry, room) in inner.iter_mut().zip([&mut first, &mut second]) {
-        (entry.pValue, entry.ulValueLen) = (room.as_mut_ptr().cast(), 7);
+    for (entry, capacity) in inner.iter_mut().zip([&mut first, &mut second]) {
+        (entry.pValue, entry.ulValueLen) = (capacity.as_mut_ptr().cast(), 7);
     }
     assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK);
     assert!([first, second].contains(b"wrap me"));

@@ -202,12 +202,12 @@ fn invalid_wrapped_keys_are_not_imported() {
     let before = vault.keys();
     let import = |transport: &str, class: &str| {
         let words = ["key", "import", "wrapped", "blob", "--transport", transport, "--key-type-class", class];
-        let said = vault.expect_failure(1, &words);
+        let output = vault.expect_failure(1, &words);
         assert!(
-            said.contains("nothing was imported") || said.contains("empty"),
-            "{transport} {class}: {said}"
+            output.contains("nothing was imported") || output.contains("empty"),
+            "{transport} {class}: {output}"
         );
-        said
+        output
     };
     import("second", "aes");
     for class in ["rsa-private", "ec-private", "ed25519-private"] {

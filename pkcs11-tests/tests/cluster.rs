@@ -223,8 +223,8 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     let refused = hosts.status(A)["refused"].as_u64().expect("number");
     hosts.etcd.put(&one, &altered);
     poll_until_some("A refuses it", || (hosts.status(A)["refused"].as_u64() > Some(refused)).then_some(()));
-    let said = hosts.status(A)["last_error"].to_string();
-    assert!(said.contains("refused: altered"), "{said}");
+    let output = hosts.status(A)["last_error"].to_string();
+    assert!(output.contains("refused: altered"), "{output}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
     poll_until_some("the right one is back", right);
     // Next: another record's value, an older value of the same record, a deletion, and junk.
@@ -347,7 +347,7 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
 
 #[test]
 fn cluster_commands_report_that_token_has_no_cluster() {
-    let (folder, config) = pkcs11_tests::cheap_config();
+    let (directory, config) = pkcs11_tests::cheap_config();
     let strongroom = |words: &[&str]| {
         let mut command = std::process::Command::new(pkcs11_tests::tool_path());
         command.args(words).arg("--config").arg(&config).env("STRONGROOM_OFFICER_PASSWORD", "officer-1");
@@ -356,25 +356,25 @@ fn cluster_commands_report_that_token_has_no_cluster() {
     };
     assert!(strongroom(&["cluster", "activate"]).0);
     for words in [&["agent"][..], &["cluster", "init"], &["cluster", "status"]] {
-        let (done, said) = strongroom(words);
-        assert!(!done && said.contains("names no etcd"), "{words:?}: {said}");
+        let (done, printed) = strongroom(words);
+        assert!(!done && printed.contains("names no etcd"), "{words:?}: {printed}");
     }
     let text = std::fs::read_to_string(&config).expect("configuration");
     let more = "[slot.cluster]\nendpoints = [\"https://127.0.0.1:1\"]\nca = \"ca\"\ncertificate = \"c\"\nkey = \"k\"\n";
     std::fs::write(&config, text + more).expect("configuration");
     for words in [&["agent"][..], &["cluster", "status"]] {
-        let (done, said) = strongroom(words);
-        assert!(!done && said.contains("member of a cluster"), "{words:?}: {said}");
+        let (done, printed) = strongroom(words);
+        assert!(!done && printed.contains("member of a cluster"), "{words:?}: {printed}");
     }
     let mut monitor = std::process::Command::new(pkcs11_tests::tool_path());
     let output =
         monitor.args(["cluster", "status", "--check", "--config"]).arg(&config).output().expect("strongroom");
-    let said = String::from_utf8_lossy(&output.stdout);
+    let printed = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.code() == Some(3) && said.starts_with("UNKNOWN - This token is no member"),
-        "{said}"
+        output.status.code() == Some(3) && printed.starts_with("UNKNOWN - This token is no member"),
+        "{printed}"
     );
-    let (done, said) = strongroom(&["cluster", "join"]);
-    assert!(!done && said.contains("There is a token already"), "{said}");
-    drop(folder);
+    let (done, printed) = strongroom(&["cluster", "join"]);
+    assert!(!done && printed.contains("There is a token already"), "{printed}");
+    drop(directory);
 }

@@ -45,9 +45,9 @@ fn run_ok(command: &mut Command) -> String {
 
 fn assert_fails(command: &mut Command, why: &[&str]) {
     let output = command.output().expect("strongroom");
-    let said = text(&output);
-    assert!(!output.status.success(), "{command:?}: {said}");
-    assert!(why.iter().all(|word| said.contains(word)), "{why:?} in {said}");
+    let printed = text(&output);
+    assert!(!output.status.success(), "{command:?}: {printed}");
+    assert!(why.iter().all(|word| printed.contains(word)), "{why:?} in {printed}");
 }
 
 fn json(text: &str) -> Value {
@@ -171,9 +171,9 @@ struct RemoteSite {
 
 impl RemoteSite {
     fn new(hosts: &TestCluster, has_etcd: bool) -> RemoteSite {
-        let folder = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary folder");
         let etcd = has_etcd.then(|| {
-            let etcd = Etcd::start(folder.path());
+            let etcd = Etcd::start(directory.path());
             let wires = etcd.wires();
             (etcd, wires)
         });
@@ -195,9 +195,9 @@ impl RemoteSite {
             slot(1, &hosts.proxies[A], &near, "strongroom/clone/"),
             slot(2, &hosts.proxies[A], &near, "strongroom/"),
         ];
-        let config = folder.path().join("far.toml");
+        let config = directory.path().join("far.toml");
         std::fs::write(&config, slots.concat()).expect("configuration");
-        RemoteSite { etcd, folder, config }
+        RemoteSite { etcd, folder: directory, config }
     }
 
     fn command(&self, slot: usize, words: &[&str]) -> Command {
@@ -206,10 +206,10 @@ impl RemoteSite {
 
     fn agent(&self, slot: usize) -> Agent {
         let agent = self.command(slot, &["agent"]).stderr(Stdio::null()).spawn().expect("agent");
-        let said = self.folder.path().join(format!("far-{slot}/token.sync"));
+        let output = self.folder.path().join(format!("far-{slot}/token.sync"));
         let agent = Agent(agent);
         poll_until_some("the far agent is connected", || {
-            (json(&std::fs::read_to_string(&said).ok()?)["connected"] == true).then_some(())
+            (json(&std::fs::read_to_string(&output).ok()?)["connected"] == true).then_some(())
         });
         agent
     }
@@ -262,8 +262,8 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
     });
     let code = approved["data"]["code"].as_str().expect("a code");
     writeln!(clone.stdin.take().expect("stdin"), "{code}").expect("the code");
-    let told: Vec<String> = lines.map(|line| line.expect("line")).collect();
-    assert!(clone.wait().expect("strongroom").success(), "{told:?}");
+    let report: Vec<String> = lines.map(|line| line.expect("line")).collect();
+    assert!(clone.wait().expect("strongroom").success(), "{report:?}");
     assert!(!remote.folder.path().join("far-0/token.clone-draft").exists());
     // The clone has all keys, and the two clusters have separate members.
     remote.assert_can_sign(0, "of-a");

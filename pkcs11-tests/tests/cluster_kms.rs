@@ -25,9 +25,9 @@ fn every_host_serves_the_same_key_store() {
     hosts.strongroom(A, &["kms", "create-store", "pay", "--region", REGION, "--out", out], "");
     hosts.strongroom(A, &["kms", "add-key", "pay", "orders"], "");
     let store = ExternalKeyStore::read(&file, REGION);
-    let folder = hosts.directory().join("certificates");
-    std::fs::create_dir(&folder).expect("a folder");
-    let certificates = Certificates::new(&folder);
+    let directory = hosts.directory().join("certificates");
+    std::fs::create_dir(&directory).expect("a folder");
+    let certificates = Certificates::new(&directory);
     let serve = |host| {
         let mut command = hosts.command(host, &["kms", "serve"]);
         command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));

@@ -67,8 +67,8 @@ fn time_key_generation(role: &mut Role, label: &str) -> Duration {
 fn wait_until_replicator_is(hosts: &TestCluster, process: u32) -> Duration {
     let since = Instant::now();
     poll_until_some("it keeps B in step", || {
-        let said = hosts.replicator_status(B)?;
-        (said["pid"] == process && said["connected"] == true).then_some(())
+        let output = hosts.replicator_status(B)?;
+        (output["pid"] == process && output["connected"] == true).then_some(())
     });
     since.elapsed()
 }

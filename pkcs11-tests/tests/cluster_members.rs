@@ -71,11 +71,11 @@ fn remove_host_b(hosts: &mut TestCluster) {
     poll_until_some("A has the schedule", || {
         hosts.strongroom(A, &["backup", "schedule", "show"], "").contains(key).then_some(())
     });
-    let said = hosts.strongroom(A, &["cluster", "remove", "b", "--json"], "");
-    let said: Value = serde_json::from_str(&said).expect("JSON");
-    assert_eq!(said["data"]["epoch"], 2);
-    assert_eq!(said["data"]["members"], serde_json::json!(["a", "c"]), "who gets the new secrets");
-    assert_eq!(said["data"]["backup_recipients"], serde_json::json!([key]), "and who gets them in backups");
+    let output = hosts.strongroom(A, &["cluster", "remove", "b", "--json"], "");
+    let output: Value = serde_json::from_str(&output).expect("JSON");
+    assert_eq!(output["data"]["epoch"], 2);
+    assert_eq!(output["data"]["members"], serde_json::json!(["a", "c"]), "who gets the new secrets");
+    assert_eq!(output["data"]["backup_recipients"], serde_json::json!([key]), "and who gets them in backups");
     // Kill the agent several times during re-encryption.
     for _ in 0..3 {
         hosts.kill_agent(A);
@@ -95,11 +95,11 @@ fn removed_host_keeps_serving_existing_keys(hosts: &mut TestCluster) {
     assert_eq!(hosts.sign(user, key), CKR_OK);
     assert!(hosts.find(user, "after").is_empty());
     assert_eq!(hosts.try_generate_pair(user, "more").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
-    let said = hosts.run_expecting_failure(B, &["user", "create", "carl", "--role", "CU"]);
-    assert!(said.contains("removed from the cluster"), "{said}");
+    let output = hosts.run_expecting_failure(B, &["user", "create", "carl", "--role", "CU"]);
+    assert!(output.contains("removed from the cluster"), "{output}");
     for words in [&["cluster", "rotate"][..], &["cluster", "remove", "a"], &["agent"]] {
-        let said = hosts.run_expecting_failure(B, words);
-        assert!(said.contains("removed"), "{words:?}: {said}");
+        let output = hosts.run_expecting_failure(B, words);
+        assert!(output.contains("removed"), "{words:?}: {output}");
     }
     assert!(hosts.strongroom(B, &["verify"], "").contains(" 0 faults"));
 }
@@ -157,8 +157,8 @@ fn offline_member_catches_up(hosts: &mut TestCluster) {
     hosts.generate_pair(away, "made-away");
     let doomed = hosts.find(away, "doomed")[0];
     assert_eq!(hosts.set(away, doomed, &[bytes(CKA_ID, b"changed")]), CKR_OK);
-    let said = hosts.status(C);
-    assert_eq!(said["epoch"], 1);
+    let output = hosts.status(C);
+    assert_eq!(output["epoch"], 1);
     hosts.start_agent(C);
     hosts.assert_converged(&[A, C]);
     wait_for_earlier_epochs_to_end(hosts, C, 3);
@@ -174,9 +174,9 @@ fn offline_member_catches_up(hosts: &mut TestCluster) {
 
 fn concurrent_rotations_get_distinct_epochs(hosts: &mut TestCluster) {
     let begin = |host: usize| {
-        let said = hosts.strongroom(host, &["cluster", "rotate", "--json"], "");
-        let said: Value = serde_json::from_str(&said).expect("JSON");
-        said["data"]["epoch"].as_u64().expect("a number")
+        let output = hosts.strongroom(host, &["cluster", "rotate", "--json"], "");
+        let output: Value = serde_json::from_str(&output).expect("JSON");
+        output["data"]["epoch"].as_u64().expect("a number")
     };
     let mut epochs = std::thread::scope(|scope| {
         let officers = [A, C].map(|host| scope.spawn(move || begin(host)));

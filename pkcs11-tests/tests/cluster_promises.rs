@@ -140,10 +140,10 @@ impl TestEnvironment for HostPair {
             return;
         }
         poll_until_some("all hosts have the change", || {
-            let said = self.hosts.strongroom(A, &["cluster", "status", "--json"], "");
-            let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
+            let output = self.hosts.strongroom(A, &["cluster", "status", "--json"], "");
+            let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
             let same = |row: &serde_json::Value| row["same_digest"] == true && row["pending"] == 0;
-            said["data"]["members"].as_array().expect("rows").iter().all(same).then_some(())
+            output["data"]["members"].as_array().expect("rows").iter().all(same).then_some(())
         });
     }
 
@@ -183,16 +183,16 @@ fn key_changes_take_effect_on_all_hosts() {
     // Both parts share one cluster, which takes long to start.
     let mut pair = HostPair::new();
     a_lock_ends_idle_logins_on_other_hosts(&mut pair);
-    let mut house = ModelDriver::new(pair, "role_user");
+    let mut fixture = ModelDriver::new(pair, "role_user");
     let model = |left_out: &[Rule]| Model::new(2, TokenRelation::Connected, left_out);
     for (rule, steps) in Rule::CLUSTER_RULES {
         assert!(
             search::differ(steps, [model(&[]), model(&[rule])]),
             "{rule:?}: the sequence does not show it"
         );
-        if let Err((_, wrong)) = search::play(&mut house, steps, model(&[])) {
-            panic!("{rule:?}: {wrong}\n{}", house.script());
+        if let Err((_, wrong)) = search::play(&mut fixture, steps, model(&[])) {
+            panic!("{rule:?}: {wrong}\n{}", fixture.script());
         }
     }
-    search(vec![house], &model(&[]), 6);
+    search(vec![fixture], &model(&[]), 6);
 }

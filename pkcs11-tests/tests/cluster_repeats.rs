@@ -40,8 +40,8 @@ fn approval_while_agent_is_frozen(hosts: &mut TestCluster) {
     let request = format!("strongroom/join/{}", asking.fingerprint);
     poll_until_some("B has its answer", || hosts.etcd.keys(&request).is_empty().then_some(()));
     assert_eq!(hosts.approve(&asking.fingerprint).as_ref(), Some(&code), "for who missed it");
-    let (joined, said) = asking.enter_code(&code);
-    assert!(joined, "{said}");
+    let (joined, output) = asking.enter_code(&code);
+    assert!(joined, "{output}");
     hosts.start_agent(B);
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
     hosts.generate_pair(hosts.user(B), "by-the-new-host");
@@ -76,8 +76,8 @@ fn member_unknown_to_another_host(hosts: &mut TestCluster) {
     let user = hosts.user(B);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{why}");
     let check = hosts.try_strongroom(B, &["cluster", "status", "--check"], "");
-    let said = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
-    assert!(check.status.code() == Some(2) && said.contains("not known as a member by c"), "{said}");
+    let output = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
+    assert!(check.status.code() == Some(2) && output.contains("not known as a member by c"), "{output}");
     let doctor = hosts.try_strongroom(B, &["doctor", "--quick", "--json"], "");
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("not known as a member by c"));
     hosts.stop_agent(B);
@@ -125,9 +125,9 @@ fn without_inotify(hosts: &mut TestCluster) {
     hosts.generate_pair(hosts.user(B), "looked-for");
     agent.kill().expect("kill");
     agent.wait().expect("agent");
-    let said = std::fs::read_to_string(&log).expect("a log");
-    assert!(said.contains("fs.inotify.max_user_instances"), "{said}");
-    assert!(said.lines().all(|line| line.starts_with("strongroom: ")), "{said}");
+    let output = std::fs::read_to_string(&log).expect("a log");
+    assert!(output.contains("fs.inotify.max_user_instances"), "{output}");
+    assert!(output.lines().all(|line| line.starts_with("strongroom: ")), "{output}");
     hosts.start_agent(B);
     let timed = |line: &str| line.split_once("Z strongroom: ").is_some_and(|(time, _)| time.len() == 19);
     assert!(hosts.log(B).lines().all(timed), "{}", hosts.log(B));

@@ -26,8 +26,8 @@ fn hosts_warn_operator_about_needed_maintenance() {
     uncompacted_history_is_reported(&mut hosts);
     remove_host_with_unreplicated_changes(&hosts);
     poll_until_some("all is well", || {
-        let (code, said) = check(&hosts);
-        (code == 0 && said.starts_with("OK - 2 of 2 members in step")).then_some(())
+        let (code, output) = check(&hosts);
+        (code == 0 && output.starts_with("OK - 2 of 2 members in step")).then_some(())
     });
 }
 
@@ -51,8 +51,8 @@ fn joins_while_a_member_of_etcd_stops(hosts: &mut TestCluster) {
     let asking = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
     hosts.etcd.kill_member(0);
     let code = poll_until_some("it is approved", || hosts.approve(&asking.fingerprint));
-    let (joined, said) = asking.enter_code(&code);
-    assert!(joined, "{said}");
+    let (joined, output) = asking.enter_code(&code);
+    assert!(joined, "{output}");
     hosts.etcd.start_member(0);
     hosts.etcd.wait_for(0);
     hosts.start_agent(B);
@@ -62,17 +62,17 @@ fn joins_while_a_member_of_etcd_stops(hosts: &mut TestCluster) {
 fn check(hosts: &TestCluster) -> (i32, String) {
     let output = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
-    let said = String::from_utf8(output.stdout).expect("text");
-    assert_eq!(said.lines().count(), 1, "{said}");
-    (output.status.code().expect("an exit code"), said)
+    let text = String::from_utf8(output.stdout).expect("text");
+    assert_eq!(text.lines().count(), 1, "{text}");
+    (output.status.code().expect("an exit code"), text)
 }
 
 /// Returns whether `strongroom doctor` on host A warns about etcd.
 fn doctor_warns(hosts: &TestCluster) -> bool {
-    let said = hosts.try_strongroom(A, &["doctor", "--quick", "--json"], "").stdout;
-    let said: Value = serde_json::from_slice(&said).expect("JSON");
+    let output = hosts.try_strongroom(A, &["doctor", "--quick", "--json"], "").stdout;
+    let output: Value = serde_json::from_slice(&output).expect("JSON");
     let findings =
-        said.get("shown").unwrap_or(&said["data"])["findings"].as_array().expect("findings").clone();
+        output.get("shown").unwrap_or(&output["data"])["findings"].as_array().expect("findings").clone();
     findings.iter().any(|one| one["check"] == "slot 0: etcd" && one["state"] == "look")
 }
 
@@ -101,8 +101,8 @@ fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
         poll_until_some("the agent compacts", || (!hosts.etcd.has_revision(&place, alive)).then_some(()));
     }
     // Follow the steps in docs/cluster.md to purge the destroyed key from etcd's history immediately.
-    let said = hosts.strongroom(A, &["cluster", "status"], "");
-    let revision = said.split_once("etcd: revision ").and_then(|(_, rest)| rest.split(',').next());
+    let output = hosts.strongroom(A, &["cluster", "status"], "");
+    let revision = output.split_once("etcd: revision ").and_then(|(_, rest)| rest.split(',').next());
     hosts.etcd.etcdctl(&["compaction", revision.expect("a revision")]);
     assert!(!hosts.etcd.has_revision(&place, alive));
     hosts.stop_agent(A);
@@ -117,8 +117,8 @@ fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
 
 fn remove_host_with_unreplicated_changes(hosts: &TestCluster) {
     poll_until_some("c is silent", || check(hosts).1.contains("c is silent").then_some(()));
-    let said = hosts.strongroom(A, &["cluster", "remove", "c"], "");
-    assert!(said.contains("No other member has the changes made on c after 20"), "{said}");
+    let text = hosts.strongroom(A, &["cluster", "remove", "c"], "");
+    assert!(text.contains("No other member has the changes made on c after 20"), "{text}");
     let file = hosts.directory().join("of-c");
     let file = file.to_str().expect("text");
     let run = |host: usize, words: &[&str]| {

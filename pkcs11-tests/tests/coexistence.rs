@@ -15,15 +15,15 @@ fn run(command: &mut Command) -> Output {
 }
 
 /// Runs a scenario of coexist.c with two tokens, a.toml and b.toml. Returns its output.
-fn coexist(scenario: &str, arguments: &[&OsStr], folder: &Path) -> String {
+fn coexist(scenario: &str, arguments: &[&OsStr], directory: &Path) -> String {
     for name in ["a", "b"] {
         let text =
             format!("[[slot]]\nid = 0\npath = \"{name}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n");
-        std::fs::write(folder.join(name).with_extension("toml"), text).expect("configuration");
+        std::fs::write(directory.join(name).with_extension("toml"), text).expect("configuration");
     }
-    let mut command = Command::new(c_program("coexist", folder));
-    command.arg(scenario).arg(module_path()).arg(folder).args(arguments);
-    let ran = run(command.env("SOFTHSM2_CONF", folder.join("softhsm2.conf")));
+    let mut command = Command::new(c_program("coexist", directory));
+    command.arg(scenario).arg(module_path()).arg(directory).args(arguments);
+    let ran = run(command.env("SOFTHSM2_CONF", directory.join("softhsm2.conf")));
     assert_eq!(ran.stdout, b"all well\n");
     String::from_utf8_lossy(&ran.stderr).into_owned()
 }
@@ -39,12 +39,12 @@ fn loading_same_file_twice_yields_one_instance() {
 
 #[test]
 fn two_copies_never_share_a_token() {
-    let folder = folder();
-    let copy = folder.path().join("other-name.so");
+    let directory = folder();
+    let copy = directory.path().join("other-name.so");
     std::fs::copy(module_path(), &copy).expect("a copy of the module");
-    let words = coexist("two-copies", &[copy.as_os_str()], folder.path());
-    let said = "a.db: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one";
-    assert_eq!(words.matches(said).count(), 1, "{words}");
+    let words = coexist("two-copies", &[copy.as_os_str()], directory.path());
+    let output = "a.db: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one";
+    assert_eq!(words.matches(output).count(), 1, "{words}");
 }
 
 #[test]
@@ -66,8 +66,8 @@ fn library(name: &str) -> PathBuf {
 
 #[test]
 fn calls_interleave_with_softhsm() {
-    let folder = folder();
-    coexist("softhsm", &[softhsm2(folder.path()).as_os_str()], folder.path());
+    let directory = folder();
+    coexist("softhsm", &[softhsm2(directory.path()).as_os_str()], directory.path());
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn nothing_is_imported_but_the_c_library() {
 
 /// Runs an exit scenario of `exits.c`, with open sessions and a logged-in user.
 fn run_exit_scenario(scenario: &str) {
-    let (folder, config) = cheap_config();
-    let program = c_program("exits", folder.path());
+    let (directory, config) = cheap_config();
+    let program = c_program("exits", directory.path());
     run(Command::new(program).arg(scenario).arg(module_path()).env("STRONGROOM_CONFIG", config));
 }
 

@@ -130,9 +130,9 @@ fn data_from_before_a_rotation_decrypts() {
         });
         let present = encrypted(key, "a secret");
         for (number, data) in (1..).zip(&versions) {
-            let (is_open, said) = decrypt(key, data);
-            assert!(is_open && said.contains("YSBzZWNyZXQ="), "{key} {number}: {said}");
-            assert!(said.contains(&format!("\"version\":\"{key}.v{number}\"")), "{said}");
+            let (is_open, output) = decrypt(key, data);
+            assert!(is_open && output.contains("YSBzZWNyZXQ="), "{key} {number}: {output}");
+            assert!(output.contains(&format!("\"version\":\"{key}.v{number}\"")), "{output}");
         }
         assert!(!decrypt(key, &present).1.contains("version"));
         // Naming a specific version disables the fallback to other versions.
@@ -148,8 +148,8 @@ fn verify_distinguishes_retired_version_from_forgery() {
     vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
     let verify = |key, data| ["crypto", "verify", key, "--data", data, "--signature", &signature];
     // It is not accepted: the key may have been rotated because it was stolen.
-    let said = vault.expect_failure(1, &verify("web", "a text"));
-    assert!(said.contains("web.v1") && said.contains("CKR_SIGNATURE_INVALID"), "{said}");
+    let output = vault.expect_failure(1, &verify("web", "a text"));
+    assert!(output.contains("web.v1") && output.contains("CKR_SIGNATURE_INVALID"), "{output}");
     assert!(!vault.expect_failure(1, &verify("web", "b text")).contains("web.v1"));
     vault.checked_output(&verify("web.v1", "a text"));
 }
@@ -251,7 +251,7 @@ fn a_deleted_user_is_out_of_a_running_program() {
 #[ignore = "started by a_deleted_user_is_out_of_a_running_program"]
 fn works_as_alice() {
     let Some(config) = std::env::var_os("ALICE_CONFIG").map(std::path::PathBuf::from) else { return };
-    let folder = config.parent().expect("folder");
+    let directory = config.parent().expect("folder");
     let module = pkcs11_tests::Module::load();
     module.initialize(&config).expect("C_Initialize");
     let session = module.session(RW).expect("session");
@@ -269,8 +269,8 @@ fn works_as_alice() {
         check(call!(module, C_Sign, session, data.as_mut_ptr(), 16, out.as_mut_ptr(), &mut length))
     };
     assert_eq!((sign(stored), sign(in_memory)), (Ok(()), Ok(())));
-    std::fs::write(folder.join("ready"), b"").expect("mark");
-    while !folder.join("deleted").exists() {
+    std::fs::write(directory.join("ready"), b"").expect("mark");
+    while !directory.join("deleted").exists() {
         assert!(sign(in_memory).is_ok() || sign(in_memory) == Err(CKR_USER_NOT_LOGGED_IN));
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -290,8 +290,8 @@ fn works_as_alice() {
 fn shell_history_omits_secret_data() {
     let fixture = fixture();
     let lines = "login user\ncrypto hash -m sha256 --data top-secret\nuser list\nlogout\n";
-    let said = run_ok(fixture, &["interactive"], lines.as_bytes());
-    assert!(said.contains("Logged in as user (CU)."), "{said}");
+    let output = run_ok(fixture, &["interactive"], lines.as_bytes());
+    assert!(output.contains("Logged in as user (CU)."), "{output}");
     let history = fixture.directory().join(".local/state/strongroom/history");
     let kept = std::fs::read_to_string(&history).expect("history");
     assert!(kept.contains("user list") && !kept.contains("top-secret"), "{kept}");
@@ -307,8 +307,8 @@ fn unwritable_output_fails_without_crashing() {
     let full = || std::fs::File::options().write(true).open("/dev/full").expect("/dev/full");
     for words in [&["user", "list"][..], &["user", "list", "--json"]] {
         let ran = vault.command(words).stdout(full()).output().expect("strongroom");
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert!(ran.status.code() == Some(1) && said.contains("not complete"), "{words:?}: {said}");
+        let output = String::from_utf8_lossy(&ran.stderr).into_owned();
+        assert!(ran.status.code() == Some(1) && output.contains("not complete"), "{words:?}: {output}");
     }
     let ran = vault.command(&["key", "info", "nothing"]).stderr(full()).output().expect("strongroom");
     assert_eq!(ran.status.code(), Some(1));
@@ -358,8 +358,8 @@ fn json_error_includes_pkcs11_error_name() {
 fn single_login_needs_at_most_six_fsyncs() {
     let (vault, tools) = (CliFixture::new(), tempfile::tempdir().expect("temporary folder"));
     vault.checked_output(&["key", "create", "signing"]);
-    let (folder, log) = (vault.folder().canonicalize().expect("the folder"), tools.path().join("steps"));
-    let counting = steps::environment(&steps::build(tools.path()), &folder, "count", 0);
+    let (directory, log) = (vault.folder().canonicalize().expect("the folder"), tools.path().join("steps"));
+    let counting = steps::environment(&steps::build(tools.path()), &directory, "count", 0);
     for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {
         let ran = vault.command(words).envs(counting.clone()).env("STEPS_LOG", &log).output();
         assert!(ran.expect("strongroom").status.success(), "{words:?}");

@@ -308,9 +308,9 @@ impl CrashFixture {
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{what}: {stderr} {}", String::from_utf8_lossy(&output.stdout));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let told = |line: &&str| !line.starts_with("seen count") || work.name == "a wrong PIN";
+        let report = |line: &&str| !line.starts_with("seen count") || work.name == "a wrong PIN";
         let lines = text.lines().filter_map(|line| Some(&line[line.find("seen ")?..]));
-        let seen = lines.filter(told).collect::<Vec<_>>().join("\n");
+        let seen = lines.filter(report).collect::<Vec<_>>().join("\n");
         if directory.join("token.db").exists() {
             let config = directory.join("config.toml");
             let verify =

@@ -117,7 +117,7 @@ fn check_sharing_through_cli(module: &Module, session: CK_SESSION_HANDLE, bob: &
 
 #[test]
 fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
@@ -136,7 +136,7 @@ fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
 /// Replacing bob's temporary password generates new keys, which his running programs cannot obtain.
 #[test]
 fn replacing_temporary_password_lists_the_processes_it_logs_out() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let mut init = Command::new(tool_path());
     init.args(["init", "--config"]).arg(&config).env("STRONGROOM_PASSWORD", "12345678");
     let officer = std::str::from_utf8(SO_PIN).expect("text");
@@ -152,8 +152,8 @@ fn replacing_temporary_password_lists_the_processes_it_logs_out() {
         let mut command = Command::new("sh");
         let line =
             if asks { format!("echo {answer} | script -qec '{change}' /dev/null") } else { change.into() };
-        let folder = tool_path().canonicalize().expect("the command").with_file_name("");
-        let path = format!("{}:{}", folder.display(), std::env::var("PATH").expect("PATH"));
+        let directory = tool_path().canonicalize().expect("the command").with_file_name("");
+        let path = format!("{}:{}", directory.display(), std::env::var("PATH").expect("PATH"));
         command.args(["-c", &line]).env("PATH", path).env("STRONGROOM_CONFIG", &config).stdin(Stdio::null());
         let passwords = [("STRONGROOM_PASSWORD", "bob-9876"), ("STRONGROOM_NEW_PASSWORD", "bobs-own")];
         let output = command.envs(passwords).output().expect("sh");

@@ -56,8 +56,8 @@ fn load_module(library: &Path) -> &'static Module {
 fn shared_fixture() -> &'static DefaultsFixture {
     static FIXTURE: OnceLock<DefaultsFixture> = OnceLock::new();
     FIXTURE.get_or_init(|| {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let config = folder.path().join("config.toml");
+        let directory = tempfile::tempdir().expect("temporary folder");
+        let config = directory.path().join("config.toml");
         let slot = |id: usize, more: &str| {
             format!(
                 "[[slot]]\nid = {id}\npath = \"{id}.db\"\n{more}[slot.kdf]\nmemory_kib = 8192\npasses = 1\n"
@@ -66,9 +66,9 @@ fn shared_fixture() -> &'static DefaultsFixture {
         let text = ["", "defaults = \"softhsm2\"\n", "defaults = \"cloudhsm\"\n"];
         let text: String = text.iter().enumerate().map(|(id, more)| slot(id, more)).collect();
         std::fs::write(&config, text).expect("configuration");
-        let library = pkcs11_tests::softhsm2(folder.path());
+        let library = pkcs11_tests::softhsm2(directory.path());
         // SAFETY: every test in this file blocks until this fixture is initialised.
-        unsafe { std::env::set_var("SOFTHSM2_CONF", folder.path().join("softhsm2.conf")) };
+        unsafe { std::env::set_var("SOFTHSM2_CONF", directory.path().join("softhsm2.conf")) };
         let (ours, theirs) = (load_module(&pkcs11_tests::module_path()), load_module(library));
         ours.initialize(&config).expect("C_Initialize");
         check(call!(theirs, C_Initialize, null_mut())).expect("C_Initialize of SoftHSM2");
@@ -78,7 +78,7 @@ fn shared_fixture() -> &'static DefaultsFixture {
             cloudhsm: new_token(ours, 2),
             real_softhsm2: new_token(theirs, 0),
             config,
-            _directory: folder,
+            _directory: directory,
         }
     })
 }

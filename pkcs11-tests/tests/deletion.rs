@@ -156,7 +156,7 @@ const ENCRYPTED_TRACES: [&str; 4] = ["body", "data key", "element", "term"];
 
 #[test]
 fn deleted_key_leaves_no_trace_on_disk() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let file = create_token(&config);
     let (mut owner, mut other) = (Role::start(&config, "role_user"), Role::start(&config, "role_user"));
     for label in ["stays-1", "stays-2", "stays-3"] {
@@ -200,7 +200,7 @@ fn deleted_key_leaves_no_trace_on_disk() {
 /// the deleting process next accesses the file, or exits.
 #[test]
 fn open_reader_only_delays_erasure() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let file = create_token(&config);
     let mut owner = Role::start(&config, "role_user");
     let before = object_ids(&file);

@@ -93,12 +93,12 @@ struct DiskFixture {
 }
 
 impl DiskFixture {
-    fn new(folder: &Path, keys: &[&str]) -> DiskFixture {
+    fn new(directory: &Path, keys: &[&str]) -> DiskFixture {
         let text = "[[slot]]\nid = 0\npath = \"token.db\"\nmax_failures = 4\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
-        std::fs::write(folder.join("config.toml"), text).expect("configuration");
+        std::fs::write(directory.join("config.toml"), text).expect("configuration");
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let fixture = DiskFixture { module: Module::load(), folder: folder.to_owned(), _turn: turn };
+        let fixture = DiskFixture { module: Module::load(), folder: directory.to_owned(), _turn: turn };
         fixture.module.initialize(&fixture.config()).expect("C_Initialize");
         fixture.module.create_token();
         let session = fixture.module.user();
@@ -151,8 +151,8 @@ impl DiskFixture {
 
 #[test]
 fn read_only_unix_user_sees_every_change() {
-    let folder = tempfile::tempdir().expect("folder");
-    let fixture = DiskFixture::new(folder.path(), &["first", "second", "third", "last"]);
+    let directory = tempfile::tempdir().expect("folder");
+    let fixture = DiskFixture::new(directory.path(), &["first", "second", "third", "last"]);
     let mut reader = Role::start(&fixture.read_only_user_config(), "role_client");
     assert_eq!(reader.request(&format!("as {NOBODY}")), OK);
     let pin = std::str::from_utf8(PIN).expect("text");
@@ -180,7 +180,7 @@ fn read_only_unix_user_sees_every_change() {
     assert_eq!(reader.request("sign last"), OK);
     assert_eq!(reader.request("make new"), format_code(CKR_TOKEN_WRITE_PROTECTED));
     reader.finish();
-    for entry in std::fs::read_dir(folder.path()).expect("folder").flatten() {
+    for entry in std::fs::read_dir(directory.path()).expect("folder").flatten() {
         let theirs = entry.metadata().expect("entry").uid() == NOBODY;
         assert_eq!(theirs, entry.file_name() == "theirs", "{:?} is in the writers' way", entry.file_name());
     }
@@ -188,8 +188,8 @@ fn read_only_unix_user_sees_every_change() {
 
 #[test]
 fn unreadable_wal_makes_the_token_unavailable() {
-    let folder = tempfile::tempdir().expect("folder");
-    let fixture = DiskFixture::new(folder.path(), &["key"]);
+    let directory = tempfile::tempdir().expect("folder");
+    let fixture = DiskFixture::new(directory.path(), &["key"]);
     // SQLite's WAL and WAL index are created with the token file's current mode.
     let session = fixture.open();
     generate_key(&fixture.module, session, "another").expect("key");
@@ -233,9 +233,9 @@ fn open_token_survives_read_only_and_writable_remounts() {
 #[test]
 #[ignore = "runs in a namespace of its own"]
 fn role_mounts() {
-    let folder = tempfile::tempdir().expect("folder");
-    let (here, there) = (folder.path().join("here"), folder.path().join("there"));
-    [&here, &there].iter().for_each(|folder| std::fs::create_dir(folder).expect("folder"));
+    let directory = tempfile::tempdir().expect("folder");
+    let (here, there) = (directory.path().join("here"), directory.path().join("there"));
+    [&here, &there].iter().for_each(|directory| std::fs::create_dir(directory).expect("folder"));
     let fixture = DiskFixture::new(&here, &["first", "second"]);
     let show_read_only = || {
         mount(&["--bind", here.to_str().expect("path")], &there);
@@ -264,9 +264,9 @@ fn role_mounts() {
 }
 
 /// Fills the disk to the last byte.
-fn fill_disk(folder: &Path) {
+fn fill_disk(directory: &Path) {
     let mut file =
-        std::fs::OpenOptions::new().append(true).create(true).open(folder.join("filler")).expect("file");
+        std::fs::OpenOptions::new().append(true).create(true).open(directory.join("filler")).expect("file");
     for size in [1 << 20, 1 << 12, 1] {
         while file.write_all(&vec![1; size]).is_ok() {}
     }

@@ -113,7 +113,7 @@ fn assert_no_memory_growth(module: &Module, config: &Path) {
 
 #[test]
 fn long_running_process_neither_crashes_nor_leaks() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();

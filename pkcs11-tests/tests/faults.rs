@@ -33,12 +33,12 @@ fn note_text(number: usize) -> Vec<u8> {
 impl FaultFixture {
     /// Creates a token with a user and `NOTE_COUNT` private data objects ("notes"), and finalises the library.
     fn new(extra: &str) -> FaultFixture {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
-        std::fs::write(&config, format!("log = {:?}\n{text}{extra}", folder.path().join("log")))
+        std::fs::write(&config, format!("log = {:?}\n{text}{extra}", directory.path().join("log")))
             .expect("configuration");
-        std::fs::write(folder.path().join("words"), PASSPHRASE).expect("passphrase");
-        let fixture = FaultFixture { module: Module::load(), folder, config };
+        std::fs::write(directory.path().join("words"), PASSPHRASE).expect("passphrase");
+        let fixture = FaultFixture { module: Module::load(), folder: directory, config };
         let module = &fixture.module;
         module.initialize(&fixture.config).expect("C_Initialize");
         module.create_token();
@@ -270,7 +270,7 @@ fn role_reader() {
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }
 
-fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, folder: u32) {
+fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, directory: u32) {
     let mode = |path: &Path, mode: u32| {
         std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("mode");
     };
@@ -286,7 +286,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, folder
     if root {
         chown(fixture.folder.path(), Some(65534), Some(65534)).expect("chown");
     }
-    mode(fixture.folder.path(), folder);
+    mode(fixture.folder.path(), directory);
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", "role_reader", "--ignored", "--nocapture", "--test-threads=1"]);
     let ran = command.env("STRONGROOM_CONFIG", &fixture.config).output().expect("run");
@@ -302,11 +302,11 @@ fn read_only_token_is_usable_but_write_protected() {
     std::fs::remove_file(fixture.path("log")).expect("no log");
     let config = std::fs::read_to_string(&fixture.config).expect("configuration");
     std::fs::write(&fixture.config, config.split_once('\n').expect("lines").1).expect("configuration");
-    for (what, files, folder) in [
+    for (what, files, directory) in [
         ("a read-only file in a read-only folder", 0o400, 0o500),
         ("a read-only file in a folder that can be written", 0o400, 0o700),
     ] {
-        check_read_only_access(&fixture, what, files, folder);
+        check_read_only_access(&fixture, what, files, directory);
     }
     // A read-only copy of a token that was in use: its WAL holds the latest commits.
     std::fs::set_permissions(fixture.path("token.db"), PermissionsExt::from_mode(0o600)).expect("mode");

@@ -30,9 +30,9 @@ fn init_creates_a_token_and_suggests_working_commands() {
     let home = tempfile::tempdir().expect("folder");
     let made = run_shell(home.path(), "strongroom init");
     assert!(made.status.success(), "{}", output_text(&made));
-    let said = output_text(&made);
-    let next: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("  strongroom ")).collect();
-    assert_eq!(next.len(), 3, "{said}");
+    let output = output_text(&made);
+    let next: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("  strongroom ")).collect();
+    assert_eq!(next.len(), 3, "{output}");
     for line in next {
         let ran = run_shell(home.path(), &format!("strongroom {line}"));
         assert!(ran.status.success(), "{line}: {}", output_text(&ran));
@@ -68,8 +68,8 @@ fn default_user_is_chosen_without_user_option() {
 #[test]
 fn messages_suggest_the_next_step() {
     let home = tempfile::tempdir().expect("folder");
-    let said = |line: &str| output_text(&run_shell(home.path(), line));
-    said("strongroom init && strongroom user create bob && strongroom key create signing");
+    let output = |line: &str| output_text(&run_shell(home.path(), line));
+    output("strongroom init && strongroom user create bob && strongroom key create signing");
     let lines = [
         ("strongroom crypto sign signing --data hello --signature-format der --out s", "s"),
         (
@@ -96,8 +96,8 @@ fn messages_suggest_the_next_step() {
             r#"O = "B , C""#,
         ),
     ];
-    let ran = lines.map(|(line, part)| (line, part, said(line)));
-    let wrong: Vec<_> = ran.iter().filter(|(_, part, said)| !said.contains(part)).collect();
+    let ran = lines.map(|(line, part)| (line, part, output(line)));
+    let wrong: Vec<_> = ran.iter().filter(|(_, part, output)| !output.contains(part)).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -110,8 +110,8 @@ fn config_expands_home_paths_and_detects_encodings() {
         run_shell(home, "strongroom --config c.toml status")
     };
     for path in ["~/tokens/token.db", "$HOME/tokens/token.db", "${HOME}/tokens/token.db"] {
-        let said = output_text(&state(format!("[[slot]]\npath = \"{path}\"\n").as_bytes()));
-        assert!(said.contains(&format!("no token yet at {}/tokens/token.db", home.display())), "{said}");
+        let output = output_text(&state(format!("[[slot]]\npath = \"{path}\"\n").as_bytes()));
+        assert!(output.contains(&format!("no token yet at {}/tokens/token.db", home.display())), "{output}");
     }
     let text = "[[slot]]\npath = \"here.db\"\n";
     let wide: Vec<u8> =
@@ -292,8 +292,8 @@ fn as_root_the_owner_keeps_everything() {
     }
     let mut folders = vec![place.path().to_owned()];
     let mut made = 0;
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).expect("folder").map(|entry| entry.expect("entry").path()) {
+    while let Some(directory) = folders.pop() {
+        for entry in std::fs::read_dir(directory).expect("folder").map(|entry| entry.expect("entry").path()) {
             let found = std::fs::metadata(&entry).expect("entry");
             folders.extend(found.is_dir().then(|| entry.clone()));
             if !before.contains(&entry) {

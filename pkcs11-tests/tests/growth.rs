@@ -86,8 +86,8 @@ fn command(config: &Path, words: &[&str]) -> Command {
 #[allow(clippy::zombie_processes)]
 fn measure_command(config: &Path, words: &[&str]) -> (Duration, usize) {
     let mut child = command(config, words).stdout(Stdio::piped()).spawn().expect("strongroom");
-    let mut said = String::new();
-    child.stdout.take().expect("output").read_to_string(&mut said).expect("text");
+    let mut output = String::new();
+    child.stdout.take().expect("output").read_to_string(&mut output).expect("text");
     let (mut status, mut usage) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
     // SAFETY: both pointers refer to locals, and nothing else waits for this child.
     let ended = unsafe { libc::wait4(child.id() as i32, &mut status, 0, usage.as_mut_ptr()) };
@@ -95,7 +95,7 @@ fn measure_command(config: &Path, words: &[&str]) -> (Duration, usize) {
     // SAFETY: zeroed, and filled by wait4.
     let usage = unsafe { usage.assume_init() };
     let time = |time: libc::timeval| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000);
-    (time(usage.ru_utime) + time(usage.ru_stime), said.lines().count())
+    (time(usage.ru_utime) + time(usage.ru_stime), output.lines().count())
 }
 
 /// Creates a tenth of the keys and users, and then the rest. Returns the CPU time of each listing at both sizes.
@@ -105,20 +105,19 @@ fn measure_listings(
     users: usize,
     at_each_size: &mut dyn FnMut(&Module, &Path, usize),
 ) -> Vec<(String, [Duration; 2])> {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
     module.user();
-    let measure_listings =
-        [&["key", "list"][..], &["key", "list", "--json"], &["user", "list"], &["audit", "list"]];
-    let mut times = measure_listings.map(|words| (words.join(" "), [Duration::ZERO; 2]));
+    let lists = [&["key", "list"][..], &["key", "list", "--json"], &["user", "list"], &["audit", "list"]];
+    let mut times = lists.map(|words| (words.join(" "), [Duration::ZERO; 2]));
     let (mut key_count, mut user_count) = (0, 0);
     for (size, part) in [10, 1].into_iter().enumerate() {
         generate_keys(&module, key_count..keys / part);
         create_users(&config, user_count..users / part);
         (key_count, user_count) = (keys / part, users / part);
-        for (words, (_, times)) in measure_listings.iter().zip(&mut times) {
+        for (words, (_, times)) in lists.iter().zip(&mut times) {
             let (time, lines) = measure_command(&config, words);
             times[size] = time;
             let least = if words[0] == "user" { user_count } else { key_count };
@@ -234,8 +233,8 @@ fn while_counting(work: &mut dyn FnMut()) {
 
 /// Returns the instruction count of each search in [`role_search`].
 fn count_instructions(config: &Path) -> [u64; 4] {
-    let folder = tempfile::tempdir().expect("temporary folder");
-    let out = folder.path().join("counts");
+    let directory = tempfile::tempdir().expect("temporary folder");
+    let out = directory.path().join("counts");
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--toggle-collect=while_counting", "--dump-after=while_counting"]);
     valgrind.arg(format!("--callgrind-out-file={}", out.display()));
@@ -286,7 +285,7 @@ fn listings_and_searches_scale_linearly() {
 #[ignore = "makes a very large token: ci/bench search"]
 fn searches_of_a_very_large_token_at_a_service() {
     let keys = std::env::var("KEYS").expect("KEYS=NUMBER").parse().expect("a number of keys");
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();

@@ -85,8 +85,8 @@ fn c_structures_match_rust_size_and_alignment() {
         "    return list->C_Finalize(NULL_PTR) + C_Finalize(NULL_PTR) + one->type;\n",
         "}\n",
     ));
-    let folder = tempfile::tempdir().expect("temporary folder");
-    let file = folder.path().join("sizes.c");
+    let directory = tempfile::tempdir().expect("temporary folder");
+    let file = directory.path().join("sizes.c");
     std::fs::write(&file, source).expect("source");
     for standard in ["-std=c11", "-std=c17"] {
         let built = Command::new("cc")
@@ -104,7 +104,7 @@ fn c_structures_match_rust_size_and_alignment() {
         ("c++", "plain.cc", "-std=c++98"),
         ("c++", "plain.cc", "-std=c++20"),
     ] {
-        let file = folder.path().join(file);
+        let file = directory.path().join(file);
         std::fs::write(&file, plain).expect("source");
         let built = Command::new(compiler)
             .args([standard, "-Wall", "-Wextra", "-pedantic-errors", "-Werror", "-fsyntax-only", "-I"])

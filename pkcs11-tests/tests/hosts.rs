@@ -31,11 +31,11 @@ struct Deployment {
 
 impl Deployment {
     fn new(hosts: usize) -> Deployment {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         run_for_json(&config, &["cluster", "activate"]);
         create_crypto_user(&config, "user", PIN);
         run_for_json(&config, &["key", "create", "site"]);
-        Deployment { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, folder }
+        Deployment { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, folder: directory }
     }
 
     fn enroll(&self, name: &str, more: &[&str]) -> PathBuf {
@@ -253,7 +253,7 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     run_for_json(&site.config, &["backup", "restore", backup, "--passphrase-file", passphrase]);
     assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "this client was revoked");
     [stays, later].iter().for_each(|client| drop(run_for_json(client, &["key", "list"])));
-    let (_folder, elsewhere) = cheap_config();
+    let (_directory, elsewhere) = cheap_config();
     run_for_json(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);
     assert_eq!(run_for_json(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
     [&site.config, &elsewhere].iter().for_each(|config| drop(run_for_json(config, &["verify"])));

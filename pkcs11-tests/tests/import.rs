@@ -152,8 +152,8 @@ fn invalid_pkcs12_files_are_rejected() {
     let export = "pkcs12 -export -inkey key.pem -in own.crt -passout pass:secret";
     let before = labels(&vault);
     let refused = |name: &str, what: &str| {
-        let said = vault.expect_failure(1, &["key", "import", "pkcs12", name]);
-        assert!(said.contains(what), "{name}: {said}");
+        let output = vault.expect_failure(1, &["key", "import", "pkcs12", name]);
+        assert!(output.contains(what), "{name}: {output}");
         assert_eq!(labels(&vault), before, "{name}");
     };
     vault.openssl(&format!("{export} -nomac -out nomac.p12"));
@@ -190,8 +190,8 @@ fn replace_first(whole: &[u8], what: &[u8], with: &[u8]) -> Vec<u8> {
 fn keys_that_fail_validation_are_rejected() {
     let vault = CliFixture::new();
     let refused = |name: &str, what: &str| {
-        let said = vault.expect_failure(1, &["key", "import", "pem", name]);
-        assert!(said.contains(what), "{name}: {said}");
+        let output = vault.expect_failure(1, &["key", "import", "pem", name]);
+        assert!(output.contains(what), "{name}: {output}");
         assert!(labels(&vault).is_empty(), "{name}");
     };
     generate_key_pair(&vault, "one", EC_P256);
@@ -232,9 +232,9 @@ fn small_rsa_exponents_follow_the_tokens_option() {
         );
         let file = format!("{name}.pem");
         vault.configure("");
-        let said = vault.expect_failure(1, &["key", "import", &file]);
-        assert!(said.contains(&format!("{file}: Its RSA key is weak")), "{said}");
-        assert!(said.contains("set `weak_rsa_keys = true`"), "{said}");
+        let output = vault.expect_failure(1, &["key", "import", &file]);
+        assert!(output.contains(&format!("{file}: Its RSA key is weak")), "{output}");
+        assert!(output.contains("set `weak_rsa_keys = true`"), "{output}");
         vault.configure("allow = { weak_rsa_keys = true }");
         vault.checked_output(&["key", "import", &file]);
         vault.assert_signature_verifies(name, "sha256-rsa-pkcs", &format!("{name}.pub"));
@@ -242,8 +242,8 @@ fn small_rsa_exponents_follow_the_tokens_option() {
     // The token accepts a weak public key if it can only verify.
     vault.configure("");
     generate_key_pair(&vault, "old", "RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:35");
-    let said = vault.expect_failure(1, &["key", "import", "old.pub", "--attributes", "wrap=true"]);
-    assert!(said.contains("weak_rsa_keys"), "{said}");
+    let output = vault.expect_failure(1, &["key", "import", "old.pub", "--attributes", "wrap=true"]);
+    assert!(output.contains("weak_rsa_keys"), "{output}");
     vault.checked_output(&["key", "import", "old.pub"]);
 }
 
@@ -260,8 +260,8 @@ fn different_secret_key_with_same_label_is_not_a_duplicate() {
     assert_eq!(outcome(&import("one.bin", "aes")), "there already");
     for different in [import("other.bin", "aes"), import("one.bin", "generic-secret")] {
         for words in [&different[..], &different[..8]] {
-            let said = vault.expect_failure(1, words);
-            assert!(said.contains("A different key is called data"), "{said}");
+            let output = vault.expect_failure(1, words);
+            assert!(output.contains("A different key is called data"), "{output}");
         }
     }
     assert_eq!(labels(&vault), ["data"]);
@@ -297,8 +297,8 @@ fn malformed_key_files_are_rejected() {
     let vault = CliFixture::new();
     generate_key_pair(&vault, "ec", EC_P256);
     let refused = |name: &str, what: &str| {
-        let said = vault.expect_failure(1, &["key", "import", "pem", name]);
-        assert!(said.contains(what), "{name}: {said}");
+        let output = vault.expect_failure(1, &["key", "import", "pem", name]);
+        assert!(output.contains(what), "{name}: {output}");
         assert!(labels(&vault).is_empty(), "{name}");
     };
     vault.write("empty", "");
@@ -391,8 +391,8 @@ fn secret_key_import_checks_encoding_and_permissions() {
     ]);
     let text = vault.checked_output(&mac);
     vault.write("text", "text");
-    let said = vault.openssl(&format!("dgst -sha256 -mac HMAC -macopt hexkey:{key} -binary text"));
-    vault.write("mac", said);
+    let output = vault.openssl(&format!("dgst -sha256 -mac HMAC -macopt hexkey:{key} -binary text"));
+    vault.write("mac", output);
     vault.write("mac.b64", vault.openssl("base64 -A -in mac"));
     assert_eq!(text.as_bytes(), vault.read("mac.b64"));
     // An officer cannot import keys, a key cannot be shared with an unknown user, and a user cannot set CKA_TRUSTED.
@@ -426,8 +426,11 @@ fn directory_import_continues_past_a_bad_file() {
     let names = generate_key_files(&vault, 5);
     vault.write("many/key-002.pem", "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n");
     vault.write("many/notes.txt", "not a key, and not looked at");
-    let said = vault.expect_failure(1, &["key", "import", "pem", "many"]);
-    assert!(said.contains("1 of 5 files were not imported") && said.contains("many/key-002.pem"), "{said}");
+    let output = vault.expect_failure(1, &["key", "import", "pem", "many"]);
+    assert!(
+        output.contains("1 of 5 files were not imported") && output.contains("many/key-002.pem"),
+        "{output}"
+    );
     assert_eq!(labels(&vault).len(), 8);
     let ran = vault.run(&["--json", "key", "import", "pem", "many", "--skip-existing"]);
     assert_eq!(ran.status.code(), Some(1));
@@ -477,8 +480,8 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
                 .env("STEPS_AT", at.to_string());
             let ran = command.output().expect("strongroom");
             let killed = ran.status.signal() == Some(libc::SIGKILL);
-            let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
-            assert!(mode == "full" || killed || ran.status.success(), "{mode} {at}: {said}");
+            let output = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
+            assert!(mode == "full" || killed || ran.status.success(), "{mode} {at}: {output}");
             cut += usize::from(!ran.status.success());
             // Each imported pair has both its private and its public key, and the token file passes verification.
             vault.checked_output(&["verify"]);

@@ -111,8 +111,8 @@ fn file_format_is_detected_from_content() {
 }
 
 /// Extracts the command that a message suggests between backticks.
-fn suggested_command(said: &str) -> String {
-    let command = said.split('`').nth(1).unwrap_or_else(|| panic!("no command: {said}"));
+fn suggested_command(output: &str) -> String {
+    let command = output.split('`').nth(1).unwrap_or_else(|| panic!("no command: {output}"));
     command.to_owned()
 }
 
@@ -148,8 +148,8 @@ fn unsupported_format_suggests_a_conversion_command() {
         "own.jceks",
     ];
     for name in names {
-        let said = vault.expect_failure(1, &["key", "import", name]);
-        let command = suggested_command(&said);
+        let output = vault.expect_failure(1, &["key", "import", name]);
+        let command = suggested_command(&output);
         // These options supply the passwords that the command would prompt for.
         let words = match command.split_once(' ') {
             Some(("keytool", _)) => " -srcstorepass secretsecret -deststorepass secretsecret",
@@ -214,8 +214,8 @@ const P256: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256";
 
 /// Asserts that the token has the key in this file already, under this label.
 fn assert_already_imported_as(vault: &CliFixture, file: &str, label: &str) {
-    let said = vault.expect_failure(1, &["key", "import", file]);
-    assert!(said.contains(&format!("It is there already, as {label}.")), "{file}: {said}");
+    let output = vault.expect_failure(1, &["key", "import", file]);
+    assert!(output.contains(&format!("It is there already, as {label}.")), "{file}: {output}");
 }
 
 fn crlf(bytes: &[u8]) -> Vec<u8> {
@@ -250,8 +250,8 @@ fn legacy_encrypted_pem_is_read() {
     vault.write("password", utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
     vault.checked_output(&import);
     vault.write("password", "other");
-    let said = vault.expect_failure(1, &import);
-    assert!(said.contains("the password is wrong") && !said.contains("damaged"), "{said}");
+    let output = vault.expect_failure(1, &import);
+    assert!(output.contains("the password is wrong") && !output.contains("damaged"), "{output}");
 }
 
 #[test]
@@ -310,8 +310,8 @@ fn unsupported_files_are_identified_not_reported_as_damaged() {
     vault.openssl("genpkey -algorithm DHX -pkeyopt dh_rfc5114:2 -out dhx.pem");
     let names = |bytes: Vec<u8>, what: &str| {
         vault.write("file", bytes);
-        let said = vault.expect_failure(1, &["key", "import", "file"]);
-        assert!(said.contains(what) && !said.contains("damaged"), "{what}: {said}");
+        let output = vault.expect_failure(1, &["key", "import", "file"]);
+        assert!(output.contains(what) && !output.contains("damaged"), "{what}: {output}");
     };
     for (command, what) in [
         ("pkcs8 -topk8 -nocrypt -in dsa.pem", "a DSA key"),
@@ -372,15 +372,15 @@ fn truncated_files_are_called_truncated() {
             vault.write(&format!("cut/{count}.key"), &whole[..length]);
         }
     }
-    let said = vault.expect_failure(1, &["key", "import", "cut"]);
-    let reasons: Vec<_> = said.lines().filter(|line| line.contains(".key: ")).collect();
-    assert_eq!(reasons.len(), count, "{said}");
+    let output = vault.expect_failure(1, &["key", "import", "cut"]);
+    let reasons: Vec<_> = output.lines().filter(|line| line.contains(".key: ")).collect();
+    assert_eq!(reasons.len(), count, "{output}");
     reasons.iter().for_each(|reason| assert!(reason.contains("it is truncated"), "{reason}"));
     // A binary file that was copied as text. Serial number 10 is a line feed.
     vault.write(
         "text.der",
         crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),
     );
-    let said = vault.expect_failure(1, &["key", "import", "text.der"]);
-    assert!(said.contains("Windows line ends"), "{said}");
+    let output = vault.expect_failure(1, &["key", "import", "text.der"]);
+    assert!(output.contains("Windows line ends"), "{output}");
 }

@@ -299,7 +299,7 @@ fn unsupported_formats_are_identified_by_name() {
         ("nebula", "Nebula"),
         ("aes", "`strongroom key import secret aes --key-type aes`"),
     ] {
-        let said = vault.expect_failure(1, &["key", "import", file]);
-        assert!(said.contains(what) && !said.contains("damaged"), "{file}: {said}");
+        let output = vault.expect_failure(1, &["key", "import", file]);
+        assert!(output.contains(what) && !output.contains("damaged"), "{file}: {output}");
     }
 }

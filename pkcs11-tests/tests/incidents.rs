@@ -20,11 +20,11 @@ struct Deployment {
 
 impl Deployment {
     fn new() -> Deployment {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         run_for_json(&config, &["cluster", "activate"]);
         create_crypto_user(&config, "user", PIN);
         run_for_json(&config, &["key", "create", "site"]);
-        Deployment { host: Host::start(&config), config, folder }
+        Deployment { host: Host::start(&config), config, folder: directory }
     }
 
     fn socket_client(&self) -> PathBuf {
@@ -338,8 +338,8 @@ fn each_client_login_is_audited_immediately() {
 
 #[test]
 fn a_seal_passphrase_is_the_same_in_each_encoding() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (config, file) = (folder.path().join("config.toml"), folder.path().join("passphrase"));
+    let directory = tempfile::tempdir().expect("a folder");
+    let (config, file) = (directory.path().join("config.toml"), directory.path().join("passphrase"));
     let text = "[[slot]]\npath = \"token.db\"\n[slot.seal]\npassphrase_file = \"passphrase\"\n\
                 [slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
     std::fs::write(&config, text).expect("configuration");

@@ -114,8 +114,8 @@ fn instructions_per_call(list: &str, function: &str) -> u64 {
 
 /// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
 fn measure() -> Vec<u64> {
-    let folder = tempfile::tempdir().expect("temporary folder");
-    let out = folder.path().join("counts");
+    let directory = tempfile::tempdir().expect("temporary folder");
+    let out = directory.path().join("counts");
     let run = |program: &str, arguments: &[&str]| {
         let output =
             Command::new(program).args(arguments).output().unwrap_or_else(|e| panic!("{program}: {e}"));

@@ -89,7 +89,7 @@ fn jdk_generic_secrets_derive_and_sign() {
     let (_, part) =
         text.split_once("attributes(*, CKO_SECRET_KEY, CKK_GENERIC_SECRET) = {").expect("the part");
     let (part, _) = part.split_once('}').expect("its end");
-    let said = part.lines().map(str::trim).filter(|line| !line.is_empty()).map(|line| match line {
+    let output = part.lines().map(str::trim).filter(|line| !line.is_empty()).map(|line| match line {
         "CKA_DERIVE = true" => yes(CKA_DERIVE),
         "CKA_SIGN = true" => yes(CKA_SIGN),
         other => panic!("what does {other} mean?"),
@@ -99,7 +99,7 @@ fn jdk_generic_secrets_derive_and_sign() {
         number(CKA_KEY_TYPE, CKK_GENERIC_SECRET),
         bytes(CKA_VALUE, &[7; 32]),
     ];
-    template.extend(said);
+    template.extend(output);
     let session = at.open();
     let key = at.module.create(session, &template).expect("a secret");
     let made = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];

@@ -54,8 +54,8 @@ fn integrity_value_matches_the_published_example() {
 
 #[test]
 fn encrypt_and_decrypt_round_trip() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let data: Vec<u8> = (0..65_536_u32).map(|number| (number % 251) as u8).collect();
     // Every proxy must accept 4300 bytes of plaintext with 8192 bytes of additional data. This one accepts more of
@@ -65,17 +65,17 @@ fn encrypt_and_decrypt_round_trip() {
     let mut ivs = HashSet::new();
     for (plaintext, additional) in sizes {
         let additional = additional.map(|length| &data[..length]);
-        let encrypted = round_trip(&mut kms, &house.pay, &data[..plaintext], additional);
+        let encrypted = round_trip(&mut kms, &fixture.pay, &data[..plaintext], additional);
         assert!(ivs.insert(bytes(&encrypted["initializationVector"])), "an IV comes twice");
     }
 }
 
 #[test]
 fn optional_fields_may_be_absent_and_unknown_ones_present() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let bare = house.pay.encrypt("orders", b"a data key", None);
+    let bare = fixture.pay.encrypt("orders", b"a data key", None);
     let without = |name: &'static str| {
         move |body: &mut Value| drop(body.as_object_mut().expect("fields").remove(name).expect(name))
     };
@@ -99,13 +99,13 @@ fn optional_fields_may_be_absent_and_unknown_ones_present() {
 
 #[test]
 fn health_and_metadata_have_all_fields() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     for operation in
         ["KmsHealthCheck", "CreateCustomKeyStore", "ConnectCustomKeyStore", "UpdateCustomKeyStore"]
     {
-        let health = kms.request(&house.pay.request("health", operation, json!({}))).expect_ok();
+        let health = kms.request(&fixture.pay.request("health", operation, json!({}))).expect_ok();
         assert!(health["xksProxyFleetSize"].as_u64().is_some_and(|size| size > 0), "{health}");
         for name in ["xksProxyVendor", "xksProxyModel", "ekmVendor"] {
             assert!(health[name].as_str().is_some_and(|text| !text.is_empty()), "{name}: {health}");
@@ -117,7 +117,7 @@ fn health_and_metadata_have_all_fields() {
             assert_eq!(one["healthStatus"], "ACTIVE");
         }
     }
-    let metadata = kms.request(&house.pay.metadata("orders")).expect_ok();
+    let metadata = kms.request(&fixture.pay.metadata("orders")).expect_ok();
     assert_eq!((&metadata["keySpec"], &metadata["keyStatus"]), (&"AES_256".into(), &"ENABLED".into()));
     let usage = metadata["keyUsage"].as_array().expect("usage");
     assert!(["ENCRYPT", "DECRYPT"].iter().all(|wanted| usage.contains(&(*wanted).into())), "{metadata}");
@@ -125,35 +125,35 @@ fn health_and_metadata_have_all_fields() {
 
 #[test]
 fn a_load_balancer_needs_no_signature() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let unsigned = house.pay.ping();
+    let unsigned = fixture.pay.ping();
     assert_eq!(kms.request(&unsigned).status, 200);
     for path in ["health", "keys/orders/metadata", "keys/orders/encrypt", "keys/orders/decrypt"] {
-        let path = format!("{}/{path}", house.pay.path);
+        let path = format!("{}/{path}", fixture.pay.path);
         assert_eq!(kms.request(&Request { path, ..unsigned.clone() }).status, 405);
     }
-    kms.request(&house.pay.health()).expect_ok();
+    kms.request(&fixture.pay.health()).expect_ok();
 }
 
 #[test]
 fn all_tls_versions_and_signed_header_lists_are_accepted() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     for version in rustls::ALL_VERSIONS {
-        let caller = KmsConnector::new(proxy.address, &house.certificates, None, &[*version]);
+        let caller = KmsConnector::new(proxy.address, &fixture.certificates, None, &[*version]);
         let mut kms = caller.connect().unwrap_or_else(|error| panic!("{version:?}: {error}"));
         let suite = format!("{:?}", kms.stream.conn.negotiated_cipher_suite().expect("a suite").suite());
         // These are the only cipher suites that KMS offers.
         assert!(suite.contains("AES_256_GCM_SHA384") || suite.contains("CHACHA20"), "{suite}");
-        round_trip(&mut kms, &house.pay, b"a data key", None);
+        round_trip(&mut kms, &fixture.pay, b"a data key", None);
     }
     let mut kms = proxy.connect();
     for list in
         [&["content-type", "host", "x-amz-date"][..], &["content-type", "host", "x-amz-date", "x-more"]]
     {
-        let mut request = house.pay.encrypt("orders", b"a data key", None);
+        let mut request = fixture.pay.encrypt("orders", b"a data key", None);
         request.headers.push(("x-more".into(), "and more".into()));
         request.signed = list.iter().map(|&name| name.into()).collect();
         kms.request(&request).expect_ok();
@@ -162,13 +162,13 @@ fn all_tls_versions_and_signed_header_lists_are_accepted() {
 
 #[test]
 fn curl_signs_and_is_served() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
-    let (store, port) = (&house.pay, proxy.address.port());
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
+    let (store, port) = (&fixture.pay, proxy.address.port());
     let body = String::from_utf8(store.metadata("orders").body).expect("text");
     let ran = Command::new("curl")
         .args(["--silent", "--show-error", "--fail-with-body", "--max-time", "30", "--cacert"])
-        .arg(house.certificates.path("ca.pem"))
+        .arg(fixture.certificates.path("ca.pem"))
         .args(["--connect-to", &format!("{}:{port}:127.0.0.1:{port}", Certificates::HOST)])
         .args(["--aws-sigv4", &format!("aws:amz:{REGION}:kms-xks-proxy")])
         .args(["--user", &format!("{}:{}", store.access_key_id, store.secret)])
@@ -176,15 +176,15 @@ fn curl_signs_and_is_served() {
         .arg(format!("https://{}:{port}{}/keys/orders/metadata", Certificates::HOST, store.path))
         .output()
         .expect("curl; ci/install curl");
-    let said = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
-    assert!(ran.status.success() && said.contains("AES_256"), "{said}");
+    let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+    assert!(ran.status.success() && output.contains("AES_256"), "{output}");
 }
 
 /// Threat model, "AWS KMS": a key store's credentials: the file for KMS's console
 #[test]
 fn key_stores_of_different_users_are_isolated() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     vault.checked_output(&[
         "kms",
         "create-store",
@@ -203,27 +203,27 @@ fn key_stores_of_different_users_are_isolated() {
     std::fs::set_permissions(vault.path("password"), std::os::unix::fs::PermissionsExt::from_mode(0o600))
         .expect("a mode");
     let user = |name| format!("[[kms.user]]\nname = \"{name}\"\npassword_file = \"password\"\n");
-    house.configure(&[user("user"), user("alice")].concat());
-    let proxy = house.serve();
+    fixture.configure(&[user("user"), user("alice")].concat());
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    kms.request(&house.pay.metadata("orders")).expect_ok();
+    kms.request(&fixture.pay.metadata("orders")).expect_ok();
     kms.request(&mail.metadata("letters")).expect_ok();
-    for (store, key) in [(&house.pay, "letters"), (&mail, "orders")] {
+    for (store, key) in [(&fixture.pay, "letters"), (&mail, "orders")] {
         let refused = kms.request(&store.encrypt(key, b"a data key", None)).error();
         assert_eq!(refused, (404, "KeyNotFoundException".into()));
     }
-    let foreign = Request { path: house.pay.health().path, ..mail.health() };
+    let foreign = Request { path: fixture.pay.health().path, ..mail.health() };
     assert_eq!(kms.request(&foreign).error(), (401, "AuthenticationFailedException".into()));
 }
 
 #[test]
 fn each_request_is_logged_without_secrets() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let plaintext = b"This is a data key, and secret.";
     let encrypted = kms
-        .request(&keystore::with_request_id(house.pay.encrypt("orders", plaintext, None), "one"))
+        .request(&keystore::with_request_id(fixture.pay.encrypt("orders", plaintext, None), "one"))
         .expect_ok();
     let line = proxy.log_line_for("one");
     for (name, expected) in [
@@ -240,13 +240,14 @@ fn each_request_is_logged_without_secrets() {
         line["time"].is_string() && line["microseconds"].is_u64() && line.get("error").is_none(),
         "{line}"
     );
-    kms.request(&keystore::with_request_id(house.pay.decrypt("orders", &encrypted, None), "two")).expect_ok();
-    kms.request(&keystore::with_request_id(house.pay.metadata("other"), "three")).error();
+    kms.request(&keystore::with_request_id(fixture.pay.decrypt("orders", &encrypted, None), "two"))
+        .expect_ok();
+    kms.request(&keystore::with_request_id(fixture.pay.metadata("other"), "three")).error();
     let line = proxy.log_line_for("three");
     assert_eq!((&line["status"], &line["error"]), (&json!(404), &json!("KeyNotFoundException")));
     poll_until_some("three lines", || (proxy.lines().len() >= 3).then_some(()));
     let all = format!("{:?}", proxy.lines());
-    for secret in [&base64(plaintext)[..20], &house.pay.secret, "This is a data key"] {
+    for secret in [&base64(plaintext)[..20], &fixture.pay.secret, "This is a data key"] {
         assert!(!all.contains(secret), "{all}");
     }
 }

@@ -24,14 +24,14 @@ fn assert_decrypts(kms: &mut Connection, store: &ExternalKeyStore, encrypted: &V
 
 #[test]
 fn two_pairs_of_credentials_are_valid() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let rotated = |name: &str| {
-        house.vault.checked_output(&["kms", "rotate-credentials", "pay", "--out", name]);
-        ExternalKeyStore::read(&house.vault.path(name), REGION)
+        fixture.vault.checked_output(&["kms", "rotate-credentials", "pay", "--out", name]);
+        ExternalKeyStore::read(&fixture.vault.path(name), REGION)
     };
-    let (first, second) = (&house.pay, rotated("second.json"));
+    let (first, second) = (&fixture.pay, rotated("second.json"));
     assert!(first.access_key_id != second.access_key_id && first.secret != second.secret);
     wait_for_status(&mut kms, &second.health(), 200);
     kms.request(&first.health()).expect_ok();
@@ -39,17 +39,17 @@ fn two_pairs_of_credentials_are_valid() {
     wait_for_status(&mut kms, &third.health(), 200);
     kms.request(&second.health()).expect_ok();
     assert_eq!(wait_for_status(&mut kms, &first.health(), 401), "AuthenticationFailedException");
-    house.vault.checked_output(&["kms", "rotate-credentials", "pay", "--end-old"]);
+    fixture.vault.checked_output(&["kms", "rotate-credentials", "pay", "--end-old"]);
     wait_for_status(&mut kms, &second.health(), 401);
     kms.request(&third.health()).expect_ok();
 }
 
 #[test]
 fn added_and_removed_keys_take_effect_without_restart() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let (vault, store) = (&house.vault, &house.pay);
+    let (vault, store) = (&fixture.vault, &fixture.pay);
     let later = store.encrypt("later", b"a data key", None);
     assert_eq!(wait_for_status(&mut kms, &later, 404), "KeyNotFoundException");
     vault.checked_output(&["kms", "add-key", "pay", "later"]);
@@ -70,18 +70,18 @@ fn added_and_removed_keys_take_effect_without_restart() {
 /// Threat model, "AWS KMS": the KMS key, in AWS
 #[test]
 fn suspended_key_rejects_all_operations() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
     let encrypted = kms.request(&encryption).expect_ok();
-    house.vault.checked_output(&["key", "suspend", "orders"]);
+    fixture.vault.checked_output(&["key", "suspend", "orders"]);
     assert_eq!(wait_for_status(&mut kms, &encryption, 400), "InvalidStateException");
     let refused = kms.request(&store.decrypt("orders", &encrypted, None)).error();
     assert_eq!(refused, (400, "InvalidStateException".into()));
     assert_eq!(kms.request(&store.metadata("orders")).expect_ok()["keyStatus"], "DISABLED");
-    house.vault.checked_output(&["key", "resume", "orders"]);
+    fixture.vault.checked_output(&["key", "resume", "orders"]);
     wait_for_status(&mut kms, &encryption, 200);
     assert_decrypts(&mut kms, store, &encrypted);
     assert_eq!(kms.request(&store.metadata("orders")).expect_ok()["keyStatus"], "ENABLED");
@@ -89,10 +89,10 @@ fn suspended_key_rejects_all_operations() {
 
 #[test]
 fn key_validity_dates_are_enforced() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
     let encrypted = kms.request(&encryption).expect_ok();
     // Two days, so that midnight makes no difference.
@@ -100,7 +100,7 @@ fn key_validity_dates_are_enforced() {
     let day = |time| humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned();
     let (before, after) = (day(SystemTime::now() - two_days), day(SystemTime::now() + two_days));
     let valid = |from: &str, until: &str| {
-        house.vault.checked_output(&["key", "set-validity", "orders", "--from", from, "--until", until]);
+        fixture.vault.checked_output(&["key", "set-validity", "orders", "--from", from, "--until", until]);
     };
     valid("none", &before);
     assert_eq!(wait_for_status(&mut kms, &encryption, 400), "InvalidStateException");
@@ -119,15 +119,15 @@ fn key_validity_dates_are_enforced() {
 
 #[test]
 fn rotated_keys_decrypt_earlier_ciphertexts() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
     let mut versions = vec![kms.request(&encryption).expect_ok()];
     assert_eq!(versions[0].get("ciphertextMetadata"), None, "the first version has none");
     for version in 2..=3_u32 {
-        house.vault.checked_output(&["key", "rotate", "orders"]);
+        fixture.vault.checked_output(&["key", "rotate", "orders"]);
         let encrypted = poll_until_some("the new version", || {
             let encrypted = kms.request(&encryption).expect_ok();
             (bytes(&encrypted["ciphertextMetadata"]) == version.to_be_bytes()).then_some(encrypted)
@@ -137,130 +137,130 @@ fn rotated_keys_decrypt_earlier_ciphertexts() {
     }
     // A newly started service also knows all versions.
     drop(proxy);
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     versions.iter().for_each(|encrypted| assert_decrypts(&mut proxy.connect(), store, encrypted));
 }
 
 /// Bob's rotation leaves a pending version, because he cannot see the key store that lists his key.
 #[test]
 fn a_pending_version_encrypts_nothing() {
-    let house = KeyStore::new();
+    let fixture = KeyStore::new();
     let bob = |line: &str| {
-        house.vault.checked_output(&line.split(' ').chain(["--user", "bob"]).collect::<Vec<_>>())
+        fixture.vault.checked_output(&line.split(' ').chain(["--user", "bob"]).collect::<Vec<_>>())
     };
     bob("key create bobs --type AES-256 --share-with user");
-    house.vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
+    fixture.vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
     bob("key rotate bobs");
     // Only the active version decides whether KMS can use the key.
     bob("key suspend bobs.next");
-    house.vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "bobs"]);
+    fixture.vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "bobs"]);
     bob("key resume bobs.next");
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let encryption = house.pay.encrypt("orders", b"a data key", None);
+    let encryption = fixture.pay.encrypt("orders", b"a data key", None);
     let encrypted = kms.request(&encryption).expect_ok();
     assert_eq!(encrypted.get("ciphertextMetadata"), None, "version 1");
     bob("key unshare bobs user --only");
     assert_eq!(wait_for_status(&mut kms, &encryption, 400), "InvalidStateException");
-    assert_eq!(kms.request(&house.pay.metadata("orders")).expect_ok()["keyStatus"], "DISABLED");
+    assert_eq!(kms.request(&fixture.pay.metadata("orders")).expect_ok()["keyStatus"], "DISABLED");
     bob("key share bobs user");
     bob("key delete bobs.next --yes");
     wait_for_status(&mut kms, &encryption, 200);
-    assert_decrypts(&mut kms, &house.pay, &encrypted);
+    assert_decrypts(&mut kms, &fixture.pay, &encrypted);
     bob("key rotate bobs");
     bob("key rotate bobs --finish");
     poll_until_some("version 2", || kms.request(&encryption).expect_ok().get("ciphertextMetadata").map(drop));
-    assert_decrypts(&mut kms, &house.pay, &encrypted);
+    assert_decrypts(&mut kms, &fixture.pay, &encrypted);
 }
 
 /// Earlier builds encrypted under the newest version, even a pending one.
 #[test]
 fn a_pending_version_decrypts() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
     vault.checked_output(&["key", "rotate", "orders"]);
     vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "orders"]);
     // Version 2 encrypts while it is active, and then the token's files go back to when it was pending.
     vault.run_shell("mkdir pending && cp token.db* pending");
     vault.checked_output(&["key", "rotate", "orders", "--finish"]);
-    let proxy = house.serve();
-    let encrypted = proxy.connect().request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
+    let proxy = fixture.serve();
+    let encrypted = proxy.connect().request(&fixture.pay.encrypt("orders", b"a data key", None)).expect_ok();
     assert_eq!(bytes(&encrypted["ciphertextMetadata"]), 2_u32.to_be_bytes());
     proxy.terminate();
     vault.run_shell("rm token.db* && cp pending/* .");
     assert_eq!(vault.json(&["key", "info", "orders.next"])["state"], "waits");
-    let proxy = house.serve();
-    assert_decrypts(&mut proxy.connect(), &house.pay, &encrypted);
+    let proxy = fixture.serve();
+    assert_decrypts(&mut proxy.connect(), &fixture.pay, &encrypted);
 }
 
 /// The backup predates the first rotation, when the key had no version information.
 #[test]
 fn a_first_version_from_a_backup_decrypts() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     let passphrase = |words: &[&str]| {
         let ran = vault.command(words).env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase").output();
         assert!(ran.expect("strongroom").status.success(), "{words:?}");
     };
     let id = vault.json(&["key", "info", "orders"])["id"].as_str().expect("an id").to_owned();
     passphrase(&["backup", "create", "--out", "early"]);
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let encrypted = kms.request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
+    let encrypted = kms.request(&fixture.pay.encrypt("orders", b"a data key", None)).expect_ok();
     vault.checked_output(&["key", "rotate", "orders"]);
     vault.checked_output(&["key", "delete", "orders.v1", "--yes"]);
-    let decryption = house.pay.decrypt("orders", &encrypted, None);
+    let decryption = fixture.pay.decrypt("orders", &encrypted, None);
     assert_eq!(wait_for_status(&mut kms, &decryption, 400), "InvalidCiphertextException");
     passphrase(&["backup", "restore", "early", "--only-key", &id]);
     wait_for_status(&mut kms, &decryption, 200);
-    assert_decrypts(&mut kms, &house.pay, &encrypted);
+    assert_decrypts(&mut kms, &fixture.pay, &encrypted);
     // The newest version still encrypts.
-    let newer = kms.request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
+    let newer = kms.request(&fixture.pay.encrypt("orders", b"a data key", None)).expect_ok();
     assert_eq!(bytes(&newer["ciphertextMetadata"]), 2_u32.to_be_bytes());
 }
 
 /// Behind a load balancer, a ciphertext from one service may reach another a moment later.
 #[test]
 fn a_rotation_interrupts_no_service() {
-    let house = KeyStore::new();
-    let proxies = [house.serve(), house.serve()];
+    let fixture = KeyStore::new();
+    let proxies = [fixture.serve(), fixture.serve()];
     let mut services = proxies.each_ref().map(pkcs11_tests::kms::Proxy::connect);
-    let encryption = house.pay.encrypt("orders", b"a data key", None);
+    let encryption = fixture.pay.encrypt("orders", b"a data key", None);
     for _ in 0..3 {
         // Both services have just used the key, and may have cached its versions.
         services.iter_mut().for_each(|kms| drop(kms.request(&encryption).expect_ok()));
-        house.vault.checked_output(&["key", "rotate", "orders"]);
+        fixture.vault.checked_output(&["key", "rotate", "orders"]);
         let encrypted = services[0].request(&encryption).expect_ok();
-        assert_decrypts(&mut services[1], &house.pay, &encrypted);
+        assert_decrypts(&mut services[1], &fixture.pay, &encrypted);
         let encrypted = services[1].request(&encryption).expect_ok();
-        assert_decrypts(&mut services[0], &house.pay, &encrypted);
+        assert_decrypts(&mut services[0], &fixture.pay, &encrypted);
     }
 }
 
 #[test]
 fn concurrent_requests_succeed_during_changes() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let is_over = AtomicBool::new(false);
     let go_on = |number: u8| {
         let mut kms = proxy.connect();
         while !is_over.load(Ordering::Relaxed) {
             let plaintext = [number; 32];
             let encrypted =
-                kms.request(&house.pay.encrypt("orders", &plaintext, Some(&plaintext))).expect_ok();
+                kms.request(&fixture.pay.encrypt("orders", &plaintext, Some(&plaintext))).expect_ok();
             let decrypted =
-                kms.request(&house.pay.decrypt("orders", &encrypted, Some(&plaintext))).expect_ok();
+                kms.request(&fixture.pay.decrypt("orders", &encrypted, Some(&plaintext))).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext);
         }
     };
     let change = || {
         for number in 0..5 {
-            house.vault.checked_output(&["key", "rotate", "orders"]);
-            house.vault.checked_output(&["kms", "add-key", "pay", &format!("new-{number}")]);
+            fixture.vault.checked_output(&["key", "rotate", "orders"]);
+            fixture.vault.checked_output(&["kms", "add-key", "pay", &format!("new-{number}")]);
         }
         // Rotate only once, so that the previous credentials stay valid.
-        house.vault.checked_output(&["kms", "rotate-credentials", "pay"]);
+        fixture.vault.checked_output(&["kms", "rotate-credentials", "pay"]);
     };
     std::thread::scope(|scope| {
         let go_on = &go_on;
@@ -273,19 +273,19 @@ fn concurrent_requests_succeed_during_changes() {
 
 #[test]
 fn renewed_certificate_is_reloaded() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let certificate = || {
         let kms = proxy.connect();
         kms.stream.conn.peer_certificates().expect("a certificate")[0].to_vec()
     };
     let (mut open, first) = (proxy.connect(), certificate());
-    house.certificates.issue("proxy", pkcs11_tests::kms::Certificates::HOST, "ca");
+    fixture.certificates.issue("proxy", pkcs11_tests::kms::Certificates::HOST, "ca");
     poll_until_some("the new certificate", || (certificate() != first).then_some(()));
-    open.request(&house.pay.health()).expect_ok();
+    open.request(&fixture.pay.health()).expect_ok();
     // A corrupt file causes no outage: the previous certificate stays in use.
     let second = certificate();
-    house.vault.write("proxy.pem", "half of a certificate");
+    fixture.vault.write("proxy.pem", "half of a certificate");
     for _ in 0..20 {
         assert_eq!(certificate(), second);
         std::thread::sleep(Duration::from_millis(150));

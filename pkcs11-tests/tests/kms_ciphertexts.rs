@@ -21,9 +21,9 @@ struct Pkcs11Client {
 }
 
 impl Pkcs11Client {
-    fn new(house: &KeyStore) -> Pkcs11Client {
+    fn new(fixture: &KeyStore) -> Pkcs11Client {
         let module = Module::load();
-        module.initialize(&house.vault.path("strongroom.toml")).expect("C_Initialize");
+        module.initialize(&fixture.vault.path("strongroom.toml")).expect("C_Initialize");
         let session = module.session(RW).expect("C_OpenSession");
         module.login(session, CKU_USER, b"battery-staple").expect("C_Login");
         let wanted = [number(CKA_CLASS, CKO_SECRET_KEY), value(CKA_LABEL, b"orders")];
@@ -73,27 +73,27 @@ impl Pkcs11Client {
 /// Builds the encrypt response that another proxy would have returned for this ciphertext.
 fn encrypt_response(encrypted: &[u8], metadata: &[u8]) -> Value {
     let (ciphertext, tag) = encrypted.split_at(encrypted.len() - 16);
-    let mut encrypt_response = json!({"ciphertext": base64(ciphertext), "authenticationTag": base64(tag),
+    let mut response = json!({"ciphertext": base64(ciphertext), "authenticationTag": base64(tag),
         "initializationVector": base64(IV)});
     if !metadata.is_empty() {
-        encrypt_response["ciphertextMetadata"] = base64(metadata).into();
+        response["ciphertextMetadata"] = base64(metadata).into();
     }
-    encrypt_response
+    response
 }
 
 #[test]
 fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     let migrated: ExternalKeyStore = create_store(vault, "migrated", &["--opens-sample-proxy"]);
     vault.checked_output(&["kms", "add-key", "migrated", "orders", "--key", "orders"]);
-    let program = Pkcs11Client::new(&house);
-    let proxy = house.serve();
+    let program = Pkcs11Client::new(&fixture);
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let long = vec![7; 8192];
     for additional in [None, Some(&b""[..]), Some(b"project=nile"), Some(&long)] {
         let what = additional.map(<[u8]>::len);
-        for store in [&house.pay, &migrated] {
+        for store in [&fixture.pay, &migrated] {
             let encrypted = kms.request(&store.encrypt("orders", b"a data key", additional)).expect_ok();
             let whole = [bytes(&encrypted["ciphertext"]), bytes(&encrypted["authenticationTag"])].concat();
             let iv = bytes(&encrypted["initializationVector"]);
@@ -104,7 +104,7 @@ fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
         let ours = encrypt_response(&program.encrypt(b"one", IV, &gcm_aad(additional, b"", false)), b"");
         let theirs = encrypt_response(&program.encrypt(b"two", IV, &gcm_aad(additional, b"", true)), b"");
         for (store, encrypted, plaintext) in
-            [(&house.pay, &ours, &b"one"[..]), (&migrated, &ours, b"one"), (&migrated, &theirs, b"two")]
+            [(&fixture.pay, &ours, &b"one"[..]), (&migrated, &ours, b"one"), (&migrated, &theirs, b"two")]
         {
             let decrypted = kms.request(&store.decrypt("orders", encrypted, additional)).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext, "{what:?}");
@@ -123,7 +123,7 @@ fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
         }
         if additional.is_some() {
             for encrypted in marked.iter().chain([&theirs]) {
-                let refused = kms.request(&house.pay.decrypt("orders", encrypted, additional)).error();
+                let refused = kms.request(&fixture.pay.decrypt("orders", encrypted, additional)).error();
                 assert_eq!(refused, (400, "InvalidCiphertextException".into()), "{what:?}");
             }
         }

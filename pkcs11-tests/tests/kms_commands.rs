@@ -15,14 +15,14 @@ const MAX_URI_PATH_LENGTH: usize = 128;
 
 #[test]
 fn the_longest_names_work() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     let prefix = "a-b/c_".repeat(20)[..MAX_URI_PATH_LENGTH - "//kms/xks/v1".len()].to_owned();
     let long = create_store(vault, "long", &["--prefix", &prefix]);
     assert_eq!(long.path.len(), MAX_URI_PATH_LENGTH);
     let key = "K.e-y_".repeat(22)[..128].to_owned();
     vault.checked_output(&["kms", "add-key", "long", &key]);
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     kms.request(&with_request_id(long.encrypt(&key, b"a data key", None), "long")).expect_ok();
     assert_eq!(proxy.log_line_for("long")["key"], key.as_str());
@@ -51,8 +51,8 @@ fn names_invalid_in_kms_are_rejected() {
 
 #[test]
 fn unsuitable_keys_are_rejected() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     let make = |label: &str, length: &str, attributes: &[&str]| {
         let words = ["key", "generate-symmetric", "aes", "--label", label, "--key-length-bytes", length];
         vault.checked_output(&[&words[..], attributes].concat());
@@ -80,40 +80,40 @@ fn unsuitable_keys_are_rejected() {
         ("pair", "no secret key"),
         ("nothing", "no secret key"),
     ] {
-        let said = vault.expect_failure(1, &["kms", "add-key", "pay", "new", "--key", label]);
-        assert!(said.contains(why), "{label}: {said}");
+        let output = vault.expect_failure(1, &["kms", "add-key", "pay", "new", "--key", label]);
+        assert!(output.contains(why), "{label}: {output}");
     }
     // The key store already has a key named `orders`.
     vault.expect_failure(1, &["kms", "add-key", "pay", "orders", "--key", "fits"]);
     vault.checked_output(&["kms", "add-key", "pay", "new", "--key", "fits"]);
-    let proxy = house.serve();
-    proxy.connect().request(&house.pay.encrypt("new", b"a data key", None)).expect_ok();
+    let proxy = fixture.serve();
+    proxy.connect().request(&fixture.pay.encrypt("new", b"a data key", None)).expect_ok();
 }
 
 /// Otherwise a script that rotates all keys would lock KMS out.
 #[test]
 fn key_rotate_rejects_kms_credentials() {
-    let house = KeyStore::new();
-    let label = format!("AWS KMS pay {}", house.pay.access_key_id);
-    let said = house.vault.expect_failure(1, &["key", "rotate", &label]);
-    assert!(said.contains("strongroom kms rotate-credentials pay"), "{said}");
-    house.serve().connect().request(&house.pay.health()).expect_ok();
+    let fixture = KeyStore::new();
+    let label = format!("AWS KMS pay {}", fixture.pay.access_key_id);
+    let output = fixture.vault.expect_failure(1, &["key", "rotate", &label]);
+    assert!(output.contains("strongroom kms rotate-credentials pay"), "{output}");
+    fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
     // A key that merely has such a label is treated like any other.
-    house.vault.checked_output(&["key", "create", "AWS KMS pay MINE", "--type", "AES-256"]);
-    house.vault.checked_output(&["key", "rotate", "AWS KMS pay MINE"]);
+    fixture.vault.checked_output(&["key", "create", "AWS KMS pay MINE", "--type", "AES-256"]);
+    fixture.vault.checked_output(&["key", "rotate", "AWS KMS pay MINE"]);
 }
 
 #[test]
 fn recreated_store_has_new_credentials() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     vault.checked_output(&["kms", "delete-store", "pay"]);
     std::fs::remove_file(vault.path("pay.json")).expect("a file");
     let again: ExternalKeyStore = create_store(vault, "pay", &[]);
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     kms.request(&again.health()).expect_ok();
-    assert_eq!(kms.request(&house.pay.health()).error(), (401, "AuthenticationFailedException".into()));
+    assert_eq!(kms.request(&fixture.pay.health()).error(), (401, "AuthenticationFailedException".into()));
     // The deleted store's key list was deleted with it.
     assert_eq!(kms.request(&again.metadata("orders")).error(), (404, "KeyNotFoundException".into()));
 }
@@ -124,17 +124,17 @@ fn recreated_store_has_new_credentials() {
 #[test]
 fn objects_forged_by_another_user_are_ignored() {
     const OWNER: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0002;
-    let house = KeyStore::new();
-    let stores = || house.vault.json(&["kms", "list"]);
-    let (before, encrypted) = (stores(), house.pay.encrypt("orders", b"a data key", None));
+    let fixture = KeyStore::new();
+    let stores = || fixture.vault.json(&["kms", "list"]);
+    let (before, encrypted) = (stores(), fixture.pay.encrypt("orders", b"a data key", None));
     // Two keys that are in no key store, and that bob's objects claim for one.
     let rotated = ["letters", "AWS KMS a ABCDEFGHIJKLMNOPQRST"];
     for label in rotated {
-        house.vault.checked_output(&["key", "create", label, "--type", "AES-256"]);
+        fixture.vault.checked_output(&["key", "create", label, "--type", "AES-256"]);
     }
-    let letters = house.vault.json(&["key", "info", "letters"])["id"].as_str().expect("an id").to_owned();
+    let letters = fixture.vault.json(&["key", "info", "letters"])["id"].as_str().expect("an id").to_owned();
     let module = Module::load();
-    module.initialize(&house.vault.path("strongroom.toml")).expect("C_Initialize");
+    module.initialize(&fixture.vault.path("strongroom.toml")).expect("C_Initialize");
     let session = module.session(RW).expect("a session");
     module.login(session, CKU_USER, b"bob:battery-staple").expect("bob");
     let known =
@@ -167,12 +167,16 @@ fn objects_forged_by_another_user_are_ignored() {
         }
     }
     assert_eq!(stores(), before);
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let answer = proxy.connect().request(&encrypted).expect_ok();
-    proxy.connect().request(&house.pay.decrypt("orders", &answer, None)).expect_ok();
-    assert_eq!(house.vault.json(&["kms", "list"]), before);
+    proxy.connect().request(&fixture.pay.decrypt("orders", &answer, None)).expect_ok();
+    assert_eq!(fixture.vault.json(&["kms", "list"]), before);
     for label in rotated {
-        assert_eq!(house.vault.json(&["key", "rotate", label])["waits"], true, "{label}");
+        assert_eq!(fixture.vault.json(&["key", "rotate", label])["waits"], true, "{label}");
     }
-    assert_eq!(house.vault.json(&["key", "rotate", "orders"])["waits"], false, "the user's own list counts");
+    assert_eq!(
+        fixture.vault.json(&["key", "rotate", "orders"])["waits"],
+        false,
+        "the user's own list counts"
+    );
 }

@@ -41,10 +41,10 @@ fn set_field(request: Request, field_path: &str, value: Option<Value>) -> Reques
 
 #[test]
 fn invalid_signatures_are_rejected() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let (good, other) = (encrypt_request(&house.pay), create_store(&house.vault, "other", &[]));
+    let (good, other) = (encrypt_request(&fixture.pay), create_store(&fixture.vault, "other", &[]));
     let (now, minutes) = (SystemTime::now(), |number: u64| Duration::from_secs(60 * number));
     let names = |list: &[&str]| list.iter().map(|&name| name.into()).collect();
     let authorization = |text: &str| Some(text.into());
@@ -79,11 +79,11 @@ fn invalid_signatures_are_rejected() {
 
 #[test]
 fn tampered_requests_are_rejected() {
-    let house = KeyStore::new();
-    house.vault.checked_output(&["kms", "add-key", "pay", "others"]);
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    fixture.vault.checked_output(&["kms", "add-key", "pay", "others"]);
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let sent = String::from_utf8(encrypt_request(&house.pay).bytes(&kms.host)).expect("text");
+    let sent = String::from_utf8(encrypt_request(&fixture.pay).bytes(&kms.host)).expect("text");
     let changes = [
         ("/keys/orders/", "/keys/others/"),
         ("kmsRequestId", "kmsrequestid"),
@@ -102,8 +102,8 @@ fn tampered_requests_are_rejected() {
 
 #[test]
 fn unknown_paths_are_rejected() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     for path in [
         "/",
@@ -120,7 +120,7 @@ fn unknown_paths_are_rejected() {
         "/pay/pay/kms/xks/v1/health",
         "/PAY/kms/xks/v1/health",
     ] {
-        let request = Request { path: path.into(), ..house.pay.health() };
+        let request = Request { path: path.into(), ..fixture.pay.health() };
         assert_rejected(&mut kms, path, &request, INVALID_URI_PATH);
         // The path is checked before the signature.
         assert_rejected(
@@ -134,10 +134,10 @@ fn unknown_paths_are_rejected() {
 
 #[test]
 fn fields_that_are_missing_or_wrong() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     let encrypted = kms.request(&encrypt_request(store)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, Some(b"context"));
     let id = ["requestMetadata", "requestMetadata/kmsRequestId", "requestMetadata/kmsOperation"];
@@ -176,10 +176,10 @@ fn fields_that_are_missing_or_wrong() {
 
 #[test]
 fn malformed_json_bodies_are_rejected() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let good = house.pay.health();
+    let good = fixture.pay.health();
     let half = good.body[..good.body.len() / 2].to_vec();
     let deep = vec![b'['; 100_000];
     for body in [&b""[..], b"[]", b"null", b"\"\"", b"{", b"{}", b"\xff\xfe", b"{} {}", &half, &deep] {
@@ -204,11 +204,11 @@ fn malformed_json_bodies_are_rejected() {
 
 #[test]
 fn invalid_ciphertexts_are_rejected() {
-    let house = KeyStore::new();
-    house.vault.checked_output(&["kms", "add-key", "pay", "others"]);
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    fixture.vault.checked_output(&["kms", "add-key", "pay", "others"]);
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     let encrypted = kms.request(&encrypt_request(store)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, Some(b"context"));
     for field in ["ciphertext", "initializationVector", "authenticationTag", "additionalAuthenticatedData"] {
@@ -248,10 +248,10 @@ fn invalid_ciphertexts_are_rejected() {
 
 #[test]
 fn oversized_requests_are_unsupported() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     assert_rejected(&mut kms, "plaintext", &store.encrypt("orders", &[7; 65_537], None), UNSUPPORTED);
     assert_rejected(
         &mut kms,
@@ -267,10 +267,10 @@ fn oversized_requests_are_unsupported() {
 
 #[test]
 fn errors_are_reported_in_order_of_precedence() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let store = &house.pay;
+    let store = &fixture.pay;
     let unknown = store.encrypt("unknown", b"a data key", None);
     let unsigned = Request { authorization: Some(String::new()), ..unknown.clone() };
     let spoiled = |request: &Request| Request { body: b"{".to_vec(), ..request.clone() };
@@ -284,21 +284,29 @@ fn errors_are_reported_in_order_of_precedence() {
 /// The integrity value is checked by decrypting what was encrypted, so a key that only encrypts cannot have one.
 #[test]
 fn encrypt_only_key_cannot_decrypt_or_give_an_integrity_value() {
-    let house = KeyStore::new();
-    house.vault.checked_output(&["key", "set-attribute", "orders", "--name", "decrypt", "--value", "false"]);
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    fixture.vault.checked_output(&[
+        "key",
+        "set-attribute",
+        "orders",
+        "--name",
+        "decrypt",
+        "--value",
+        "false",
+    ]);
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let asks_for_value = encrypt_request(&house.pay);
+    let asks_for_value = encrypt_request(&fixture.pay);
     assert_rejected(&mut kms, "with an integrity value", &asks_for_value, INVALID_KEY_USAGE);
     let encrypted =
         kms.request(&set_field(asks_for_value, "ciphertextDataIntegrityValueAlgorithm", None)).expect_ok();
     assert_rejected(
         &mut kms,
         "to decrypt",
-        &house.pay.decrypt("orders", &encrypted, Some(b"context")),
+        &fixture.pay.decrypt("orders", &encrypted, Some(b"context")),
         INVALID_KEY_USAGE,
     );
-    let usage = kms.request(&house.pay.metadata("orders")).expect_ok()["keyUsage"].clone();
+    let usage = kms.request(&fixture.pay.metadata("orders")).expect_ok()["keyUsage"].clone();
     let usage = usage.as_array().expect("usage");
     assert!(usage.contains(&"ENCRYPT".into()) && !usage.contains(&"DECRYPT".into()), "{usage:?}");
 }
@@ -306,19 +314,19 @@ fn encrypt_only_key_cannot_decrypt_or_give_an_integrity_value() {
 #[test]
 fn unlisted_principal_is_denied() {
     const DENIED: (u16, &str) = (403, "AccessDeniedException");
-    let house = KeyStore::new();
-    house.configure(
+    let fixture = KeyStore::new();
+    fixture.configure(
         "[[kms.allow]]\nstore = \"pay\"\nkey = \"orders\"\nprincipals = [\"arn:aws:iam::1:role/*\"]\n",
     );
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let by =
         |request: Request, who: &str| set_field(request, "requestMetadata/awsPrincipalArn", Some(who.into()));
     let (one, other) = ("arn:aws:iam::1:role/orders", "arn:aws:iam::1:user/eve");
-    let sealed = kms.request(&by(encrypt_request(&house.pay), one)).expect_ok();
-    assert_rejected(&mut kms, "to encrypt", &by(encrypt_request(&house.pay), other), DENIED);
-    let decryption = house.pay.decrypt("orders", &sealed, Some(b"context"));
+    let sealed = kms.request(&by(encrypt_request(&fixture.pay), one)).expect_ok();
+    assert_rejected(&mut kms, "to encrypt", &by(encrypt_request(&fixture.pay), other), DENIED);
+    let decryption = fixture.pay.decrypt("orders", &sealed, Some(b"context"));
     assert_rejected(&mut kms, "to decrypt", &by(decryption.clone(), other), DENIED);
     kms.request(&by(decryption, one)).expect_ok();
-    assert_rejected(&mut kms, "to describe", &by(house.pay.metadata("orders"), other), DENIED);
+    assert_rejected(&mut kms, "to describe", &by(fixture.pay.metadata("orders"), other), DENIED);
 }

@@ -35,13 +35,13 @@ fn raise_open_file_limit() {
 /// Threat model, "AWS KMS": a way to the port, and nothing else
 #[test]
 fn unauthenticated_connections_are_capped() {
-    let house = KeyStore::new();
-    house.configure("[service]\nmemory_mib = 256\n");
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    fixture.configure("[service]\nmemory_mib = 256\n");
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    kms.request(&house.pay.health()).expect_ok();
+    kms.request(&fixture.pay.health()).expect_ok();
     let idle: Vec<_> = (0..400).map(|_| TcpStream::connect(proxy.address).expect("a connection")).collect();
-    assert_serves(&proxy, &mut kms, &house.pay.health());
+    assert_serves(&proxy, &mut kms, &fixture.pay.health());
     let is_open = |stream: &&TcpStream| {
         let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
         peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
@@ -52,26 +52,26 @@ fn unauthenticated_connections_are_capped() {
 
 #[test]
 fn the_proxy_is_not_dumpable() {
-    let house = KeyStore::new();
-    let usual = house.command(&[]);
+    let fixture = KeyStore::new();
+    let usual = fixture.command(&[]);
     let mut command = unprivileged(usual.get_program());
-    command.args(usual.get_args()).current_dir(house.vault.folder());
+    command.args(usual.get_args()).current_dir(fixture.vault.folder());
     command.envs(usual.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let proxy = Proxy::start(command, &house.certificates);
-    proxy.connect().request(&house.pay.health()).expect_ok();
+    let proxy = Proxy::start(command, &fixture.certificates);
+    proxy.connect().request(&fixture.pay.health()).expect_ok();
     assert!(!is_memory_readable(proxy.pid()));
 }
 
 #[test]
 fn a_thousand_idle_connections_do_not_block_requests() {
     raise_open_file_limit();
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let (caller, request) = (proxy.connector(), house.pay.encrypt("orders", b"a data key", None));
+    let (caller, request) = (proxy.connector(), fixture.pay.encrypt("orders", b"a data key", None));
     let used = || {
         let mut kms = caller.connect().expect("a connection");
-        kms.request(&house.pay.ping());
+        kms.request(&fixture.pay.ping());
         kms
     };
     let mut idle: Vec<_> = (0..1000).map(|_| used()).collect();
@@ -81,10 +81,10 @@ fn a_thousand_idle_connections_do_not_block_requests() {
 
 #[test]
 fn slow_and_endless_requests_are_disconnected() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let request = house.pay.encrypt("orders", b"a data key", None);
+    let request = fixture.pay.encrypt("orders", b"a data key", None);
     let bytes = request.bytes(&kms.host);
     let head = bytes.windows(4).position(|end| end == b"\r\n\r\n").expect("a head") + 4;
     let endless = [&bytes[..head - 2], b"x-endless: "].concat();
@@ -114,15 +114,15 @@ fn slow_and_endless_requests_are_disconnected() {
         wait_until_closed(&mut stream.stream.sock);
     }
     // KMS reuses its connections, so an idle one has a longer timeout.
-    idle.request(&house.pay.health()).expect_ok();
+    idle.request(&fixture.pay.health()).expect_ok();
 }
 
 #[test]
 fn non_tls_traffic_is_disconnected() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let request = house.pay.encrypt("orders", b"a data key", None);
+    let request = fixture.pay.encrypt("orders", b"a data key", None);
     let plain = request.bytes(&kms.host);
     let noise: [&[u8]; 5] = [b"", &plain, &[0; 4096], &[0x16, 3, 1, 0xff, 0xff, 1], &[0xff; 65_536]];
     let mut waiting = Vec::new();

@@ -12,22 +12,22 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-fn set_mode(house: &KeyStore, name: &str, mode: u32) {
+fn set_mode(fixture: &KeyStore, name: &str, mode: u32) {
     let mode = std::fs::Permissions::from_mode(mode);
-    std::fs::set_permissions(house.vault.path(name), mode).expect("a mode");
+    std::fs::set_permissions(fixture.vault.path(name), mode).expect("a mode");
 }
 
 /// The service without a password in its environment.
-fn command_without_password(house: &KeyStore) -> Command {
-    let mut command = house.command(&[]);
+fn command_without_password(fixture: &KeyStore) -> Command {
+    let mut command = fixture.command(&[]);
     command.env_remove("STRONGROOM_PASSWORD");
     command
 }
 
 #[test]
 fn credentials_file_is_readable_only_by_its_owner() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     let file: Value = serde_json::from_slice(&vault.read("pay.json")).expect("JSON");
     let names = |value: &Value| value.as_object().expect("fields").keys().cloned().collect::<BTreeSet<_>>();
     assert_eq!(
@@ -36,11 +36,11 @@ fn credentials_file_is_readable_only_by_its_owner() {
     );
     let credential = &file["XksProxyAuthenticationCredential"];
     assert_eq!(names(credential), ["AccessKeyId", "RawSecretAccessKey"].map(String::from).into());
-    assert_eq!(house.pay.path, "/pay/kms/xks/v1");
-    let id = &house.pay.access_key_id;
+    assert_eq!(fixture.pay.path, "/pay/kms/xks/v1");
+    let id = &fixture.pay.access_key_id;
     let is_of_id = |byte: u8| byte.is_ascii_uppercase() || (b'2'..=b'7').contains(&byte);
     assert!((20..=30).contains(&id.len()) && id.bytes().all(is_of_id), "{id}");
-    let secret = &house.pay.secret;
+    let secret = &fixture.pay.secret;
     let is_of_secret = |byte: u8| byte.is_ascii_alphanumeric() || b"/+=".contains(&byte);
     assert!((43..=64).contains(&secret.len()) && secret.bytes().all(is_of_secret), "its secret");
     let mode = std::fs::metadata(vault.path("pay.json")).expect("a file").permissions().mode();
@@ -53,57 +53,57 @@ fn credentials_file_is_readable_only_by_its_owner() {
         &["kms", "create-store", "other", "--region", "eu-central-1", "--out", "pay.json"],
     );
     assert_eq!(vault.read("pay.json"), before);
-    house.serve().connect().request(&house.pay.health()).expect_ok();
+    fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
     assert!(!vault.checked_output(&["kms", "list"]).contains("other"));
 }
 
 #[test]
 fn password_file_must_be_private() {
-    let house = KeyStore::new();
-    house.configure("[[kms.user]]\nname = \"user\"\npassword_file = \"password\"\n");
-    house.vault.write("password", "battery-staple");
+    let fixture = KeyStore::new();
+    fixture.configure("[[kms.user]]\nname = \"user\"\npassword_file = \"password\"\n");
+    fixture.vault.write("password", "battery-staple");
     for mode in [0o644, 0o640, 0o604] {
-        set_mode(&house, "password", mode);
-        let said = Proxy::try_start(command_without_password(&house), &house.certificates).err();
-        assert!(said.expect("others can read the password").contains("password"), "{mode:o}");
+        set_mode(&fixture, "password", mode);
+        let output = Proxy::try_start(command_without_password(&fixture), &fixture.certificates).err();
+        assert!(output.expect("others can read the password").contains("password"), "{mode:o}");
     }
-    set_mode(&house, "password", 0o600);
-    let proxy = Proxy::start(command_without_password(&house), &house.certificates);
-    proxy.connect().request(&house.pay.metadata("orders")).expect_ok();
+    set_mode(&fixture, "password", 0o600);
+    let proxy = Proxy::start(command_without_password(&fixture), &fixture.certificates);
+    proxy.connect().request(&fixture.pay.metadata("orders")).expect_ok();
 }
 
 #[test]
 fn the_password_is_a_credential_of_systemd() {
-    let house = KeyStore::new();
-    house.configure("[[kms.user]]\nname = \"user\"\n");
-    std::fs::create_dir(house.vault.path("credentials")).expect("a folder");
+    let fixture = KeyStore::new();
+    fixture.configure("[[kms.user]]\nname = \"user\"\n");
+    std::fs::create_dir(fixture.vault.path("credentials")).expect("a folder");
     let command = || {
-        let mut command = command_without_password(&house);
-        command.env("CREDENTIALS_DIRECTORY", house.vault.path("credentials"));
+        let mut command = command_without_password(&fixture);
+        command.env("CREDENTIALS_DIRECTORY", fixture.vault.path("credentials"));
         command
     };
-    let said = Proxy::try_start(command(), &house.certificates).err().expect("it has no password");
-    assert!(said.contains("kms-user"), "{said}");
-    house.vault.write("credentials/kms-user", "battery-staple");
+    let output = Proxy::try_start(command(), &fixture.certificates).err().expect("it has no password");
+    assert!(output.contains("kms-user"), "{output}");
+    fixture.vault.write("credentials/kms-user", "battery-staple");
     // The mode that systemd gives to credentials.
-    set_mode(&house, "credentials/kms-user", 0o400);
-    let proxy = Proxy::start(command(), &house.certificates);
-    proxy.connect().request(&house.pay.metadata("orders")).expect_ok();
+    set_mode(&fixture, "credentials/kms-user", 0o400);
+    let proxy = Proxy::start(command(), &fixture.certificates);
+    proxy.connect().request(&fixture.pay.metadata("orders")).expect_ok();
 }
 
 /// Otherwise the order of the configuration would decide whose keys are used.
 #[test]
 fn a_prefix_that_two_users_have_is_served_for_neither() {
-    let house = KeyStore::new();
-    let his = keystore::create_store(&house.vault, "his", &["--prefix", "pay", "--user", "bob"]);
-    let other = keystore::create_store(&house.vault, "other", &["--user", "bob"]);
-    house.vault.write("password", "battery-staple");
-    set_mode(&house, "password", 0o600);
+    let fixture = KeyStore::new();
+    let his = keystore::create_store(&fixture.vault, "his", &["--prefix", "pay", "--user", "bob"]);
+    let other = keystore::create_store(&fixture.vault, "other", &["--user", "bob"]);
+    fixture.vault.write("password", "battery-staple");
+    set_mode(&fixture, "password", 0o600);
     for name in ["bob", "user"] {
-        house.configure(&format!("[[kms.user]]\nname = \"{name}\"\npassword_file = \"password\"\n"));
+        fixture.configure(&format!("[[kms.user]]\nname = \"{name}\"\npassword_file = \"password\"\n"));
     }
-    let proxy = Proxy::start(command_without_password(&house), &house.certificates);
-    for store in [&house.pay, &his] {
+    let proxy = Proxy::start(command_without_password(&fixture), &fixture.certificates);
+    for store in [&fixture.pay, &his] {
         assert_eq!(proxy.connect().request(&store.health()).error(), (404, "InvalidUriPathException".into()));
     }
     proxy.connect().request(&other.health()).expect_ok();
@@ -111,49 +111,49 @@ fn a_prefix_that_two_users_have_is_served_for_neither() {
 
 #[test]
 fn a_wrong_password_is_tried_once() {
-    let house = KeyStore::new();
-    let mut command = house.command(&[]);
+    let fixture = KeyStore::new();
+    let mut command = fixture.command(&[]);
     command.env("STRONGROOM_PASSWORD", "no-staple");
-    Proxy::try_start(command, &house.certificates).err().expect("a wrong password");
-    house.serve().connect().request(&house.pay.health()).expect_ok();
+    Proxy::try_start(command, &fixture.certificates).err().expect("a wrong password");
+    fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
 }
 
 /// A password change ends all of the user's logins. The service reads the new password from its file, and meanwhile
 /// does not lock the user out by retrying the old one.
 #[test]
 fn a_new_password_is_taken_from_its_file() {
-    let house = KeyStore::new();
-    house.configure("[[kms.user]]\nname = \"user\"\npassword_file = \"password\"\n");
-    house.vault.write("password", "battery-staple");
-    set_mode(&house, "password", 0o600);
-    let proxy = Proxy::start(command_without_password(&house), &house.certificates);
+    let fixture = KeyStore::new();
+    fixture.configure("[[kms.user]]\nname = \"user\"\npassword_file = \"password\"\n");
+    fixture.vault.write("password", "battery-staple");
+    set_mode(&fixture, "password", 0o600);
+    let proxy = Proxy::start(command_without_password(&fixture), &fixture.certificates);
     let mut kms = proxy.connect();
-    let request = house.pay.encrypt("orders", b"a data key", None);
+    let request = fixture.pay.encrypt("orders", b"a data key", None);
     kms.request(&request).expect_ok();
-    let mut change = house.vault.command(&["user", "change-password"]);
+    let mut change = fixture.vault.command(&["user", "change-password"]);
     let changed = change.env("STRONGROOM_NEW_PASSWORD", "new-staple").output().expect("strongroom");
     assert!(changed.status.success());
     poll_until_some("the end of the login", || (kms.request(&request).status != 200).then_some(()));
     for _ in 0..50 {
         assert_eq!(kms.request(&request).error(), (500, "InternalException".into()));
     }
-    house.vault.write("password", "new-staple");
+    fixture.vault.write("password", "new-staple");
     poll_until_some("a new login", || (kms.request(&request).status == 200).then_some(()));
 }
 
 /// A deleted user must not be reported as a missing key store or key, which could lead to the loss of a KMS key.
 #[test]
 fn deleted_user_is_not_reported_as_missing_key_store() {
-    let house = KeyStore::new();
-    let vault = &house.vault;
+    let fixture = KeyStore::new();
+    let vault = &fixture.vault;
     let backup = |words: &[&str]| {
         let ran = vault.command(words).env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase").output();
         assert!(ran.expect("strongroom").status.success(), "{words:?}");
     };
     backup(&["backup", "create", "--out", "copy"]);
-    let proxy = house.serve();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let requests = [house.pay.health(), house.pay.encrypt("orders", b"a data key", None)];
+    let requests = [fixture.pay.health(), fixture.pay.encrypt("orders", b"a data key", None)];
     requests.iter().for_each(|request| drop(kms.request(request).expect_ok()));
     vault.checked_output(&["user", "delete", "user", "--destroy-objects"]);
     let messages = poll_until_some("a complaint in the log", || {
@@ -174,8 +174,8 @@ fn deleted_user_is_not_reported_as_missing_key_store() {
 
 #[test]
 fn only_kms_is_served_where_a_client_certificate_is_wanted() {
-    let house = KeyStore::new();
-    let certificates = &house.certificates;
+    let fixture = KeyStore::new();
+    let certificates = &fixture.certificates;
     certificates.root("amazon");
     certificates.root("others");
     certificates.issue("kms", Certificates::KMS, "amazon");
@@ -184,9 +184,9 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
     certificates.issue("impostor", Certificates::KMS, "others");
     let names = ["--client-name", Certificates::KMS, "--client-name", "cks.kms.us-east-1.amazonaws.com"];
     let words = [&["--client-ca", "amazon.pem"][..], &names].concat();
-    let proxy = Proxy::start(house.command(&words), certificates);
+    let proxy = Proxy::start(fixture.command(&words), certificates);
     let served =
-        |caller: KmsConnector| caller.connect().and_then(|mut kms| kms.try_request(&house.pay.health()));
+        |caller: KmsConnector| caller.connect().and_then(|mut kms| kms.try_request(&fixture.pay.health()));
     for version in rustls::ALL_VERSIONS {
         let caller = |name| KmsConnector::new(proxy.address, certificates, name, &[*version]);
         for region in ["kms", "second"] {
@@ -198,18 +198,18 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
         // Load balancers have no certificate.
         let refused = served(caller(None)).expect("an answer");
         assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()), "{version:?}");
-        caller(None).connect().expect("a connection").request(&house.pay.ping()).expect_ok();
+        caller(None).connect().expect("a connection").request(&fixture.pay.ping()).expect_ok();
     }
 }
 
 #[test]
 fn expired_request_is_rejected() {
-    let house = KeyStore::new();
-    let request = house.pay.encrypt("orders", b"a data key", None);
+    let fixture = KeyStore::new();
+    let request = fixture.pay.encrypt("orders", b"a data key", None);
     let answer_by = |shift: &str| {
-        let mut command = house.command(&[]);
+        let mut command = fixture.command(&[]);
         command.envs(shifted_clock_env(shift));
-        let proxy = Proxy::start(command, &house.certificates);
+        let proxy = Proxy::start(command, &fixture.certificates);
         proxy.connect().request(&request)
     };
     answer_by("+4m").expect_ok();
@@ -220,12 +220,12 @@ fn expired_request_is_rejected() {
 /// Threat model, "AWS KMS": the server's private key, and the network between
 #[test]
 fn duplicate_request_is_accepted_only_briefly() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let seen = Request {
         time: Some(SystemTime::now()),
-        ..with_request_id(house.pay.encrypt("orders", b"a data key", None), "seen")
+        ..with_request_id(fixture.pay.encrypt("orders", b"a data key", None), "seen")
     };
     (0..3).for_each(|_| drop(kms.request(&seen).expect_ok()));
     let refused =
@@ -238,13 +238,13 @@ fn duplicate_request_is_accepted_only_briefly() {
 
 #[test]
 fn unsigned_requests_cannot_flood_the_log_or_hide_signed_ones() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let stale = Request { time: Some(SystemTime::UNIX_EPOCH), ..house.pay.health() };
+    let stale = Request { time: Some(SystemTime::UNIX_EPOCH), ..fixture.pay.health() };
     (0..200).for_each(|_| assert_eq!(kms.request(&stale).status, 401));
     let id = "x\u{9b}\u{202e}";
-    kms.request(&with_request_id(house.pay.encrypt("orders", b"a data key", None), id)).expect_ok();
+    kms.request(&with_request_id(fixture.pay.encrypt("orders", b"a data key", None), id)).expect_ok();
     proxy.log_line_for(id);
     let refusals = proxy.lines().iter().filter(|line| line["status"] == 401).count();
     assert!((1..100).contains(&refusals), "{refusals}");
@@ -252,17 +252,18 @@ fn unsigned_requests_cannot_flood_the_log_or_hide_signed_ones() {
 
 #[test]
 fn audit_log_records_the_kms_principal() {
-    let house = KeyStore::new();
+    let fixture = KeyStore::new();
     let attribute = ["--name", "strongroom-audit-use", "--value", "true"];
-    house.vault.checked_output(&[&["key", "set-attribute", "orders"][..], &attribute].concat());
-    house.vault.checked_output(&["kms", "add-key", "pay", "quiet"]);
-    let proxy = house.serve();
+    fixture.vault.checked_output(&[&["key", "set-attribute", "orders"][..], &attribute].concat());
+    fixture.vault.checked_output(&["kms", "add-key", "pay", "quiet"]);
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    kms.request(&house.pay.encrypt("quiet", b"a data key", None)).expect_ok();
-    let encrypted =
-        kms.request(&with_request_id(house.pay.encrypt("orders", b"a data key", None), "first")).expect_ok();
-    kms.request(&with_request_id(house.pay.decrypt("orders", &encrypted, None), "second")).expect_ok();
-    let uses = house.vault.audit_events("use");
+    kms.request(&fixture.pay.encrypt("quiet", b"a data key", None)).expect_ok();
+    let encrypted = kms
+        .request(&with_request_id(fixture.pay.encrypt("orders", b"a data key", None), "first"))
+        .expect_ok();
+    kms.request(&with_request_id(fixture.pay.decrypt("orders", &encrypted, None), "second")).expect_ok();
+    let uses = fixture.vault.audit_events("use");
     let requests: Vec<&Value> = uses.iter().map(|entry| &entry["details"]["kms_request"]).collect();
     // An encryption with an integrity value may count its own check as a second use.
     assert!(requests.contains(&&"first".into()) && requests.contains(&&"second".into()), "{uses:?}");
@@ -275,17 +276,17 @@ fn audit_log_records_the_kms_principal() {
 /// An unavailable token must not be reported as a missing key, which could lead to the loss of a KMS key.
 #[test]
 fn unavailable_token_is_not_reported_as_missing_key() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let (store, away) = (&house.pay, house.vault.path("away"));
+    let (store, away) = (&fixture.pay, fixture.vault.path("away"));
     std::fs::create_dir(&away).expect("a folder");
     let move_token = |from: &Path, to: &Path| {
         for name in ["token.db", "token.db-wal", "token.db-shm"] {
             std::fs::rename(from.join(name), to.join(name)).expect("a file");
         }
     };
-    move_token(house.vault.folder(), &away);
+    move_token(fixture.vault.folder(), &away);
     // The service caches nothing for longer than two seconds.
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(3) {
@@ -294,37 +295,37 @@ fn unavailable_token_is_not_reported_as_missing_key() {
             assert!([200, 500, 503].contains(&answer.status), "{:?}", answer.error());
         }
     }
-    move_token(&away, house.vault.folder());
+    move_token(&away, fixture.vault.folder());
     poll_until_some("a healthy service", || (kms.request(&store.ping()).status == 200).then_some(()));
     kms.request(&store.encrypt("orders", b"a data key", None)).expect_ok();
 }
 
 #[test]
 fn ciphertexts_decrypt_after_sigterm_and_restart() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let encrypted = kms.request(&house.pay.encrypt("orders", b"a data key", None)).expect_ok();
+    let encrypted = kms.request(&fixture.pay.encrypt("orders", b"a data key", None)).expect_ok();
     let idle: Vec<_> = (0..10).map(|_| proxy.connect()).collect();
     assert!(proxy.terminate().success());
     drop(idle);
-    assert!(kms.try_request(&house.pay.health()).is_err());
+    assert!(kms.try_request(&fixture.pay.health()).is_err());
     let decrypted =
-        house.serve().connect().request(&house.pay.decrypt("orders", &encrypted, None)).expect_ok();
+        fixture.serve().connect().request(&fixture.pay.decrypt("orders", &encrypted, None)).expect_ok();
     assert_eq!(bytes(&decrypted["plaintext"]), b"a data key");
 }
 
 /// KMS retries when a connection closes, but treats an error response as final.
 #[test]
 fn shutdown_under_load_returns_no_error_responses() {
-    let house = KeyStore::new();
-    let proxy = house.serve();
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
     let caller = proxy.connector();
     let load = |thread: usize| {
         let mut answers = 0;
         while let Ok(mut kms) = caller.connect() {
             while let Ok(answer) = {
-                let request = house.pay.encrypt("orders", b"a data key", None);
+                let request = fixture.pay.encrypt("orders", b"a data key", None);
                 kms.try_request(&with_request_id(request, &format!("{thread} {answers}")))
             } {
                 answer.expect_ok();
@@ -343,9 +344,9 @@ fn shutdown_under_load_returns_no_error_responses() {
 
 #[test]
 fn systemd_unit_matches_the_configuration() {
-    let house = KeyStore::new();
-    house.configure("[[kms.user]]\nname = \"user\"\n");
-    let unit = house.vault.checked_output(&["kms", "serve", "--print-unit"]);
+    let fixture = KeyStore::new();
+    fixture.configure("[[kms.user]]\nname = \"user\"\n");
+    let unit = fixture.vault.checked_output(&["kms", "serve", "--print-unit"]);
     for expected in ["[Service]", "kms serve", "kms-user", "Restart=", "[Install]"] {
         assert!(unit.contains(expected), "{expected}: {unit}");
     }

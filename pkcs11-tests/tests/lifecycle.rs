@@ -28,12 +28,12 @@ struct LifecycleFixture {
 fn shared_fixture() -> &'static LifecycleFixture {
     static FIXTURE: OnceLock<LifecycleFixture> = OnceLock::new();
     FIXTURE.get_or_init(|| {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
         module.create_token();
         create_crypto_user(&config, "bob", b"bob-9876");
-        LifecycleFixture { session: module.user(), module, config, _folder: folder }
+        LifecycleFixture { session: module.user(), module, config, _folder: directory }
     })
 }
 
@@ -51,9 +51,9 @@ fn command(config: &Path, arguments: &[&str]) -> Command {
 
 fn run_json(config: &Path, arguments: &[&str]) -> serde_json::Value {
     let output = command(config, arguments).arg("--json").output().expect("strongroom");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{arguments:?}: {said}");
-    serde_json::from_str::<serde_json::Value>(&said).expect("JSON")["data"].clone()
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{arguments:?}: {text}");
+    serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["data"].clone()
 }
 
 type InitFunction = unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV;
@@ -198,10 +198,10 @@ fn rotation_is_atomic_for_a_concurrent_signer() {
     assert!(refused.parse::<u32>().is_ok(), "{refused}");
     assert!(bob.request_number("signed now") > 0);
     let versions = run_json(&at.config, &["key", "versions", label])["versions"].clone();
-    let told: Vec<_> =
+    let report: Vec<_> =
         versions.as_array().expect("list").iter().map(|row| (&row["version"], &row["state"])).collect();
-    assert_eq!(told.len(), 7);
-    for (place, (version, state)) in told.into_iter().enumerate() {
+    assert_eq!(report.len(), 7);
+    for (place, (version, state)) in report.into_iter().enumerate() {
         assert_eq!(*version, place + 1);
         assert_eq!(*state, if place == 6 { "in use" } else { "replaced" });
     }
@@ -301,10 +301,10 @@ fn run_with_fault_injection(
     mode: &str,
     step: usize,
 ) -> (bool, Vec<String>) {
-    let folder = config.parent().expect("folder");
-    let log = folder.with_extension("steps");
+    let directory = config.parent().expect("folder");
+    let log = directory.with_extension("steps");
     let mut command = command(config, words);
-    command.env("LD_PRELOAD", preloaded).env("STEPS_FOLDER", folder).env("STEPS_LOG", &log);
+    command.env("LD_PRELOAD", preloaded).env("STEPS_FOLDER", directory).env("STEPS_LOG", &log);
     let output = command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string()).output();
     let output = output.expect("strongroom");
     let text = std::fs::read_to_string(&log).unwrap_or_default();
@@ -317,8 +317,8 @@ fn run_with_fault_injection(
 fn a_killed_rotation_leaves_one_key() {
     let (at, label) = (shared_fixture(), "killed");
     generate_ec_key(label, &[]);
-    let folder = tempfile::tempdir().expect("folder");
-    let preloaded = steps::build(folder.path());
+    let directory = tempfile::tempdir().expect("folder");
+    let preloaded = steps::build(directory.path());
     let words = ["key", "rotate", label, "--retire-now"];
     let (whole, names) = run_with_fault_injection(&at.config, &preloaded, &words, "count", 0);
     assert!(whole, "{names:?}");

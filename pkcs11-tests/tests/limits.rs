@@ -114,7 +114,7 @@ fn limit_address_space(more: usize) {
 #[test]
 #[ignore = "a role of the test below"]
 fn role_of_a_small_process() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
@@ -157,7 +157,7 @@ fn check_in_place_encryption(
 #[test]
 fn memory_use_is_bounded_and_exhaustion_is_recoverable() {
     let before = resident_bytes();
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     check_memory_per_key(&module, &config, before);
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
@@ -167,9 +167,9 @@ fn memory_use_is_bounded_and_exhaustion_is_recoverable() {
         .args(["--exact", "role_of_a_small_process", "--ignored", "--nocapture", "--test-threads=1"])
         .output()
         .expect("a process");
-    let said = String::from_utf8_lossy(&small.stdout);
-    println!("{said}");
-    assert!(small.status.success(), "{said}{}", String::from_utf8_lossy(&small.stderr));
+    let output = String::from_utf8_lossy(&small.stdout);
+    println!("{output}");
+    assert!(small.status.success(), "{output}{}", String::from_utf8_lossy(&small.stderr));
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
     module.user();
 }

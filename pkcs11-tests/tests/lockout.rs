@@ -239,7 +239,7 @@ fn officers_are_locked_too(module: &Module) {
 
 #[test]
 fn account_locks_after_five_wrong_pins() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");
@@ -258,9 +258,9 @@ fn account_locks_after_five_wrong_pins() {
 /// Applies to a process that can read the token file but not write it: another Unix user's, or one on a read-only disk.
 #[test]
 fn read_only_token_reports_that_failures_are_not_counted() {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     make_token(&config);
-    let tool = folder.path().join("strongroom");
+    let tool = directory.path().join("strongroom");
     copy_tool(&tool);
     // SAFETY: only reads the user's id.
     let root = unsafe { libc::geteuid() } == 0;
@@ -270,11 +270,11 @@ fn read_only_token_reports_that_failures_are_not_counted() {
             chown(path, Some(65534), Some(65534)).expect("chown");
         }
     };
-    for entry in std::fs::read_dir(folder.path()).expect("folder") {
+    for entry in std::fs::read_dir(directory.path()).expect("folder") {
         let path = entry.expect("entry").path();
         allow(&path, if path == tool { 0o500 } else { 0o400 });
     }
-    allow(folder.path(), 0o500);
+    allow(directory.path(), 0o500);
     let run = |password: &str| {
         let mut command = Command::new(&tool);
         command.args(["key", "list", "--user", "user", "--config"]).arg(&config);
@@ -286,7 +286,7 @@ fn read_only_token_reports_that_failures_are_not_counted() {
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (wrong, right) = ([run("guess 1"), run("guess 2")], run("user-1234"));
-    allow(folder.path(), 0o700);
+    allow(directory.path(), 0o700);
     for (done, text) in wrong {
         assert!(!done && text.contains("the attempt was not counted"), "{text}");
         assert!(!text.contains("the attempt was counted"), "{text}");

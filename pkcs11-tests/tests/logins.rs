@@ -148,7 +148,7 @@ fn login_concurrently(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usiz
 /// Uses the default KDF parameters, which take 64 MiB for each login.
 #[test]
 fn a_hundred_threads_that_log_in_at_once_need_little_memory() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     std::fs::write(&config, "[[slot]]\nid = 0\npath = \"token.db\"\n").expect("configuration");
     let mut process = Role::start(&config, "role_threads");
     assert_eq!(process.request("right 100"), "1+99", "logged in and already logged in");

@@ -115,8 +115,8 @@ fn pipes_round_trip_and_release_no_unauthenticated_plaintext() {
     for length in [(FILE_SIZE_MIB as u64) << 20, 20 << 20] {
         sealed.set_len(length).expect("a cut");
         let ran = piped("crypto decrypt aes", "sealed", "opened");
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert!(!ran.status.success() && said.contains("CKR_ENCRYPTED_DATA_INVALID"), "{said}");
+        let output = String::from_utf8_lossy(&ran.stderr).into_owned();
+        assert!(!ran.status.success() && output.contains("CKR_ENCRYPTED_DATA_INVALID"), "{output}");
         assert_eq!(std::fs::metadata(places.vault.path("opened")).expect("a file").len(), 0);
     }
 }
@@ -140,8 +140,8 @@ fn failed_write_keeps_the_existing_output_file() {
         });
     }
     let ran = full.output().expect("strongroom");
-    let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert!(!ran.status.success() && said.contains("File too large"), "{said}");
+    let output = String::from_utf8_lossy(&ran.stderr).into_owned();
+    assert!(!ran.status.success() && output.contains("File too large"), "{output}");
     assert_eq!(vault.read("sealed"), b"the last good copy");
     vault.checked_output(&line);
     assert!(vault.read("sealed").len() > 3 << 20);
@@ -168,15 +168,15 @@ fn input_too_long_for_the_mechanism_gets_a_clear_error() {
             "--out",
             "sealed",
         ]);
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert_eq!(ran.status.success(), fits, "{said}");
+        let output = String::from_utf8_lossy(&ran.stderr).into_owned();
+        assert_eq!(ran.status.success(), fits, "{output}");
         assert!(
-            fits || said.contains("AES-CCM with a nonce of 12 bytes takes up to 16777215 bytes"),
-            "{said}"
+            fits || output.contains("AES-CCM with a nonce of 12 bytes takes up to 16777215 bytes"),
+            "{output}"
         );
     }
     File::create(vault.path("plain")).and_then(|file| file.set_len(1 << 36)).expect("a file with a hole");
-    let said =
+    let output =
         vault.expect_failure(1, &["crypto", "encrypt", "aes", "--data-path", "plain", "--out", "sealed"]);
-    assert!(said.contains("AES-GCM takes up to 64 GiB"), "{said}");
+    assert!(output.contains("AES-GCM takes up to 64 GiB"), "{output}");
 }

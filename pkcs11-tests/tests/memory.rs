@@ -91,10 +91,10 @@ fn find_leaks(secrets: &[MaskedSecret]) -> Vec<String> {
         }
     }
     let mut memory = std::fs::File::open("/proc/self/mem").expect("mem");
-    let (mut found, room) = (BTreeMap::new(), undumpable_buffer(CHUNK_SIZE + 16));
+    let (mut found, capacity) = (BTreeMap::new(), undumpable_buffer(CHUNK_SIZE + 16));
     for (start, end, name) in dumpable_mappings() {
         for at in (start..end).step_by(CHUNK_SIZE) {
-            let content = &mut room[..(CHUNK_SIZE + 16).min(end - at)];
+            let content = &mut capacity[..(CHUNK_SIZE + 16).min(end - at)];
             memory.seek(SeekFrom::Start(at as u64)).expect("seek");
             if memory.read_exact(content).is_err() {
                 continue;
@@ -246,7 +246,7 @@ fn report_leaks(module: &Module, secrets: &[MaskedSecret]) {
 /// Threat model, "The memory of a program": a core dump
 #[test]
 fn a_dump_holds_no_secret() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", "role_host", "--ignored", "--nocapture", "--test-threads=1"]);
     let ran = command.env("STRONGROOM_CONFIG", config).output().expect("run");

@@ -67,13 +67,13 @@ fn invalid_user_names_are_rejected_everywhere() {
     let bytes_256 = "n".repeat(256);
     for name in INVALID_NAMES.iter().copied().chain([&*longer, &*bytes_256]) {
         let made = run(&at, &["user", "create", name]);
-        let said = String::from_utf8_lossy(&made.stderr).into_owned();
-        assert_eq!(made.status.code(), Some(1), "{name:?}: {said}");
+        let output = String::from_utf8_lossy(&made.stderr).into_owned();
+        assert_eq!(made.status.code(), Some(1), "{name:?}: {output}");
         assert!(
-            said.contains("a user's name must be 1 to 64 letters, digits and . _ - @"),
-            "{name:?}: {said}"
+            output.contains("a user's name must be 1 to 64 letters, digits and . _ - @"),
+            "{name:?}: {output}"
         );
-        assert!(!said.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} steers the terminal");
+        assert!(!output.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} steers the terminal");
         // The name is refused for the acting user, for a user to change, and for one to share with.
         for arguments in [
             &["user", "delete", name][..],
@@ -82,8 +82,8 @@ fn invalid_user_names_are_rejected_everywhere() {
             &["key", "list", "--user", name],
             &["key", "share", "thing", "--with", name],
         ] {
-            let told = run(&at, arguments);
-            assert_eq!(told.status.code(), Some(1), "{arguments:?}: {told:?}");
+            let report = run(&at, arguments);
+            assert_eq!(report.status.code(), Some(1), "{arguments:?}: {report:?}");
         }
         let session = module.session(RW).expect("session");
         // C_LoginUser with an empty name works like C_Login.
@@ -268,13 +268,13 @@ fn unusual_passwords_work_through_the_cli() {
         let made = with(&["user", "create", &name], "--new-password-file", &file);
         assert_eq!(made.status.success(), fine, "{password:?}: {made:?}");
         if !fine {
-            let said = String::from_utf8_lossy(&made.stderr).into_owned();
+            let output = String::from_utf8_lossy(&made.stderr).into_owned();
             let why = if password.is_empty() {
                 "is empty"
             } else {
                 "A password must have 4 to 255 bytes; nothing was changed."
             };
-            assert!(said.contains(why), "{said}");
+            assert!(output.contains(why), "{output}");
             assert!(!user_names(&at).contains(&name));
             continue;
         }

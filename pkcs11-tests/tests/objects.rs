@@ -131,10 +131,10 @@ fn every_attribute_of_the_class_is_readable() {
 
     // Several at once: the good ones are filled, the bad ones marked.
     let (mut label, mut small) = ([0u8; 8], [0u8; 1]);
-    let entry = |kind, room: &mut [u8]| CK_ATTRIBUTE {
+    let entry = |kind, capacity: &mut [u8]| CK_ATTRIBUTE {
         type_: kind,
-        pValue: room.as_mut_ptr().cast(),
-        ulValueLen: room.len() as CK_ULONG,
+        pValue: capacity.as_mut_ptr().cast(),
+        ulValueLen: capacity.len() as CK_ULONG,
     };
     let mut list = [
         entry(CKA_CLASS, &mut label),
@@ -430,11 +430,11 @@ fn bad_handles_and_pointers_get_their_codes() {
     // SAFETY: inside the array.
     unsafe { unaligned.write_unaligned(digest) };
     assert_eq!(call!(module, C_DigestInit, session, unaligned), CKR_OK);
-    let mut room = [0u8; 80];
-    let length = room.as_mut_ptr().wrapping_add(3).cast::<CK_ULONG>();
+    let mut capacity = [0u8; 80];
+    let length = capacity.as_mut_ptr().wrapping_add(3).cast::<CK_ULONG>();
     // SAFETY: inside the array.
     unsafe { length.write_unaligned(32) };
-    let out = room.as_mut_ptr().wrapping_add(17);
+    let out = capacity.as_mut_ptr().wrapping_add(17);
     assert_eq!(call!(module, C_Digest, session, byte.as_mut_ptr(), 1, out, length), CKR_OK);
 }
 

@@ -132,11 +132,11 @@ fn slots(module: &Module) -> Vec<CK_SLOT_ID> {
     list[..count as usize].to_vec()
 }
 
-fn two_slots(folder: &Path) -> PathBuf {
+fn two_slots(directory: &Path) -> PathBuf {
     let slot = |id: u32| {
         format!("[[slot]]\nid = {id}\npath = \"{id}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n")
     };
-    let path = folder.join("two.toml");
+    let path = directory.join("two.toml");
     std::fs::write(&path, slot(900) + &slot(5)).expect("configuration");
     path
 }

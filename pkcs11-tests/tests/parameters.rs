@@ -30,8 +30,8 @@ fn malformed_parameters_return_a_permitted_code() {
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
     let seed = env_setting("PARAMETERS_SEED", clock.as_nanos() as u64 % 1_000_000);
     println!("PARAMETERS_SEED={seed}");
-    let folder = tempfile::tempdir().expect("folder");
-    let at = folder.path().join("case");
+    let directory = tempfile::tempdir().expect("folder");
+    let at = directory.path().join("case");
     let child = std::process::Command::new(std::env::current_exe().expect("this program"))
         .args(["--ignored", "--exact", "storm", "--nocapture"])
         .env("PARAMETERS_SEED", seed.to_string())
@@ -41,8 +41,8 @@ fn malformed_parameters_return_a_permitted_code() {
     let text = String::from_utf8_lossy(&child.stdout);
     println!("{text}");
     let case = std::fs::read_to_string(&at).unwrap_or_default();
-    let said = String::from_utf8_lossy(&child.stderr);
-    assert!(child.status.success(), "seed {seed}: {} at {case}\n{said}", child.status);
+    let output = String::from_utf8_lossy(&child.stderr);
+    assert!(child.status.success(), "seed {seed}: {} at {case}\n{output}", child.status);
     assert!(text.contains("cases"), "nothing ran: {text}");
 }
 
@@ -102,16 +102,16 @@ fn fuzz_targets(
     (keys, session): (&KeyPool, CK_SESSION_HANDLE),
     region: &mut ParameterRegion,
 ) -> Vec<FuzzTarget> {
-    let mut fuzz_targets = Vec::new();
+    let mut subjects = Vec::new();
     for (kind, good) in good {
         for call in calls {
             let (place, size) = (region.write_image(&good, 0).cast(), good.length() as CK_ULONG);
             let with = CK_MECHANISM { mechanism: kind, pParameter: place, ulParameterLen: size };
             let key = keys.accepted_kind(session, call, with);
-            fuzz_targets.push(FuzzTarget { kind, good: good.clone(), call, key });
+            subjects.push(FuzzTarget { kind, good: good.clone(), call, key });
         }
     }
-    fuzz_targets
+    subjects
 }
 
 #[test]

@@ -261,7 +261,7 @@ const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
 
 #[test]
 fn each_role_has_exactly_the_expected_permissions() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     // These switches allow one secret key to have all uses.
     allow(&config, &["wrap_and_decrypt", "foreign_wrapping_keys"]);
     let module = Module::load();
@@ -327,11 +327,11 @@ fn check_unactivated_token(module: &Module, config: &Path) {
     }
     for arguments in LOGIN_COMMANDS.iter().chain(&[&["user", "list"][..], &["verify"], &["audit", "verify"]])
     {
-        let told = command(config, arguments);
-        assert_eq!(told.status.code(), Some(1), "{arguments:?}");
+        let report = command(config, arguments);
+        assert_eq!(report.status.code(), Some(1), "{arguments:?}");
         assert!(
-            String::from_utf8_lossy(&told.stderr).contains("cluster activate"),
-            "{arguments:?}: {told:?}"
+            String::from_utf8_lossy(&report.stderr).contains("cluster activate"),
+            "{arguments:?}: {report:?}"
         );
     }
     assert!(command(config, &["cluster", "info"]).status.success(), "basic information");
@@ -351,13 +351,13 @@ fn check_appliance_user(module: &Module, session: CK_SESSION_HANDLE, config: &Pa
         }
     }
     for arguments in LOGIN_COMMANDS {
-        let told = command(config, &[arguments, &["--user", "appliance"][..]].concat());
-        assert_eq!(told.status.code(), Some(1), "{arguments:?}");
-        assert!(String::from_utf8_lossy(&told.stderr).contains("nobody can log in as it"), "{told:?}");
+        let report = command(config, &[arguments, &["--user", "appliance"][..]].concat());
+        assert_eq!(report.status.code(), Some(1), "{arguments:?}");
+        assert!(String::from_utf8_lossy(&report.stderr).contains("nobody can log in as it"), "{report:?}");
     }
     for arguments in [&["user", "create", "appliance"][..], &["user", "delete", "appliance"]] {
-        let told = command(config, arguments);
-        assert!(String::from_utf8_lossy(&told.stderr).contains("this host's own identity"), "{told:?}");
+        let report = command(config, arguments);
+        assert!(String::from_utf8_lossy(&report.stderr).contains("this host's own identity"), "{report:?}");
     }
     let list = command(config, &["user", "list", "--json"]);
     assert!(String::from_utf8_lossy(&list.stdout).contains(r#""username":"appliance","role":"AU""#));

@@ -15,8 +15,8 @@ fn root() -> PathBuf {
 
 #[test]
 fn c_application_can_fork_wait_and_exit() {
-    let (folder, config) = cheap_config();
-    let program = c_program("processes", folder.path());
+    let (directory, config) = cheap_config();
+    let program = c_program("processes", directory.path());
     let ran =
         Command::new(program).arg(module_path()).env("STRONGROOM_CONFIG", config).output().expect("run");
     let words = String::from_utf8_lossy(&ran.stderr);
@@ -25,8 +25,8 @@ fn c_application_can_fork_wait_and_exit() {
 
 #[test]
 fn headers_compile_as_cplusplus() {
-    let (folder, _) = cheap_config();
-    let source = folder.path().join("header.cc");
+    let (directory, _) = cheap_config();
+    let source = directory.path().join("header.cc");
     let text = "#include \"pkcs11.h\"\n#include \"strongroom.h\"\nstatic_assert(sizeof(CK_FUNCTION_LIST_3_2) == 840, \"3.2\");\nint main() { return 0; }\n";
     std::fs::write(&source, text).expect("source");
     let built = Command::new("c++")
@@ -105,7 +105,7 @@ fn verify_token_file(config: &Path) {
 
 #[test]
 fn two_writers_and_a_reader_share_the_file() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     initialize_token(&module, &config);
     let session = module.user();
@@ -150,7 +150,7 @@ fn role_destroyer() {
 /// Kills writers with SIGKILL at varying moments, then checks that every change they reported is durable and none is
 /// partially applied.
 fn check_durability_after_sigkill(module: &Module) {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     initialize_token(module, &config);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let mut reported: Vec<(bool, String)> = Vec::new();

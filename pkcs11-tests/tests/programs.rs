@@ -69,7 +69,7 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
         let pair =
             call!(module, C_GenerateKeyPair, session, kind, first, 1, null_mut(), 0, &mut other, &mut 0);
         ok("a pair", pair);
-        let (mut sealed, mut room) = ([0u8; 2000], 2000);
+        let (mut sealed, mut capacity) = ([0u8; 2000], 2000);
         let out = sealed.as_mut_ptr();
         let kind = noise(CKM_ML_KEM);
         let kem = call!(
@@ -81,7 +81,7 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
             null_mut(),
             0,
             out,
-            &mut room,
+            &mut capacity,
             &mut other
         );
         ok("encapsulate", kem);
@@ -89,8 +89,8 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
         // An optional parameter counts as absent if its pointer is NULL, whatever its length field says.
         let mut bare =
             CK_MECHANISM { mechanism: CKM_AES_KEY_WRAP, pParameter: null_mut(), ulParameterLen: 99 };
-        room = 2000;
-        ok("wrap", call!(module, C_WrapKey, session, &mut bare, wrapping, key, out, &mut room));
+        capacity = 2000;
+        ok("wrap", call!(module, C_WrapKey, session, &mut bare, wrapping, key, out, &mut capacity));
         bare.mechanism = CKM_EDDSA;
         ok("EdDSA", call!(module, C_SignInit, session, &mut bare, ed.private));
         ok("cancel", call!(module, C_SessionCancel, session, CKF_SIGN));

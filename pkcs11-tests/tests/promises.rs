@@ -65,21 +65,21 @@ fn key_access_matches_the_model_at_a_service() {
 fn violation_of_each_rule_would_be_detected() {
     let (one, two) = (TemplateTokens::new(1), TemplateTokens::new(2));
     let mut broken = Vec::new();
-    let mut play = |rule: Rule, steps: &[Step], house: &mut ModelDriver<_>, tokens: usize| {
+    let mut play = |rule: Rule, steps: &[Step], fixture: &mut ModelDriver<_>, tokens: usize| {
         let models = [&[][..], &[rule]].map(|left_out| Model::new(tokens, TokenRelation::Clones, left_out));
         assert!(search::differ(steps, models), "{rule:?}: the sequence does not show it");
-        if let Err((_, wrong)) = search::play(house, steps, model(tokens)) {
-            println!("\n{rule:?}: {wrong}\n{}", house.script());
+        if let Err((_, wrong)) = search::play(fixture, steps, model(tokens)) {
+            println!("\n{rule:?}: {wrong}\n{}", fixture.script());
             broken.push(rule);
         }
     };
-    let mut house = ModelDriver::new(one.copies(), "role_user");
+    let mut fixture = ModelDriver::new(one.copies(), "role_user");
     for (rule, commands) in Rule::TOKEN_RULES {
         let steps: Vec<_> = commands.iter().map(|command| (0, *command)).collect();
-        play(rule, &steps, &mut house, 1);
+        play(rule, &steps, &mut fixture, 1);
     }
-    let mut house = ModelDriver::new(two.copies(), "role_user");
-    Rule::CLONE_RULES.iter().for_each(|(rule, steps)| play(*rule, steps, &mut house, 2));
+    let mut fixture = ModelDriver::new(two.copies(), "role_user");
+    Rule::CLONE_RULES.iter().for_each(|(rule, steps)| play(*rule, steps, &mut fixture, 2));
     assert!(broken.is_empty(), "{} rules are broken: {broken:?}", broken.len());
 }
 

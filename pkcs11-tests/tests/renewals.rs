@@ -129,8 +129,8 @@ fn another_users_certificate_does_not_finish_a_rotation() {
     issue(&vault, "web.next", 10, "next.crt");
     vault.checked_output(&["certificate", "import", "next.crt", "--user", "bob"]);
     assert_eq!(vault.json(&["key", "rotate", "web"])["waits"], true);
-    let said = vault.checked_output(&["key", "rotate", "web"]);
-    assert!(said.contains("another user") && said.contains("key rotate web --finish"), "{said}");
+    let output = vault.checked_output(&["key", "rotate", "web"]);
+    assert!(output.contains("another user") && output.contains("key rotate web --finish"), "{output}");
     assert_eq!(vault.json(&["key", "rotate", "web", "--finish"])["waits"], false);
 }
 
@@ -172,13 +172,13 @@ fn assert_current_certificate(vault: &CliFixture, tool: &str, file: &str) {
 #[test]
 fn certificate_from_new_issuer_replaces_but_cross_certificate_does_not() {
     let vault = vault_with_ca();
-    let said = run_script(
+    let output = run_script(
         &vault,
         "openssl req -x509 -new -key root.key -subj /CN=R2 -out r2.crt
          issue web one.crt; issue web two.crt +0d r2
          strongroom certificate import one.crt; strongroom certificate import two.crt",
     );
-    assert!(said.contains("VALID FROM") && said.contains("replaces the certificate web"), "{said}");
+    assert!(output.contains("VALID FROM") && output.contains("replaces the certificate web"), "{output}");
     assert_current_certificate(&vault, "strongroom", "two.crt");
     run_script(
         &vault,
@@ -191,12 +191,12 @@ fn certificate_from_new_issuer_replaces_but_cross_certificate_does_not() {
 #[test]
 fn expired_or_future_certificate_does_not_replace_a_valid_one() {
     let vault = vault_with_ca();
-    let said = run_script(
+    let output = run_script(
         &vault,
         "issue web now.crt; issue web future.crt +60d; issue web past.crt -100d
          for one in now future past; do strongroom certificate import $one.crt --label web; done",
     );
-    assert!(said.contains("is not valid before") && said.contains("expired at"), "{said}");
+    assert!(output.contains("is not valid before") && output.contains("expired at"), "{output}");
     assert_eq!(labels(&vault), ["web", "web.expired", "web.upcoming"]);
     assert_current_certificate(&vault, "strongroom", "now.crt");
     // A search by CKA_ID finds the valid one first, although it was issued today.
@@ -217,8 +217,8 @@ fn a_valid_certificate_takes_the_label_from_a_future_one() {
         "issue web now.crt; issue web future.crt +20d; strongroom certificate import future.crt",
     );
     assert_eq!(labels(&vault), ["web"]);
-    let said = run_script(&vault, "strongroom certificate import now.crt");
-    assert!(said.contains("is called web.upcoming now") && !said.contains("another alias"), "{said}");
+    let output = run_script(&vault, "strongroom certificate import now.crt");
+    assert!(output.contains("is called web.upcoming now") && !output.contains("another alias"), "{output}");
     assert_eq!(labels(&vault), ["web", "web.upcoming"]);
     assert_current_certificate(&vault, "strongroom", "now.crt");
     run_script(&vault, "later +21d certificate import future.crt");
@@ -245,15 +245,15 @@ fn a_ca_signs_with_its_valid_certificate() {
     );
     let start =
         vault.json(&["certificate", "show", "30.pem"])["valid_from"].as_str().expect("a time").to_owned();
-    let said = vault.expect_failure(1, &["certificate", "sign", "ca", "w.csr"]);
-    assert!(said.contains(&format!("is not valid before {start}")), "{said}");
+    let output = vault.expect_failure(1, &["certificate", "sign", "ca", "w.csr"]);
+    assert!(output.contains(&format!("is not valid before {start}")), "{output}");
     run_script(
         &vault,
         "strongroom certificate import 0.pem; strongroom certificate sign ca w.csr --out w.pem
          openssl verify -CAfile 0.pem w.pem",
     );
-    let said = run_script(&vault, "later +500d certificate sign ca w.csr || true");
-    assert!(said.contains("expired on"), "{said}");
+    let output = run_script(&vault, "later +500d certificate sign ca w.csr || true");
+    assert!(output.contains("expired on"), "{output}");
 }
 
 #[test]
@@ -269,19 +269,23 @@ fn expired_or_future_certificate_does_not_finish_a_rotation() {
     {
         let _service = Service::start(&vault.path("strongroom.toml"));
         for file in ["past.crt", "future.crt"] {
-            let said =
+            let output =
                 run_script(&vault, &format!("strongroom --config client.toml certificate import {file}"));
-            assert!(said.contains("does not finish the rotation"), "{said}");
+            assert!(output.contains("does not finish the rotation"), "{output}");
         }
     }
-    let said = run_script(&vault, "issue web.next local.crt -150d; strongroom certificate import local.crt");
-    assert!(said.contains("does not finish the rotation") && !said.contains("pending version"), "{said}");
+    let output =
+        run_script(&vault, "issue web.next local.crt -150d; strongroom certificate import local.crt");
+    assert!(
+        output.contains("does not finish the rotation") && !output.contains("pending version"),
+        "{output}"
+    );
     assert_eq!(vault.json(&["key", "info", "web.next"])["state"], "waits");
     assert_current_certificate(&vault, "strongroom", "old.crt");
-    let said = run_script(&vault, "later +61d certificate import future.crt --json");
+    let output = run_script(&vault, "later +61d certificate import future.crt --json");
     let last_day = vault.json(&["key", "info", "web.v1"])["end_date"].as_str().expect("a day").to_owned();
-    assert!(said.contains("finished the rotation") && said.contains(r#""label":"web""#), "{said}");
-    assert!(said.contains(&format!(r#""old":"web.v1","old_until":"{last_day}""#)), "{said}");
+    assert!(output.contains("finished the rotation") && output.contains(r#""label":"web""#), "{output}");
+    assert!(output.contains(&format!(r#""old":"web.v1","old_until":"{last_day}""#)), "{output}");
     assert_current_certificate(&vault, "strongroom", "future.crt");
 }
 
@@ -311,12 +315,12 @@ fn certificates_are_replicated_to_a_clone_with_their_key() {
 #[test]
 fn another_users_certificate_is_not_replicated_or_paired_with_the_new_key() {
     let vault = vault_with_ca();
-    let said = run_script(
+    let output = run_script(
         &vault,
         "issue web 1.crt; strongroom certificate import 1.crt --user bob; clone
          strongroom key rotate web --retire-now; replicate web",
     );
-    assert!(said.contains("Did not copy the certificate web.v1"), "{said}");
+    assert!(output.contains("Did not copy the certificate web.v1"), "{output}");
     run_script(&vault, "far certificate export web.v1 | cmp - 1.crt");
 }
 
@@ -326,11 +330,11 @@ fn doctor_reports_a_certificate_that_does_not_match_its_key() {
     let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
     run_script(&vault, "strongroom key create other; issue other other.crt");
     for (options, shared) in [(format!("--label x --id {id}"), "CKA_ID"), ("--label web".into(), "label")] {
-        let said = run_script(
+        let output = run_script(
             &vault,
             &format!("strongroom certificate import other.crt {options}; strongroom doctor --quick || true"),
         );
-        assert!(said.contains("do not match") && said.contains(&format!("by {shared})")), "{said}");
+        assert!(output.contains("do not match") && output.contains(&format!("by {shared})")), "{output}");
         vault.checked_output(&["certificate", "delete", &labels(&vault)[0]]);
     }
 }
@@ -345,8 +349,8 @@ fn doctor_reports_a_key_version_pending_for_over_a_week() {
          strongroom key rotate data --finish; strongroom key delete data.v1 --yes; strongroom key rotate data",
     );
     let finding = |shift: &str| {
-        let said = run_script(&vault, &format!("later {shift} doctor --quick || true"));
-        said.lines().find(|line| line.contains("pending for more than a week")).map(str::to_owned)
+        let output = run_script(&vault, &format!("later {shift} doctor --quick || true"));
+        output.lines().find(|line| line.contains("pending for more than a week")).map(str::to_owned)
     };
     assert_eq!(finding("+6d"), None);
     let found = finding("+8d").expect("a finding");
@@ -375,20 +379,23 @@ fn secret_key_rotation_is_the_same_locally_and_at_a_service() {
         };
         assert_eq!(states("key list"), ["in use", "waits"]);
         assert_eq!(states("key list --filter attr.label=data.next"), ["waits"]);
-        let said = vault.checked_output(&words("key rotate data --retire-now"));
-        assert!(said.contains("data.v1 has CKA_ID 01."), "{said}");
+        let output = vault.checked_output(&words("key rotate data --retire-now"));
+        assert!(output.contains("data.v1 has CKA_ID 01."), "{output}");
         tool("--decrypt -m AES-ECB --id 01 -i sealed -o opened");
         assert_eq!(vault.read("opened"), vault.read("plain"));
         // With --finish the CKA_ID goes to the new version.
         let id = vault.json(&words("key rotate data"))["old_key_id"].as_str().expect("an id").to_owned();
-        let said = vault.checked_output(&words("key rotate data --finish"));
-        assert!(said.contains(&format!("data has CKA_ID {id}, and data.v3 has CKA_ID {id}2e7633")), "{said}");
+        let output = vault.checked_output(&words("key rotate data --finish"));
+        assert!(
+            output.contains(&format!("data has CKA_ID {id}, and data.v3 has CKA_ID {id}2e7633")),
+            "{output}"
+        );
         assert!(
             vault.checked_output(&words("key delete data.v3 --yes")).contains("Destroyed version 3: data.v3")
         );
-        let said = vault.checked_output(&words("key delete data --yes"));
+        let output = vault.checked_output(&words("key delete data --yes"));
         for version in ["1: data.v1", "2: data.next.v2", "4: data"] {
-            assert!(said.contains(&format!("Destroyed version {version} (")), "{said}");
+            assert!(output.contains(&format!("Destroyed version {version} (")), "{output}");
         }
     }
 }

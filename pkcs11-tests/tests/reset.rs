@@ -13,12 +13,12 @@ use std::sync::Mutex;
 static MODULE_LOCK: Mutex<()> = Mutex::new(());
 
 fn config_with_policy(policy: &str) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().expect("temporary folder");
-    let config = folder.path().join("config.toml");
+    let directory = tempfile::tempdir().expect("temporary folder");
+    let config = directory.path().join("config.toml");
     let text =
         format!("[[slot]]\npath = \"token.db\"\n{policy}\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n");
     std::fs::write(&config, text).expect("configuration");
-    (folder, config)
+    (directory, config)
 }
 
 /// Runs a command as an officer. The password is `pw-` followed by the name, except for `so`.
@@ -74,7 +74,7 @@ fn count_user_keys(module: &Module, session: CK_SESSION_HANDLE) -> usize {
 #[test]
 fn reset_under_destroys_policy_discards_the_users_keys() {
     let _one = MODULE_LOCK.lock();
-    let (_folder, config) = config_with_policy("reset_policy = \"destroys\"");
+    let (_directory, config) = config_with_policy("reset_policy = \"destroys\"");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
@@ -105,7 +105,7 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
 #[test]
 fn replacing_a_temporary_pin_rekeys_the_user() {
     let _one = MODULE_LOCK.lock();
-    let (_folder, config) = config_with_policy("");
+    let (_directory, config) = config_with_policy("");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
@@ -141,7 +141,7 @@ fn replacing_a_temporary_pin_rekeys_the_user() {
 #[test]
 fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     let _one = MODULE_LOCK.lock();
-    let (_folder, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 2");
+    let (_directory, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 2");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");
@@ -200,7 +200,7 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
 #[test]
 fn officers_below_the_quorum_cannot_access_user_keys() {
     let _one = MODULE_LOCK.lock();
-    let (_folder, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 3");
+    let (_directory, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 3");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");

@@ -32,12 +32,12 @@ struct ServerCredentials {
 fn fixture(label: &str) -> &'static RotationFixture {
     static FIXTURE: OnceLock<RotationFixture> = OnceLock::new();
     let fixture = FIXTURE.get_or_init(|| {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
         module.create_token();
         let session = module.user();
-        RotationFixture { module, session, folder, config }
+        RotationFixture { module, session, folder: directory, config }
     });
     fixture.generate_key_pair(label);
     fixture

@@ -218,7 +218,7 @@ fn check_token_reinitialization(module: &Module) {
 
 #[test]
 fn module_life_cycle_follows_the_standard() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     check_initialize_arguments(&module, &config);
     check_uninitialized_token(&module);

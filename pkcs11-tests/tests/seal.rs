@@ -56,8 +56,8 @@ fn role_use() {
 }
 
 /// Runs an installed program. The test fails if it is missing.
-fn run_system_program(program: &str, arguments: &[&str], folder: &Path) {
-    let output = Command::new(program).args(arguments).current_dir(folder).output();
+fn run_system_program(program: &str, arguments: &[&str], directory: &Path) {
+    let output = Command::new(program).args(arguments).current_dir(directory).output();
     let output = output.unwrap_or_else(|e| panic!("{program} (ci/install systemd): {e}"));
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }

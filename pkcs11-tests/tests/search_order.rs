@@ -134,7 +134,7 @@ fn search_order_is_the_same_locally_remotely_and_after_restore() {
         check_order(module, config, &own, "in the process");
         let service = Service::start(config);
         check_order(module, &service.client, &own, "at a socket");
-        let (_folder, restored) = restored_copy(config);
+        let (_directory, restored) = restored_copy(config);
         check_order(module, &restored, &own, "after a restore");
         let host = Host::start(&restored);
         check_order(module, &network::enroll(&[&host], "client", &[]), &own, "over TLS");
@@ -144,8 +144,9 @@ fn search_order_is_the_same_locally_remotely_and_after_restore() {
 
 /// Restores a backup of this token in a new directory, and returns the configuration there.
 fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
-    let (folder, restored) = cheap_config();
-    let [key, backup] = ["recovery.key", "backup"].map(|name| folder.path().join(name).display().to_string());
+    let (directory, restored) = cheap_config();
+    let [key, backup] =
+        ["recovery.key", "backup"].map(|name| directory.path().join(name).display().to_string());
     let generated =
         network::run_for_json(config, &["backup", "recovery-key", "generate", "--out", &key]).to_string();
     let public = generated.split('"').find(|word| word.starts_with("strongroom-recovery-"));
@@ -154,7 +155,7 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
         &["backup", "create", "--recipient", public.expect("a recipient"), "--out", &backup],
     );
     network::run_for_json(&restored, &["backup", "restore", &backup, "--recovery-key", &key]);
-    (folder, restored)
+    (directory, restored)
 }
 
 /// On another host of a cluster, or in a token from an earlier release, the file holds the records in a different

@@ -136,10 +136,10 @@ fn role_client() {
 
 /// Creates a token with the known key in a temporary directory, and starts a service for it.
 fn start_service() -> (TempDir, PathBuf, Service) {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     create_token_with_known_key(&config);
     let service = Service::start(&config);
-    (folder, config, service)
+    (directory, config, service)
 }
 
 /// Starts a client process and logs it in to the service.
@@ -170,7 +170,7 @@ fn count_in_process_memory(process: u32, wanted: &[u8]) -> usize {
 /// Threat model, "A service": the memory of a program that uses the service
 #[test]
 fn key_value_never_enters_the_clients_memory() {
-    let (_folder, _config, service) = start_service();
+    let (_directory, _config, service) = start_service();
     let mut client = client(&service);
     assert_eq!(client.request("mac it"), "0");
     let known = service.client.as_os_str().as_encoded_bytes();
@@ -186,7 +186,7 @@ fn key_value_never_enters_the_clients_memory() {
 /// Clients wait 30 seconds for their service, so this test takes that long.
 #[test]
 fn calls_fail_after_a_timeout_when_the_service_stays_down() {
-    let (_folder, config, service) = start_service();
+    let (_directory, config, service) = start_service();
     let (client_config, mut client) = (service.client.clone(), client(&service));
     // The client handles the next `C_SignInit` from its cache, so it is `C_Sign` that fails, and it must end the
     // operation.
@@ -214,7 +214,7 @@ fn calls_fail_after_a_timeout_when_the_service_stays_down() {
 
 #[test]
 fn cli_reports_the_address_of_the_service() {
-    let (_folder, config, service) = start_service();
+    let (_directory, config, service) = start_service();
     let ask = |words: &[&str]| {
         let output = Command::new(command()).arg("--config").arg(&service.client).args(words).output();
         let output = output.expect("the command");
@@ -226,8 +226,8 @@ fn cli_reports_the_address_of_the_service() {
         (&["doctor"], "answers at"),
         (&["status"], "The token of slot 0 is at the service"),
     ] {
-        let said = ask(words);
-        assert!(said.contains(expected) && said.contains(&place), "{words:?}: {said}");
+        let text = ask(words);
+        assert!(text.contains(expected) && text.contains(&place), "{words:?}: {text}");
     }
     let client = std::fs::read_to_string(&service.client).expect("a file");
     std::fs::write(&service.client, client + "service_slot = 7\n").expect("a file");
@@ -238,7 +238,7 @@ fn cli_reports_the_address_of_the_service() {
 
 #[test]
 fn oversized_request_is_rejected_without_affecting_other_calls() {
-    let (_folder, _config, service) = start_service();
+    let (_directory, _config, service) = start_service();
     let (mut client, mut other) = (client(&service), client(&service));
     let small = ["digest 1", "random 1", "mac it"];
     let all_work = |client: &mut Role| small.iter().all(|words| client.request(words) == "0");
@@ -266,7 +266,7 @@ fn oversized_request_is_rejected_without_affecting_other_calls() {
 /// Clients time out after 30 seconds without a response, so this test takes that long.
 #[test]
 fn calls_to_a_hung_service_time_out() {
-    let (_folder, _config, service) = start_service();
+    let (_directory, _config, service) = start_service();
     let mut client = client(&service);
     service.freeze();
     assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
@@ -277,7 +277,7 @@ fn calls_to_a_hung_service_time_out() {
 
 #[test]
 fn killing_a_client_mid_call_does_not_affect_other_clients() {
-    let (_folder, _config, service) = start_service();
+    let (_directory, _config, service) = start_service();
     let mut client = client(&service);
     for round in 0..10 {
         let mut victim = Role::start(&service.client, "role_client");
@@ -291,7 +291,7 @@ fn killing_a_client_mid_call_does_not_affect_other_clients() {
 
 #[test]
 fn killing_and_restarting_the_service_is_transparent_to_clients() {
-    let (_folder, config, mut service) = start_service();
+    let (_directory, config, mut service) = start_service();
     let mut client = client(&service);
     client.send("storm 3000");
     for round in 0..10 {
@@ -305,7 +305,7 @@ fn killing_and_restarting_the_service_is_transparent_to_clients() {
 
 #[test]
 fn malformed_request_closes_only_its_own_connection() {
-    let (_folder, config, service) = start_service();
+    let (_directory, config, service) = start_service();
     let mut client = client(&service);
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let huge = [&greeting[..], &u32::MAX.to_le_bytes()].concat();

@@ -54,10 +54,10 @@ fn probe_slot(module: &Module, config: &Path) -> (bool, CK_RV) {
 /// Threat model, "A service": the socket's folder, to write
 #[test]
 fn only_the_configured_service_account_is_trusted() {
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777))
+    let directory = tempfile::tempdir().expect("a folder");
+    std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777))
         .expect("a mode");
-    let [socket, config, log] = ["socket", "config.toml", "log"].map(|name| folder.path().join(name));
+    let [socket, config, log] = ["socket", "config.toml", "log"].map(|name| directory.path().join(name));
     let ((number, name), module) = (account(), Module::load());
     let message_count = start_service_as(&socket, number);
     let configure = |account: &str| {
@@ -73,10 +73,10 @@ fn only_the_configured_service_account_is_trusted() {
         let why = format!("account {number} listens there, and service_account is {other:?}");
         assert!(std::fs::read_to_string(&log).expect("a log").contains(&why), "{other}");
         for words in [&["doctor"][..], &["key", "list"]] {
-            let said =
+            let output =
                 Command::new(command()).arg("--config").arg(&config).args(words).output().expect("command");
-            let said = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).replace('\n', " ");
-            assert!(said.contains("is not trusted") && said.contains(&why), "{words:?}: {said}");
+            let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).replace('\n', " ");
+            assert!(output.contains("is not trusted") && output.contains(&why), "{words:?}: {output}");
         }
     }
     assert_eq!(message_count.load(Ordering::Relaxed), 0, "it heard something");

@@ -161,10 +161,10 @@ fn normalized_output(ran: &Output) -> String {
         r"check value +[0-9a-f]{6}",
         r"\b20[0-9]{2}-[0-9]{2}-[0-9]{2}T[0-9:.]+Z",
     ];
-    let said =
+    let output =
         [&ran.stdout[..], b"\n", &ran.stderr, format!("\n? {:?}", ran.status.code()).as_bytes()].concat();
-    random.iter().fold(String::from_utf8_lossy(&said).into_owned(), |said, pattern| {
-        Regex::new(pattern).expect("pattern").replace_all(&said, "#").into_owned()
+    random.iter().fold(String::from_utf8_lossy(&output).into_owned(), |output, pattern| {
+        Regex::new(pattern).expect("pattern").replace_all(&output, "#").into_owned()
     })
 }
 
@@ -226,8 +226,8 @@ fn login_persists_in_interactive_mode() {
         .expect("strongroom");
     child.stdin.take().expect("input").write_all(lines.as_bytes()).expect("input");
     let ran = child.wait_with_output().expect("strongroom");
-    let said = String::from_utf8(ran.stdout).expect("text");
-    let first = said.find("hers (private) and hers (public) are made.").expect("alice's key");
+    let output = String::from_utf8(ran.stdout).expect("text");
+    let first = output.find("hers (private) and hers (public) are made.").expect("alice's key");
     let place = format!(
         "The token of slot 0 is at the service {}.",
         socket(&vault.path("strongroom.toml")).display()
@@ -241,9 +241,9 @@ fn login_persists_in_interactive_mode() {
         ("private  alice", 0),
         ("public   alice", 0),
     ] {
-        assert_eq!(said.matches(line).count(), times, "{line}: {said}");
+        assert_eq!(output.matches(line).count(), times, "{line}: {output}");
     }
-    assert!(said[first..].contains("hers"), "bob sees the public key: {said}");
+    assert!(output[first..].contains("hers"), "bob sees the public key: {output}");
     drop(service);
 }
 
@@ -251,10 +251,10 @@ fn login_persists_in_interactive_mode() {
 fn service_errors_are_explained() {
     let vault = CliFixture::new();
     let service = Service::start(&vault.path("strongroom.toml"));
-    let said =
+    let output =
         |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
-    assert!(said(&["key", "replicate", "x", "--to-slot", "1"]).contains("is at the service"));
-    assert!(said(&["user", "list"]).contains("run this command as the service's account"));
+    assert!(output(&["key", "replicate", "x", "--to-slot", "1"]).contains("is at the service"));
+    assert!(output(&["user", "list"]).contains("run this command as the service's account"));
     let wrong = remote_command(&vault, &["key", "list"])
         .env("STRONGROOM_PASSWORD", "wrong-one")
         .output()
@@ -265,7 +265,7 @@ fn service_errors_are_explained() {
         normalized_output(&wrong)
     );
     drop(service);
-    assert!(said(&["key", "list"]).contains("There is no service at"));
+    assert!(output(&["key", "list"]).contains("There is no service at"));
     // An older service responds with the newest version of p11-kit's protocol.
     let place = socket(&vault.path("strongroom.toml"));
     std::fs::remove_file(&place).expect("the old socket");
@@ -274,7 +274,7 @@ fn service_errors_are_explained() {
         let (mut client, _) = older.accept().expect("a client");
         client.read_exact(&mut [0]).and_then(|()| client.write_all(&[2])).expect("a byte each");
     });
-    assert!(said(&["key", "list"]).contains("is older than this command"));
+    assert!(output(&["key", "list"]).contains("is older than this command"));
     answer.join().expect("the older service");
 }
 
@@ -289,13 +289,13 @@ fn restricted_client_cannot_discover_other_users() {
     let config = String::from_utf8(vault.read("strongroom.toml")).expect("text");
     vault.write("strongroom.toml", config + &client);
     let _service = Service::start(&vault.path("strongroom.toml"));
-    let said =
+    let output =
         |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
     let without_name = |text: String, name: &str| text.replace(name, "NAME");
-    let bob = without_name(said(&["key", "list", "--user", "bob"]), "bob");
-    assert_eq!(bob, without_name(said(&["key", "list", "--user", "nobody"]), "nobody"));
+    let bob = without_name(output(&["key", "list", "--user", "bob"]), "bob");
+    assert_eq!(bob, without_name(output(&["key", "list", "--user", "nobody"]), "nobody"));
     assert!(bob.contains("There is no user NAME."), "{bob}");
-    let hers = said(&["key", "list"]);
+    let hers = output(&["key", "list"]);
     assert!(
         hers.contains("public") && !hers.contains("private"),
         "alice acts, and sees no key of bob's: {hers}"
@@ -377,9 +377,13 @@ fn rotation_ignores_other_users_key_stores_even_on_an_older_service() {
                 }
                 remote_command(&vault, &["key", "rotate", &key, "--json"]).output().expect("strongroom")
             });
-            let said = normalized_output(&ran);
-            assert!(said.contains(&format!("\"waits\":{waits}")), "{key}: {said}");
-            assert_eq!(said.contains("is older than this command"), name == "older", "it was asked: {said}");
+            let output = normalized_output(&ran);
+            assert!(output.contains(&format!("\"waits\":{waits}")), "{key}: {output}");
+            assert_eq!(
+                output.contains("is older than this command"),
+                name == "older",
+                "it was asked: {output}"
+            );
         }
     }
 }

@@ -48,7 +48,7 @@ fn serve_command(config: &Path, words: &[&str]) -> Command {
 
 #[test]
 fn metrics_count_calls_and_connections_per_client() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
     let address = port.to_string();
     let mut text = std::fs::read_to_string(&config).expect("the configuration");

@@ -45,7 +45,7 @@ struct Deployment {
 impl Deployment {
     /// Creates a token and starts its hosts. `settings` are added to the configuration's `[service]` table.
     fn new(hosts: usize, settings: &str) -> Deployment {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         std::fs::write(&config, format!("{}[service]\n{settings}", read(&config))).expect("a configuration");
         run_for_json(&config, &["cluster", "activate"]);
         pkcs11_tests::create_crypto_user(&config, "user", pkcs11_tests::PIN);
@@ -55,10 +55,15 @@ impl Deployment {
             host.restart(&[]);
             host
         };
-        let resolver = steps::build_preload_library(folder.path(), "resolver");
-        let environment = [("LD_PRELOAD", &*resolver), ("TEST_NAMES", folder.path())]
+        let resolver = steps::build_preload_library(directory.path(), "resolver");
+        let environment = [("LD_PRELOAD", &*resolver), ("TEST_NAMES", directory.path())]
             .map(|(name, path)| (name.to_owned(), path.display().to_string()));
-        Deployment { hosts: (0..hosts).map(start).collect(), config, environment: environment.into(), folder }
+        Deployment {
+            hosts: (0..hosts).map(start).collect(),
+            config,
+            environment: environment.into(),
+            folder: directory,
+        }
     }
 
     /// Enrols a client that knows its hosts by these names or IP addresses. Returns its configuration.
@@ -428,8 +433,8 @@ fn client_disconnect_is_not_logged_as_a_warning() {
             let _ = self.0.kill().and_then(|()| self.0.wait());
         }
     }
-    let (folder, config) = cheap_config();
-    let (log, socket) = (folder.path().join("log"), socket(&config));
+    let (directory, config) = cheap_config();
+    let (log, socket) = (directory.path().join("log"), socket(&config));
     let mut serve = std::process::Command::new(command());
     serve.arg("--config").arg(&config).args(["serve", "--socket"]).arg(&socket);
     let _service =

@@ -14,11 +14,11 @@ fn prepend(config: &Path, options: &str) {
 
 #[test]
 fn client_logs_denial_reasons_that_it_may_know() {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     run_for_json(&config, &["cluster", "activate"]);
     create_crypto_user(&config, "user", PIN);
     create_crypto_user(&config, "other", b"of-the-other");
-    let file = |name: &str| folder.path().join(name);
+    let file = |name: &str| directory.path().join(name);
     let read = |name: &str| std::fs::read_to_string(file(name)).expect("a file");
     prepend(&config, &format!("log = {:?}\n", file("host.log")));
     let host = Host::start(&config);

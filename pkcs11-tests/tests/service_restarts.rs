@@ -41,8 +41,8 @@ fn key(label: &[u8], is_stored: bool) -> Vec<Attribute> {
 
 /// Loads a separate copy of the module, to simulate another application, and initialises it with the configuration
 /// `client`.
-fn load_module_copy(folder: &Path, client: &Path) -> Module {
-    let copy = folder.join("library.so");
+fn load_module_copy(directory: &Path, client: &Path) -> Module {
+    let copy = directory.join("library.so");
     std::fs::copy(module_path(), &copy).expect("a copy of the library");
     let module = Module::load_from(&copy);
     module.initialize(client).expect("C_Initialize");
@@ -53,13 +53,13 @@ impl ClientFixture {
     /// Starts a service, logs in and creates a token key. `reach` returns the client configuration to use, which may
     /// point to a proxy.
     fn new(reach: impl FnOnce(&Service, &Path) -> PathBuf) -> ClientFixture {
-        let (folder, config) = cheap_config();
+        let (directory, config) = cheap_config();
         let service = Service::start(&config);
-        let module = load_module_copy(folder.path(), &reach(&service, folder.path()));
+        let module = load_module_copy(directory.path(), &reach(&service, directory.path()));
         module.create_token();
         let session = module.user();
         let key = module.create(session, &key(b"known", true)).expect("C_CreateObject");
-        ClientFixture { module, config, service: Some(service), session, key, folder }
+        ClientFixture { module, config, service: Some(service), session, key, folder: directory }
     }
 
     /// Kills the service, and starts another one.
@@ -255,10 +255,10 @@ fn pass(mut program: &UnixStream, mut service: &UnixStream, next: &Mutex<Option<
 #[test]
 fn lost_response_does_not_execute_a_request_twice() {
     let mut loss = None;
-    let program = ClientFixture::new(|service, folder| {
-        let place = folder.join("between");
+    let program = ClientFixture::new(|service, directory| {
+        let place = directory.join("between");
         loss = Some(ResponseDroppingProxy::start(service.client.with_file_name("socket"), &place));
-        let client = folder.join("program.toml");
+        let client = directory.join("program.toml");
         std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()))
             .expect("a file");
         client
@@ -316,8 +316,8 @@ fn lost_response_does_not_execute_a_request_twice() {
 /// The second C_GenerateKey is sent with the first one's idempotency key, as no real library would.
 #[test]
 fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
-    let program = ClientFixture::new(|service, folder| {
-        let (place, socket) = (folder.join("between"), service.client.with_file_name("socket"));
+    let program = ClientFixture::new(|service, directory| {
+        let (place, socket) = (directory.join("between"), service.client.with_file_name("socket"));
         let listener = UnixListener::bind(&place).expect("a socket");
         std::thread::spawn(move || {
             let (mut program, mut first) = (&listener.accept().expect("a connection").0, None);
@@ -335,7 +335,7 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
                 let _ = send(program, &receive(service).expect("an answer"));
             }
         });
-        let client = folder.join("program.toml");
+        let client = directory.join("program.toml");
         std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()))
             .expect("a file");
         client
@@ -382,7 +382,7 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
 /// Signs as OpenSSL's engine does, which queries the session before each signature.
 #[test]
 fn signature_takes_one_round_trip() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let service = Service::start(&config);
     let place = config.with_file_name("counted");
     let asked = Arc::new(Mutex::new(Vec::new()));
@@ -490,7 +490,7 @@ fn hung_service_does_not_block_fork() {
 #[test]
 fn forked_child_can_switch_to_a_local_token() {
     let program = ClientFixture::new(direct_connection);
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let child = ForkedChild::start(|| {
         program.module.initialize(&config).expect("C_Initialize");
         program.module.create_token();
@@ -527,8 +527,8 @@ fn officer_can_force_a_logout() {
 #[test]
 fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
     let mut program = ClientFixture::new(direct_connection);
-    let (session, folder) = (program.session, program.folder.path().join("token.logins"));
-    let kept = || std::fs::read_dir(&folder).map_or(0, Iterator::count);
+    let (session, directory) = (program.session, program.folder.path().join("token.logins"));
+    let kept = || std::fs::read_dir(&directory).map_or(0, Iterator::count);
     assert_eq!(kept(), 1);
     // Another token behind the same socket.
     let place = program.folder.path().to_owned();

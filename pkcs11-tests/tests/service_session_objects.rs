@@ -15,10 +15,10 @@ use std::sync::{Arc, Mutex};
 const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
 fn new_token() -> (tempfile::TempDir, PathBuf) {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     run_for_json(&config, &["cluster", "activate"]);
     create_crypto_user(&config, "user", PIN);
-    (folder, config)
+    (directory, config)
 }
 
 fn known_key(
@@ -112,7 +112,7 @@ impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
 /// Threat model, "A service": a sealed session key, from a program's memory
 #[test]
 fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
-    let (_folder, config) = new_token();
+    let (_directory, config) = new_token();
     create_crypto_user(&config, "other", b"of-the-other");
     let _service = Service::start(&config);
     let created = Arc::new(Mutex::new(Vec::new()));
@@ -156,7 +156,7 @@ fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
 
 #[test]
 fn a_restored_copy_of_a_token_key_follows_its_original() {
-    let (_folder, config) = new_token();
+    let (_directory, config) = new_token();
     let mut host = Host::start(&config);
     let module = load_client_module(&enroll(&[&host], "web1", &[]));
     let session = module.user();
@@ -175,7 +175,7 @@ fn a_restored_copy_of_a_token_key_follows_its_original() {
 
 #[test]
 fn session_keys_survive_a_pin_change_but_not_client_revocation() {
-    let (_folder, config) = new_token();
+    let (_directory, config) = new_token();
     let mut hosts = [Host::start(&config), Host::start(&config)];
     let client = enroll(&hosts.each_ref(), "web1", &[]);
     let module = load_client_module(&client);
@@ -201,7 +201,7 @@ fn session_keys_survive_a_pin_change_but_not_client_revocation() {
 /// A service of an earlier release sends no trailer. The client infers the state of operations, and repeats C_CreateObject.
 #[test]
 fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
-    let (_folder, config) = new_token();
+    let (_directory, config) = new_token();
     let _service = Service::start(&config);
     let module = module_behind_proxy(&config, |_, response| {
         let (code, output) = decode_response(&response);
@@ -223,7 +223,7 @@ fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
 
 #[test]
 fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
-    let (_folder, config) = new_token();
+    let (_directory, config) = new_token();
     let text = std::fs::read_to_string(&config).expect("a configuration");
     std::fs::write(&config, text + "[service]\nrequest_mib = 1\n").expect("a configuration");
     let service = Service::start(&config);
@@ -244,7 +244,7 @@ fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
 
 #[test]
 fn a_service_that_denies_every_login_check_does_not_crash_the_program() {
-    let (_folder, config) = new_token();
+    let (_directory, config) = new_token();
     let _service = Service::start(&config);
     let module = module_behind_proxy(&config, |request, response| match &*Call::read(request).name {
         "C_GenerateRandom" | "C_GetSessionInfo" => native::encode_response(CKR_USER_NOT_LOGGED_IN, &[]),

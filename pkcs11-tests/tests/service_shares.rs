@@ -24,8 +24,8 @@ const MIB: usize = 1 << 20;
 /// Creates a token with one user key, and a service configuration with these options that admits root and both test
 /// accounts.
 fn prepare_token(options: &str) -> (TempDir, PathBuf) {
-    let (folder, config) = cheap_config();
-    std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o711)).expect("mode");
+    let (directory, config) = cheap_config();
+    std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o711)).expect("mode");
     let mut owner = Role::start(&config, "role_client");
     assert_eq!(owner.request("make token"), "0");
     owner.finish();
@@ -34,13 +34,13 @@ fn prepare_token(options: &str) -> (TempDir, PathBuf) {
     for account in [0, GREEDY_UID, MODEST_UID] {
         writeln!(file, "[[service.client]]\naccount = \"{account}\"").expect("options");
     }
-    (folder, config)
+    (directory, config)
 }
 
 fn start_service(options: &str) -> (TempDir, PathBuf, Service) {
-    let (folder, config) = prepare_token(options);
+    let (directory, config) = prepare_token(options);
     let service = Service::start(&config);
-    (folder, config, service)
+    (directory, config, service)
 }
 
 fn data(length: usize, content: &[u8]) -> [Attribute; 3] {
@@ -175,7 +175,7 @@ fn client(service: &Service, account: u32) -> Role {
 #[test]
 #[ignore = "needs root"]
 fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
-    let (_folder, config, service) = start_service("memory_mib = 256");
+    let (_directory, config, service) = start_service("memory_mib = 256");
     let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
     for length in [4 * MIB, 20_000] {
         let made = greedy.request_number(&format!("fill {length}")) as usize;
@@ -193,7 +193,7 @@ fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
 #[test]
 #[ignore = "needs root"]
 fn as_root_connections_are_reserved_for_root() {
-    let (_folder, config, service) = start_service("connections = 8");
+    let (_directory, config, service) = start_service("connections = 8");
     let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
     let place = socket(&config).display().to_string();
     assert_eq!(greedy.request(&format!("connect {place}*10")), "0");
@@ -207,16 +207,16 @@ fn as_root_connections_are_reserved_for_root() {
 #[test]
 #[ignore = "needs root"]
 fn as_root_other_accounts_cannot_create_or_reset_a_token() {
-    let (folder, config, service) = start_service("");
+    let (directory, config, service) = start_service("");
     let mut stranger = client(&service, MODEST_UID);
     assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
     assert_eq!(stranger.request("mac it"), "0");
     drop(service);
-    std::fs::remove_file(folder.path().join("token.db")).expect("the token's end");
+    std::fs::remove_file(directory.path().join("token.db")).expect("the token's end");
     let service = Service::start(&config);
     let mut stranger = client(&service, MODEST_UID);
     assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
-    assert!(!folder.path().join("token.db").exists());
+    assert!(!directory.path().join("token.db").exists());
     assert_eq!(client(&service, 0).request("reset it"), "0", "root could do it anyway");
 }
 
@@ -235,7 +235,7 @@ fn count_clients(config: &Path) -> usize {
 #[test]
 #[ignore = "needs root"]
 fn as_root_containerized_service_identifies_outside_accounts() {
-    let (_folder, config) = prepare_token("");
+    let (_directory, config) = prepare_token("");
     let service = Service::start_in_pid_namespace(&config);
     let mut modest = client(&service, MODEST_UID);
     assert_eq!(modest.request("mac it"), "0");
@@ -250,7 +250,7 @@ fn as_root_containerized_service_identifies_outside_accounts() {
 
 #[test]
 fn expensive_computation_is_limited_or_cancelled_on_disconnect() {
-    let (_folder, config, service) = start_service("");
+    let (_directory, config, service) = start_service("");
     let mut client = Role::start(&service.client, "role_client");
     assert_eq!(
         (client.request("derive 1000"), client.request_number("derive 4000000000")),

@@ -63,14 +63,14 @@ fn mechanism_flags(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
 /// Threat model, "A service": the service's memory
 #[test]
 fn compromised_service_can_write_only_to_output_buffers() {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     let _service = Service::start(&config);
     let mut pass = forward_to(socket(&config));
     let (victim, mut seen) = (Arc::new(Victim::new()), BTreeSet::new());
     let repeating = Arc::clone(&victim);
     let found = Arc::new(Mutex::new((BTreeSet::new(), Vec::new())));
     let noted = Arc::clone(&found);
-    let place = folder.path().join("stand-in");
+    let place = directory.path().join("stand-in");
     start_mock_service(&place, move |message| {
         if message.len() == GREETING_LENGTH && message[0] == 0x81 {
             return pass(message);
@@ -90,7 +90,7 @@ fn compromised_service_can_write_only_to_output_buffers() {
     });
     std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display())).expect("a slot");
 
-    let life = CallRecorder::new((folder, config));
+    let life = CallRecorder::new((directory, config));
     life.begin();
     work::call_object_functions(&life);
     let keys = work::call_key_functions(&life);

@@ -49,13 +49,13 @@ fn conversations() -> Vec<(PathBuf, Vec<Exchange>)> {
 }
 
 /// Starts a mock service. Returns the path of a client configuration for it; the client's log is in the same directory.
-fn stand_in(folder: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) -> PathBuf {
-    let place = folder.join("stand-in");
+fn stand_in(directory: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) -> PathBuf {
+    let place = directory.join("stand-in");
     native::start_mock_service(&place, answer);
-    let config = folder.join("program.toml");
+    let config = directory.join("program.toml");
     let text = format!(
         "log = \"{}\"\n[[slot]]\nservice = \"unix:{}\"\n",
-        folder.join("log").display(),
+        directory.join("log").display(),
         place.display()
     );
     std::fs::write(&config, text).expect("configuration");
@@ -67,11 +67,11 @@ fn record_conversation() {
     if std::env::var_os("SNAPSHOTS").is_none_or(|word| word != "overwrite") {
         return;
     }
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     let _service = Service::start(&config);
     let (mut pass, pairs) = (native::forward_to(socket(&config)), Arc::new(Mutex::new(Vec::new())));
     let noted = Arc::clone(&pairs);
-    let config = stand_in(folder.path(), move |message| {
+    let config = stand_in(directory.path(), move |message| {
         let answer = pass(message);
         noted.lock().expect("pairs").push((message.to_vec(), answer.clone()));
         answer
@@ -93,7 +93,7 @@ fn service_is_compatible_with_older_libraries() {
 
 /// Replays an older library's recorded requests against the current service, and compares the responses.
 fn replay_conversation(pairs: &[Exchange]) {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let _service = Service::start(&config);
     let mut stream = UnixStream::connect(socket(&config)).expect("the service");
     stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a limit");
@@ -111,11 +111,11 @@ fn replay_conversation(pairs: &[Exchange]) {
 /// such a service responds as the current one does.
 #[test]
 fn library_works_with_a_service_that_lacks_newer_requests() {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     let _service = Service::start(&config);
     let (mut pass, unknown) = (native::forward_to(socket(&config)), Arc::new(Mutex::new(0)));
     let counted = Arc::clone(&unknown);
-    let config = stand_in(folder.path(), move |message| {
+    let config = stand_in(directory.path(), move |message| {
         if message.len() != native::GREETING_LENGTH && !Call::read(message).name.starts_with("C_") {
             *counted.lock().expect("a number") += 1;
             return native::encode_response(CKR_FUNCTION_NOT_SUPPORTED, &[]);
@@ -134,20 +134,20 @@ fn library_logs_why_a_service_is_incompatible() {
         (2, "it is not a Strongroom service"),
         (0, "it is not a Strongroom service"),
     ] {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         // The mock sends only its version, and keeps the connection open.
-        let config = stand_in(folder.path(), move |_| vec![version]);
+        let config = stand_in(directory.path(), move |_| vec![version]);
         let mut program = Role::start(&config, "role_program");
         assert_eq!(program.request_number("open it"), CKR_TOKEN_NOT_PRESENT, "{version:#x}");
         program.finish();
-        let log = std::fs::read_to_string(folder.path().join("log")).expect("a log");
+        let log = std::fs::read_to_string(directory.path().join("log")).expect("a log");
         assert!(log.contains(why), "{version:#x}: {log}");
     }
 }
 
 #[test]
 fn service_negotiates_the_older_protocol_version() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let _service = Service::start(&config);
     let connect = |version: u8| {
         let mut stream = UnixStream::connect(socket(&config)).expect("the service");

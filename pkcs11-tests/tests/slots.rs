@@ -10,15 +10,15 @@ use std::ptr::null_mut;
 
 const SLOTS: [CK_SLOT_ID; 2] = [3, 70_000];
 
-fn config(folder: &Path) -> PathBuf {
+fn config(directory: &Path) -> PathBuf {
     let mut text = String::from("log = \"LOG\"\nlog_level = \"trace\"\n");
-    text = text.replace("LOG", folder.join("log").to_str().expect("path"));
+    text = text.replace("LOG", directory.join("log").to_str().expect("path"));
     for slot in [70_000, 3] {
         text += &format!(
             "[[slot]]\nid = {slot}\npath = \"{slot}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n"
         );
     }
-    let path = folder.join("config.toml");
+    let path = directory.join("config.toml");
     std::fs::write(&path, text).expect("configuration");
     path
 }
@@ -155,8 +155,8 @@ fn check_user_isolation(module: &Module, config: &Path) {
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"open")]).expect("find").len(), 1, "public");
 }
 
-fn check_log_has_no_secrets(folder: &Path) {
-    let log = std::fs::read_to_string(folder.join("log")).expect("log");
+fn check_log_has_no_secrets(directory: &Path) {
+    let log = std::fs::read_to_string(directory.join("log")).expect("log");
     assert!(log.contains("C_LoginUser: CKR_PIN_INCORRECT"), "calls and their codes:\n{log}");
     assert!(log.contains("C_OpenSession: CKR_SLOT_ID_INVALID"));
     for secret in [PIN, SO_PIN, b"annas-pass"] {
@@ -167,17 +167,17 @@ fn check_log_has_no_secrets(folder: &Path) {
 
 #[test]
 fn tokens_and_users_are_isolated() {
-    let folder = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary folder");
     let module = Module::load();
     // An unusable configuration is refused, and a good one is accepted after it.
-    let broken = folder.path().join("broken.toml");
+    let broken = directory.path().join("broken.toml");
     std::fs::write(&broken, "[[slot]]\nid = \"zero\"\n").expect("configuration");
     assert_eq!(module.initialize(&broken), Err(CKR_ARGUMENTS_BAD));
-    let config = config(folder.path());
+    let config = config(directory.path());
     module.initialize(&config).expect("C_Initialize");
     check_slot_ids(&module);
     check_token_isolation(&module);
     check_user_isolation(&module, &config);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    check_log_has_no_secrets(folder.path());
+    check_log_has_no_secrets(directory.path());
 }

@@ -143,7 +143,7 @@ fn labels(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
 fn killed_processes_cause_no_data_loss_or_lockout() {
     let seed = env_setting("SOAK_SEED", 1);
     println!("SOAK_SEED={seed}");
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();

@@ -40,9 +40,9 @@ impl Migration {
 
     /// Runs a tool on the SoftHSM2 token.
     fn run_on_source(&self, tool: &str, words: &[&str]) -> String {
-        let (code, said) = self.run_with_softhsm2(Command::new(tool).args(words));
-        assert_eq!(code, Some(0), "{tool} {words:?}: {said}");
-        said
+        let (code, output) = self.run_with_softhsm2(Command::new(tool).args(words));
+        assert_eq!(code, Some(0), "{tool} {words:?}: {output}");
+        output
     }
 
     fn pkcs11_tool(&self, words: &str) -> String {
@@ -62,8 +62,8 @@ impl Migration {
 }
 
 /// Parses the import's JSON output into sorted rows: the source object, the outcome, the label and the `CKA_ID`.
-fn rows(said: &str) -> Vec<[String; 4]> {
-    let answer: Json = serde_json::from_str(said).expect("JSON");
+fn rows(output: &str) -> Vec<[String; 4]> {
+    let answer: Json = serde_json::from_str(output).expect("JSON");
     let data = if answer["error_code"] == 0 { &answer["data"] } else { &answer["shown"] };
     let rows = data["objects"].as_array().expect("objects").iter();
     let mut rows: Vec<_> = rows
@@ -100,13 +100,13 @@ fn keys_and_certificates_are_imported() {
     new.pkcs11_tool("--keygen --key-type GENERIC:20 --label mac --id a5 --extractable --sensitive");
     let before = new.pkcs11_tool("--list-objects");
 
-    let (code, said) = new.import(&["--json", "--dry-run"]);
-    assert_eq!(code, Some(0), "{said}");
-    let planned = rows(&said);
+    let (code, output) = new.import(&["--json", "--dry-run"]);
+    assert_eq!(code, Some(0), "{output}");
+    let planned = rows(&output);
     assert!(vault.keys().is_empty() && vault.audit_events("create").is_empty());
 
-    let (code, said) = new.import(&["--json"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = new.import(&["--json"]);
+    assert_eq!(code, Some(0), "{output}");
     let expected = [
         ["certificate web", "imported", "web", "a1"],
         ["private key code", "imported", "code", "a2"],
@@ -115,7 +115,7 @@ fn keys_and_certificates_are_imported() {
         ["secret key mac", "imported", "mac", "a5"],
         ["secret key plain", "imported", "plain", "a4"],
     ];
-    assert_eq!(rows(&said), expected);
+    assert_eq!(rows(&output), expected);
     assert_eq!(planned, expected.map(|[object, _, label, id]| [object, "would be imported", label, id]));
     vault.assert_signature_verifies("web", "sha256-rsa-pkcs", "web.pub");
     vault.assert_signature_verifies("code", "ecdsa-sha256", "code.pub");
@@ -133,9 +133,9 @@ fn keys_and_certificates_are_imported() {
 
     let (keys, events) = (vault.keys(), vault.audit_events("create").len());
     for words in [&["--json"][..], &["--json", "--skip-existing"], &["--json", "--dry-run"]] {
-        let (code, said) = new.import(words);
-        assert_eq!(code, Some(0), "{said}");
-        assert!(rows(&said).iter().all(|[_, outcome, ..]| outcome == "there already"), "{said}");
+        let (code, output) = new.import(words);
+        assert_eq!(code, Some(0), "{output}");
+        assert!(rows(&output).iter().all(|[_, outcome, ..]| outcome == "there already"), "{output}");
     }
     assert_eq!((vault.keys(), vault.audit_events("create").len()), (keys, events));
     assert_eq!(new.pkcs11_tool("--list-objects").len(), before.len(), "the old token is as it was");
@@ -145,19 +145,19 @@ fn keys_and_certificates_are_imported() {
 fn non_extractable_keys_are_reported() {
     let new = Migration::new(&["old"]);
     new.pkcs11_tool("--keypairgen --key-type EC:prime256v1 --label stays --id 01");
-    let (code, said) = new.import(&[]);
+    let (code, output) = new.import(&[]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("private key stays: It is not extractable"), "{said}");
+    assert!(output.contains("private key stays: It is not extractable"), "{output}");
     new.pkcs11_tool("--keypairgen --key-type EC:prime256v1 --label comes --id 02 --extractable");
-    let (code, said) = new.import(&["--json"]);
-    assert_eq!(code, Some(1), "{said}");
+    let (code, output) = new.import(&["--json"]);
+    assert_eq!(code, Some(1), "{output}");
     let expected =
         [["private key comes", "imported", "comes", "02"], ["private key stays", "not extractable", "", ""]];
-    assert_eq!(rows(&said), expected);
-    let (code, said) = new.import(&["--skip-existing"]);
+    assert_eq!(rows(&output), expected);
+    let (code, output) = new.import(&["--skip-existing"]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("1 of 2 objects were not imported"), "{said}");
-    assert!(said.contains("generate a new key in Strongroom to replace it"), "{said}");
+    assert!(output.contains("1 of 2 objects were not imported"), "{output}");
+    assert!(output.contains("generate a new key in Strongroom to replace it"), "{output}");
 }
 
 #[test]
@@ -168,21 +168,24 @@ fn key_that_softhsm2_imported_is_migrated_from_its_original_file() {
         new.vault.openssl(&format!("genpkey -algorithm {algorithm} -out key.pem"));
         let import = ["--import", "key.pem", "--token", "old", "--pin", "1234", "--label", label, "--id", id];
         new.run_on_source("softhsm2-util", &import);
-        let (code, said) = new.import(&[]);
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains(&format!("`strongroom key import FILE --label {label} --id {id}`")), "{said}");
+        let (code, output) = new.import(&[]);
+        assert_eq!(code, Some(1), "{output}");
+        assert!(
+            output.contains(&format!("`strongroom key import FILE --label {label} --id {id}`")),
+            "{output}"
+        );
         new.vault.checked_output(&["key", "import", "key.pem", "--label", label, "--id", id]);
-        let (code, said) = new.import(&[]);
-        assert!(code == Some(0) && said.contains("there already"), "{said}");
+        let (code, output) = new.import(&[]);
+        assert!(code == Some(0) && output.contains("there already"), "{output}");
     }
 }
 
 #[test]
 fn usage_errors_have_clear_messages() {
     let new = Migration::new(&["one", "two"]);
-    let refused = |(code, said): (Option<i32>, String), words: &str| {
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains(words) && said.contains("What to do: "), "{said}");
+    let refused = |(code, output): (Option<i32>, String), words: &str| {
+        assert_eq!(code, Some(1), "{output}");
+        assert!(output.contains(words) && output.contains("What to do: "), "{output}");
     };
     refused(new.import(&[]), "There are several tokens: ");
     refused(new.import(&["--from-token", "three"]), "no token with that label");

@@ -28,8 +28,8 @@ fn session_with_active_digest(module: &Module) -> CK_SESSION_HANDLE {
 
 #[test]
 fn saved_state_is_bound_to_its_slot_login_and_initialization() {
-    let folder = tempfile::tempdir().expect("temporary folder");
-    let config = folder.path().join("config.toml");
+    let directory = tempfile::tempdir().expect("temporary folder");
+    let config = directory.path().join("config.toml");
     let slot = |id| {
         format!("[[slot]]\nid = {id}\npath = \"token-{id}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n")
     };

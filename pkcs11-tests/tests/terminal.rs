@@ -129,8 +129,8 @@ fn squatted_login_socket_does_not_hang_commands() {
          read -rN 1 -u ${{COPROC[0]}} || exit\n\
          timeout 20 strongroom --user alice key list; echo \"listed: $?\"; timeout 20 {LOGIN_COMMAND}"
     );
-    let said = combined_output(&run_in_terminal(&vault(), &line));
-    assert!(!said.contains("listed: 124") && said.contains("may have taken the name"), "{said}");
+    let output = combined_output(&run_in_terminal(&vault(), &line));
+    assert!(!output.contains("listed: 124") && output.contains("may have taken the name"), "{output}");
 }
 
 #[test]
@@ -155,8 +155,8 @@ fn stale_cached_password_is_tried_only_once() {
     vault.write("new", "another-one\n");
     let change = "STRONGROOM_OFFICER_PASSWORD=correct-horse strongroom user set-password alice --new-password-file new";
     let line = format!("{LOGIN_COMMAND}; {change}; strongroom key list; strongroom key list");
-    let said = combined_output(&run_in_terminal(&vault, &line));
-    assert!(said.contains("has changed since"), "{said}");
+    let output = combined_output(&run_in_terminal(&vault, &line));
+    assert!(output.contains("has changed since"), "{output}");
     let users = vault.json(&["user", "list"]);
     let alice = users["users"].as_array().expect("users").iter().find(|user| user["username"] == "alice");
     assert_eq!(alice.expect("alice")["failures"], 1);
@@ -183,7 +183,7 @@ fn tab_completion_lists_only_visible_names() {
     vault.checked_output(&["key", "create", "secret", "--type", "aes", "--user", "alice"]);
     vault.checked_output(&["key", "create", "a; touch harm", "--user", "alice"]);
     let shown = |line: &str| combined_output(&run_in_terminal(&vault, line));
-    let lines = |said: String| said.lines().map(str::to_owned).collect::<Vec<_>>();
+    let lines = |output: String| output.lines().map(str::to_owned).collect::<Vec<_>>();
     let public = lines(shown(&completion_command("strongroom crypto sign ")));
     assert!(public.contains(&"pair".into()) && !public.contains(&"secret".into()), "{public:?}");
     assert!(!public.iter().any(|name| name.contains([' ', ';']) || name.starts_with('-')), "{public:?}");

@@ -47,8 +47,8 @@ struct TokenFixture {
 
 impl TokenFixture {
     fn new() -> TokenFixture {
-        let (folder, config) = cheap_config();
-        let place = TokenFixture { folder, config, made: Vec::new() };
+        let (directory, config) = cheap_config();
+        let place = TokenFixture { folder: directory, config, made: Vec::new() };
         for (words, password) in
             [(&["cluster", "activate"][..], "officer-1"), (&["user", "create", "user"], "user-1234")]
         {
@@ -74,9 +74,9 @@ impl TokenFixture {
     /// Writes a configuration, in another directory, that reaches the same token through `path`. `more` holds extra
     /// slot options.
     fn config_for_path(&self, path: &Path, more: &str) -> PathBuf {
-        let folder = self.path("elsewhere");
-        std::fs::create_dir_all(&folder).expect("folder");
-        let config = folder.join("config.toml");
+        let directory = self.path("elsewhere");
+        std::fs::create_dir_all(&directory).expect("folder");
+        let config = directory.join("config.toml");
         let seal = self.path("token.seal");
         let text = format!("[[slot]]\npath = {path:?}\n{more}\n[slot.seal]\nkey_file = {seal:?}\n");
         std::fs::write(&config, text).expect("configuration");

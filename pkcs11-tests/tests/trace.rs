@@ -142,8 +142,8 @@ fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
     let mut random = [0u8; 16];
     assert_eq!(call!(module, C_GenerateRandom, session, random.as_mut_ptr(), 16), CKR_OK);
     // An unaligned mechanism: the trace must read it as carefully as the calls do.
-    let mut room = [0u8; size_of::<CK_MECHANISM>() + 1];
-    let odd: *mut CK_MECHANISM = room.as_mut_ptr().wrapping_add(1).cast();
+    let mut capacity = [0u8; size_of::<CK_MECHANISM>() + 1];
+    let odd: *mut CK_MECHANISM = capacity.as_mut_ptr().wrapping_add(1).cast();
     // SAFETY: the buffer is large enough for a mechanism at the odd address.
     unsafe { odd.write_unaligned(mechanism(CKM_SHA512)) };
     assert_eq!(call!(module, C_DigestInit, session, odd), CKR_OK);
@@ -237,8 +237,8 @@ const EXPECTED_TRACE_FRAGMENTS: &[&str] = &[
 
 #[test]
 fn trace_records_calls_but_no_secrets() {
-    let (folder, config) = cheap_config();
-    let trace = folder.path().join("trace");
+    let (directory, config) = cheap_config();
+    let trace = directory.path().join("trace");
     let ran = run_traced_client(&config, Some(&trace));
     let mode = std::fs::metadata(&trace).expect("the trace").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -249,8 +249,8 @@ fn trace_records_calls_but_no_secrets() {
     for line in EXPECTED_TRACE_FRAGMENTS {
         assert!(calls.iter().any(|call| call.contains(line)), "not in the trace: {line}\n{text}");
     }
-    let said = String::from_utf8_lossy(&ran.stdout).into_owned();
-    let children: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("child ")).collect();
+    let output = String::from_utf8_lossy(&ran.stdout).into_owned();
+    let children: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("child ")).collect();
     assert_eq!(children.len(), 2);
     for child in children {
         let its = |line: &&str| line.contains(&format!(" {child}.{child} C_SessionCancel("));
@@ -260,14 +260,15 @@ fn trace_records_calls_but_no_secrets() {
 
 #[test]
 fn configured_trace_is_appended_to_by_several_processes() {
-    let (folder, config) = cheap_config();
+    let (directory, config) = cheap_config();
     let text = std::fs::read_to_string(&config).expect("configuration");
     std::fs::write(&config, format!("trace = \"calls\"\n{text}")).expect("configuration");
-    let lines = || std::fs::read_to_string(folder.path().join("calls")).expect("the trace").lines().count();
+    let lines =
+        || std::fs::read_to_string(directory.path().join("calls")).expect("the trace").lines().count();
     run_traced_client(&config, None);
     let once = lines();
     assert!(once > 30, "{once} lines");
-    std::fs::remove_file(folder.path().join("token.db")).expect("a new start");
+    std::fs::remove_file(directory.path().join("token.db")).expect("a new start");
     run_traced_client(&config, None);
     assert_eq!(lines(), 2 * once);
 }
@@ -275,8 +276,8 @@ fn configured_trace_is_appended_to_by_several_processes() {
 /// If the trace cannot be written, one message says so, and all calls still work.
 #[test]
 fn unwritable_trace_is_reported_once() {
-    let (folder, config) = cheap_config();
-    let ran = run_traced_client(&config, Some(&folder.path().join("no/such/folder")));
+    let (directory, config) = cheap_config();
+    let ran = run_traced_client(&config, Some(&directory.path().join("no/such/folder")));
     let words = String::from_utf8_lossy(&ran.stderr);
     assert_eq!(words.matches("strongroom: trace ").count(), 1, "{words}");
 }

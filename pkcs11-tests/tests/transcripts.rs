@@ -25,10 +25,10 @@ struct PageEnvironment {
 
 impl PageEnvironment {
     fn new() -> PageEnvironment {
-        let folder = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary folder");
         let config = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
-        std::fs::write(folder.path().join("strongroom.toml"), config).expect("configuration");
-        PageEnvironment { folder, exports: String::new() }
+        std::fs::write(directory.path().join("strongroom.toml"), config).expect("configuration");
+        PageEnvironment { folder: directory, exports: String::new() }
     }
 
     /// Runs a line, and returns the output of bash and the commands.
@@ -52,13 +52,13 @@ impl PageEnvironment {
             .output()
             .expect("bash");
         let home = self.folder.path().to_str().expect("path");
-        let mut said = String::from_utf8_lossy(&ran.stdout).replace(home, "[HOME]");
-        if !said.is_empty() && !said.ends_with('\n') {
-            said.push('\n');
+        let mut output = String::from_utf8_lossy(&ran.stdout).replace(home, "[HOME]");
+        if !output.is_empty() && !output.ends_with('\n') {
+            output.push('\n');
         }
         match ran.status.code() {
-            Some(0) => said,
-            code => format!("{said}? {}\n", code.map_or("killed".into(), |code| code.to_string())),
+            Some(0) => output,
+            code => format!("{output}? {}\n", code.map_or("killed".into(), |code| code.to_string())),
         }
     }
 }
@@ -133,15 +133,16 @@ fn commands<'a>(parts: &'a [PagePart<'_>]) -> impl Iterator<Item = &'a RecordedC
     parts.iter().filter_map(|part| if let PagePart::Command(command) = part { Some(command) } else { None })
 }
 
-fn sorted_entries(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+fn sorted_entries(directory: &Path) -> Vec<PathBuf> {
+    let entries =
+        std::fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     paths.sort();
     paths
 }
 
-fn pages(folder: &Path) -> Vec<PathBuf> {
-    let mut pages = sorted_entries(folder);
+fn pages(directory: &Path) -> Vec<PathBuf> {
+    let mut pages = sorted_entries(directory);
     pages.retain(|path| path.extension().is_some_and(|e| e == "md"));
     assert!(pages.len() > 3, "only {} pages: the walk has gone blind", pages.len());
     pages
@@ -187,9 +188,9 @@ fn transcripts_match_the_current_output() {
     for path in pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts")) {
         let page = Data::read_from(&path, None);
         let text = page.render().expect("text");
-        let said = replay_page(&text);
+        let output = replay_page(&text);
         assert!(text.contains("\n$ strongroom"), "{}: no command", path.display());
-        assert.eq(said, page);
+        assert.eq(output, page);
     }
 }
 
@@ -213,8 +214,8 @@ fn differences_of(release: &str, path: &Path, redactions: &Redactions) -> Vec<(S
 #[test]
 fn scripts_of_released_builds_keep_working() {
     start_session();
-    let (folder, redactions) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), redactions());
-    let releases: Vec<_> = sorted_entries(&folder).into_iter().filter(|path| path.is_dir()).collect();
+    let (directory, redactions) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), redactions());
+    let releases: Vec<_> = sorted_entries(&directory).into_iter().filter(|path| path.is_dir()).collect();
     assert!(releases.len() >= 3, "only these released builds: {releases:?}");
     let play = |release: &Path| -> Vec<_> {
         let commit = release.file_name().and_then(|name| name.to_str()).expect("a commit");
@@ -225,7 +226,7 @@ fn scripts_of_released_builds_keep_working() {
         let threads: Vec<_> = releases.iter().map(|release| scope.spawn(|| play(release))).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("a release's pages")).collect()
     });
-    let list = std::fs::read_to_string(folder.join("differences.txt")).expect("the list of differences");
+    let list = std::fs::read_to_string(directory.join("differences.txt")).expect("the list of differences");
     let listed = released_scripts::known_differences(&list);
     let unlisted: Vec<_> = found.iter().filter(|(difference, _)| !listed.contains(*difference)).collect();
     unlisted.iter().for_each(|(difference, details)| println!("{difference}\n{details}"));

@@ -105,7 +105,7 @@ fn check_invalid_templates(at: &TrustSession) {
 
 #[test]
 fn trust_objects_are_private_unless_created_by_an_officer() {
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();

@@ -41,8 +41,8 @@ use std::ptr::null_mut;
 /// Runs one vector. Returns false if the module does not support what the vector tests.
 type VectorRunner = fn(&Vector) -> bool;
 
-fn runner(folder: &str, file: &str) -> VectorRunner {
-    match (folder, file) {
+fn runner(directory: &str, file: &str) -> VectorRunner {
+    match (directory, file) {
         ("ECB" | "CBC", _) => symmetric::block,
         ("CFB", name) if name.starts_with("CFB128") => symmetric::cfb128,
         ("CFB", name) if name.starts_with("CFB8") => symmetric::cfb8,
@@ -74,12 +74,12 @@ fn runner(folder: &str, file: &str) -> VectorRunner {
         ("TLS12", _) => tls12::extended_master_secret,
         ("IKE", "ikev2.fax") => ike::ikev2,
         ("IKE", _) => ike::ikev1,
-        _ => panic!("nobody knows how to run {folder}/{file}"),
+        _ => panic!("nobody knows how to run {directory}/{file}"),
     }
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display()));
     let mut found: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     found.sort();
     found
@@ -89,13 +89,13 @@ fn run_all_vector_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors/nist");
     // For each directory: (vectors that passed, negative vectors among them).
     let mut counts: BTreeMap<String, (usize, usize)> = BTreeMap::new();
-    for folder in files(&root) {
-        let name = folder.file_name().expect("name").to_string_lossy().into_owned();
+    for directory in files(&root) {
+        let name = directory.file_name().expect("name").to_string_lossy().into_owned();
         // These vectors test a bare KDF, which has no mechanism: `src/crypto/derive.rs` runs them.
         if name == "KDF" {
             continue;
         }
-        for path in files(&folder) {
+        for path in files(&directory) {
             let run = runner(&name, &path.file_name().expect("name").to_string_lossy());
             let before = counts.entry(name.clone()).or_default().0;
             for vector in nist::file::read(&path) {

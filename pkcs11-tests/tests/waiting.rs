@@ -16,7 +16,7 @@ fn is_sleeping(thread: libc::pid_t) -> bool {
 #[test]
 fn blocking_wait_for_slot_event_freed_by_finalize() {
     const WAITERS: usize = 64;
-    let (_folder, config) = cheap_config();
+    let (_directory, config) = cheap_config();
     let module: &'static Module = Box::leak(Box::new(Module::load()));
     module.initialize(&config).expect("C_Initialize");
     let (here, threads) = mpsc::channel();

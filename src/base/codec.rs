@@ -83,12 +83,12 @@ pub struct DecodeLimits {
     /// How many more list items and map fields may be decoded. They are limited separately from the message length,
     /// because a decoded item takes more memory than its encoding.
     items: Cell<usize>,
-    room_for: AllocationCheck,
+    check_allocation: AllocationCheck,
 }
 
 impl DecodeLimits {
-    pub fn new(items: usize, room_for: AllocationCheck) -> DecodeLimits {
-        DecodeLimits { items: Cell::new(items), room_for }
+    pub fn new(items: usize, check_allocation: AllocationCheck) -> DecodeLimits {
+        DecodeLimits { items: Cell::new(items), check_allocation }
     }
 }
 
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
 
     pub fn bytes(&mut self) -> DecodeResult<&'a [u8]> {
         let bytes = self.decoder.bytes()?;
-        (self.limits.room_for)(bytes.len()).map_err(|_| DecodeError::TooLarge)?;
+        (self.limits.check_allocation)(bytes.len()).map_err(|_| DecodeError::TooLarge)?;
         Ok(bytes)
     }
 
@@ -122,7 +122,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a map with exactly one field, and returns the field's name. Its value comes next.
-    pub fn only_field(&mut self) -> DecodeResult<&'a str> {
+    pub fn read_single_field_name(&mut self) -> DecodeResult<&'a str> {
         if self.decoder.map()? != Some(1) {
             return Err(DecodeError::Malformed);
         }
@@ -296,7 +296,7 @@ impl<T: Field> Field for Answer<T> {
     }
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let mut ahead = from.clone();
-        if ahead.only_field() != Ok("error") {
+        if ahead.read_single_field_name() != Ok("error") {
             return T::read(from).map(Ok);
         }
         let error = Error::read(&mut ahead)?;

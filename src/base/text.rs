@@ -87,7 +87,7 @@ pub fn read_small(path: &Path) -> io::Result<Vec<u8>> {
 /// encoding.
 pub fn text(bytes: &[u8]) -> std::result::Result<String, usize> {
     let line = |before: &[u8]| 1 + before.iter().filter(|byte| **byte == b'\n').count();
-    if let Some(units) = utf16(bytes) {
+    if let Some(units) = detect_utf16(bytes) {
         return String::from_utf16(&units).map_err(|_| 1);
     }
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
@@ -99,7 +99,7 @@ pub fn text(bytes: &[u8]) -> std::result::Result<String, usize> {
 
 /// Returns the UTF-16 code units if the bytes are UTF-16, which is detected by a byte-order mark or by the zero bytes
 /// of ASCII characters.
-fn utf16(bytes: &[u8]) -> Option<Vec<u16>> {
+fn detect_utf16(bytes: &[u8]) -> Option<Vec<u16>> {
     let (from, rest): (fn([u8; 2]) -> u16, _) = match bytes {
         [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
         [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),

@@ -9,7 +9,7 @@ use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
 use crate::systemd::{
     AFTER_NETWORK, HARDENING, TypedOptions, UnitCommand, common_unit_lines, exec_start, has_privileged_port,
-    hidden_directories, misconfigured, restart_exceptions, seal_credentials, user_line,
+    hidden_directories, mark_as_config_error, no_restart_lines, seal_credentials, user_line,
 };
 use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom_base::error::Error;
@@ -37,13 +37,15 @@ pub struct Agent {
 impl Run for Agent {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.print_unit {
-            return Ok(Output::text(self.unit(context)?));
+            return Ok(Output::text(self.render_unit(context)?));
         }
-        let engine = etcd_config(context).map_err(misconfigured)?;
+        let engine = etcd_config(context).map_err(mark_as_config_error)?;
         let token = context.ready_token()?;
         let service = SystemdNotifier::default();
-        self.metrics
-            .serve(engine.metrics, metrics::AgentMetricsSource { token, numbers: service.numbers.clone() })?;
+        self.metrics.serve(
+            engine.metrics,
+            metrics::AgentMetricsSource { token, replication: service.metrics.clone() },
+        )?;
         output::start_service_log();
         sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
             Error::ActionProhibited if token.was_removed().unwrap_or(false) => {
@@ -64,16 +66,16 @@ impl Run for Agent {
     }
 }
 
-const UNKNOWN: u8 = 0;
-const CONNECTED: u8 = 1;
-const PARTITIONED: u8 = 2;
-const CATCHING_UP: u8 = 3;
+const STATE_UNKNOWN: u8 = 0;
+const STATE_CONNECTED: u8 = 1;
+const STATE_PARTITIONED: u8 = 2;
+const STATE_CATCHING_UP: u8 = 3;
 
 /// Reports the agent's state to systemd. State changes are not logged here, because the library already logs them.
 #[derive(Default)]
 struct SystemdNotifier {
     last_state: AtomicU8,
-    numbers: metrics::LatestMetrics,
+    metrics: metrics::LatestMetrics,
 }
 
 impl SystemdNotifier {
@@ -81,7 +83,7 @@ impl SystemdNotifier {
     /// while the agent is partitioned or catching up, so any first state counts as ready.
     fn notify(&self, now: u8, status: &str) {
         let mut states = vec![sd_notify::NotifyState::Status(status)];
-        if self.last_state.swap(now, Ordering::Relaxed) == UNKNOWN {
+        if self.last_state.swap(now, Ordering::Relaxed) == STATE_UNKNOWN {
             states.push(sd_notify::NotifyState::Ready);
         }
         let _ = sd_notify::notify(&states);
@@ -91,17 +93,17 @@ impl SystemdNotifier {
 impl sync::AgentHooks for SystemdNotifier {
     fn on_state_change(&self, connected: bool, reason: &str) {
         match connected {
-            true => self.notify(CONNECTED, "in sync with the cluster"),
-            false => self.notify(PARTITIONED, &format!("cut off: {reason}")),
+            true => self.notify(STATE_CONNECTED, "in sync with the cluster"),
+            false => self.notify(STATE_PARTITIONED, &format!("cut off: {reason}")),
         }
     }
 
     fn on_progress(&self, done: u64, all: u64) {
-        self.notify(CATCHING_UP, &format!("reading what this host missed: {done} of {all} records"));
+        self.notify(STATE_CATCHING_UP, &format!("reading what this host missed: {done} of {all} records"));
     }
 
     fn on_metrics(&self, now: &sync::ReplicationMetrics) {
-        self.numbers.set(*now);
+        self.metrics.set(*now);
     }
 
     fn on_lock_wait(&self, reason: &str) {
@@ -129,7 +131,7 @@ impl sync::AgentHooks for SystemdNotifier {
 impl Agent {
     /// Renders the systemd unit. The unit names the configuration file and the slot explicitly, because a systemd
     /// service would not find them by default.
-    fn unit(&self, context: &mut Context) -> Result<String, Failure> {
+    fn render_unit(&self, context: &mut Context) -> Result<String, Failure> {
         let slot = context.slot()?;
         let command = UnitCommand::repeat(context, &["agent"], &self.typed)?;
         let metrics = self.metrics.address(slot.cluster.as_ref().and_then(|cluster| cluster.metrics))?;
@@ -145,7 +147,7 @@ impl Agent {
             user_line(&slot.path)?,
             exec_start(command.words()),
             seal_credentials(std::slice::from_ref(&slot)),
-            restart_exceptions(),
+            no_restart_lines(),
             hidden_directories(context, &command)?,
         ))
     }

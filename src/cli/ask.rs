@@ -11,10 +11,10 @@ pub fn is_interactive() -> bool {
 
 /// Prompts for a line and returns it trimmed. Returns an empty string if nothing can be read.
 pub fn prompt_line(question: impl Display) -> String {
-    let mut prompt_line = String::new();
+    let mut response = String::new();
     print_stderr(question);
-    let read = stderr().flush().and_then(|()| stdin().read_line(&mut prompt_line));
-    read.map(|_| prompt_line.trim().to_owned()).unwrap_or_default()
+    let read = stderr().flush().and_then(|()| stdin().read_line(&mut response));
+    read.map(|_| response.trim().to_owned()).unwrap_or_default()
 }
 
 /// Prompts for confirmation. Anything but `yes` or `y` counts as no.

@@ -23,7 +23,7 @@ use strongroom_token::{Access, AuditFilter, AuditUserFilter, Token};
 /// How often `follow` polls for new entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-fn events() -> Vec<PossibleValue> {
+fn event_values() -> Vec<PossibleValue> {
     Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.description())).collect()
 }
 
@@ -34,7 +34,7 @@ pub struct FilterOptions {
     #[arg(long)]
     since: Option<String>,
     /// Only this event. The names with CN_ are those of AWS CloudHSM.
-    #[arg(long, value_parser = events())]
+    #[arg(long, value_parser = event_values())]
     event: Option<String>,
     /// Only entries about this user, under all former names: what the user did, and what was done to the user.
     #[arg(long, value_name = "NAME")]
@@ -166,13 +166,13 @@ fn parse_time(text: &str) -> Result<SystemTime, Failure> {
         let forms = [trimmed.to_owned(), format!("{without_zone}:00"), format!("{trimmed}T00:00:00")];
         forms.iter().find_map(|form| humantime::parse_rfc3339_weak(form).ok())
     };
-    let parse_time = match trimmed.to_ascii_lowercase().as_str() {
+    let moment = match trimmed.to_ascii_lowercase().as_str() {
         "now" => Some(now),
         "today" => today(),
         "yesterday" => today().and_then(|today| today.checked_sub(DAY)),
         _ => ago(trimmed.trim_end_matches(" ago")).or_else(absolute),
     };
-    parse_time.ok_or_else(|| {
+    moment.ok_or_else(|| {
         Failure::usage(format!(
             "{text} is not a valid time; use today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or 12h for \
              twelve hours ago."
@@ -204,8 +204,8 @@ fn filter(
     let since = wanted.since.as_deref().map(parse_time).transpose()?.map(time);
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    let people = |name: &String| token.resolve_audit_user(officer.access(), name).map_err(read_failure);
-    let user = wanted.about.as_ref().map(people).transpose()?;
+    let resolve_user = |name: &String| token.resolve_audit_user(officer.access(), name).map_err(read_failure);
+    let user = wanted.about.as_ref().map(resolve_user).transpose()?;
     Ok((AuditFilter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
 }
 
@@ -223,12 +223,12 @@ fn read_failure(error: Error) -> Failure {
 fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> CommandResult {
     let (filter, officer) = filter(context, wanted)?;
     let (json, token) = (context.options.json, context.ready_token()?);
-    let (mut kept, mut namesakes) = (VecDeque::new(), BTreeSet::new());
+    let (mut kept, mut same_name_ids) = (VecDeque::new(), BTreeSet::new());
     // Output is buffered. If the pipe is closed (`| head`), the next write fails and ends the listing.
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut is_output_open = true;
     let read = token.audit_lines(officer.access(), 1, |entry, line| {
-        namesakes.extend(filter.user.as_ref().and_then(|named| other_user_with_name(named, &entry)));
+        same_name_ids.extend(filter.user.as_ref().and_then(|named| other_user_with_name(named, &entry)));
         if filter.matches(&entry) {
             let text = format_entry(&entry, line, json);
             match last {
@@ -247,7 +247,7 @@ fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> C
     drop(out);
     read.map_err(read_failure)?;
     if let Some(named) = &filter.user {
-        for id in namesakes {
+        for id in same_name_ids {
             notice(format!(
                 "Another user was previously named {}: `strongroom audit list --about {id}` shows that user's \
                  entries.",
@@ -321,8 +321,9 @@ fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -
 
 /// Verifies an exported file with the token's public key.
 fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure> {
-    let unread = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
-    let mut found = check_export(BufReader::new(File::open(path).map_err(unread)?), key).map_err(unread)?;
+    let read_error = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
+    let mut found =
+        check_export(BufReader::new(File::open(path).map_err(read_error)?), key).map_err(read_error)?;
     if found.entries > 0 {
         // An export ends with a checkpoint. Anybody could have written entries that no signature covers.
         if found.signed + 1 < found.tip.sequence || found.checkpoints == 0 {
@@ -338,18 +339,18 @@ fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure
 }
 
 fn verify(token: &Token, against: Option<&Path>) -> Result<VerifyReport, Failure> {
-    let remembered = against.map(|path| verify_export(path, public_key(token)?)).transpose()?;
-    let tip = remembered.as_ref().map(|found| found.tip);
+    let earlier_export = against.map(|path| verify_export(path, public_key(token)?)).transpose()?;
+    let tip = earlier_export.as_ref().map(|found| found.tip);
     let verification = token.audit_verify(tip).map_err(|error| unusable(token, error))?;
     let mut verified = VerifyReport::from(verification.chain_report);
-    if let Some(remembered) = remembered {
-        let faults = remembered.faults.into_iter().map(|fault| format!("the earlier export: {fault}"));
+    if let Some(earlier_export) = earlier_export {
+        let faults = earlier_export.faults.into_iter().map(|fault| format!("the earlier export: {fault}"));
         verified.faults.extend(faults);
         if verification.contains_remembered == Some(false) {
             verified.faults.push(format!(
                 "the earlier export ends with an entry {} that this log does not have: the log was truncated, \
                  forked or restored from an older copy",
-                remembered.tip.sequence
+                earlier_export.tip.sequence
             ));
         }
     }

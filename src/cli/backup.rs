@@ -142,33 +142,33 @@ fn create(
     let recipients = recipients.read()?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    let place = match out {
+    let destination = match out {
         Some(file) => BackupDestination::File(file.to_owned()),
         None => BackupDestination::Directory(backup_directory(token, folder)),
     };
     let mut progress = Progress::new("rows");
-    let watch = &mut |done, all| progress.update(done, all);
-    let made = token.back_up(officer.access(), &place, &recipients, SystemTime::now(), watch);
+    let on_progress = &mut |done, all| progress.update(done, all);
+    let created = token.back_up(officer.access(), &destination, &recipients, SystemTime::now(), on_progress);
     progress.end();
-    Ok(backup_output(&made.map_err(create_failure)?, &[]))
+    Ok(backup_output(&created.map_err(create_failure)?, &[]))
 }
 
 fn create_scheduled(context: &mut Context) -> CommandResult {
     let token = context.ready_token()?;
     let mut progress = Progress::new("rows");
-    let watch = &mut |done, all| progress.update(done, all);
-    let made = token.back_up_as_scheduled(NO_LOGIN, SystemTime::now(), watch);
+    let on_progress = &mut |done, all| progress.update(done, all);
+    let created = token.back_up_as_scheduled(NO_LOGIN, SystemTime::now(), on_progress);
     progress.end();
-    let made = made.map_err(|error| match error {
+    let created = created.map_err(|error| match error {
         Error::ArgumentsBad => Failure::new("No backup was created.")
             .next("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
         other => create_failure(other),
     })?;
     let pruned = token.prune_as_scheduled(NO_LOGIN, SystemTime::now()).map_err(|_| {
-        Failure::new(format!("{} was created; old backups were not removed.", made.path.display()))
+        Failure::new(format!("{} was created; old backups were not removed.", created.path.display()))
             .next("check the directory's permissions, or run `strongroom backup prune`.")
     })?;
-    Ok(backup_output(&made, &pruned))
+    Ok(backup_output(&created, &pruned))
 }
 
 /// Formats the message that lists pruned backups.
@@ -177,20 +177,20 @@ fn pruned_message(backups: &[PathBuf]) -> String {
     format!("{} backups are removed:\n{}", names.len(), names.join("\n"))
 }
 
-fn backup_output(made: &CreatedBackup, pruned: &[PathBuf]) -> Output {
-    let recipients: Vec<_> = made.header.recipients.iter().map(|slot| slot.display_name()).collect();
+fn backup_output(created: &CreatedBackup, pruned: &[PathBuf]) -> Output {
+    let recipients: Vec<_> = created.header.recipients.iter().map(|slot| slot.display_name()).collect();
     let sentence = format!(
         "{}\n{} records and {} audit entries, for: {}.\n{}Next: run `strongroom backup verify` with the secret, \
          and copy the backup to another machine.",
-        made.path.display(),
-        made.records,
-        made.header.sequence,
+        created.path.display(),
+        created.records,
+        created.header.sequence,
         recipients.join(", "),
         if pruned.is_empty() { String::new() } else { pruned_message(pruned) + "\n" }
     );
     let data = json!({
-        "file": made.path, "bytes": made.bytes, "records": made.records, "entries": made.header.sequence,
-        "made": made.header.made, "recipients": recipients, "removed": pruned,
+        "file": created.path, "bytes": created.bytes, "records": created.records, "entries": created.header.sequence,
+        "made": created.header.made, "recipients": recipients, "removed": pruned,
     });
     Output::message(sentence, data)
 }
@@ -206,7 +206,7 @@ struct BackupRow {
     state: &'static str,
 }
 
-fn row(listed: ListedBackup) -> BackupRow {
+fn backup_row(listed: ListedBackup) -> BackupRow {
     let is_ahead = listed.is_future_dated(SystemTime::now());
     let state = match (&listed.header, listed.intact, listed.origin) {
         (None, ..) => "no backup",
@@ -250,12 +250,12 @@ fn list(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     progress.end();
     let listed = listed
         .map_err(|_| Failure::new(format!("{} cannot be listed.", folder.display())).next("look at it."))?;
-    Ok(Output::rows("backups", listed.into_iter().map(row).collect()))
+    Ok(Output::rows("backups", listed.into_iter().map(backup_row).collect()))
 }
 
 /// Builds the failure for a backup that cannot be used. The library logs the cause; `consequence` states the effect on
 /// the command.
-pub fn unusable_backup(file: &Path, error: Error, consequence: &str) -> Failure {
+pub fn unusable_backup_failure(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
             .next("`strongroom backup list` shows the backups of this token.");
@@ -287,7 +287,7 @@ fn verify(context: &mut Context, file: &Path, secret: &BackupSecretOptions) -> C
     let token = context.token()?;
     let file = &resolve_backup_path(token, file);
     // Reject a file that is not a backup before prompting for a secret.
-    let failed = |error| unusable_backup(file, error, "the backup failed verification.");
+    let failed = |error| unusable_backup_failure(file, error, "the backup failed verification.");
     BackupFile::open(file).map_err(failed)?;
     let secret = secret.read()?;
     let mut progress = Progress::new("bytes");
@@ -298,7 +298,7 @@ fn verify(context: &mut Context, file: &Path, secret: &BackupSecretOptions) -> C
     let over = match &verified.restorable_over_current {
         None => "there is none".to_owned(),
         Some(Ok(())) => "would be accepted".to_owned(),
-        Some(Err(why)) => format!("refused: {why}"),
+        Some(Err(reason)) => format!("refused: {reason}"),
     };
     let record = json!({
         "token": header.label, "made": header.made, "opens": true,

@@ -47,7 +47,7 @@ struct Benchmark {
     size: usize,
 }
 
-fn tasks() -> Vec<Benchmark> {
+fn benchmarks() -> Vec<Benchmark> {
     let sign = |work, key_generation, kind, mechanism| Benchmark {
         work,
         key_generation: Some((key_generation, vec![kind])),
@@ -110,7 +110,13 @@ impl Benchmark {
     }
 
     /// Repeats the operation until `stop` is set, and returns the count.
-    fn repeat(&self, library: &Library, session: u64, key: Option<Handle>, stop: &AtomicBool) -> Result<u64> {
+    fn repeat_until_stopped(
+        &self,
+        library: &Library,
+        session: u64,
+        key: Option<Handle>,
+        stop: &AtomicBool,
+    ) -> Result<u64> {
         let mechanism =
             find_mechanism(self.mechanism).map_err(|_| strongroom_base::error::Error::MechanismInvalid)?;
         let (data, mut out, mut count) = (vec![5; self.size], vec![0; self.size + 4096], 0u64);
@@ -131,7 +137,7 @@ impl Benchmark {
     }
 
     /// Runs the operation in all these sessions concurrently, and returns the total operations per second.
-    fn rate(
+    fn measure_rate(
         &self,
         library: &Library,
         sessions: &[u64],
@@ -142,7 +148,7 @@ impl Benchmark {
         let counts: Result<Vec<u64>> = std::thread::scope(|scope| {
             let work = |session: &u64| {
                 let (session, stop) = (*session, &stop);
-                scope.spawn(move || self.repeat(library, session, key, stop))
+                scope.spawn(move || self.repeat_until_stopped(library, session, key, stop))
             };
             let threads: Vec<_> = sessions.iter().map(work).collect();
             std::thread::sleep(length);
@@ -186,10 +192,11 @@ impl Run for Bench {
             sessions.push(library.open_session(slot, true)?);
         }
         let mut rows = Vec::new();
-        for task in tasks() {
+        for task in benchmarks() {
             let key = task.key(library, own)?;
-            let per_second = task.rate(library, &sessions[..1], key, length)?;
-            let all = (threads > 1).then(|| task.rate(library, &sessions, key, length)).transpose()?;
+            let per_second = task.measure_rate(library, &sessions[..1], key, length)?;
+            let all =
+                (threads > 1).then(|| task.measure_rate(library, &sessions, key, length)).transpose()?;
             rows.push(Row { work: task.work, per_second, by_all_threads: all });
             key.map_or(Ok(()), |key| library.destroy_object(own, key))?;
         }

@@ -121,7 +121,10 @@ pub fn expiry_date(certificate: &X509Certificate<'_>) -> String {
 
 /// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
 /// shows the time until expiry.
-fn rows(session: &Session, certificate: Handle) -> Result<(CertificateRow, CertificateRow), Failure> {
+fn certificate_rows(
+    session: &Session,
+    certificate: Handle,
+) -> Result<(CertificateRow, CertificateRow), Failure> {
     let text =
         |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let value = bytes(session, certificate, CKA_VALUE)?;
@@ -178,11 +181,11 @@ impl Run for Command {
             Command::List => {
                 let all = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
                 let (session, found) = context.find(|session| Ok(session.find(all.clone())?))?;
-                let both = found.into_iter().map(|found| rows(&session, found));
+                let both = found.into_iter().map(|found| certificate_rows(&session, found));
                 let mut both = both.collect::<Result<Vec<_>, _>>()?;
                 both.sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
-                let (for_programs, for_people): (Vec<_>, Vec<_>) = both.into_iter().unzip();
-                Ok(Output::rows_with_table("certificates", for_programs, for_people))
+                let (json_rows, table_rows): (Vec<_>, Vec<_>) = both.into_iter().unzip();
+                Ok(Output::rows_with_table("certificates", json_rows, table_rows))
             }
             Command::Export { certificate, chain, out } => {
                 let (session, found) =
@@ -194,7 +197,7 @@ impl Run for Command {
             }
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
-                let found = lookup::by_name_or_only_of_key(&session, certificate)?;
+                let found = lookup::by_name_or_unambiguous_key(&session, certificate)?;
                 if ask::is_interactive()
                     && ask::prompt_line(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
                 {

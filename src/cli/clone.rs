@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::backup::secrets::BackupSecretOptions;
-use crate::backup::unusable_backup;
+use crate::backup::unusable_backup_failure;
 use crate::context::Context;
 use crate::members::{
     await_approval, etcd_config, invalid_name_error, name_or_host, replication_failure, require_unused_prefix,
@@ -82,9 +82,9 @@ impl Clone {
     ) -> Result<(), Failure> {
         let failed = |error| match error {
             Error::ArgumentsBad => invalid_name_error(error),
-            error => unusable_backup(file, error, "no clone was created."),
+            error => unusable_backup_failure(file, error, "no clone was created."),
         };
-        let no_backup = |error| unusable_backup(file, error, "no clone was created.");
+        let no_backup = |error| unusable_backup_failure(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let header = BackupFile::open(file).map_err(no_backup)?.header;
         // The header is not authenticated at this point. It is authenticated later, when the backup is decrypted.
@@ -93,8 +93,8 @@ impl Clone {
         let secret = self.secret.read()?;
         let token = context.token()?;
         let mut progress = Progress::new("bytes");
-        let watch = &mut |done, all| progress.update(done, all);
-        let made = token.clone_from_backup((file, &secret), name, audit_key, watch);
+        let on_progress = &mut |done, all| progress.update(done, all);
+        let made = token.clone_from_backup((file, &secret), name, audit_key, on_progress);
         progress.end();
         made.map(drop).map_err(failed)
     }
@@ -106,9 +106,9 @@ impl Clone {
         slot: &SlotConfig,
         name: &str,
     ) -> Result<(), Failure> {
-        let source = self.source(context)?;
+        let source_config = self.source_config(context)?;
         let joining = PendingJoin::new(name).map_err(invalid_name_error)?;
-        let joined = await_approval(&joining, &source, self.wait, " --as-clone")?;
+        let joined = await_approval(&joining, &source_config, self.wait, " --as-clone")?;
         if joined.is_member() {
             return Err(Failure::new(
                 "The officer approved a member, but this host requested a clone; nothing was created.",
@@ -125,7 +125,7 @@ impl Clone {
         joined.create_token(&config)?;
         let reading = Token::new(config);
         let mut progress = Progress::new("records");
-        let read = join::initial_sync(&reading, &source, &mut |done, all| progress.update(done, all));
+        let read = join::initial_sync(&reading, &source_config, &mut |done, all| progress.update(done, all));
         progress.end();
         read.map_err(|stop| {
             replication_failure("The cluster could not be read; no clone was created.", stop)
@@ -136,7 +136,7 @@ impl Clone {
     }
 
     /// Returns the etcd configuration of the source cluster.
-    fn source(&self, context: &mut Context) -> Result<ClusterConfig, Failure> {
+    fn source_config(&self, context: &mut Context) -> Result<ClusterConfig, Failure> {
         let number = self.from_slot.unwrap_or(0);
         let slots = match &self.from_config {
             Some(path) => Config::read(path)?.slots,

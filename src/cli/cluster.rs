@@ -20,7 +20,7 @@ pub enum Command {
         /// What a password reset does to the user's keys. Cannot be changed later [default: `reset_policy` in the
         /// configuration, or `keeps`].
         #[arg(long, value_enum, value_name = "POLICY")]
-        reset_policy: Option<PolicyName>,
+        reset_policy: Option<ResetPolicyName>,
         /// With `quorum`: how many officers reset a password together [default: 2].
         #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
         reset_threshold: Option<u32>,
@@ -33,7 +33,7 @@ pub enum Command {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum PolicyName {
+pub enum ResetPolicyName {
     /// Any officer can reset a password; the keys are kept.
     Keeps,
     /// Several officers reset a password together; the keys are kept.
@@ -48,16 +48,16 @@ pub fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
 }
 
 /// Builds the reset policy from the command-line options. Returns `None` if no policy was specified.
-pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
+pub fn policy(name: Option<ResetPolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
     match (name, threshold) {
-        (Some(PolicyName::Quorum), number) => {
+        (Some(ResetPolicyName::Quorum), number) => {
             let threshold = number.unwrap_or(*ResetPolicy::THRESHOLDS.start());
             Ok(Some(ResetPolicy::Quorum { threshold }))
         }
         (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
             .next("leave it out, or choose quorum.")),
-        (Some(PolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
-        (Some(PolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
+        (Some(ResetPolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
+        (Some(ResetPolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
         (None, None) => Ok(None),
     }
 }

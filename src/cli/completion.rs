@@ -5,7 +5,7 @@
 //! environment has a password and its user has no failed logins.
 
 use crate::context::{Context, Options};
-use crate::key::find::CLASSES;
+use crate::key::find::KEY_CLASSES;
 use crate::output::Failure;
 use crate::{Arguments, identity};
 use clap::builder::ValueParser;
@@ -27,7 +27,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints completions and exits, if the shell requested them.
 pub fn complete_if_requested() {
-    CompleteEnv::with_factory(|| with_names(Arguments::command(), "")).var(COMPLETION_VARIABLE).complete();
+    CompleteEnv::with_factory(|| add_name_completion(Arguments::command(), ""))
+        .var(COMPLETION_VARIABLE)
+        .complete();
 }
 
 /// Returns the script that registers completion with a shell.
@@ -97,7 +99,7 @@ fn name_kind(group: &str, argument: &Arg) -> Option<NameKind> {
 }
 
 /// Attaches dynamic name completion to a command's arguments, recursively.
-fn with_names(command: Command, group: &str) -> Command {
+fn add_name_completion(command: Command, group: &str) -> Command {
     let group = if group.is_empty() { command.get_name().to_owned() } else { group.to_owned() };
     let below = if group == "strongroom" { "" } else { &group };
     // Offer options only after a dash, or they would crowd out the names.
@@ -110,7 +112,7 @@ fn with_names(command: Command, group: &str) -> Command {
         }
         .hide(is_hidden)
     });
-    command.mut_subcommands(|command| with_names(command, below))
+    command.mut_subcommands(|command| add_name_completion(command, below))
 }
 
 fn candidates(kind: NameKind) -> Vec<CompletionCandidate> {
@@ -122,7 +124,7 @@ fn candidates(kind: NameKind) -> Vec<CompletionCandidate> {
     // Look up the names in a separate thread, so that the wait can time out. If the thread blocks on a locked file or
     // an unresponsive service, it is abandoned and ends when the process exits.
     std::thread::spawn(move || {
-        let mut context = Context::new(options());
+        let mut context = Context::new(options_from_command_line());
         let names = names(&mut context, kind).unwrap_or_default();
         context.close();
         let _ = done.send(names);
@@ -134,7 +136,7 @@ fn candidates(kind: NameKind) -> Vec<CompletionCandidate> {
 }
 
 /// Extracts `--config` and `--slot` from the partial command line.
-fn options() -> Options {
+fn options_from_command_line() -> Options {
     let words: Vec<_> = std::env::args().collect();
     let after = |option: &str| words.iter().position(|word| word == option).and_then(|at| words.get(at + 1));
     Options {
@@ -163,7 +165,7 @@ fn names(context: &mut Context, kind: NameKind) -> Result<Vec<String>, Failure> 
     }
     let classes = match kind {
         NameKind::Certificate => vec![CKO_CERTIFICATE],
-        _ => CLASSES.iter().map(|(_, class)| *class).collect(),
+        _ => KEY_CLASSES.iter().map(|(_, class)| *class).collect(),
     };
     let mut names = Vec::new();
     for class in classes {

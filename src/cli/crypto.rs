@@ -21,7 +21,7 @@ use cryptoki_sys::*;
 pub use data::InputSource;
 use data::{InputOptions, file, from_base64};
 use default_mechanism::MechanismChoice;
-use result::Sink;
+use result::OutputSink;
 use serde_json::{Value as Json, json};
 use signature::Format;
 use std::path::PathBuf;
@@ -166,7 +166,7 @@ impl OperationOptions {
         let usage = self.usage(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Encrypt, usage)?;
-        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context)?;
+        let mut sink = OutputSink::new(self.out.as_deref(), Contents::Public, context)?;
         task.run(context, &mut |part| sink.write(part))?;
         sink.finish("ciphertext", self.fields(mechanism, "ciphertext"), "")
     }
@@ -175,7 +175,7 @@ impl OperationOptions {
         let usage = self.usage(context, Purpose::Decrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Decrypt, usage)?;
-        let mut sink = Sink::new(self.out.as_deref(), Contents::Secret, context)?;
+        let mut sink = OutputSink::new(self.out.as_deref(), Contents::Secret, context)?;
         let version = task.decrypt_with_any_version(context, &mut |part| sink.write(part))?;
         let mut fields = self.fields(mechanism, "plaintext");
         if let Some(version) = version {
@@ -198,7 +198,7 @@ impl OperationOptions {
             ),
             (Format::Raw, false) => (raw, ""),
         };
-        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context)?;
+        let mut sink = OutputSink::new(self.out.as_deref(), Contents::Public, context)?;
         sink.write(&result)?;
         sink.finish("signature", self.fields(mechanism, "signature"), remark)
     }
@@ -261,7 +261,7 @@ fn verify(
         // Try the other versions of the key. This is impossible for long piped input, which has been consumed and
         // cannot be read again.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
-            for other in versions::others(&session, task.key)? {
+            for other in versions::other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
                     reasons();
                     let (name, code) = (versions::name(&session, other)?, error.name());

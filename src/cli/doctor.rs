@@ -132,17 +132,17 @@ impl Run for Doctor {
         let findings = self.findings(context)?;
         let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
         let all = findings.len();
-        let table_rows: Vec<TableRow> = findings.iter().flat_map(lines).collect();
-        let answer = match output::has_colours() {
+        let table_rows: Vec<TableRow> = findings.iter().flat_map(table_lines).collect();
+        let output = match output::has_colours() {
             true => Output::bytes(coloured_table(&table_rows), json!({ "findings": findings })),
             false => Output::rows_with_table("findings", findings, table_rows),
         };
         if wrong.is_empty() {
-            return Ok(answer);
+            return Ok(output);
         }
         let failure = Failure::new(format!("{} of {all} checks found a problem.", wrong.len()));
         let reasons = wrong.iter().map(|f| format!("{}: {}. {}", f.check, f.found, f.what_to_do));
-        Err(reasons.fold(failure, Failure::because).with_output(answer))
+        Err(reasons.fold(failure, Failure::because).with_output(output))
     }
 }
 
@@ -166,11 +166,11 @@ struct TableRow {
 
 /// Renders the table with the state `wrong` in red and the state `look` in yellow. The colours are added after
 /// rendering, because the table renderer would escape their control characters.
-fn coloured_table(lines: &[TableRow]) -> Vec<u8> {
-    let table = Output::rows("findings", lines.iter().collect()).render_text();
+fn coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
+    let table = Output::rows("findings", table_lines.iter().collect()).render_text();
     let mut rows: Vec<String> =
         String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
-    for (row, line) in rows.iter_mut().skip(1).zip(lines) {
+    for (row, line) in rows.iter_mut().skip(1).zip(table_lines) {
         let (word, colour) = match line.state {
             Some(State::Wrong) => ("wrong", "1;31"),
             Some(State::Look) => ("look", "1;33"),
@@ -183,7 +183,7 @@ fn coloured_table(lines: &[TableRow]) -> Vec<u8> {
     rows.concat().into_bytes()
 }
 
-fn lines(finding: &Finding) -> Vec<TableRow> {
+fn table_lines(finding: &Finding) -> Vec<TableRow> {
     let Finding { check, state, found, what_to_do } = finding.clone();
     let mut lines = vec![TableRow { check, state: Some(state), found }];
     if state == State::Look {

@@ -93,7 +93,7 @@ pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
     Ok(())
 }
 
-const HOSTS_ADVICE: &str =
+const HOST_LIST_ADVICE: &str =
     "copy all of the line again, or name the addresses with --hosts. The line is still valid.";
 
 impl Enroll {
@@ -106,7 +106,7 @@ impl Enroll {
         }
         let mut line = pasted::invitation(&pasted::text(&self.line)?)?;
         let unconfirmed = match self.hosts.is_empty() {
-            true => unconfirmed_hosts(&line)?,
+            true => count_unconfirmed_hosts(&line)?,
             false => {
                 line.invitation.hosts.clone_from(&self.hosts);
                 0
@@ -120,7 +120,7 @@ impl Enroll {
                 Failure::new(format!(
                     "No host responds at {host}, so this address may have a typo, or it was truncated: {error}."
                 ))
-                .next(HOSTS_ADVICE)
+                .next(HOST_LIST_ADVICE)
             })?;
         }
         let (slot, identity) = (plan.slot.clone(), accept(&line, &plan.slot)?);
@@ -158,18 +158,18 @@ impl Enroll {
             slot.display_addresses()
         );
         let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
-        let success_output = Output::message(
+        let response = Output::message(
             sentence,
             json!({ "slot": id, "configuration": config, "identity": key, "hosts": hosts }),
         );
         let Some(previous) = written.previous_key.as_ref().map(|path| path.display().to_string()) else {
-            return success_output;
+            return response;
         };
         notice(format!(
             "Warning: slot {id} was enrolled already, and its programs are now the new client. The previous key is in \
              {previous}: delete it if you do not need it. To have both clients, use another --slot or --config."
         ));
-        success_output.with("previous_identity", previous.into())
+        response.with("previous_identity", previous.into())
     }
 }
 
@@ -178,14 +178,14 @@ impl Enroll {
 ///
 /// A checksum mismatch may be a typo, or a script may have replaced the addresses on purpose. Probing distinguishes the
 /// two cases, because a mistyped address does not respond.
-fn unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
+fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
-        ChecksumVerdict::OtherAddresses(printed) if count < printed => Err(Failure::usage(format!(
+        ChecksumVerdict::AddressesChanged(printed) if count < printed => Err(Failure::usage(format!(
             "This line has only {count} of the {printed} hosts that it was printed with: it was truncated."
         ))
-        .next(HOSTS_ADVICE)),
-        ChecksumVerdict::OtherAddresses(_) => {
+        .next(HOST_LIST_ADVICE)),
+        ChecksumVerdict::AddressesChanged(_) => {
             print_stderr(
                 "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have \
                  a typo, so each must be reachable.\n",
@@ -218,18 +218,18 @@ fn update(context: &mut Context) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
     for (_, answer) in hosts::probe_all(slot) {
-        let trouble = match answer {
+        let problem = match answer {
             // Use the member list of a partitioned host too. The list may be stale, but it can still exclude a removed
             // host.
             Ok(answer) => {
-                let trouble = answer.problem();
+                let problem = answer.problem();
                 lists.push(answer.hosts.keys);
-                trouble
+                problem
             }
             Err(cause) => Some(cause),
         };
-        is_current |= trouble.is_none();
-        failure = failure.or(trouble);
+        is_current |= problem.is_none();
+        failure = failure.or(problem);
     }
     let named = lists.first().into_iter().flatten().filter(|key| lists.iter().all(|list| list.contains(key)));
     let hosts: Vec<_> = named.copied().collect();

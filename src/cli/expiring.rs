@@ -21,17 +21,17 @@ const EXIT_EXPIRING: u8 = 3;
 pub struct Expiring {
     /// How far to look ahead, such as 14d or 12h. What has expired already is always listed.
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_time)]
-    within: Horizon,
+    within: LookaheadPeriod,
 }
 
 /// The parsed `--within` duration, and its original text for use in messages.
 #[derive(Clone)]
-struct Horizon(Duration, String);
+struct LookaheadPeriod(Duration, String);
 
-fn parse_time(text: &str) -> Result<Horizon, &'static str> {
+fn parse_time(text: &str) -> Result<LookaheadPeriod, &'static str> {
     let duration =
         humantime::parse_duration(text).map_err(|_| "write a number with a unit, such as 30d or 12h")?;
-    Ok(Horizon(duration, text.to_owned()))
+    Ok(LookaheadPeriod(duration, text.to_owned()))
 }
 
 #[derive(Serialize)]
@@ -59,7 +59,7 @@ struct ScanResult {
 
 impl Run for Expiring {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let (now, Horizon(duration, within)) = (SystemTime::now(), &self.within);
+        let (now, LookaheadPeriod(duration, within)) = (SystemTime::now(), &self.within);
         let ScanResult { mut items, without_login, errors } = scan(context, now)?;
         items.retain(|(_, item)| item.lifetime.end <= unix_seconds(now).saturating_add(duration.as_secs()));
         items.sort_by_key(|(slot, item)| (item.lifetime.end, *slot, item.name.clone()));
@@ -71,18 +71,18 @@ impl Run for Expiring {
             )
         });
         if items.is_empty() && errors.is_empty() {
-            let answer = Output::message(format!("Nothing expires within {within}."), json!({ "items": [] }));
-            return Ok(unchecked.into_iter().fold(answer, Output::append_line));
+            let output = Output::message(format!("Nothing expires within {within}."), json!({ "items": [] }));
+            return Ok(unchecked.into_iter().fold(output, Output::append_line));
         }
         unchecked.into_iter().for_each(notice);
-        let answer =
+        let output =
             Output::rows("items", items.into_iter().map(|(slot, item)| row(slot, item, now)).collect());
         let count = match due {
             _ if !errors.is_empty() => {
                 let failure = Failure::new("The list is incomplete: a slot could not be checked.");
-                return Err(errors.iter().fold(failure, Failure::because).with_output(answer));
+                return Err(errors.iter().fold(failure, Failure::because).with_output(output));
             }
-            0 => return Ok(answer),
+            0 => return Ok(output),
             1 => "1 item has expired or expires".to_owned(),
             _ => format!("{due} items have expired or expire"),
         };
@@ -92,7 +92,7 @@ impl Run for Expiring {
                  set-validity`, and invite a client again with `serve enroll` on a host.",
             )
             .code(EXIT_EXPIRING)
-            .with_output(answer))
+            .with_output(output))
     }
 }
 
@@ -135,14 +135,14 @@ fn slots(context: &mut Context) -> Result<Vec<u64>, Failure> {
 }
 
 fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
-    let (slots, given, selected) = (slots(context)?, context.options.slot, context.slot_id());
+    let (slots, original_slot, selected) = (slots(context)?, context.options.slot, context.slot_id());
     let mut scan = ScanResult::default();
     for &slot in &slots {
         let mut items = Vec::new();
         context.options.slot = Some(slot);
         // Use the password only for the selected slot. On other tokens it would count as a failed login.
         let checked = check_slot(context, slot == selected, now, &mut items);
-        context.options.slot = given;
+        context.options.slot = original_slot;
         let is_locked_out =
             items.iter().any(|item| item.kind == Kind::Enrolment && item.lifetime.has_expired(now));
         match checked {

@@ -65,7 +65,7 @@ fn find_within(text: &str) -> Option<Error> {
 }
 
 /// The key protection rules, grouped by the error code that they return.
-const RULES: [(Error, &[Rule]); 5] = [
+const RULES_BY_ERROR: [(Error, &[Rule]); 5] = [
     (
         Error::KeyFunctionNotPermitted,
         &[Rule::ManagesOrWorks, Rule::RootOnlyDerives, Rule::NoData, Rule::NoCopyByCut],
@@ -85,7 +85,7 @@ struct RuleRow {
 
 /// Describes one code, with the rules that may have caused it.
 fn explain_code(error: Error) -> Output {
-    let rules = RULES.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
+    let rules = RULES_BY_ERROR.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
     let broken =
         rules.iter().map(|rule| RuleRow { rule: rule.description(), loosened_by: rule.switch().name() });
     let broken: Vec<RuleRow> = broken.collect();
@@ -95,13 +95,13 @@ fn explain_code(error: Error) -> Output {
     }
     let mut shown = row.render_text();
     shown.extend(b"\nOften one of these rules is the cause; STRONGROOM_TRACE=stderr says which one:\n");
-    let data = WithRules { row: error.into(), rules: broken };
+    let data = ExplanationWithRules { row: error.into(), rules: broken };
     shown.extend(Output::rows("rules", data.rules.iter().collect()).render_text());
     Output::bytes(shown, data)
 }
 
 #[derive(Serialize)]
-struct WithRules {
+struct ExplanationWithRules {
     #[serde(flatten)]
     row: Row,
     rules: Vec<RuleRow>,

@@ -153,7 +153,7 @@ fn read_password(path: &Path) -> Result<Secret, Failure> {
 }
 
 /// Returns the path of a password file that was specified either by name or as a file descriptor.
-fn file_of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<PathBuf, Failure>> {
+fn password_file_path(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<PathBuf, Failure>> {
     match (file, descriptor) {
         (Some(path), _) => Some(Ok(path.into())),
         (None, Some(_)) if cfg!(windows) => {
@@ -165,7 +165,7 @@ fn file_of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result
 }
 
 fn password_from_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
-    file_of_option(file, descriptor).map(|path| password_from_file(&path?))
+    password_file_path(file, descriptor).map(|path| password_from_file(&path?))
 }
 
 /// Whether password prompts are disabled, as during shell completion.
@@ -177,34 +177,34 @@ pub fn disable_prompts() {
     PROMPTS_DISABLED.store(true, Ordering::Relaxed);
 }
 
-pub fn prompt_password(prompt: &str, instead: &str) -> Result<Secret, Failure> {
+pub fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret, Failure> {
     if PROMPTS_DISABLED.load(Ordering::Relaxed) {
         return Err(Failure::new("Password prompts are disabled here."));
     }
     let typed = rpassword::prompt_password(format!("{prompt}: "));
     typed.map(|typed| Secret::from(typed.into_bytes())).map_err(|e| {
         Failure::new(format!("There is no terminal for this prompt: {prompt} ({e})."))
-            .next(format!("set {instead}."))
+            .next(format!("set {alternatives}."))
     })
 }
 
 /// Prompts for a new password with a length in `lengths` bytes, and for its confirmation. Retries after a mistake.
-/// `instead` names the non-interactive alternatives.
+/// `alternatives` names the non-interactive alternatives.
 #[cfg(unix)]
 pub fn prompt_new_password(
     prompt: &str,
-    instead: &str,
+    alternatives: &str,
     lengths: RangeInclusive<usize>,
 ) -> Result<Secret, Failure> {
     const MAX_ATTEMPTS: usize = 3;
     let mut attempt = 1;
     loop {
-        let password = prompt_password(prompt, instead)?;
+        let password = prompt_password(prompt, alternatives)?;
         let mistake = if password.len() < *lengths.start() {
             format!("That is too short: it needs at least {} bytes", lengths.start())
         } else if password.len() > *lengths.end() {
             format!("That is too long: it may have at most {} bytes", lengths.end())
-        } else if prompt_password(&format!("{prompt}, again"), instead)? != password {
+        } else if prompt_password(&format!("{prompt}, again"), alternatives)? != password {
             "The two entries do not match".to_owned()
         } else {
             return Ok(password);
@@ -230,15 +230,15 @@ pub fn key_file_password(
     keys: &Path,
 ) -> Result<(Secret, bool), Failure> {
     // An empty password is valid for a key file.
-    if let Some(path) = file_of_option(file, descriptor) {
+    if let Some(path) = password_file_path(file, descriptor) {
         return Ok((read_password(&path?)?, false));
     }
     let name = "STRONGROOM_KEY_PASSWORD";
     match std::env::var_os(name) {
         Some(value) => Ok((Secret::from(value.into_encoded_bytes()), false)),
         None => {
-            let instead = format!("{name}, or give --key-password-file");
-            Ok((prompt_password(&format!("Password of {}", keys.display()), &instead)?, true))
+            let alternatives = format!("{name}, or give --key-password-file");
+            Ok((prompt_password(&format!("Password of {}", keys.display()), &alternatives)?, true))
         }
     }
 }
@@ -355,8 +355,8 @@ impl IdentityOptions {
                  uses no keys.\n"
             ));
         }
-        let instead = "STRONGROOM_OFFICER_PASSWORD, or give --officer-password-file";
-        prompt_new_password(&format!("Password for the officer {name}"), instead, password_lengths(slot))
+        let alternatives = "STRONGROOM_OFFICER_PASSWORD, or give --officer-password-file";
+        prompt_new_password(&format!("Password for the officer {name}"), alternatives, password_lengths(slot))
     }
 
     /// Reads a new password. Set `own` when users change their own password. In that case `--password-file`,
@@ -381,9 +381,9 @@ impl IdentityOptions {
             Some(password)
         };
         let of_variable = secret_from_env("STRONGROOM_NEW_PASSWORD").or_else(present);
-        let instead = "STRONGROOM_NEW_PASSWORD, or give --new-password-file";
+        let alternatives = "STRONGROOM_NEW_PASSWORD, or give --new-password-file";
         of_variable.map_or_else(
-            || prompt_new_password(&format!("New password for {name}"), instead, password_lengths(slot)),
+            || prompt_new_password(&format!("New password for {name}"), alternatives, password_lengths(slot)),
             Ok,
         )
     }
@@ -407,7 +407,7 @@ fn default_user(session: &Session, role: Role) -> Result<String, Failure> {
 
 /// Resolves the acting user from the options, the environment or the terminal login, for a command that needs this
 /// role.
-fn actor(
+fn resolve_actor(
     identity: &IdentityOptions,
     session: &Session,
     needed: Option<Role>,
@@ -484,7 +484,8 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
     }
     let identity = context.options.identity.clone();
     let terminal_login = if identity.has_password(needed, new_password) { None } else { context.terminal() };
-    let Actor { name, role, password } = actor(&identity, &session, needed, terminal_login.as_deref())?;
+    let Actor { name, role, password } =
+        resolve_actor(&identity, &session, needed, terminal_login.as_deref())?;
     let is_terminal_login = terminal_login.is_some() && password.is_some();
     let source = match password {
         Some(_) => Some("STRONGROOM_PIN"),
@@ -506,9 +507,9 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         }
         Error::PinIncorrect => {
             let is_named = identity.explicit_user_name().is_some();
-            wrong_password(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
+            wrong_password_failure(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }
-        Error::PinLocked if role == Role::Officer => locked_officer(&session, &name),
+        Error::PinLocked if role == Role::Officer => locked_officer_failure(&session, &name),
         Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
             .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
              user set-password {name}`.")),
@@ -522,7 +523,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
 }
 
 /// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
-fn locked_officer(session: &Session, name: &str) -> Failure {
+fn locked_officer_failure(session: &Session, name: &str) -> Failure {
     let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
     Failure::new(format!(
         "{name} is locked, by too many wrong passwords or by an officer. At a service, wrong passwords may have shut out \
@@ -538,14 +539,14 @@ fn locked_officer(session: &Session, name: &str) -> Failure {
 /// Builds the error for a wrong password. If no user was named explicitly (`is_named` is false), the error suggests
 /// `--user`: the password may be another user's, and retrying could lock out the default user. `source` is the
 /// environment variable that supplied the password.
-fn wrong_password(
+fn wrong_password_failure(
     session: &Session,
     (name, role): (&str, Role),
     (is_named, source): (bool, Option<&str>),
 ) -> Result<Failure, Error> {
     if session.info().is_ok_and(|info| info.flags & CKF_WRITE_PROTECTED != 0) {
-        let why = "the attempt was not counted, because the token's file cannot be written";
-        return Ok(Failure::new(format!("The password of {name} is wrong; {why}.")).next("try again."));
+        let reason = "the attempt was not counted, because the token's file cannot be written";
+        return Ok(Failure::new(format!("The password of {name} is wrong; {reason}.")).next("try again."));
     }
     let max_failures = session.rules()?.max_failures;
     let is_named = is_named || !session.has_other_users(name, role).unwrap_or(false);

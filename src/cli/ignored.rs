@@ -94,7 +94,7 @@ fn option_words(long: &str, values: &[OsString]) -> Vec<OsString> {
 }
 
 /// Options that have no effect on some commands.
-struct Rule {
+struct IgnoredOptionRule {
     /// The full names of the commands that the rule covers. An empty list means every command that has these options.
     commands: &'static [&'static str],
     options: &'static [&'static str],
@@ -102,138 +102,138 @@ struct Rule {
     reason: &'static str,
 }
 
-const KEY_PASSWORD: &[&str] = &["--key-password-file", "--key-password-fd"];
+const KEY_PASSWORD_OPTIONS: &[&str] = &["--key-password-file", "--key-password-fd"];
 
 /// The known cases of options that have no effect. Some rules duplicate a clap `requires` constraint, because clap
 /// stops enforcing that constraint when a conflicting argument is present.
-const RULES: &[Rule] = &[
-    Rule {
+const RULES: &[IgnoredOptionRule] = &[
+    IgnoredOptionRule {
         commands: &["init", "cluster activate"],
         options: &["--user", "--role"],
         applies: |_| true,
         reason: "default_officer and default_user in the slot's configuration name the first users",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["init"],
         options: &["--password-file", "--password-fd"],
         applies: |line| line.has_value("--reset-policy", |policy| policy == "quorum"),
         reason: "with reset policy quorum only the officer is created, whose password is in --officer-password-file",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["serve", "agent"],
         options: &["--user"],
         applies: |_| true,
         reason: "it names a user of the token, not a Unix account, and this command logs nobody in",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["serve"],
         options: &["--slot"],
         applies: |line| !line.has("--print-unit"),
         reason: "the service serves every slot of its configuration",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["login"],
         options: &["--user"],
         applies: |line| line.differ("name", "--user"),
         reason: "the name after `login` takes precedence",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["logout"],
         options: &["--user"],
         applies: |_| true,
         reason: "this ends the terminal's own login; `strongroom serve logout NAME` ends a user's logins in programs",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["slot info"],
         options: &["--slot"],
         applies: |line| line.differ("number", "--slot"),
         reason: "the number after `slot info` takes precedence",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["cluster clone"],
         options: &["--passphrase-file", "--recovery-key", "--audit-key"],
         applies: |line| !line.has("--from-backup"),
         reason: "it applies only with --from-backup",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["cluster clone"],
         options: &["--wait"],
         applies: |line| line.has("--from-backup"),
         reason: "a clone from a backup needs no approval",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["audit verify"],
         options: &["--audit-key"],
         applies: |line| !line.has("export"),
         reason: "it verifies an exported file; the token's own log is verified with the token's key",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["backup restore"],
         options: &["--with-unknown"],
         applies: |line| !line.has("--merge"),
         reason: "it applies only with --merge",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto decrypt", "crypto hash"],
         options: &["--base64"],
         applies: |line| !line.has("--data"),
         reason: "it applies only to --data; a file is read as it is",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["crypto verify"],
         options: &["--out"],
         applies: |_| true,
         reason: "verifying writes no file; the exit code is the result",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["key wrap", "key unwrap"],
         options: &["--hash", "--mgf"],
         applies: |line| line.has_value("method", |method| method.starts_with("aes-")),
         reason: "AES key wrap uses no hash",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["key wrap-for"],
-        options: KEY_PASSWORD,
+        options: KEY_PASSWORD_OPTIONS,
         applies: |line| line.has("--secret"),
         reason: "with --secret the file is taken as the key itself, and is not decrypted",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["key import secret", "key import wrapped", "key import pkcs11"],
-        options: KEY_PASSWORD,
+        options: KEY_PASSWORD_OPTIONS,
         applies: |_| true,
         reason: "this command reads no password-protected file",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["key import secret", "key import wrapped", "key unwrap"],
         options: &["--beside"],
         applies: |_| true,
         reason: "this command imports no certificate",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &["certificate import"],
         options: &["--attributes", "--share-with"],
         applies: |_| true,
         reason: "it applies to keys, and this command imports only certificates",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &[],
         options: &["--label"],
         applies: |line| line.assigns("--attributes", "label"),
         reason: "the label in --attributes takes precedence",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &[],
         options: &["--private-label"],
         applies: |line| line.assigns("--private-attributes", "label"),
         reason: "the label in --private-attributes takes precedence",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &[],
         options: &["--public-label"],
         applies: |line| line.assigns("--public-attributes", "label"),
         reason: "the label in --public-attributes takes precedence",
     },
-    Rule {
+    IgnoredOptionRule {
         commands: &[],
         options: &["--id"],
         applies: |line| {
@@ -245,19 +245,20 @@ const RULES: &[Rule] = &[
 ];
 
 /// What is known about one option of the running command.
-enum Status {
+enum OptionStatus {
     Given,
     Ignored(String),
     /// No warning is pending: the option had an effect, or its warning has been printed.
     Settled,
 }
 
-static OPTIONS: Mutex<BTreeMap<String, Status>> = Mutex::new(BTreeMap::new());
+static OPTION_STATUSES: Mutex<BTreeMap<String, OptionStatus>> = Mutex::new(BTreeMap::new());
 
 /// Resets the state for a new command and prints the warnings from [`RULES`]. The warnings are printed before the
 /// command runs, because long-running commands such as `serve` never finish.
 pub fn begin(line: &CommandLine) {
-    *locked(&OPTIONS) = line.arguments.keys().map(|name| (name.clone(), Status::Given)).collect();
+    *locked(&OPTION_STATUSES) =
+        line.arguments.keys().map(|name| (name.clone(), OptionStatus::Given)).collect();
     for rule in RULES {
         if (rule.commands.is_empty() || rule.commands.contains(&&*line.command)) && (rule.applies)(line) {
             rule.options.iter().for_each(|option| warn_unless(false, option, rule.reason));
@@ -269,19 +270,19 @@ pub fn begin(line: &CommandLine) {
 /// Records whether an option such as `--aad` had an effect. [`report`] warns if it was passed and no call marked it as
 /// used, so an option that applies to one of several files causes no warning.
 pub fn warn_unless(is_used: bool, option: &str, reason: &str) {
-    match locked(&OPTIONS).get_mut(option) {
-        Some(status) if is_used => *status = Status::Settled,
-        Some(status @ Status::Given) => *status = Status::Ignored(reason.to_owned()),
+    match locked(&OPTION_STATUSES).get_mut(option) {
+        Some(status) if is_used => *status = OptionStatus::Settled,
+        Some(status @ OptionStatus::Given) => *status = OptionStatus::Ignored(reason.to_owned()),
         _ => {}
     }
 }
 
 /// Writes the pending warnings to standard error.
 pub fn report() {
-    for (option, status) in locked(&OPTIONS).iter_mut() {
-        if let Status::Ignored(reason) = status {
+    for (option, status) in locked(&OPTION_STATUSES).iter_mut() {
+        if let OptionStatus::Ignored(reason) = status {
             print_stderr(format_args!("strongroom: {option} has no effect: {reason}.\n"));
-            *status = Status::Settled;
+            *status = OptionStatus::Settled;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `strongroom init`: creates a token with an officer and a crypto user in one step, and suggests first commands.
 
-use crate::cluster::{PolicyName, activate_without_user, initialize_token, label, policy, threshold};
+use crate::cluster::{ResetPolicyName, activate_without_user, initialize_token, label, policy, threshold};
 use crate::context::Context;
 use crate::identity::{IdentityOptions, password_lengths, secret_from_env};
 use crate::output::{CommandResult, Failure, Output, print_stderr};
@@ -30,7 +30,7 @@ pub struct Init {
     /// What a password reset does to the user's keys. Cannot be changed later. With `quorum`, only the first officer is
     /// created [default: `reset_policy` in the configuration, or `keeps`].
     #[arg(long, value_enum, value_name = "POLICY")]
-    reset_policy: Option<PolicyName>,
+    reset_policy: Option<ResetPolicyName>,
     /// With `quorum`: how many officers reset a password together [default: 2].
     #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
     reset_threshold: Option<u32>,
@@ -54,7 +54,7 @@ strongroom crypto verify signing --data \"a contract\" --signature-path contract
 
 impl Init {
     /// Handles an existing token: returns the output for `--skip-existing`, and fails without that option.
-    fn existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
+    fn handle_existing_token(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let token = context.token()?;
         let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
         let sentence = format!(
@@ -79,7 +79,7 @@ impl Run for Init {
     fn run(&self, context: &mut Context) -> CommandResult {
         let slot = context.slot()?;
         let given_policy = policy(self.reset_policy, self.reset_threshold)?;
-        if let Some(answer) = self.existing(context)? {
+        if let Some(answer) = self.handle_existing_token(context)? {
             return Ok(answer);
         }
         if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
@@ -162,7 +162,7 @@ fn ask_reset_policy() -> Result<ResetPolicy, Failure> {
     print_stderr(RESET_POLICY_HELP);
     loop {
         let answer = ask::prompt_line("Reset policy (keeps, quorum or destroys) [keeps]: ");
-        let name = PolicyName::from_str(&answer, true).ok();
+        let name = ResetPolicyName::from_str(&answer, true).ok();
         if name.is_some() || answer.is_empty() {
             return Ok(policy(name, None)?.unwrap_or(ResetPolicy::Keeps));
         }

@@ -190,15 +190,15 @@ fn merge_options(base: &Options, mut line: Options) -> Options {
     line.config = line.config.or_else(|| base.config.clone());
     line.slot = line.slot.or(base.slot);
     line.json |= base.json;
-    let (own, given) = (&mut line.identity, base.identity.clone());
-    own.user = own.user.take().or(given.user);
-    own.role = own.role.or(given.role);
+    let (own, initial) = (&mut line.identity, base.identity.clone());
+    own.user = own.user.take().or(initial.user);
+    own.role = own.role.or(initial.role);
     if own.password_file.is_none() && own.password_fd.is_none() {
-        (own.password_file, own.password_fd) = (given.password_file, given.password_fd);
+        (own.password_file, own.password_fd) = (initial.password_file, initial.password_fd);
     }
     if own.officer_password_file.is_none() && own.officer_password_fd.is_none() {
-        own.officer_password_file = given.officer_password_file;
-        own.officer_password_fd = given.officer_password_fd;
+        own.officer_password_file = initial.officer_password_file;
+        own.officer_password_fd = initial.officer_password_fd;
     }
     line
 }

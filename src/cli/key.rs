@@ -95,10 +95,10 @@ pub enum Command {
     },
     /// Let other users use a key of yours, with all its versions; they can do nothing else with it.
     #[command(override_usage = "strongroom key share [OPTIONS] <KEY> <NAME>...")]
-    Share(Sharing),
+    Share(SharingOptions),
     /// Revoke other users' access to a key of yours.
     #[command(override_usage = "strongroom key unshare [OPTIONS] <KEY> <NAME>...")]
-    Unshare(Sharing),
+    Unshare(SharingOptions),
     /// Give a key of yours to another owner, with all its versions, public keys and certificates.
     Transfer {
         /// The key's label or its id.
@@ -128,7 +128,7 @@ pub enum Command {
 
 /// The arguments of `key share` and `key unshare`: a key, and the users whose access changes.
 #[derive(clap::Args)]
-pub struct Sharing {
+pub struct SharingOptions {
     /// The key's label or its id.
     key: String,
     /// The users (CU).
@@ -141,7 +141,7 @@ pub struct Sharing {
     only: VersionScope,
 }
 
-impl Sharing {
+impl SharingOptions {
     fn names(&self) -> Vec<String> {
         [&self.names[..], &self.with].concat()
     }
@@ -169,7 +169,7 @@ impl Run for Command {
             Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
                 describe::export(context, key, path.as_deref())
             }
-            custody => custody.run_as_user(context),
+            other => other.run_as_user(context),
         }
     }
 }

@@ -241,7 +241,7 @@ commands! {
 fn main() -> ExitCode {
     #[cfg(unix)]
     strongroom_replication::register();
-    output::collect_reasons();
+    output::install_collecting_logger();
     #[cfg(unix)]
     completion::complete_if_requested();
     // Argument errors must be shown as JSON too, so look for the flag before parsing.

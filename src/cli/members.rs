@@ -374,9 +374,9 @@ fn list(context: &mut Context) -> CommandResult {
             fingerprint: String::new(),
         })
         .collect();
-    let asks = join::pending_requests(&etcd_config)
+    let join_requests = join::pending_requests(&etcd_config)
         .map_err(|stop| replication_failure("The join requests could not be read.", stop))?;
-    rows.extend(asks.into_iter().map(|request: JoinRequest| MemberRow {
+    rows.extend(join_requests.into_iter().map(|request: JoinRequest| MemberRow {
         state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
         fingerprint: request.fingerprint(),
         id: request.member.id.to_string(),

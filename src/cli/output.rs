@@ -31,7 +31,7 @@ pub type CommandResult = Result<Output, Failure>;
 /// The output of a successful command: JSON data, and its human-readable layout.
 pub struct Output {
     data: Value,
-    shape: Layout,
+    layout: Layout,
 }
 
 enum Layout {
@@ -59,14 +59,14 @@ fn data(value: impl Serialize) -> Value {
 impl Output {
     /// Shows a single value, with one field per line.
     pub fn record(value: impl Serialize) -> Output {
-        Output { data: data(value), shape: Layout::Record }
+        Output { data: data(value), layout: Layout::Record }
     }
 
     /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
     pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
         // Build the map by hand, because `json!` would copy the rows.
         let named = serde_json::Map::from_iter([(name.to_owned(), data(rows))]);
-        Output { data: Value::Object(named), shape: Layout::Rows(name.into()) }
+        Output { data: Value::Object(named), layout: Layout::Rows(name.into()) }
     }
 
     /// Like `rows`, but the table shows different rows from the JSON.
@@ -76,17 +76,17 @@ impl Output {
         table_rows: Vec<P>,
     ) -> Output {
         let shown = Output::rows(name, table_rows).render_text();
-        Output { shape: Layout::Bytes(shown), ..Output::rows(name, rows) }
+        Output { layout: Layout::Bytes(shown), ..Output::rows(name, rows) }
     }
 
     /// Shows a message, or `value` with --json.
     pub fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
-        Output { data: data(value), shape: Layout::Text(add_token_options(sentence.into())) }
+        Output { data: data(value), layout: Layout::Text(add_token_options(sentence.into())) }
     }
 
     /// Appends a line to the human-readable message.
     pub fn append_line(mut self, sentence: impl Into<String>) -> Output {
-        if let Layout::Text(text) = &mut self.shape {
+        if let Layout::Text(text) = &mut self.layout {
             *text += &format!("\n{}", add_token_options(sentence.into()));
         }
         self
@@ -103,22 +103,22 @@ impl Output {
     /// Creates an output that prints `text` unchanged.
     pub fn text(text: impl Into<String>) -> Output {
         let text = text.into();
-        Output { data: Value::from(text.as_str()), shape: Layout::Text(text) }
+        Output { data: Value::from(text.as_str()), layout: Layout::Text(text) }
     }
 
     /// Writes raw bytes, or `value` with --json.
     pub fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Output {
-        Output { data: data(value), shape: Layout::Bytes(bytes) }
+        Output { data: data(value), layout: Layout::Bytes(bytes) }
     }
 
     /// Creates an empty output, for a command that has already printed everything itself.
     pub fn silent() -> Output {
-        Output { data: Value::Null, shape: Layout::Silent }
+        Output { data: Value::Null, layout: Layout::Silent }
     }
 
     /// Renders the output in its human-readable form.
     pub fn render_text(&self) -> Vec<u8> {
-        let text = match &self.shape {
+        let text = match &self.layout {
             Layout::Record => record(&self.data),
             Layout::Rows(name) => match self.data[name].as_array() {
                 Some(rows) if !rows.is_empty() => table(rows),
@@ -342,7 +342,7 @@ pub fn show(outcome: &CommandResult, json: bool) -> ExitCode {
     let reasons = reasons();
     match outcome {
         Ok(output) => {
-            let silent = matches!(output.shape, Layout::Silent);
+            let silent = matches!(output.layout, Layout::Silent);
             match json && !silent {
                 true => show_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data)),
                 false => print(&output.render_text()),
@@ -478,7 +478,7 @@ impl log::Log for CollectingLogger {
 }
 
 /// Installs the logger that collects the library's messages for the command's output.
-pub fn collect_reasons() {
+pub fn install_collecting_logger() {
     let _ = log::set_logger(&CollectingLogger);
     log::set_max_level(log::LevelFilter::Warn);
 }

@@ -63,7 +63,7 @@ pub fn hash(name: &str) -> Result<Hash, String> {
 }
 
 /// The hash in a name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
-pub fn hash_of(mechanism: &Mechanism) -> Option<Hash> {
+pub fn hash_in_mechanism_name(mechanism: &Mechanism) -> Option<Hash> {
     let name = normalize(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
     // The longest name wins: SHA512_256 begins with SHA512.
     let fits = |hash: &Hash| name.starts_with(&normalize(&format!("{hash:?}")));
@@ -103,7 +103,7 @@ impl Parameters {
         data: &mut InputSource,
         token_ivs: bool,
     ) -> Result<PreparedParams, Failure> {
-        self.note_ignored(mechanism);
+        self.warn_about_ignored_options(mechanism);
         let needed = iv_length(mechanism.params);
         let mut fresh_iv = Vec::new();
         let iv = match (&self.iv, purpose) {
@@ -137,7 +137,7 @@ impl Parameters {
     }
 
     /// Warns about each option that was given but does not apply to the mechanism.
-    fn note_ignored(&self, mechanism: &Mechanism) {
+    fn warn_about_ignored_options(&self, mechanism: &Mechanism) {
         let (name, shape) = (mechanism.name, mechanism.params);
         let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);
         let takes_hash = matches!(shape, ParamShape::Pss | ParamShape::Oaep | ParamShape::HashSignContext);
@@ -150,7 +150,7 @@ impl Parameters {
             ),
             (
                 "--hash",
-                hash_of(mechanism).map_or(takes_hash, |named| named == self.hash),
+                hash_in_mechanism_name(mechanism).map_or(takes_hash, |named| named == self.hash),
                 "has no choice of hash; --mechanism selects another algorithm",
             ),
             ("--salt-length", shape == ParamShape::Pss, "has no salt"),
@@ -163,7 +163,7 @@ impl Parameters {
     }
 
     fn params(&self, mechanism: &Mechanism, iv: Vec<u8>, data_length: usize) -> Result<Params, Failure> {
-        let hash = hash_of(mechanism).unwrap_or(self.hash);
+        let hash = hash_in_mechanism_name(mechanism).unwrap_or(self.hash);
         let aad = self.aad.clone().into_bytes();
         let wrong = |_: Vec<u8>| Error::MechanismParamInvalid;
         Ok(match mechanism.params {

@@ -9,7 +9,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
-use crate::systemd::{TypedOptions, UnitCommand, misconfigured};
+use crate::systemd::{TypedOptions, UnitCommand, mark_as_config_error};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -95,8 +95,8 @@ impl Run for Serve {
         }
         undumpable::protect_memory()?;
         // Take the sockets before starting other programs, which would inherit them.
-        let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(misconfigured)?;
-        let config = self.config(context).map_err(misconfigured);
+        let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(mark_as_config_error)?;
+        let config = self.config(context).map_err(mark_as_config_error);
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
         // A missing account may be created soon. So do not reject the queued clients on this error: they wait for the
         // service to restart.
@@ -128,7 +128,7 @@ impl Run for Serve {
         self.metrics
             .serve(monitor, metrics::ServiceMetrics::new(server))
             .inspect_err(|_| socket::reject_clients(inherited))?;
-        prepare(server);
+        open_tokens(server);
         undumpable::spawn_deleted_wal_watcher(server.tokens());
         let mut all: Vec<Listener> = Vec::new();
         for socket in sockets {
@@ -166,7 +166,7 @@ impl Serve {
 fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
     let named = config.service.clients.iter().map(|client| {
         let account = &client.account;
-        account::number(account).ok_or_else(|| {
+        account::uid(account).ok_or_else(|| {
             Failure::new(format!("There is no account {account} on this machine."))
                 .next("correct [[service.client]] in the configuration.")
         })
@@ -175,7 +175,7 @@ fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
 }
 
 /// Opens the tokens, so that errors are logged at startup, and starts replication for those in a cluster.
-fn prepare(server: &Server) {
+fn open_tokens(server: &Server) {
     for token in server.tokens() {
         let path = token.path().display();
         match token.file_exists().then(|| token.check_ready()) {

@@ -53,12 +53,11 @@ pub fn check_path(path: &str) -> Result<(), Failure> {
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
 pub fn token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
     let directory = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
-    let mut token_directories: Vec<PathBuf> = context.config()?.slots.iter().filter_map(directory).collect();
-    token_directories.dedup();
-    token_directories.iter().try_for_each(|directory| check_path(&directory.to_string_lossy()))?;
-    let token_directories =
-        token_directories.iter().map(|directory| quoted(&format!("{prefix}{}", directory.display())));
-    Ok(token_directories.collect::<Vec<_>>().join(" "))
+    let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(directory).collect();
+    folders.dedup();
+    folders.iter().try_for_each(|directory| check_path(&directory.to_string_lossy()))?;
+    let folders = folders.iter().map(|directory| quoted(&format!("{prefix}{}", directory.display())));
+    Ok(folders.collect::<Vec<_>>().join(" "))
 }
 
 /// Returns the `[Unit]` lines common to all services. The number of restarts is unlimited, because dependencies may
@@ -77,12 +76,12 @@ pub fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
 pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
 /// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
-pub fn restart_exceptions() -> String {
+pub fn no_restart_lines() -> String {
     format!("Environment={SUPERVISED_VARIABLE}=1\nRestartPreventExitStatus={EXIT_NO_RESTART} 2\n")
 }
 
 /// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
-pub fn misconfigured(failure: Failure) -> Failure {
+pub fn mark_as_config_error(failure: Failure) -> Failure {
     if is_supervised() { failure.code(EXIT_NO_RESTART) } else { failure }
 }
 
@@ -142,9 +141,9 @@ pub fn hidden_directories(context: &mut Context, command: &UnitCommand) -> Resul
     let names = format!("{:?} {:?}", command.words(), context.config()?);
     let settings: [(&str, &[&str]); 2] =
         [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
-    let unused = settings.into_iter().filter(|(_, token_directories)| {
-        !token_directories.iter().any(|directory| names.contains(directory))
-    });
+    let unused = settings
+        .into_iter()
+        .filter(|(_, directories)| !directories.iter().any(|directory| names.contains(directory)));
     Ok(unused.map(|(line, _)| line).collect())
 }
 
@@ -165,18 +164,18 @@ pub fn user_line(file: &Path) -> Result<String, Failure> {
 fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
     let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
     let directory = file.ancestors().find_map(|directory| std::fs::metadata(directory).ok());
-    let folder_owner = directory.map(|directory| directory.uid()).filter(|owner| *owner != 0);
+    let directory_owner = directory.map(|directory| directory.uid()).filter(|owner| *owner != 0);
     let file = file.display();
     if error.kind() != ErrorKind::NotFound {
         let cause = format!("The owner of the token {file} is unknown: {error}");
-        let owner = folder_owner.ok_or_else(|| {
+        let owner = directory_owner.ok_or_else(|| {
             Failure::new(format!("{cause}. Without User=, the service would run as root."))
                 .next("run this command as the token's owner, or as root.")
         })?;
         notice(format!("{cause}. The unit has User={owner}, the owner of its directory."));
         return Ok(owner);
     }
-    let owner = folder_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
+    let owner = directory_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
     notice(match owner {
         0 => format!(
             "There is no token yet at {file}, so the unit has no User=: this service would run as root. Create the token \

@@ -89,7 +89,7 @@ impl Run for Verify {
             .verify(&mut |done, all| progress.update(done, all))
             .map_err(|error| unusable(token, error))?;
         progress.end();
-        let (records, entries, faults) = (report.records, report.entries, report.faults.len());
+        let (records, entries, faults) = (report.records, report.audit_entries, report.faults.len());
         let sentence = format!("{records} records, {entries} entries in the audit log, {faults} faults");
         if faults == 0 {
             return Ok(Output::message(

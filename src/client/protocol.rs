@@ -16,7 +16,7 @@ const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number
 /// of logins ended, in decimal.
-pub const LOG_OUT: u8 = 0xfe;
+pub const LOGOUT_REQUEST_BYTE: u8 = 0xfe;
 
 /// Negotiates the protocol version with a client: the older of the two. Returns `None` if the client speaks another
 /// protocol.
@@ -90,7 +90,7 @@ pub struct Writer {
 
 impl Writer {
     /// Reserves capacity for messages that carry `memory` bytes of data. Returns `HostMemory` if that fails.
-    pub fn reserve(&mut self, memory: usize, room_for: AllocationCheck) -> Result<()> {
+    pub fn reserve(&mut self, memory: usize, check_allocation: AllocationCheck) -> Result<()> {
         /// The typical size of a request without its data: name, arguments and region headers.
         const REQUEST_OVERHEAD: usize = 256;
         /// A message's length must fit into 32 bits.
@@ -99,7 +99,7 @@ impl Writer {
             return Err(Error::HostMemory);
         }
         if memory > MAX_RETAINED_BUFFER_SIZE {
-            room_for(memory)?;
+            check_allocation(memory)?;
         }
         self.bytes.try_reserve(memory.saturating_add(REQUEST_OVERHEAD)).map_err(|_| Error::HostMemory)
     }
@@ -111,10 +111,10 @@ impl Writer {
             let (message, others) = rest.split_at_mut((PREFIX_LENGTH + length).min(rest.len()));
             let name = Reader(&message[PREFIX_LENGTH..]).bytes().map_or(0, <[u8]>::len);
             // The first argument follows the message length, the name's length, the name and the argument count.
-            if let Some(place) =
+            if let Some(argument) =
                 message.get_mut(PREFIX_LENGTH + 4 + name + 4..).and_then(|rest| rest.first_chunk_mut::<8>())
             {
-                *place = first.to_le_bytes();
+                *argument = first.to_le_bytes();
             }
             rest = others;
         }
@@ -347,7 +347,7 @@ mod tests {
     use std::io::ErrorKind;
     use strongroom_base::seeded_rng::SeededRng;
 
-    const MOST: usize = 1 << 16;
+    const MAX_LENGTH: usize = 1 << 16;
 
     fn written() -> Vec<u8> {
         let read = MemoryRegion { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
@@ -422,8 +422,8 @@ mod tests {
         for _ in 0..20_000 {
             let mut message = written().split_off(4);
             for _ in 0..=rng.below(3) {
-                let place = rng.below(message.len());
-                message[place] = rng.below(256) as u8;
+                let index = rng.below(message.len());
+                message[index] = rng.below(256) as u8;
             }
             if let Ok(request) = Request::read(&message) {
                 let content = request.memory.iter().filter_map(|one| one.content);
@@ -442,12 +442,14 @@ mod tests {
         assert_eq!(all, [&written()[..], &[0; 4]].concat());
         let (mut from, mut incoming) = (all, ReceiveBuffer::new(|_| Ok(())));
         assert!(!incoming.has_message());
-        assert_eq!(incoming.message(&mut from, MOST).expect("a message"), Some(Ok(&written()[4..])));
+        assert_eq!(incoming.message(&mut from, MAX_LENGTH).expect("a message"), Some(Ok(&written()[4..])));
         assert!(incoming.has_message());
-        assert_eq!(incoming.message(&mut from, MOST).expect("a message"), Some(Ok(&[][..])));
-        assert_eq!(incoming.message(&mut from, MOST).expect("the end"), None);
-        let cut =
-            ReceiveBuffer::new(|_| Ok(())).message(&all[..40], MOST).expect_err("half a message").kind();
+        assert_eq!(incoming.message(&mut from, MAX_LENGTH).expect("a message"), Some(Ok(&[][..])));
+        assert_eq!(incoming.message(&mut from, MAX_LENGTH).expect("the end"), None);
+        let cut = ReceiveBuffer::new(|_| Ok(()))
+            .message(&all[..40], MAX_LENGTH)
+            .expect_err("half a message")
+            .kind();
         assert_eq!(cut, ErrorKind::UnexpectedEof);
     }
 

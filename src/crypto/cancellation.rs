@@ -15,11 +15,11 @@ pub fn set_client(is_waiting: IsWaitingFn) {
     CLIENT.set(Some(is_waiting));
 }
 
-pub fn has_client() -> bool {
+pub fn is_serving_client() -> bool {
     CLIENT.with_borrow(Option::is_some)
 }
 
 /// Whether the caller is still waiting for this thread's result.
 pub fn is_caller_waiting() -> bool {
-    CLIENT.with_borrow(|client| client.as_ref().is_none_or(|is_caller_waiting| is_caller_waiting()))
+    CLIENT.with_borrow(|client| client.as_ref().is_none_or(|is_waiting| is_waiting()))
 }

@@ -92,7 +92,7 @@ pub fn relock_after_fork() {
     }
 }
 
-fn class(size: usize) -> (usize, usize) {
+fn size_class(size: usize) -> (usize, usize) {
     let capacity = size.next_power_of_two().max(MIN_BLOCK_SIZE);
     (capacity.trailing_zeros() as usize - MIN_BLOCK_SIZE.trailing_zeros() as usize, capacity)
 }
@@ -125,7 +125,7 @@ impl Block {
             locked(&ARENA).add(start, capacity);
             return Block { start, capacity, origin: Origin::Mapping };
         }
-        let (class, capacity) = class(size);
+        let (class, capacity) = size_class(size);
         let mut arena = locked(&ARENA);
         if arena.free[class].is_empty() {
             let Some(chunk) = map(CHUNK_SIZE) else { return Block::on_heap(size) };
@@ -173,7 +173,7 @@ impl Drop for Block {
         self.bytes_mut(capacity).zeroize();
         match self.origin {
             Origin::Nothing => {}
-            Origin::Chunk => locked(&ARENA).free[class(capacity).0].push(self.start.as_ptr() as usize),
+            Origin::Chunk => locked(&ARENA).free[size_class(capacity).0].push(self.start.as_ptr() as usize),
             Origin::Mapping => {
                 locked(&ARENA).remove(self.start);
                 // SAFETY: mapped with this length, and unmapped once.

@@ -24,7 +24,7 @@ fn check<Mode: LmsMode>(public: &[u8], message: &[u8], signature: &[u8]) -> bool
 }
 
 /// Returns the verifier and the signature length in bytes for an LMS and LM-OTS type.
-fn tree(lms_type: u32, lmots_type: u32) -> Option<(VerifyLms, usize)> {
+fn verifier_for_types(lms_type: u32, lmots_type: u32) -> Option<(VerifyLms, usize)> {
     macro_rules! with {
         ($mode:ident) => {
             match lmots_type {
@@ -36,7 +36,7 @@ fn tree(lms_type: u32, lmots_type: u32) -> Option<(VerifyLms, usize)> {
         };
     }
     // The number of hash chains in a one-time signature (p in §4.1). The randomiser C before them is not counted.
-    let chains = [265, 133, 67, 34][(lmots_type as usize).checked_sub(1).filter(|place| *place < 4)?];
+    let chains = [265, 133, 67, 34][(lmots_type as usize).checked_sub(1).filter(|index| *index < 4)?];
     let (check, height): (VerifyLms, _) = match lms_type {
         5 => (with!(LmsSha256M32H5), 5),
         6 => (with!(LmsSha256M32H10), 10),
@@ -66,7 +66,7 @@ impl PublicKey {
             let (levels, public): (_, [u8; LMS_PUBLIC_LENGTH]) =
                 (read_u32(bytes)?, bytes.get(4..)?.try_into().ok()?);
             let (lms_type, lmots_type) = (read_u32(&public)?, read_u32(&public[4..])?);
-            tree(lms_type, lmots_type)?;
+            verifier_for_types(lms_type, lmots_type)?;
             (1..=MAX_LEVELS).contains(&levels).then_some(Self { levels, lms_type, lmots_type, tree: public })
         };
         parse().ok_or(Error::AttributeValueInvalid)
@@ -95,7 +95,7 @@ impl PublicKey {
 
 fn verifier_for_key(public: &[u8]) -> Result<(VerifyLms, usize)> {
     let types = read_u32(public).zip(public.get(4..).and_then(read_u32));
-    types.and_then(|(lms, lmots)| tree(lms, lmots)).ok_or(Error::SignatureInvalid)
+    types.and_then(|(lms, lmots)| verifier_for_types(lms, lmots)).ok_or(Error::SignatureInvalid)
 }
 
 /// Splits off the leading LMS signature for this public key, and returns it with the remaining bytes.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Returns this process's cgroup and its ancestors. In a container, the topmost visible one has the limit.
-fn groups() -> Vec<PathBuf> {
+fn cgroup_paths() -> Vec<PathBuf> {
     let own = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let own = Path::new(CGROUP_ROOT).join(own);
@@ -23,14 +23,14 @@ fn read_number(group: &Path, file: &str) -> Option<u64> {
 /// Returns the lowest cgroup memory limit in bytes, or `None` if there is no limit.
 pub fn limit() -> Option<u64> {
     let older = read_number(&Path::new(CGROUP_ROOT).join("memory"), "memory.limit_in_bytes");
-    groups().iter().filter_map(|group| read_number(group, "memory.max")).chain(older).min()
+    cgroup_paths().iter().filter_map(|group| read_number(group, "memory.max")).chain(older).min()
 }
 
 /// Returns an upper bound on the bytes that can still be used, or `None` if there is no limit.
 pub fn available() -> Option<u64> {
     let host = rustix::system::sysinfo();
     let swap = host.freeswap as u64 * u64::from(host.mem_unit);
-    groups().iter().filter_map(|group| available_in(group, swap)).min()
+    cgroup_paths().iter().filter_map(|group| available_in(group, swap)).min()
 }
 
 /// Returns the memory available to a cgroup: its limit minus its usage, not counting reclaimable caches, plus its share

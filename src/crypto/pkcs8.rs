@@ -148,7 +148,7 @@ struct PrivateKeyInfoFields<'a> {
 /// Both occur in real files, and some have the public key in an explicitly tagged element, which is skipped.
 fn parse_private_key_info(der: &[u8]) -> ::der::Result<PrivateKeyInfoFields<'_>> {
     let mut outer = SliceReader::new(der)?;
-    let parse_private_key_info = outer.sequence(|info| -> ::der::Result<_> {
+    let parts = outer.sequence(|info| -> ::der::Result<_> {
         if u8::decode(info)? > 1 {
             return Err(Tag::Integer.value_error().into());
         }
@@ -165,7 +165,7 @@ fn parse_private_key_info(der: &[u8]) -> ::der::Result<PrivateKeyInfoFields<'_>>
         Ok(PrivateKeyInfoFields { algorithm, key, public })
     })?;
     outer.finish()?;
-    Ok(parse_private_key_info)
+    Ok(parts)
 }
 
 fn parse(der: &[u8]) -> Option<PrivateKey> {

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
     use crate::Hash;
 
-    fn finished(mut state: Hmac, rest: &[u8]) -> Vec<u8> {
+    fn finish_with(mut state: Hmac, rest: &[u8]) -> Vec<u8> {
         state.update(rest);
         let mut out = vec![0; state.length()];
         state.finish(&mut out);
@@ -59,7 +59,7 @@ mod tests {
             for length in [0, 3, 64, 65, 72, 73, 104, 105, 128, 129, 136, 137, 144, 145, 200] {
                 let key = vec![7; length];
                 let expected = reference_hmac(hash, block, &key, &data);
-                assert_eq!(finished(Hmac::new(hash, &key), &data), expected, "{hash:?}, key of {length}");
+                assert_eq!(finish_with(Hmac::new(hash, &key), &data), expected, "{hash:?}, key of {length}");
                 // BLAKE2b states cannot be saved, nor can any state of the FIPS module.
                 if number > 10 || cfg!(feature = "fips") {
                     continue;
@@ -70,10 +70,10 @@ mod tests {
                     second.update(b"something else");
                     let saved = first.save().unwrap();
                     second.load(&saved).unwrap();
-                    assert_eq!(finished(second, &data[cut..]), expected, "{hash:?} cut at {cut}");
+                    assert_eq!(finish_with(second, &data[cut..]), expected, "{hash:?} cut at {cut}");
                     let mut another = Hmac::new(hash, b"another key");
                     another.load(&saved).unwrap();
-                    assert_ne!(finished(another, &data[cut..]), expected, "{hash:?}");
+                    assert_ne!(finish_with(another, &data[cut..]), expected, "{hash:?}");
                 }
             }
         }

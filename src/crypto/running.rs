@@ -165,7 +165,7 @@ impl<C: IncrementalHash> Hmac<C> {
             digest.finish(&mut short);
         }
         let key = if short.is_empty() { key } else { &short };
-        let past = |mask: u8| {
+        let keyed_digest = |mask: u8| {
             let mut padded = [mask; 144];
             padded.iter_mut().zip(key).for_each(|(byte, key)| *byte ^= key);
             let mut digest = start.clone();
@@ -173,7 +173,7 @@ impl<C: IncrementalHash> Hmac<C> {
             padded.as_mut_slice().zeroize();
             digest
         };
-        Hmac { inner: past(0x36), outer: past(0x5c) }
+        Hmac { inner: keyed_digest(0x36), outer: keyed_digest(0x5c) }
     }
 
     pub fn length(&self) -> usize {

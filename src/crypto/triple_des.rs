@@ -69,17 +69,17 @@ impl BlockCipher {
             return Err(Error::GeneralError);
         }
         for (block, out) in blocks.iter().zip(outs) {
-            let mut work = *block;
+            let mut current = *block;
             if self.direction == Direction::Encrypt {
-                self.chain.iter().for_each(|chain| xor(&mut work, chain));
-                self.cipher.encrypt_block((&mut work).into());
-                self.chain.iter_mut().for_each(|chain| *chain = work);
+                self.chain.iter().for_each(|chain| xor(&mut current, chain));
+                self.cipher.encrypt_block((&mut current).into());
+                self.chain.iter_mut().for_each(|chain| *chain = current);
             } else {
-                self.cipher.decrypt_block((&mut work).into());
-                self.chain.iter().for_each(|chain| xor(&mut work, chain));
+                self.cipher.decrypt_block((&mut current).into());
+                self.chain.iter().for_each(|chain| xor(&mut current, chain));
                 self.chain.iter_mut().for_each(|chain| *chain = *block);
             }
-            *out = work;
+            *out = current;
         }
         Ok(())
     }

@@ -172,9 +172,9 @@ pub fn implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
     if let Some(whole) = from.take(0x80) {
         return Some(whole.to_vec());
     }
-    let (mut implicit_octet_string, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED)?), Vec::new());
-    while !implicit_octet_string.is_empty() {
-        whole.extend_from_slice(implicit_octet_string.take(OCTET_STRING)?);
+    let (mut pieces, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED)?), Vec::new());
+    while !pieces.is_empty() {
+        whole.extend_from_slice(pieces.take(OCTET_STRING)?);
     }
     Some(whole)
 }

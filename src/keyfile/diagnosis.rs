@@ -102,7 +102,7 @@ fn not_a_key_error(path: &Path, what: &str) -> Problem {
     import_error(path, &format!("it is {what}, not a key or a certificate"))
 }
 
-fn damaged_key(path: &Path) -> Problem {
+fn damaged_key_error(path: &Path) -> Problem {
     import_error(path, "its key is damaged, or its parts do not belong together")
 }
 
@@ -164,19 +164,19 @@ fn key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<P
             if fields.is_some_and(|fields| is_multi_prime(&fields)) {
                 multi_prime_error(path)
             } else {
-                damaged_key(path)
+                damaged_key_error(path)
             }
         }
         DH => match parameters?.children()?[..] {
             [prime, base, ..]
                 if dh::Group::new(significant_bytes(&prime), significant_bytes(&base)).is_ok() =>
             {
-                damaged_key(path)
+                damaged_key_error(path)
             }
             _ => unsupported_key(path, "a Diffie-Hellman key in a custom group"),
         },
         rfc5912::DHPUBLICNUMBER => unsupported_key(path, "a Diffie-Hellman key in the format of X9.42"),
-        _ if is_supported(identifier.whole) => damaged_key(path),
+        _ if is_supported(identifier.whole) => damaged_key_error(path),
         other => unsupported_key(path, &format!("a key for the algorithm {}", name(other))),
     })
 }
@@ -192,7 +192,7 @@ fn is_supported(oid: &[u8]) -> bool {
 
 fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Problem {
     match parameters.map(|parameters| (parameters, oid(parameters))) {
-        Some((named, Some(_))) if Curve::from_params(named.whole).is_some() => damaged_key(path),
+        Some((named, Some(_))) if Curve::from_params(named.whole).is_some() => damaged_key_error(path),
         Some((_, Some(oid))) => unsupported_key(path, &format!("a key on the curve {}", name(oid))),
         Some((Element { tag: SEQUENCE, .. }, _)) => {
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
@@ -220,7 +220,7 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
     let lengths: Vec<_> = fields.iter().map(|field| significant_bytes(field).len()).collect();
     Some(match lengths[..] {
         _ if is_multi_prime(fields) => multi_prime_error(path),
-        [0, _, _, _, _, _, _, _, _] => damaged_key(path),
+        [0, _, _, _, _, _, _, _, _] => damaged_key_error(path),
         // OpenSSL's DSA formats: a private key is (version, p, q, g, y, x), and a public key is (y, p, q, g).
         [0, _, _, _, _, _] => unsupported_formats::block(path, DSA),
         [y, p, q, _] if q < y.min(p) && fields[3].tag == INTEGER && lengths[3] > q => {

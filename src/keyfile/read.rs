@@ -70,8 +70,8 @@ fn strip_text(bytes: &[u8]) -> Option<Secret> {
 pub fn is_text(bytes: &[u8]) -> bool {
     /// The minimum length of a key that is written as text. Shorter input could be a random binary key that happens to
     /// look like text. The probability of that is below 2^-31 for 16 bytes, and below 2^-55 for 32.
-    const MIN_CHARACTERS: usize = 16;
-    let Some(text) = strip_text(bytes).filter(|text| text.len() >= MIN_CHARACTERS) else { return false };
+    const MIN_TEXT_KEY_LENGTH: usize = 16;
+    let Some(text) = strip_text(bytes).filter(|text| text.len() >= MIN_TEXT_KEY_LENGTH) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
     let is_hex = |byte: &u8| byte.is_ascii_hexdigit() || b":,xX".contains(byte);

@@ -18,7 +18,7 @@ pub fn private(
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
 ) -> Result<KeyFileContent, Problem> {
-    let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| unreadable_private(path, bytes))?;
+    let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| diagnose_private_key(path, bytes))?;
     let key = match key.is_encrypted() {
         true => key.decrypt(&passwords.password_for(path)?[..]).map_err(|_| wrong_password(path))?,
         false => key,
@@ -35,7 +35,7 @@ fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Explains why a private key in OpenSSH's format (PROTOCOL.key) could not be parsed.
-fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
+fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
     let broken = || import_error(path, "its OpenSSH key is damaged");
     let Some(mut rest) = bytes.strip_prefix(b"openssh-key-v1\0") else { return broken() };
     let mut names = || {
@@ -58,7 +58,7 @@ fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
 }
 
 /// Explains why a line with a public key could not be parsed.
-fn unreadable_public(path: &Path, line: &str) -> Problem {
+fn diagnose_public_key(path: &Path, line: &str) -> Problem {
     let mut fields = line.split_whitespace();
     let (algorithm, text) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
     if !text.is_empty() && !is_supported(algorithm) {
@@ -170,7 +170,7 @@ pub fn public(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Pro
     let keys: Vec<_> = lines.into_iter().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     let keys: Option<Vec<_>> = keys.into_iter().map(without_options).collect();
     let read = |line| {
-        let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| unreadable_public(path, line))?;
+        let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| diagnose_public_key(path, line))?;
         convert_public_key(path, &key)
     };
     Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())

@@ -206,7 +206,7 @@ pub fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
     known(path, |detector| match detector {
         Prefix(start) => bytes.starts_with(start),
         Predicate(is_like) => is_like(bytes),
-        Substring(words) => text.contains(words),
+        Substring(needle) => text.contains(needle),
         PemLabel(_) => false,
     })
 }

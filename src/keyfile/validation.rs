@@ -52,12 +52,12 @@ pub fn pss_public(info: &[u8]) -> Option<RsaPublic> {
 
 /// Like [`public_key`], but for a key that is to be certified: also rejects a weak RSA exponent (FIPS 186-5 §A.1.1).
 pub fn certifiable_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
-    let certifiable_public_key = public_key(info)?;
-    match pkcs8::decode_public(&certifiable_public_key.info) {
+    let half = public_key(info)?;
+    match pkcs8::decode_public(&half.info) {
         Some(PublicKey::Rsa(rsa)) if bit_length(&rsa.public_exponent) < 17 => {
             Err(Problem::new("Its public exponent is weak: less than 65537.").next("ask for a new key."))
         }
-        _ => Ok(certifiable_public_key),
+        _ => Ok(half),
     }
 }
 

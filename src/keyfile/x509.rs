@@ -50,7 +50,7 @@ impl CertificateFields {
         random::fill(&mut serial)?;
         serial[0] = serial[0] & 0x3f | 0x40;
         let CertificateFields { issuer, subject, key, validity, extensions } = self;
-        let into_tbs_der = SerialNumber::new(&serial).and_then(|serial_number| {
+        let statement = SerialNumber::new(&serial).and_then(|serial_number| {
             TbsCertificate {
                 version: Version::V3,
                 serial_number,
@@ -63,7 +63,7 @@ impl CertificateFields {
             }
             .to_der()
         });
-        into_tbs_der.map_err(|_| Error::GeneralError)
+        statement.map_err(|_| Error::GeneralError)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 
 /// The byte positions that are preceded by a dash in the text form.
-const DASHES: [usize; 4] = [4, 6, 8, 10];
+const DASH_POSITIONS: [usize; 4] = [4, 6, 8, 10];
 
 /// The permanent 16-byte random identifier of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -60,14 +60,15 @@ impl Id {
         const IDS_PER_PREFIX: u32 = 32;
         /// The current two-byte prefix in the upper half, and the number of IDs that may still use it in the lower
         /// half.
-        static SHARED: AtomicU32 = AtomicU32::new(0);
+        static CURRENT_PREFIX: AtomicU32 = AtomicU32::new(0);
         let mut id = Id::random()?;
         let own = u32::from(u16::from_be_bytes([id.0[0], id.0[1]]));
         let next = |shared: u32| match shared as u16 {
             0 => own << 16 | (IDS_PER_PREFIX - 1),
             _ => shared - 1,
         };
-        let before = SHARED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |shared| Some(next(shared)));
+        let before =
+            CURRENT_PREFIX.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |shared| Some(next(shared)));
         id.0[..2].copy_from_slice(&next(before.unwrap_or(0)).to_be_bytes()[..2]);
         Ok(id)
     }
@@ -81,7 +82,7 @@ impl Id {
         };
         let (mut id, mut rest) = ([0; 16], name);
         for (position, byte) in id.iter_mut().enumerate() {
-            if DASHES.contains(&position) {
+            if DASH_POSITIONS.contains(&position) {
                 rest = rest.strip_prefix(b"-")?;
             }
             let ([high, low], after) = rest.split_first_chunk()?;

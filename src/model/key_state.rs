@@ -11,9 +11,9 @@ use strongroom_base::format::clamp_to_printable_time;
 pub fn date_in_days(days: u32) -> [u8; 8] {
     let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
     let text = humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string().replace('-', "");
-    let mut date_in_days = *b"00000000";
-    date_in_days.copy_from_slice(&text.as_bytes()[..8]);
-    date_in_days
+    let mut day = *b"00000000";
+    day.copy_from_slice(&text.as_bytes()[..8]);
+    day
 }
 
 /// The attributes that determine a key's state.

@@ -103,7 +103,7 @@ impl Field for Value {
     }
 
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        Ok(match from.only_field()? {
+        Ok(match from.read_single_field_name()? {
             "flag" => Value::Bool(Field::read(from)?),
             "number" => Value::Ulong(Field::read(from)?),
             "bytes" => Value::Bytes(Field::read(from)?),

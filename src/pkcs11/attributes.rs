@@ -38,11 +38,11 @@ pub unsafe fn template(
     count: CK_ULONG,
     purpose: TemplatePurpose,
 ) -> Result<Template> {
-    // SAFETY: `nested` has the same requirements as this function.
-    unsafe { nested(list, count, purpose, 0) }
+    // SAFETY: `read_template_at_depth` has the same requirements as this function.
+    unsafe { read_template_at_depth(list, count, purpose, 0) }
 }
 
-unsafe fn nested(
+unsafe fn read_template_at_depth(
     list: *const CK_ATTRIBUTE,
     count: CK_ULONG,
     purpose: TemplatePurpose,
@@ -52,9 +52,9 @@ unsafe fn nested(
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: the caller guarantees that each attribute and its value are valid.
-    let one = |index: CK_ULONG| unsafe {
+    let read_attribute = |index: CK_ULONG| unsafe {
         let raw_attribute = read(list.wrapping_add(index as usize))?;
-        let value = value(&raw_attribute, purpose, depth).map_err(|error| match purpose {
+        let value = read_value(&raw_attribute, purpose, depth).map_err(|error| match purpose {
             TemplatePurpose::Object => {
                 error.because(format_args!("{} in the template", attribute_label(raw_attribute.type_)))
             }
@@ -66,7 +66,7 @@ unsafe fn nested(
     };
     let mut template = Template::with_capacity(MIN_TEMPLATE_CAPACITY.max(count as usize));
     for index in 0..count {
-        let (kind, value) = one(index)?;
+        let (kind, value) = read_attribute(index)?;
         match template.iter().find(|(known, _)| *known == kind) {
             // An attribute that is given twice with the same value counts once (§4.1.2).
             Some((_, known)) if *known == value => {}
@@ -81,7 +81,7 @@ unsafe fn nested(
     Ok(template)
 }
 
-unsafe fn value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, depth: usize) -> Result<Value> {
+unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, depth: usize) -> Result<Value> {
     const ENTRY_SIZE: CK_ULONG = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
     if raw_attribute.ulValueLen > MAX_VALUE_LENGTH
         || (raw_attribute.pValue.is_null() && raw_attribute.ulValueLen > 0)
@@ -94,10 +94,13 @@ unsafe fn value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, depth: u
             Some(AttributeShape::Template) if !raw_attribute.ulValueLen.is_multiple_of(ENTRY_SIZE) => {
                 Err(Error::AttributeValueInvalid)
             }
-            Some(AttributeShape::Template) => {
-                nested(raw_attribute.pValue.cast(), raw_attribute.ulValueLen / ENTRY_SIZE, purpose, depth + 1)
-                    .map(Value::Template)
-            }
+            Some(AttributeShape::Template) => read_template_at_depth(
+                raw_attribute.pValue.cast(),
+                raw_attribute.ulValueLen / ENTRY_SIZE,
+                purpose,
+                depth + 1,
+            )
+            .map(Value::Template),
             None if purpose == TemplatePurpose::Search => Ok(Value::Bytes(Vec::new())),
             _ => Value::from_c(
                 raw_attribute.type_,
@@ -115,22 +118,26 @@ pub unsafe fn requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Res
     if list.is_null() || count > MAX_ATTRIBUTES {
         return Err(Error::ArgumentsBad);
     }
-    let one = |index| {
+    let read_type = |index| {
         // SAFETY: the caller guarantees that `list` has `count` attributes.
         let raw_attribute = unsafe { read(list.wrapping_add(index)) }?;
         trace::note(list, || describe::attribute_request(&raw_attribute));
         if is_recording() {
             // SAFETY: the caller guarantees that the attribute and its value are valid.
-            unsafe { expect_value(list.wrapping_add(index), &raw_attribute, 0)? };
+            unsafe { declare_value_outputs(list.wrapping_add(index), &raw_attribute, 0)? };
         }
         Ok(raw_attribute.type_)
     };
-    (0..count as usize).map(one).collect()
+    (0..count as usize).map(read_type).collect()
 }
 
 /// Declares, for a remote call, that an attribute's length and value buffer are outputs. For a nested template, the
 /// types and lengths of the inner attributes are outputs too, as are the buffers that they point to.
-unsafe fn expect_value(entry: *const CK_ATTRIBUTE, raw_attribute: &CK_ATTRIBUTE, depth: usize) -> Result<()> {
+unsafe fn declare_value_outputs(
+    entry: *const CK_ATTRIBUTE,
+    raw_attribute: &CK_ATTRIBUTE,
+    depth: usize,
+) -> Result<()> {
     let length = entry.wrapping_byte_add(std::mem::offset_of!(CK_ATTRIBUTE, ulValueLen)).cast::<CK_ULONG>();
     declare_in_out(length, size_of::<CK_ULONG>());
     let is_template = attribute::shape(raw_attribute.type_) == Some(AttributeShape::Template);
@@ -153,7 +160,7 @@ unsafe fn expect_value(entry: *const CK_ATTRIBUTE, raw_attribute: &CK_ATTRIBUTE,
         let entry = inner.wrapping_add(index);
         declare_in_out(entry, size_of::<CK_ATTRIBUTE_TYPE>());
         // SAFETY: `entry` lies within the caller's nested attribute array, which `write_template` also accesses.
-        unsafe { expect_value(entry, &read(entry)?, depth + 1)? };
+        unsafe { declare_value_outputs(entry, &read(entry)?, depth + 1)? };
     }
     Ok(())
 }
@@ -195,13 +202,13 @@ unsafe fn write_attribute(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()>
     unsafe {
         let raw_attribute = read(entry)?;
         let length = |length: usize| write(&raw mut (*entry).ulValueLen, length as CK_ULONG);
-        let small = || length(CK_UNAVAILABLE_INFORMATION as usize).and(Err(Error::BufferTooSmall));
+        let buffer_too_small = || length(CK_UNAVAILABLE_INFORMATION as usize).and(Err(Error::BufferTooSmall));
         if let Value::Template(inner) = value {
             let needed = size_of_val(&raw_attribute) * inner.len();
             return if raw_attribute.pValue.is_null() {
                 length(needed)
             } else if raw_attribute.ulValueLen < needed as CK_ULONG {
-                small()
+                buffer_too_small()
             } else {
                 length(needed)?;
                 write_template(raw_attribute.pValue.cast(), inner)
@@ -212,7 +219,7 @@ unsafe fn write_attribute(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()>
             return length(bytes.len());
         }
         if raw_attribute.ulValueLen < bytes.len() as CK_ULONG {
-            return small();
+            return buffer_too_small();
         }
         output_buffer(raw_attribute.pValue.cast(), bytes.len() as CK_ULONG)?.copy_from_slice(&bytes);
         length(bytes.len())

@@ -6,7 +6,7 @@ use strongroom_base::descriptors::Descriptor;
 use strongroom_token::session::Library;
 
 /// Runs a fork handler, and catches any panic, which would otherwise abort the program.
-fn run(name: &str, handler: fn()) {
+fn run_fork_handler(name: &str, handler: fn()) {
     catch_to_rv(name, || {
         handler();
         Ok(())
@@ -14,33 +14,33 @@ fn run(name: &str, handler: fn()) {
 }
 
 extern "C" fn prepare() {
-    run("before fork", super::remote::before_fork);
-    run("before fork", Library::before_fork);
+    run_fork_handler("before fork", super::remote::before_fork);
+    run_fork_handler("before fork", Library::before_fork);
 }
 
 extern "C" fn parent() {
-    run("after fork in the parent", Library::after_fork_in_parent);
-    run("after fork in the parent", super::remote::after_fork);
+    run_fork_handler("after fork in the parent", Library::after_fork_in_parent);
+    run_fork_handler("after fork in the parent", super::remote::after_fork);
 }
 
 extern "C" fn child() {
     super::remote::record_fork();
-    run("after fork in the child", || Library::after_fork_in_child().iter().for_each(close));
-    run("after fork in the child", super::remote::after_fork);
+    run_fork_handler("after fork in the child", || Library::after_fork_in_child().iter().for_each(close));
+    run_fork_handler("after fork in the child", super::remote::after_fork);
 }
 
 /// Closes a descriptor that the child inherited from the parent's background thread. The parent's copy stays open.
 fn close(inherited: &Descriptor) {
-    let mut found = std::mem::MaybeUninit::<libc::stat>::uninit();
+    let mut file_status = std::mem::MaybeUninit::<libc::stat>::uninit();
     // SAFETY: fstat takes any descriptor number and a valid buffer, which is read only if the call succeeds.
     unsafe {
-        if libc::fstat(inherited.number, found.as_mut_ptr()) != 0 {
+        if libc::fstat(inherited.number, file_status.as_mut_ptr()) != 0 {
             return;
         }
-        let found = found.assume_init();
+        let file_status = file_status.assume_init();
         // Close the descriptor only if it still refers to the same file: the program may have reused the descriptor
         // number.
-        if (found.st_dev, found.st_ino) == (inherited.device, inherited.inode) {
+        if (file_status.st_dev, file_status.st_ino) == (inherited.device, inherited.inode) {
             libc::close(inherited.number);
         }
     }

@@ -63,8 +63,8 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
         // SAFETY: the kernel has written the whole value.
         return Ok(unsafe { value.assume_init() });
     }
-    let refused = std::io::Error::last_os_error().raw_os_error();
-    if count >= 0 || refused == Some(libc::EFAULT) {
+    let os_error = std::io::Error::last_os_error().raw_os_error();
+    if count >= 0 || os_error == Some(libc::EFAULT) {
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: `process_vm_readv` is forbidden here, as it is in some containers. In that case this function's contract

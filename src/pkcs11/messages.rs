@@ -32,7 +32,7 @@ unsafe fn start(
 }
 
 /// Infers the type of a message parameter from its length, for a remote session whose mechanism is not known here.
-fn shape(length: CK_ULONG) -> Result<MessageShape> {
+fn shape_from_length(length: CK_ULONG) -> Result<MessageShape> {
     const GCM: usize = size_of::<CK_GCM_MESSAGE_PARAMS>();
     const CCM: usize = size_of::<CK_CCM_MESSAGE_PARAMS>();
     const CHACHA20: usize = size_of::<CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS>();
@@ -51,7 +51,8 @@ unsafe fn read_message(
     parameter: *const c_void,
     length: CK_ULONG,
 ) -> Result<MessageParams> {
-    let shape = if is_recording() { shape(length)? } else { library.message_shape(session, purpose)? };
+    let shape =
+        if is_recording() { shape_from_length(length)? } else { library.message_shape(session, purpose)? };
     // SAFETY: the caller guarantees that `parameter` is valid for `length` bytes.
     unsafe { message(shape, parameter.cast(), length, purpose == Purpose::MessageEncrypt) }
 }

@@ -46,7 +46,7 @@ fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part:
 /// Runs `f`, one call within the active operations `purposes`, and terminates those operations if a pointer argument is
 /// invalid. Every error except a short buffer must terminate an operation. The session layer normally does that, but a
 /// call with an invalid pointer never reaches it.
-fn step(
+fn run_operation_step(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purposes: &[Purpose],
@@ -84,7 +84,7 @@ macro_rules! transforms {
                 pResult: *mut CK_BYTE,
                 pulResultLen: *mut CK_ULONG,
             ) |library| {
-                step(library, hSession, &[Purpose::$purpose], || {
+                run_operation_step(library, hSession, &[Purpose::$purpose], || {
                     with_output((pData, ulDataLen), pResult, pulResultLen, |data, output| {
                         library.$call(hSession, Purpose::$purpose, data, output)
                     })
@@ -98,7 +98,7 @@ macro_rules! absorbers {
     ($($purpose:ident $name:ident;)*) => {
         c_functions! {$(
             fn $name(hSession: CK_SESSION_HANDLE, pPart: *mut CK_BYTE, ulPartLen: CK_ULONG) |library| {
-                step(library, hSession, &[Purpose::$purpose], || {
+                run_operation_step(library, hSession, &[Purpose::$purpose], || {
                     absorb(library, hSession, Purpose::$purpose, bytes(pPart, ulPartLen)?)
                 })
             }
@@ -110,7 +110,7 @@ macro_rules! finals {
     ($($purpose:ident $name:ident;)*) => {
         c_functions! {$(
             fn $name(hSession: CK_SESSION_HANDLE, pResult: *mut CK_BYTE, pulResultLen: *mut CK_ULONG) |library| {
-                step(library, hSession, &[Purpose::$purpose], || {
+                run_operation_step(library, hSession, &[Purpose::$purpose], || {
                     with_output((null(), 0), pResult, pulResultLen, |_, output| {
                         library.finish(hSession, Purpose::$purpose, output)
                     })
@@ -155,7 +155,7 @@ macro_rules! duals {
                 pResult: *mut CK_BYTE,
                 pulResultLen: *mut CK_ULONG,
             ) |library| {
-                step(library, hSession, &[Purpose::$cipher, Purpose::$beside], || {
+                run_operation_step(library, hSession, &[Purpose::$cipher, Purpose::$beside], || {
                     with_output((pPart, ulPartLen), pResult, pulResultLen, |part, output| {
                         library.dual_update(hSession, Purpose::$cipher, Purpose::$beside, part, output)
                     })
@@ -195,13 +195,13 @@ c_functions! {
         pSignature: *mut CK_BYTE,
         ulSignatureLen: CK_ULONG,
     ) |library| {
-        step(library, hSession, &[Purpose::Verify], || {
+        run_operation_step(library, hSession, &[Purpose::Verify], || {
             library.verify(hSession, bytes(pData, ulDataLen)?, bytes(pSignature, ulSignatureLen)?)
         })
     }
 
     fn C_VerifyUpdate(hSession: CK_SESSION_HANDLE, pPart: *mut CK_BYTE, ulPartLen: CK_ULONG) |library| {
-        step(library, hSession, &[Purpose::Verify], || {
+        run_operation_step(library, hSession, &[Purpose::Verify], || {
             library.verify_update(hSession, Purpose::Verify, bytes(pPart, ulPartLen)?)
         })
     }
@@ -225,13 +225,13 @@ c_functions! {
     }
 
     fn C_VerifySignature(hSession: CK_SESSION_HANDLE, pData: *mut CK_BYTE, ulDataLen: CK_ULONG) |library| {
-        step(library, hSession, &[Purpose::VerifySignature], || {
+        run_operation_step(library, hSession, &[Purpose::VerifySignature], || {
             library.verify_signature(hSession, bytes(pData, ulDataLen)?)
         })
     }
 
     fn C_VerifySignatureUpdate(hSession: CK_SESSION_HANDLE, pPart: *mut CK_BYTE, ulPartLen: CK_ULONG) |library| {
-        step(library, hSession, &[Purpose::VerifySignature], || {
+        run_operation_step(library, hSession, &[Purpose::VerifySignature], || {
             library.verify_update(hSession, Purpose::VerifySignature, bytes(pPart, ulPartLen)?)
         })
     }
@@ -241,7 +241,7 @@ c_functions! {
     }
 
     fn C_VerifyFinal(hSession: CK_SESSION_HANDLE, pSignature: *mut CK_BYTE, ulSignatureLen: CK_ULONG) |library| {
-        step(library, hSession, &[Purpose::Verify], || {
+        run_operation_step(library, hSession, &[Purpose::Verify], || {
             if pSignature.is_null() {
                 return Err(Error::ArgumentsBad);
             }
@@ -256,7 +256,7 @@ c_functions! {
         pData: *mut CK_BYTE,
         pulDataLen: *mut CK_ULONG,
     ) |library| {
-        step(library, hSession, &[Purpose::VerifyRecover], || {
+        run_operation_step(library, hSession, &[Purpose::VerifyRecover], || {
             with_output((pSignature, ulSignatureLen), pData, pulDataLen, |signature, output| {
                 library.one_shot(hSession, Purpose::VerifyRecover, signature, output)
             })

@@ -301,7 +301,7 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
             ParamShape::ChaCha20Poly1305 => {
                 let input: CK_SALSA20_CHACHA20_POLY1305_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::ChaCha20Poly1305 {
-                    nonce: short_nonce(input.pNonce, input.ulNonceLen)?,
+                    nonce: read_chacha20_nonce(input.pNonce, input.ulNonceLen)?,
                     aad: copy_bytes(input.pAAD, input.ulAADLen)?,
                 })
             }
@@ -387,7 +387,7 @@ unsafe fn chacha20(input: CK_CHACHA20_PARAMS) -> Result<Params> {
 
 /// Reads the 12-byte nonce of RFC 8439. PKCS#11 specifies its length in bits, but many clients pass bytes, so both 96
 /// and 12 are accepted.
-unsafe fn short_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u8; 12]> {
+unsafe fn read_chacha20_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u8; 12]> {
     if !matches!(length, 12 | 96) {
         return Err(Error::MechanismParamInvalid);
     }

@@ -140,14 +140,14 @@ pub fn traced(
     let micros = start.elapsed().as_micros();
     let notes = NOTES.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
     catch_to_rv("call trace", || {
-        tracer::write(&line(name, arguments, &notes, (code, &reasons), micros));
+        tracer::write(&format_line(name, arguments, &notes, (code, &reasons), micros));
         Ok(())
     });
     Some(code)
 }
 
 /// Formats a call's trace line. `reasons` are the logged causes of its error.
-fn line(
+fn format_line(
     name: &str,
     arguments: &[TracedArgument],
     notes: &[Note],

@@ -168,10 +168,10 @@ impl ReplicationThread {
         }
     }
 
-    fn spawn(self: &Arc<Self>, first: fn(&ReplicationThread)) -> std::io::Result<()> {
+    fn spawn(self: &Arc<Self>, on_start: fn(&ReplicationThread)) -> std::io::Result<()> {
         let (body, mut handle) = (Arc::clone(self), locked(&self.handle));
         *handle = Some(std::thread::Builder::new().name("strongroom-sync".into()).spawn(move || {
-            first(&body);
+            on_start(&body);
             body.run();
         })?);
         Ok(())

@@ -24,23 +24,23 @@ impl Replica<'_> {
     /// receives the number of records read, and the total.
     pub async fn catch_up(
         &mut self,
-        engine: &mut EtcdClient,
+        client: &mut EtcdClient,
         progress: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<(), ReplicationError> {
         // Retry the records that etcd rejected earlier, because it may accept them now.
         self.etcd.unsendable.clear();
-        let first = engine.get_prefix(&self.member.etcd_keys.members()).await?;
-        let epochs = engine.get_prefix(&self.member.etcd_keys.epochs()).await?;
+        let first = client.get_prefix(&self.member.etcd_keys.members()).await?;
+        let epochs = client.get_prefix(&self.member.etcd_keys.epochs()).await?;
         let header = first.header.unwrap_or_default();
         // A former cluster member must not continue alone in an empty etcd. But if the host's own member record has not
         // been sent yet, the cluster is new, and etcd may be empty.
         let was_member =
             self.etcd.position.revision > 0 && !self.member.store.is_pending(self.member.signer.id)?;
         if first.kvs.is_empty() && was_member && !self.etcd.needs_full_resync {
-            return Err(ReplicationError::WrongCluster(engine.endpoint.clone()));
+            return Err(ReplicationError::WrongCluster(client.endpoint.clone()));
         }
         let (metadata_count, mut seen) = ((first.kvs.len() + epochs.kvs.len()) as u64, HashSet::new());
-        let reason = self.full_resync_reason(engine, &header).await?;
+        let reason = self.full_resync_reason(client, &header).await?;
         if let Some(reason) = reason {
             (self.etcd.newest, self.etcd.position) = (None, ReplicationPosition::default());
             self.etcd.record_revisions.clear();
@@ -52,7 +52,7 @@ impl Replica<'_> {
         self.apply_page(first.kvs, &mut seen)?;
         self.apply_page(epochs.kvs, &mut seen)?;
         self.check_epoch()?;
-        let count = self.read_pages(engine, header.revision, &mut seen, progress).await?;
+        let count = self.read_pages(client, header.revision, &mut seen, progress).await?;
         if reason.is_some() {
             self.resend_missing_records(&seen)?;
         } else if self.member.store.digest_summary()?.1
@@ -71,13 +71,13 @@ impl Replica<'_> {
 
     async fn full_resync_reason(
         &mut self,
-        engine: &mut EtcdClient,
+        client: &mut EtcdClient,
         now: &ResponseHeader,
     ) -> std::result::Result<Option<&'static str>, ReplicationError> {
         let requested = std::mem::take(&mut self.etcd.needs_full_resync);
         let reason = report::full_resync_reason(requested, self.etcd.position, now.cluster_id, now.revision);
         match &self.etcd.newest {
-            Some(etcd_state) if reason.is_none() && !etcd_state.exists_in(engine).await? => {
+            Some(etcd_state) if reason.is_none() && !etcd_state.exists_in(client).await? => {
                 self.report.warn(
                     "etcd's history has changed (restored, or compacted long ago): comparing all records"
                         .into(),
@@ -92,7 +92,7 @@ impl Replica<'_> {
     /// revision.
     async fn read_pages(
         &mut self,
-        engine: &mut EtcdClient,
+        client: &mut EtcdClient,
         revision: i64,
         seen: &mut HashSet<Id>,
         progress: &mut dyn FnMut(u64, u64),
@@ -105,20 +105,20 @@ impl Replica<'_> {
         let mut pages = Paginator::new(self.member.etcd_keys.records(), PAGE_SIZE)
             .at_revision(revision)
             .since(first_revision);
-        let (mut next, mut count) = (pages.next(engine).await?, None);
-        let traffic = Arc::clone(&engine.traffic);
+        let (mut next, mut count) = (pages.next(client).await?, None);
+        let traffic = Arc::clone(&client.traffic);
         while let Some(page) = next {
             count.get_or_insert(page.total);
             progress(page.read, page.total);
-            self.member.store.expect_more(pages.has_more());
+            self.member.store.set_bulk_mode(pages.has_more());
             // While this page is applied, etcd sends the next one.
             let take = || self.apply_page(page.values, seen);
-            let (following, taken) = traffic.run_while_waiting(pages.next(engine), take).await;
+            let (following, taken) = traffic.run_while_waiting(pages.next(client), take).await;
             taken?;
             next = following?;
             if next.is_some() && self.report.condition.connected {
                 // Send pending changes between pages, so that local writers need not wait for a long read to finish.
-                self.send_outbox(engine).await?;
+                self.send_outbox(client).await?;
             }
         }
         Ok(count.unwrap_or_default())
@@ -127,10 +127,10 @@ impl Replica<'_> {
     /// Reads the records of members and epochs.
     pub async fn read_members(
         &mut self,
-        engine: &mut EtcdClient,
+        client: &mut EtcdClient,
     ) -> std::result::Result<(), ReplicationError> {
         for prefix in [self.member.etcd_keys.members(), self.member.etcd_keys.epochs()] {
-            let found = engine.get_prefix(&prefix).await?;
+            let found = client.get_prefix(&prefix).await?;
             self.apply_page(found.kvs, &mut HashSet::new())?;
         }
         Ok(())

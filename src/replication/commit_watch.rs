@@ -21,7 +21,7 @@ pub struct CommitWatch(Option<InotifyWatch>);
 /// An inotify instance that watches the lock file. The field order matters: the registration must be dropped before the
 /// file descriptor is closed.
 struct InotifyWatch {
-    _entry: DescriptorRegistration,
+    _registration: DescriptorRegistration,
     events: Receiver,
 }
 
@@ -29,9 +29,9 @@ impl InotifyWatch {
     fn new(path: &Path) -> Result<InotifyWatch> {
         let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         inotify::add_watch(&events, sync_lock::lock_path(path), inotify::WatchFlags::ATTRIB)?;
-        let _entry = DescriptorRegistration::register(&events)?;
+        let _registration = DescriptorRegistration::register(&events)?;
         // An inotify descriptor is not a pipe, but tokio's pipe reader can read it.
-        Ok(InotifyWatch { _entry, events: Receiver::from_owned_fd_unchecked(events)? })
+        Ok(InotifyWatch { _registration, events: Receiver::from_owned_fd_unchecked(events)? })
     }
 }
 

@@ -78,15 +78,15 @@ pub fn compare(
 ) -> Result<ReplicationResult<Comparison>> {
     let membership = Membership::new(token, &config.prefix)?;
     block_on(async {
-        let mut engine = EtcdClient::connect(config).await?;
-        let mut comparison = compare_all_records(&membership, &mut engine, progress).await?;
+        let mut client = EtcdClient::connect(config).await?;
+        let mut comparison = compare_all_records(&membership, &mut client, progress).await?;
         let start = Instant::now();
         while !comparison.findings.is_empty()
             && comparison.findings.len() <= MAX_RECHECKED_FINDINGS
             && start.elapsed() < SETTLE_TIME
         {
             sleep(RECHECK_INTERVAL).await;
-            comparison.findings = recheck_findings(&membership, &mut engine, comparison.findings).await?;
+            comparison.findings = recheck_findings(&membership, &mut client, comparison.findings).await?;
         }
         Ok(comparison)
     })
@@ -94,10 +94,10 @@ pub fn compare(
 
 async fn compare_all_records(
     membership: &Membership<'_>,
-    engine: &mut EtcdClient,
+    client: &mut EtcdClient,
     progress: &mut dyn FnMut(u64, u64),
 ) -> ReplicationResult<Comparison> {
-    let members = engine.get_prefix(&membership.etcd_keys.members()).await?;
+    let members = client.get_prefix(&membership.etcd_keys.members()).await?;
     let revision = members.header.unwrap_or_default().revision;
     let (mut seen, mut findings, mut compared) = (HashSet::new(), Vec::new(), 0);
     let mut compare_page = |page: Vec<KeyValue>| -> Result<()> {
@@ -109,9 +109,9 @@ async fn compare_all_records(
         Ok(())
     };
     compare_page(members.kvs)?;
-    compare_page(engine.get_prefix(&membership.etcd_keys.epochs()).await?.kvs)?;
+    compare_page(client.get_prefix(&membership.etcd_keys.epochs()).await?.kvs)?;
     let mut pages = Paginator::new(membership.etcd_keys.records(), PAGE_SIZE).at_revision(revision);
-    while let Some(page) = pages.next(engine).await? {
+    while let Some(page) = pages.next(client).await? {
         progress(page.read, page.total);
         compare_page(page.values)?;
     }
@@ -130,12 +130,12 @@ async fn compare_all_records(
 /// Compares the records that differed once more, and returns the findings that remain.
 async fn recheck_findings(
     membership: &Membership<'_>,
-    engine: &mut EtcdClient,
+    client: &mut EtcdClient,
     findings: Vec<ComparisonFinding>,
 ) -> ReplicationResult<Vec<ComparisonFinding>> {
     let mut left = Vec::new();
     for finding in findings {
-        let stored = engine.get(&finding.etcd_key).await?;
+        let stored = client.get(&finding.etcd_key).await?;
         left.extend(compare_record(membership, &finding.etcd_key, stored.as_ref())?);
     }
     Ok(left)
@@ -249,12 +249,12 @@ pub fn resync(
         return delegate_resync(&host.member, token, progress);
     };
     let done: ReplicationResult<u64> = block_on(async {
-        let mut engine = EtcdClient::connect(config).await?;
+        let mut client = EtcdClient::connect(config).await?;
         host.request_full_resync("requested by `strongroom cluster resync`");
-        host.catch_up(&mut engine, progress).await?;
+        host.catch_up(&mut client, progress).await?;
         let lacking = host.member.store.outbox_mark()?;
-        while host.send_outbox(&mut engine).await? && host.member.store.pending_count_up_to(lacking)? > 0 {}
-        status::publish(&mut host, &mut engine, &mut None, Duration::ZERO).await?;
+        while host.send_outbox(&mut client).await? && host.member.store.pending_count_up_to(lacking)? > 0 {}
+        status::publish(&mut host, &mut client, &mut None, Duration::ZERO).await?;
         Ok(host.member.store.pending_count_up_to(lacking)?)
     })?;
     drop(sync_lock);

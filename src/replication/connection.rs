@@ -69,17 +69,21 @@ impl TrafficCounters {
 
 /// A TCP connection to etcd. The field order matters: the registration must be dropped before the socket is closed.
 pub struct EtcdStream {
-    _entry: DescriptorRegistration,
+    _registration: DescriptorRegistration,
     stream: TcpStream,
     traffic: Arc<TrafficCounters>,
 }
 
 impl EtcdStream {
-    async fn connect(uri: Uri, names: LookupMode, traffic: Arc<TrafficCounters>) -> io::Result<EtcdStream> {
+    async fn connect(
+        uri: Uri,
+        lookup_mode: LookupMode,
+        traffic: Arc<TrafficCounters>,
+    ) -> io::Result<EtcdStream> {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-        let stream = connect_to_any(resolve(host, uri.port_u16().unwrap_or(443), names).await?).await?;
+        let stream = connect_to_any(resolve(host, uri.port_u16().unwrap_or(443), lookup_mode).await?).await?;
         stream.set_nodelay(true)?;
-        Ok(EtcdStream { _entry: DescriptorRegistration::register(&stream)?, stream, traffic })
+        Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream)?, stream, traffic })
     }
 }
 
@@ -147,7 +151,7 @@ impl AsyncWrite for EtcdStream {
 
 /// The connector that opens connections for tonic.
 pub struct EtcdConnector {
-    pub names: LookupMode,
+    pub lookup_mode: LookupMode,
     pub traffic: Arc<TrafficCounters>,
 }
 
@@ -161,7 +165,7 @@ impl Service<Uri> for EtcdConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connection = EtcdStream::connect(uri, self.names, Arc::clone(&self.traffic));
+        let connection = EtcdStream::connect(uri, self.lookup_mode, Arc::clone(&self.traffic));
         Box::pin(async move { connection.await.map(TokioIo::new) })
     }
 }

@@ -119,15 +119,15 @@ impl<'a> Simulation<'a> {
         self.hosts[host].apply_changes(seen).unwrap();
     }
 
-    fn step(&mut self, history: &str) {
+    fn run_random_step(&mut self, history: &str) {
         let (host, name) = (self.rng.below(HOST_COUNT), USER_NAMES[self.rng.below(USER_NAMES.len())]);
         let other = USER_NAMES[usize::from(name == USER_NAMES[0])];
         match self.rng.below(44) {
-            0 => self.wrong_passwords(host, name),
+            0 => self.try_wrong_passwords(host, name),
             1 => {
                 // The reset may be refused: the user's record may have arrived before the officer's record, and use a
                 // different reset key.
-                let reset = self.officer_resets(host, name, &format!("reset-{}", self.revision));
+                let reset = self.reset_password_as_officer(host, name, &format!("reset-{}", self.revision));
                 assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
             }
             2 => {
@@ -149,13 +149,13 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    fn wrong_passwords(&mut self, host: usize, name: &str) {
+    fn try_wrong_passwords(&mut self, host: usize, name: &str) {
         for _ in 0..self.rng.below(7) {
             let _ = self.tokens[host].log_in(Role::User, Some(name), b"wrong-pw");
         }
     }
 
-    fn officer_resets(&mut self, host: usize, name: &'static str, password: &str) -> Result<()> {
+    fn reset_password_as_officer(&mut self, host: usize, name: &'static str, password: &str) -> Result<()> {
         let officer = self.officer(host);
         self.tokens[host].reset_password(access(&officer), name, password.as_bytes())?;
         self.passwords.entry(name).or_default().push(password.to_owned());
@@ -352,7 +352,7 @@ impl<'a> Simulation<'a> {
         self.in_etcd.clear();
         let history = format!("history-{seed}");
         for _ in 0..5 + self.rng.below(40) {
-            self.step(&history);
+            self.run_random_step(&history);
         }
         self.settle();
         self.recover_orphaned_keys(seed);
@@ -361,7 +361,7 @@ impl<'a> Simulation<'a> {
         for key in keys {
             let id = self.hosts[0].member.etcd_keys.id(&key).unwrap();
             let whole = self.assert_converged(id, seed).unwrap();
-            let is_counter = strongroom_token::records::client::is_record(&whole.record.header);
+            let is_counter = strongroom_token::records::client::is_client_record(&whole.record.header);
             let is_object = whole.record.header.kind == RecordKind::Object
                 && !may_hold_unique_data(&whole)
                 && !is_counter;
@@ -385,7 +385,7 @@ impl<'a> Simulation<'a> {
         // A password reset must not lose any key.
         let host = self.rng.below(HOST_COUNT);
         for name in USER_NAMES {
-            self.officer_resets(host, name, &format!("forgotten-{seed}")).unwrap();
+            self.reset_password_as_officer(host, name, &format!("forgotten-{seed}")).unwrap();
         }
         self.settle();
         self.assert_owners_can_decrypt(&objects, &history, seed);

@@ -86,9 +86,9 @@ impl PendingWrite for DelegatedWrite<'_> {
             let mut abandoned = || {
                 majority::quorum_reachability(path) == QuorumReachability::NoAgent && !background::wake(path)
             };
-            let fate = majority::wait(store, changed, until, &mut abandoned)?;
-            if fate != ReplicationOutcome::Pending || Instant::now() >= until {
-                return Ok(fate);
+            let outcome = majority::wait(store, changed, until, &mut abandoned)?;
+            if outcome != ReplicationOutcome::Pending || Instant::now() >= until {
+                return Ok(outcome);
             }
             match DirectWrite::begin(self.token, self.cluster, until) {
                 Ok(Some(mut direct)) => return direct.await_outcome(store, changed, until),
@@ -129,19 +129,16 @@ struct IdleConnection {
 }
 
 fn idle_connection(to: &ClusterConfig) -> Option<Connection> {
-    let idle_connection = IDLE_CONNECTION.try_lock().ok()?.take()?;
-    if idle_connection.process != std::process::id() {
-        std::mem::forget(idle_connection);
+    let idle = IDLE_CONNECTION.try_lock().ok()?.take()?;
+    if idle.process != std::process::id() {
+        std::mem::forget(idle);
         return None;
     }
-    if idle_connection.to != *to
-        || idle_connection.since.elapsed() > MAX_IDLE_TIME
-        || !idle_connection.connection.canary.is_intact()
-    {
-        idle_connection.connection.close();
+    if idle.to != *to || idle.since.elapsed() > MAX_IDLE_TIME || !idle.connection.canary.is_intact() {
+        idle.connection.close();
         return None;
     }
-    Some(idle_connection.connection)
+    Some(idle.connection)
 }
 
 /// Closes the connection that this process keeps for its next change.
@@ -244,7 +241,7 @@ async fn send(
                 ReplicationOutcome::Pending if more => continue,
                 // The outcome is final, or is still pending because etcd rejects the record. The reason for a rejection
                 // is in the log.
-                fate => return Ok(fate),
+                outcome => return Ok(outcome),
             },
             Err(ReplicationError::Local(error)) => return Err(error),
             Err(ReplicationError::Etcd(failure)) => failure,

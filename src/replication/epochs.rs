@@ -100,13 +100,13 @@ fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<T
         None => {
             let current = host.member.store.ring().current_epoch();
             log::info!("cluster: all records in this file now belong to epoch {current}");
-            TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * members_before(&host.member)?)
+            TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * count_earlier_scanners(&host.member)?)
         }
     }
 }
 
 /// The number of members that scan etcd before this one.
-fn members_before(member: &Membership<'_>) -> Result<u32> {
+fn count_earlier_scanners(member: &Membership<'_>) -> Result<u32> {
     let first = epochs::current_epoch_author(&member.store)?;
     let members: Vec<Id> = member.signers.keys().copied().collect();
     let at = |id: Id| members.iter().position(|member| *member == id).unwrap_or_default();

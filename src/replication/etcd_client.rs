@@ -85,10 +85,10 @@ impl EtcdClient {
     }
 
     /// Like `connect`, but `lookup_mode` selects the thread that resolves host names.
-    pub async fn connect_with(config: &ClusterConfig, names: LookupMode) -> Result<EtcdClient> {
+    pub async fn connect_with(config: &ClusterConfig, lookup_mode: LookupMode) -> Result<EtcdClient> {
         let mut last = EtcdError::Unavailable("no endpoint".into());
         for endpoint in &config.endpoints {
-            match Self::connect_to(config, endpoint, names).await {
+            match Self::connect_to(config, endpoint, lookup_mode).await {
                 Ok(client) => return Ok(client),
                 Err(fault) => last = fault,
             }
@@ -96,7 +96,11 @@ impl EtcdClient {
         Err(last)
     }
 
-    async fn connect_to(config: &ClusterConfig, endpoint: &str, names: LookupMode) -> Result<EtcdClient> {
+    async fn connect_to(
+        config: &ClusterConfig,
+        endpoint: &str,
+        lookup_mode: LookupMode,
+    ) -> Result<EtcdClient> {
         let broken =
             |e: tonic::transport::Error| EtcdError::Unavailable(format!("{endpoint}: {}", root_cause(&e)));
         let tls = ClientTlsConfig::new()
@@ -111,7 +115,7 @@ impl EtcdClient {
         let silent =
             |_| EtcdError::Unavailable(format!("{endpoint}: no answer in {} s", CONNECT_TIMEOUT.as_secs()));
         let traffic = Arc::default();
-        let dial = EtcdConnector { names, traffic: Arc::clone(&traffic) };
+        let dial = EtcdConnector { lookup_mode, traffic: Arc::clone(&traffic) };
         let channel = tokio::time::timeout(CONNECT_TIMEOUT, reached.connect_with_connector(dial)).await;
         let channel = channel.map_err(silent)?.map_err(broken)?;
         let grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);

@@ -165,7 +165,7 @@ impl PeerMonitor {
         }
         let before = std::mem::replace(&mut state.logged, standing);
         let away = (was_in_step > 0).then(|| time.saturating_sub(was_in_step));
-        Some((standing != MemberSyncState::InStep, line(peer, standing, before, away)))
+        Some((standing != MemberSyncState::InStep, format_state_change(peer, standing, before, away)))
     }
 
     /// Detects that a member's audit log was rolled back or altered. Each host has a separate log, which must only
@@ -192,7 +192,12 @@ impl PeerMonitor {
 }
 
 /// Formats the log line for a member's change of state. `away` is the number of seconds since it was last in sync.
-fn line(peer: &PeerStatus<'_>, now: MemberSyncState, before: MemberSyncState, away: Option<u64>) -> String {
+fn format_state_change(
+    peer: &PeerStatus<'_>,
+    now: MemberSyncState,
+    before: MemberSyncState,
+    away: Option<u64>,
+) -> String {
     let name = peer.name;
     let since = away.map(|away| format!(", {away} s after it was in step last")).unwrap_or_default();
     match now {

@@ -76,14 +76,14 @@ async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i
 }
 
 fn quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
-    let (limit, whose) =
+    let (limit, quota_description) =
         if quota == 0 { (DEFAULT_QUOTA, "etcd's usual quota") } else { (quota, "its quota") };
     // If etcd reports no quota and its database already exceeds the default, the real quota must be larger, and is
     // unknown.
     let is_known = quota > 0 || (quota == 0 && size < DEFAULT_QUOTA);
     (is_known && size / WARNING_THRESHOLD_PERCENT >= limit / 100).then(|| {
         format!(
-            "etcd is nearly full: its database has {} MiB, and {whose} is {} MiB",
+            "etcd is nearly full: its database has {} MiB, and {quota_description} is {} MiB",
             size >> 20,
             limit >> 20
         )

@@ -58,20 +58,21 @@ impl Replica<'_> {
                 continue;
             };
             self.etcd.update_newest(&key, &value, revision);
-            let place = (&self.member.etcd_keys, &key[..], signed);
-            let record = wire::unpack_signed_record(&self.member.store, &self.member.signers, place, &value);
-            if let Err(refusal) = &record {
-                self.report_rejection(&key, refusal, value.get(..16));
+            let location = (&self.member.etcd_keys, &key[..], signed);
+            let record =
+                wire::unpack_signed_record(&self.member.store, &self.member.signers, location, &value);
+            if let Err(rejection) = &record {
+                self.report_rejection(&key, rejection, value.get(..16));
             } else if let Ok(RecordRow { record: taken, .. }) = &record
                 && taken.header.kind == RecordKind::Member
             {
                 // Trust the member immediately, because it may have signed later values in this batch.
                 self.trust_member(record.as_ref().ok());
             }
-            let is_barrier = record.as_ref().is_ok_and(|whole| changes_trust_or_epoch(&whole.record.header));
+            let is_barrier = record.as_ref().is_ok_and(|row| changes_trust_or_epoch(&row.record.header));
             let is_self_signed = value.get(..16) == Some(&id.0);
-            if let (Ok(whole), Some(signer)) = (&record, value.first_chunk())
-                && whole.record.header.kind == RecordKind::Member
+            if let (Ok(row), Some(signer)) = (&record, value.first_chunk())
+                && row.record.header.kind == RecordKind::Member
             {
                 self.etcd.member_record_signers.insert(id, Id(*signer));
             }
@@ -128,7 +129,7 @@ impl Replica<'_> {
         if let Some(existing) = existing {
             match self.member.unpack_record(key, &existing.value) {
                 Ok(_) => return,
-                Err(refusal) => self.report_rejection(key, &refusal, existing.value.get(..16)),
+                Err(rejection) => self.report_rejection(key, &rejection, existing.value.get(..16)),
             }
             revision = existing.mod_revision;
         }
@@ -144,11 +145,11 @@ impl Replica<'_> {
     }
 
     /// Counts and logs a rejected value. `signer` is the member id that the value claims as its signer.
-    pub fn report_rejection(&mut self, key: &[u8], refusal: &ValueRejection, signer: Option<&[u8]>) {
+    pub fn report_rejection(&mut self, key: &[u8], rejection: &ValueRejection, signer: Option<&[u8]>) {
         self.report.condition.refused += 1;
         self.report.metrics.refused += 1;
-        self.etcd.record_rejection(refusal);
-        let what = format!("{} was refused: {refusal}", String::from_utf8_lossy(key));
+        self.etcd.record_rejection(rejection);
+        let what = format!("{} was refused: {rejection}", String::from_utf8_lossy(key));
         if !self.report.should_log_rejection() {
             self.report.condition.last_error = printable(&what);
             return;
@@ -275,11 +276,11 @@ fn countersign(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> 
 #[cfg(test)]
 impl Replica<'_> {
     /// Returns a record's etcd key and value.
-    pub fn encode_record(&self, whole: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
-        self.encode_put(whole).map(|put| (put.key, put.value))
+    pub fn encode_record(&self, row: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
+        self.encode_put(row).map(|put| (put.key, put.value))
     }
 
     pub fn mark_sent(&self, sent: &[RecordRow]) -> Result<()> {
-        self.member.write(|change| sent.iter().try_for_each(|whole| change.mark_replicated(whole)))
+        self.member.write(|change| sent.iter().try_for_each(|row| change.mark_replicated(row)))
     }
 }

@@ -30,13 +30,13 @@ pub fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) -> Resu
         true => is_self_signed && status.last_error.contains(&refused),
         false => status.revision >= recorded && !status.members.contains(&me.to_string()),
     };
-    let says_so = |member: &Member| {
+    let is_rejecting = |member: &Member| {
         member.id != me
             && HostStatus::find_published(&host.member, statuses, member.id)
                 .is_some_and(|(_, status)| rejects_host(&status))
     };
     let members = host.member.token.members()?;
-    Ok(members.into_iter().filter(says_so).map(|member| member.name).collect())
+    Ok(members.into_iter().filter(is_rejecting).map(|member| member.name).collect())
 }
 
 /// Fails if any member does not recognise this host.

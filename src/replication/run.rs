@@ -247,7 +247,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_epoch()?;
             let more = self.host.send_outbox(client).await?;
-            let turns = self.transition.step(&mut self.host, client).await?;
+            let has_epoch_work = self.transition.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {
                 self.catch_up_with_progress(client).await?;
                 continue;
@@ -283,7 +283,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                     host.etcd.position.revision = host.etcd.position.revision.max(newest.unwrap_or_default());
                 }
                 () = self.commit_watch.wait_for_commit() => {}
-                () = std::future::ready(()), if more || turns => {}
+                () = std::future::ready(()), if more || has_epoch_work => {}
             }
         }
     }

@@ -45,18 +45,18 @@ impl Replica<'_> {
         client: &mut EtcdClient,
     ) -> std::result::Result<bool, ReplicationError> {
         let (start, mut sent) = (Instant::now(), None);
-        let mut next = self.batch(&[])?;
+        let mut next = self.prepare_batch(&[])?;
         if next.is_none() {
-            self.member.store.expect_more(false);
+            self.member.store.set_bulk_mode(false);
         }
         while let Some(Batch { records, puts }) = next {
             let witness = puts.first().map(|put| (put.key.clone(), put.value.clone())).unwrap_or_default();
             let traffic = Arc::clone(&client.traffic);
             let last = sent.take();
-            self.member.store.expect_more(records.len() == MAX_BATCH_RECORDS);
+            self.member.store.set_bulk_mode(records.len() == MAX_BATCH_RECORDS);
             let prepare_next = || {
                 self.record_sent(last)?;
-                if start.elapsed() < MAX_BURST_TIME { self.batch(&records) } else { Ok(None) }
+                if start.elapsed() < MAX_BURST_TIME { self.prepare_batch(&records) } else { Ok(None) }
             };
             let (response, following) =
                 traffic.run_while_waiting(client.compare_and_swap(puts), prepare_next).await;
@@ -64,8 +64,8 @@ impl Replica<'_> {
                 Ok(Ok(revision)) => sent = Some(SentBatch { records, witness, revision }),
                 Ok(Err(_)) | Err(EtcdError::InvalidRequest(_)) => {
                     following?;
-                    for whole in records {
-                        self.send_one(client, whole).await?;
+                    for row in records {
+                        self.send_one(client, row).await?;
                     }
                     return Ok(true);
                 }
@@ -79,16 +79,16 @@ impl Replica<'_> {
     }
 
     /// Prepares the next batch: the oldest records of the outbox, except those that are `in_flight`.
-    fn batch(&mut self, in_flight: &[RecordRow]) -> Result<Option<Batch>> {
+    fn prepare_batch(&mut self, in_flight: &[RecordRow]) -> Result<Option<Batch>> {
         loop {
             let records = self.pending_records(in_flight)?;
             // Another process may have begun an epoch, and written these records under it.
             self.member.store.refresh()?;
-            let headers = records.iter().map(|whole| whole.record.header);
+            let headers = records.iter().map(|row| row.record.header);
             let stale: Vec<RecordHeader> =
                 headers.filter(|header| self.member.store.is_stale(header)).collect();
             if stale.is_empty() {
-                let puts = records.iter().map(|whole| self.encode_put(whole)).collect::<Result<Vec<_>>>()?;
+                let puts = records.iter().map(|row| self.encode_put(row)).collect::<Result<Vec<_>>>()?;
                 return Ok((!records.is_empty()).then_some(Batch { records, puts }));
             }
             // Re-encrypt them first: members that have discarded the earlier epoch's secret could not decrypt them.
@@ -100,30 +100,30 @@ impl Replica<'_> {
 
     fn pending_records(&mut self, in_flight: &[RecordRow]) -> Result<Vec<RecordRow>> {
         let mut bytes = 0;
-        let in_flight: HashSet<Id> = in_flight.iter().map(|whole| whole.record.header.id).collect();
+        let in_flight: HashSet<Id> = in_flight.iter().map(|row| row.record.header.id).collect();
         let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains(&id);
-        let pending_records = self.member.store.outgoing(MAX_BATCH_RECORDS, waits)?.into_iter();
-        let batch: Vec<RecordRow> = pending_records
-            .take_while(|whole| {
+        let waiting = self.member.store.outgoing(MAX_BATCH_RECORDS, waits)?.into_iter();
+        let batch: Vec<RecordRow> = waiting
+            .take_while(|row| {
                 let first = bytes == 0;
-                bytes += whole.record.body.len() + 200 + 100 * whole.keys.len() + 16 * whole.terms.len();
+                bytes += row.record.body.len() + 200 + 100 * row.keys.len() + 16 * row.terms.len();
                 first || bytes <= MAX_BATCH_BYTES
             })
             .collect();
         batch
             .iter()
-            .filter(|whole| whole.record.header.kind == RecordKind::Member)
+            .filter(|row| row.record.header.kind == RecordKind::Member)
             .for_each(|member| self.trust_member(Some(member)));
         Ok(batch)
     }
 
-    pub fn encode_put(&self, whole: &RecordRow) -> Result<ConditionalPut> {
-        let key = self.member.etcd_keys.key_for_record(whole);
-        let value = wire::pack(&self.member.store, &self.member.signer, &key, &wire::plain(whole))?;
+    pub fn encode_put(&self, row: &RecordRow) -> Result<ConditionalPut> {
+        let key = self.member.etcd_keys.key_for_record(row);
+        let value = wire::pack(&self.member.store, &self.member.signer, &key, &wire::encode_plaintext(row))?;
         Ok(ConditionalPut {
             key,
             value,
-            since: self.etcd.record_revisions.get(&whole.record.header.id).copied().unwrap_or(0),
+            since: self.etcd.record_revisions.get(&row.record.header.id).copied().unwrap_or(0),
         })
     }
 
@@ -133,17 +133,15 @@ impl Replica<'_> {
         self.etcd.update_newest(&witness.0, &witness.1, revision);
         self.member.write(|change| {
             self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
-            records.iter().try_for_each(|whole| change.mark_replicated(whole))
+            records.iter().try_for_each(|row| change.mark_replicated(row))
         })?;
-        let members = records
-            .iter()
-            .map(|whole| whole.record.header)
-            .filter(|header| header.kind == RecordKind::Member);
+        let members =
+            records.iter().map(|row| row.record.header).filter(|header| header.kind == RecordKind::Member);
         self.etcd.member_record_signers.extend(members.map(|header| (header.id, self.member.signer.id)));
-        self.etcd.record_revisions.extend(records.iter().map(|whole| (whole.record.header.id, revision)));
+        self.etcd.record_revisions.extend(records.iter().map(|row| (row.record.header.id, revision)));
         self.report.metrics.sent += records.len() as u64;
         self.report.metrics.newest_revision = self.report.metrics.newest_revision.max(revision);
-        if records.iter().any(|whole| whole.record.header.kind == RecordKind::Gone) {
+        if records.iter().any(|row| row.record.header.kind == RecordKind::Gone) {
             self.etcd.compaction.schedule(revision);
         }
         Ok(())
@@ -173,11 +171,9 @@ impl Replica<'_> {
             if !self.member.store.is_pending(id)? {
                 continue;
             }
-            if let Some(whole) = self.member.store.full_record(id)? {
-                self.trust_member(
-                    Some(&whole).filter(|whole| whole.record.header.kind == RecordKind::Member),
-                );
-                self.send_one(client, whole).await?;
+            if let Some(row) = self.member.store.full_record(id)? {
+                self.trust_member(Some(&row).filter(|row| row.record.header.kind == RecordKind::Member));
+                self.send_one(client, row).await?;
             }
             if self.member.store.is_pending(id)? {
                 return Err(
@@ -192,26 +188,26 @@ impl Replica<'_> {
     async fn send_one(
         &mut self,
         client: &mut EtcdClient,
-        whole: RecordRow,
+        row: RecordRow,
     ) -> std::result::Result<(), ReplicationError> {
-        let id = whole.record.header.id;
+        let id = row.record.header.id;
         for _ in 0..MAX_SEND_ATTEMPTS {
-            if self.member.store.is_stale(&whole.record.header) {
+            if self.member.store.is_stale(&row.record.header) {
                 // An epoch began meanwhile. The next batch has this record under the new epoch.
                 return Ok(());
             }
-            let put = self.encode_put(&whole)?;
+            let put = self.encode_put(&row)?;
             let witness = (put.key.clone(), put.value.clone());
             match client.compare_and_swap(vec![put]).await {
                 Ok(Ok(revision)) => {
                     return Ok(self.record_sent(Some(SentBatch {
-                        records: vec![whole],
+                        records: vec![row],
                         witness,
                         revision,
                     }))?);
                 }
                 Ok(Err(None)) => drop(self.etcd.record_revisions.insert(id, 0)),
-                Ok(Err(Some(stored))) => match self.resolve_conflict(&whole, &witness.0, stored)? {
+                Ok(Err(Some(stored))) => match self.resolve_conflict(&row, &witness.0, stored)? {
                     true => return Ok(()),
                     false => continue,
                 },

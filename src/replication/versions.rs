@@ -43,7 +43,7 @@ pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
     if token.was_removed()? {
         return Ok(outdated);
     }
-    let levels = cached(&*token.store()?)?;
+    let levels = load_cached_levels(&*token.store()?)?;
     for member in token.members()?.into_iter().filter(|member| member.id != own) {
         match levels.get(&member.id.to_string()) {
             None => outdated.unknown.push(member.name),
@@ -58,7 +58,7 @@ pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
 /// replication, so it is ignored; the next call retries.
 pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) {
     let _ = quietly(|| {
-        let (before, mut levels) = (cached(&own.store)?, Levels::new());
+        let (before, mut levels) = (load_cached_levels(&own.store)?, Levels::new());
         for member in own.signers.keys().filter(|member| **member != own.signer.id) {
             let id = member.to_string();
             let published =
@@ -74,7 +74,7 @@ pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) 
     });
 }
 
-fn cached(store: &Store) -> Result<Levels> {
+fn load_cached_levels(store: &Store) -> Result<Levels> {
     Ok(store.local_value(CACHE_ROW)?.and_then(|row| serde_json::from_slice(&row).ok()).unwrap_or_default())
 }
 

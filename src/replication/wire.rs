@@ -199,7 +199,7 @@ fn open(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
 }
 
 /// Encodes a record's plaintext: the format version (1 byte), then the record.
-pub fn plain(row: &RecordRow) -> Vec<u8> {
+pub fn encode_plaintext(row: &RecordRow) -> Vec<u8> {
     [&[FORMAT_VERSION][..], &row.encode()].concat()
 }
 
@@ -301,10 +301,10 @@ fn unpack_signed(
 pub fn unpack_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    place: (&EtcdKeys, &[u8]),
+    location: (&EtcdKeys, &[u8]),
     value: &[u8],
 ) -> std::result::Result<RecordRow, ValueRejection> {
-    unpack_signed_record(store, signers, (place.0, place.1, None), value)
+    unpack_signed_record(store, signers, (location.0, location.1, None), value)
 }
 
 /// Like `unpack_record`. `signed` is the result of `batch_verify` for this value.
@@ -368,7 +368,7 @@ mod tests {
         let ((member, public), (unknown_signer, _)) = (signer(1), signer(2));
         let signers = BTreeMap::from([(member.id, public)]);
         let take = |key: &[u8], value: &[u8]| unpack_record(&store, &signers, (&etcd_keys, key), value);
-        let value = pack(&store, &member, &key, &plain(&whole)).unwrap();
+        let value = pack(&store, &member, &key, &encode_plaintext(&whole)).unwrap();
         assert_eq!(take(&key, &value), Ok(whole.clone()));
         for at in [0, 15, 16, 79, 80, 96, value.len() - 1] {
             let mut altered = value.clone();
@@ -385,18 +385,18 @@ mod tests {
         // signer, has a newer format, or belongs to another token.
         let elsewhere = etcd_keys.key_for(RecordKind::Object, Id([6; 16]));
         assert!(matches!(take(&elsewhere, &value), Err(ValueRejection::Invalid(_))));
-        let moved = pack(&store, &member, &elsewhere, &plain(&whole)).unwrap();
+        let moved = pack(&store, &member, &elsewhere, &encode_plaintext(&whole)).unwrap();
         assert!(matches!(take(&elsewhere, &moved), Err(ValueRejection::Invalid(_))));
         let as_member = etcd_keys.key_for(RecordKind::Member, id);
-        let disguised = pack(&store, &member, &as_member, &plain(&whole)).unwrap();
+        let disguised = pack(&store, &member, &as_member, &encode_plaintext(&whole)).unwrap();
         assert!(matches!(take(&as_member, &disguised), Err(ValueRejection::Invalid(_))));
-        let strange = pack(&store, &unknown_signer, &key, &plain(&whole)).unwrap();
+        let strange = pack(&store, &unknown_signer, &key, &encode_plaintext(&whole)).unwrap();
         assert_eq!(take(&key, &strange), Err(ValueRejection::UnknownSigner(unknown_signer.id)));
         let later = pack(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
         assert_eq!(take(&key, &later), Err(ValueRejection::NewerFormat));
         let directory = tempfile::tempdir().unwrap();
         let other = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
-        let foreign = pack(&other, &member, &key, &plain(&whole)).unwrap();
+        let foreign = pack(&other, &member, &key, &encode_plaintext(&whole)).unwrap();
         assert!(matches!(take(&key, &foreign), Err(ValueRejection::Invalid(_))));
     }
 
@@ -437,7 +437,8 @@ mod tests {
         let etcd_keys = EtcdKeys::new("here/", token);
         let (key, standing) =
             (etcd_keys.key_for(RecordKind::Object, out.id), etcd_keys.key_for(RecordKind::Member, out.id));
-        let (mut signers, plain) = (BTreeMap::from([(member.id, public), (out.id, his)]), plain(&whole));
+        let (mut signers, plain) =
+            (BTreeMap::from([(member.id, public), (out.id, his)]), encode_plaintext(&whole));
         let earlier = [&member, &out].map(|signer| pack(&store, signer, &key, &plain).unwrap());
         assert!(earlier.iter().all(|value| unpack(&store, &signers, &key, value).is_ok()));
         // The host is removed, and an epoch begins.
@@ -452,9 +453,9 @@ mod tests {
         let take = |value: &[u8]| unpack(&store, &signers, &key, value);
         assert!(take(&earlier[0]).is_ok(), "a member's, while records are sealed anew");
         assert_eq!(take(&earlier[1]), Err(ValueRejection::RemovedSigner(out.id)));
-        let by_him = pack(&kept, &out, &key, &plain).unwrap();
-        assert_eq!(take(&by_him), Err(ValueRejection::RemovedSigner(out.id)));
-        let mut in_anothers_name = by_him.clone();
+        let signed_by_removed_host = pack(&kept, &out, &key, &plain).unwrap();
+        assert_eq!(take(&signed_by_removed_host), Err(ValueRejection::RemovedSigner(out.id)));
+        let mut in_anothers_name = signed_by_removed_host.clone();
         in_anothers_name[..16].copy_from_slice(&member.id.0);
         assert_eq!(take(&in_anothers_name), Err(ValueRejection::Invalid("its signature is wrong")));
         // The earlier epoch's secret is discarded.
@@ -468,15 +469,18 @@ mod tests {
             assert!(matches!(take(value), Err(ValueRejection::Invalid(_))));
             assert!(!is_current_epoch(&store, &key, value));
         }
-        assert_eq!(take(&by_him), Err(ValueRejection::RemovedSigner(out.id)));
+        assert_eq!(take(&signed_by_removed_host), Err(ValueRejection::RemovedSigner(out.id)));
         // The removed host cannot decrypt new values, and reports the epoch that it lacks. It can still read member
         // records.
         let present = pack(&store, &member, &key, &plain).unwrap();
         assert!(take(&present).is_ok() && is_current_epoch(&store, &key, &present));
-        let his_view = BTreeMap::from([(member.id, public)]);
-        assert_eq!(unpack(&kept, &his_view, &key, &present), Err(ValueRejection::UnknownEpoch(2)));
+        let removed_host_signers = BTreeMap::from([(member.id, public)]);
+        assert_eq!(
+            unpack(&kept, &removed_host_signers, &key, &present),
+            Err(ValueRejection::UnknownEpoch(2))
+        );
         let members = pack(&store, &member, &standing, b"").unwrap();
-        assert!(unpack(&kept, &his_view, &standing, &members).is_ok());
+        assert!(unpack(&kept, &removed_host_signers, &standing, &members).is_ok());
         // A member's value contains a record of an expired epoch, which no host could decrypt.
         let taken = |plain: &[u8]| {
             let value = pack(&store, &member, &key, plain).unwrap();
@@ -484,19 +488,22 @@ mod tests {
         };
         let object = store.load(RecordKind::Object, out.id).unwrap().unwrap();
         let mut row = RecordRow { record: object, keys: Vec::new(), terms: Vec::new() };
-        assert_eq!(taken(&super::plain(&row)), Ok(row.clone()));
+        assert_eq!(taken(&super::encode_plaintext(&row)), Ok(row.clone()));
         row.record.header.epoch = 1;
         assert_eq!(
-            taken(&super::plain(&row)),
+            taken(&super::encode_plaintext(&row)),
             Err(ValueRejection::Invalid("a record of an epoch that is over"))
         );
         // The sender did not know the new epoch yet, and encrypted the value under the earlier one.
         row.record.header.epoch = 3;
-        assert_eq!(taken(&super::plain(&row)), Err(ValueRejection::UnknownEpoch(3)));
+        assert_eq!(taken(&super::encode_plaintext(&row)), Err(ValueRejection::UnknownEpoch(3)));
         // The number of a later epoch counts only if a member signed it.
         let mut claimed = present.clone();
         claimed[16 + SIGNATURE_LENGTH] = 9;
-        assert!(matches!(unpack(&kept, &his_view, &key, &claimed), Err(ValueRejection::Invalid(_))));
+        assert!(matches!(
+            unpack(&kept, &removed_host_signers, &key, &claimed),
+            Err(ValueRejection::Invalid(_))
+        ));
     }
 
     #[test]

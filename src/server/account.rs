@@ -11,7 +11,7 @@ fn lookup(account: &str) -> Option<(String, u32)> {
     Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
 }
 
-pub fn number(account: &str) -> Option<u32> {
+pub fn uid(account: &str) -> Option<u32> {
     account.parse().ok().or_else(|| Some(lookup(account)?.1))
 }
 

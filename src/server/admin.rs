@@ -43,9 +43,9 @@ pub fn serve(
         let library = Library::current().map_err(to_io_error)?;
         let (mut session, mut incoming) = (None, ReceiveBuffer::new(heap::check_allocation));
         while let Some(message) = incoming.message(&mut *stream, max_length)? {
-            let turn = quota.acquire_call_permit();
+            let permit = quota.acquire_call_permit();
             let response = build_response(message, library, &mut session, (max_length, counts))?;
-            drop(turn);
+            drop(permit);
             incoming.wipe_consumed();
             stream.write_all(&frame::end(response).ok_or(ErrorKind::OutOfMemory)?)?;
         }

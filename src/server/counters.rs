@@ -105,10 +105,8 @@ pub fn select_group(all: &BTreeMap<UsageGroup, UsageTotals>, account: &Account, 
     if all.contains_key(&own) {
         return own;
     }
-    let programs = all.keys().filter(|select_group| select_group.account == own.account).count();
-    let accounts = || {
-        all.keys().map(|select_group| &select_group.account).collect::<std::collections::BTreeSet<_>>().len()
-    };
+    let programs = all.keys().filter(|group| group.account == own.account).count();
+    let accounts = || all.keys().map(|group| &group.account).collect::<std::collections::BTreeSet<_>>().len();
     match programs {
         0 if accounts() >= MAX_ACCOUNTS => UsageGroup { account: None, program: None },
         0..MAX_PROGRAMS_PER_ACCOUNT => own,

@@ -49,7 +49,7 @@ pub fn find_violations(config: &Config) -> Vec<IsolationViolation> {
     let Ok(socket) = std::fs::metadata(&config.service.socket) else { return Vec::new() };
     let clients = config.service.clients.iter().map(|client| client.account.clone()).collect();
     let socket = SocketAccess { mode: socket.mode(), group: socket.gid(), clients };
-    let find_violations = config.slots.iter().filter_map(|slot| {
+    let breaches = config.slots.iter().filter_map(|slot| {
         let owner = std::fs::metadata(&slot.path).map_or(0, |file| file.uid());
         slot.path.parent().into_iter().chain([&*slot.path]).find_map(|path| {
             let group = std::fs::metadata(path).ok().filter(|file| file.mode() & GROUP_WRITE_BIT != 0)?.gid();
@@ -57,7 +57,7 @@ pub fn find_violations(config: &Config) -> Vec<IsolationViolation> {
             Some(IsolationViolation { path: path.display().to_string(), group, exposed_to: who })
         })
     });
-    find_violations.collect()
+    breaches.collect()
 }
 
 /// The settings that determine which accounts can connect to the socket.

@@ -79,9 +79,9 @@ async fn listen(listener: TcpListener, source: Arc<dyn MetricsSource>) {
 type HttpResponse = Response<Full<Bytes>>;
 
 fn text_response(status: StatusCode, text: String) -> HttpResponse {
-    let mut text_response = Response::new(Full::new(text.into()));
-    *text_response.status_mut() = status;
-    text_response
+    let mut response = Response::new(Full::new(text.into()));
+    *response.status_mut() = status;
+    response
 }
 
 fn handle_request<B>(source: &dyn MetricsSource, request: &Request<B>) -> HttpResponse {

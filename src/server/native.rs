@@ -46,7 +46,7 @@ fn remove_login_files(login_files: impl IntoIterator<Item = PathBuf>) {
 }
 
 fn application_id(name: &protocol::ApplicationCredential) -> u64 {
-    name.first_chunk().map_or(0, |application_id| u64::from_le_bytes(*application_id))
+    name.first_chunk().map_or(0, |number| u64::from_le_bytes(*number))
 }
 
 impl Applications {

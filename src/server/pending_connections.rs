@@ -95,8 +95,8 @@ impl PendingState {
 
     /// Tries to evict a connection to free capacity for a connection from `new_source`. Returns the maximum time to
     /// wait before the next attempt.
-    fn evict_for(&mut self, new: ConnectionSource) -> Duration {
-        let own = self.by_source.get(&new).map_or(0, BTreeMap::len);
+    fn evict_for(&mut self, new_source: ConnectionSource) -> Duration {
+        let own = self.by_source.get(&new_source).map_or(0, BTreeMap::len);
         let oldest = self.by_source.iter().filter_map(|(source, entries)| {
             let (serial, entry) = entries.first_key_value()?;
             Some((entries.len(), entry.admitted_at.elapsed(), *source, *serial))

@@ -158,7 +158,7 @@ mod tests {
         std::thread::scope(|scope| {
             for _ in 0..3 * permits {
                 scope.spawn(|| {
-                    let _turn = busy.acquire_call_permit();
+                    let _permit = busy.acquire_call_permit();
                     peak.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
                     std::thread::sleep(std::time::Duration::from_millis(20));
                     running.fetch_sub(1, SeqCst);

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
-use strongroom_client::protocol::{LOG_OUT, negotiate_version};
+use strongroom_client::protocol::{LOGOUT_REQUEST_BYTE, negotiate_version};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::{Socket, Stream};
 use strongroom_crypto::cancellation;
@@ -107,17 +107,17 @@ impl Server {
         // Only peek, because the p11-kit handler reads this byte itself.
         let mut first = [0];
         recv(&socket, &mut first, RecvFlags::PEEK)?;
-        let is_ours = [STATUS_REQUEST_BYTE, LOG_OUT, ADMIN_PROTOCOL_BYTE].contains(&first[0])
+        let is_ours = [STATUS_REQUEST_BYTE, LOGOUT_REQUEST_BYTE, ADMIN_PROTOCOL_BYTE].contains(&first[0])
             || negotiate_version(first[0]).is_some();
         if is_ours {
             stream.read_exact(&mut first)?;
         }
         match first[0] {
             STATUS_REQUEST_BYTE if is_privileged => return stream.write_all(self.clients.list().as_bytes()),
-            LOG_OUT if is_privileged => {
+            LOGOUT_REQUEST_BYTE if is_privileged => {
                 return AuditProcess::on_behalf_of(process.clone(), || self.log_out(&mut stream));
             }
-            STATUS_REQUEST_BYTE | LOG_OUT => return Ok(()),
+            STATUS_REQUEST_BYTE | LOGOUT_REQUEST_BYTE => return Ok(()),
             _ => {}
         }
         let Some(admitted) = admitted.or_else(admit) else { return Ok(()) };

@@ -38,7 +38,7 @@ pub trait LoginPasswordSource: Send + Sync {
 /// The cached key stores, and when they were read from the token.
 #[derive(Default)]
 struct StoreCache {
-    at: Option<Instant>,
+    loaded_at: Option<Instant>,
     stores: Vec<Arc<ServedStore>>,
 }
 
@@ -46,7 +46,7 @@ struct StoreCache {
 /// because that would lock the user out.
 #[derive(Default)]
 struct LastLogin {
-    at: Option<Instant>,
+    attempted_at: Option<Instant>,
     rejected_password: Option<Secret>,
     /// The last error that was logged, so that it is not logged again.
     logged_error: String,
@@ -64,7 +64,7 @@ pub struct XksAccount {
     /// The replay cache for requests to this user's key stores.
     pub replay_cache: SignatureReplayCache,
     /// The rules for which AWS principals may use which keys.
-    allowed: Vec<KmsAccessRule>,
+    access_rules: Vec<KmsAccessRule>,
 }
 
 /// A key store, with its caches of signing keys and key lookups.
@@ -96,13 +96,13 @@ impl XksAccount {
             store_cache,
             last_login,
             replay_cache,
-            allowed,
+            access_rules: allowed,
         })
     }
 
     /// Checks whether an AWS principal may use the given key of a key store.
     pub fn is_key_use_allowed(&self, store: &str, key: &str, principal: Option<&str>) -> bool {
-        may_use(&self.allowed, (store, key), principal.unwrap_or_default())
+        may_use(&self.access_rules, (store, key), principal.unwrap_or_default())
     }
 
     pub fn library(&self) -> &'static Library {
@@ -118,7 +118,7 @@ impl XksAccount {
         let name = Some(&*self.user);
         let logged_in = self.with_session(|session| self.library().login(session, CKU_USER, name, password));
         let mut last = self.last_login.lock();
-        last.at = Some(Instant::now());
+        last.attempted_at = Some(Instant::now());
         last.rejected_password = (logged_in == Err(Error::PinIncorrect)).then(|| password.clone());
         logged_in
     }
@@ -137,10 +137,10 @@ impl XksAccount {
     fn log_in_again(&self) -> Result<()> {
         let rejected_password = {
             let mut last = self.last_login.lock();
-            if last.at.is_some_and(|at| at.elapsed() < MIN_LOGIN_INTERVAL) {
+            if last.attempted_at.is_some_and(|at| at.elapsed() < MIN_LOGIN_INTERVAL) {
                 return Err(Error::UserNotLoggedIn);
             }
-            last.at = Some(Instant::now());
+            last.attempted_at = Some(Instant::now());
             last.rejected_password.clone()
         };
         if self.token()?.user(&self.user)?.is_none() {
@@ -216,7 +216,7 @@ impl XksAccount {
     /// Returns the user's key stores, cached for at most [`CACHE_TTL`].
     pub fn stores(&self) -> Result<Vec<Arc<ServedStore>>> {
         let mut store_cache = self.store_cache.lock();
-        if store_cache.at.is_none_or(|at| at.elapsed() > CACHE_TTL) {
+        if store_cache.loaded_at.is_none_or(|at| at.elapsed() > CACHE_TTL) {
             let stores = self.with_view(UserView::stores)?;
             let old = std::mem::take(&mut store_cache.stores);
             let reuse_cached = |store: XksKeyStore| {
@@ -224,7 +224,7 @@ impl XksAccount {
                 same.unwrap_or_else(|| Arc::new(ServedStore::new(store)))
             };
             store_cache.stores = stores.into_iter().map(reuse_cached).collect();
-            store_cache.at = Some(Instant::now());
+            store_cache.loaded_at = Some(Instant::now());
         }
         Ok(store_cache.stores.clone())
     }

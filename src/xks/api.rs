@@ -296,7 +296,7 @@ impl<'a> RequestBody<'a> {
         let iv = required_field(&self.initialization_vector, "initializationVector is missing")?;
         let tag = required_field(&self.authentication_tag, "authenticationTag is missing")?;
         self.check_algorithm()?;
-        let exact = |text: &str, lengths: &[usize], reason| {
+        let decode_with_length = |text: &str, lengths: &[usize], reason| {
             let decoded = decode_base64_field(text, MAX_TEXT_LENGTH)?.to_vec();
             if lengths.contains(&decoded.len()) {
                 Ok(decoded)
@@ -313,8 +313,8 @@ impl<'a> RequestBody<'a> {
         }
         Ok(DecryptRequest {
             ciphertext: decode_base64_field(ciphertext, MAX_TEXT_LENGTH)?.to_vec(),
-            iv: exact(iv, &[12, 16], "initializationVector has 12 or 16 bytes")?,
-            tag: exact(tag, &[16], "authenticationTag has 16 bytes")?,
+            iv: decode_with_length(iv, &[12, 16], "initializationVector has 12 or 16 bytes")?,
+            tag: decode_with_length(tag, &[16], "authenticationTag has 16 bytes")?,
             aad: self.aad()?,
             metadata,
         })

@@ -47,8 +47,8 @@ fn local_status(condition: Option<&ReplicationStatus>, in_cluster: bool) -> &'st
     if !in_cluster || condition.is_some_and(is_in_sync) { "ACTIVE" } else { "DEGRADED" }
 }
 
-fn peer_status(standing: MemberSyncState) -> &'static str {
-    match standing {
+fn peer_status(sync_state: MemberSyncState) -> &'static str {
+    match sync_state {
         MemberSyncState::InStep => "ACTIVE",
         MemberSyncState::Behind | MemberSyncState::Differs => "DEGRADED",
         MemberSyncState::Silent | MemberSyncState::Unheard => "UNAVAILABLE",
@@ -57,11 +57,11 @@ fn peer_status(standing: MemberSyncState) -> &'static str {
 
 /// Builds the response to a GetHealthStatus request.
 pub fn health_status(account: &XksAccount) -> Json {
-    let works = check(account);
-    if let Err(error) = works {
+    let self_test_result = check(account);
+    if let Err(error) = self_test_result {
         log::warn!("the token's health check failed for {}: {}", account.user, error.cause());
     }
-    let hosts = account.token().map(|token| hosts(token, works.is_ok())).unwrap_or_default();
+    let hosts = account.token().map(|token| hosts(token, self_test_result.is_ok())).unwrap_or_default();
     let model = concat!("Strongroom ", env!("CARGO_PKG_VERSION"));
     let host = |(id, status): &(String, &str)| json!({ "id": id, "model": model, "healthStatus": status });
     json!({
@@ -74,10 +74,10 @@ pub fn health_status(account: &XksAccount) -> Json {
 }
 
 /// Returns the name and status of each host that has the token, starting with this one.
-fn hosts(token: &Token, works: bool) -> Vec<(String, &'static str)> {
+fn hosts(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
     let condition = sync_lock::read_status(token.path());
-    let status = if works { local_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
+    let status = if self_test_result { local_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
     let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
     let mut hosts = Vec::new();

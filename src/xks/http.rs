@@ -6,7 +6,7 @@ use crate::accounts::XksAccount;
 use crate::api::{MAX_BODY_LENGTH, XksError, XksErrorKind};
 use crate::health;
 use crate::metrics::XksMetrics;
-use crate::request::{Request as Whole, Route};
+use crate::request::{Request as BufferedRequest, Route};
 use crate::tls::ReloadingTlsAcceptor;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Bytes, Incoming};
@@ -238,7 +238,7 @@ impl XksProxy {
         let body = read_body(body).await;
         let closes = !matches!(body, Some(Ok(_)));
         let body = body.unwrap_or(Err(XksErrorKind::Validation.because("the request's body did not come")));
-        let request = Whole::new(&self.accounts, route, head, body);
+        let request = BufferedRequest::new(&self.accounts, route, head, body);
         let (entry, result) = if request.blocks_on_disk() {
             let proxy = Arc::clone(self);
             match tokio::task::spawn_blocking(move || request.handle(&proxy.accounts)).await {
@@ -266,6 +266,6 @@ impl XksProxy {
             *last_health_check =
                 Some((Instant::now(), self.accounts.iter().all(|account| health::check(account).is_ok())));
         }
-        last_health_check.is_some_and(|(_, is_healthy)| is_healthy)
+        last_health_check.is_some_and(|(_, works)| works)
     }
 }

@@ -149,7 +149,7 @@ impl<'a> RequestedKey<'a> {
     }
 
     /// Maps a token error from using `key` to an XKS error.
-    fn refusal(&self, key: Handle, error: Error) -> XksError {
+    fn to_xks_error(&self, key: Handle, error: Error) -> XksError {
         // Invalidate the cache, because the key may have changed.
         self.store.invalidate_key(self.key_id);
         match error {
@@ -185,7 +185,7 @@ impl<'a> RequestedKey<'a> {
         let aad = request.aad.as_deref().unwrap_or_default();
         let frame_aad = frame_aad(aad, aad.len(), &metadata);
         let seal = |session| encrypt(library, session, key, &request.plaintext, frame_aad.clone());
-        let (iv, sealed) = self.account.with_session(seal).map_err(|error| self.refusal(key, error))?;
+        let (iv, sealed) = self.account.with_session(seal).map_err(|error| self.to_xks_error(key, error))?;
         let (ciphertext, tag) = sealed.split_at(sealed.len() - TAG_LENGTH);
         if !request.wants_integrity_value {
             return Ok(EncryptResponse::new(ciphertext, &iv, tag, &metadata, None));
@@ -195,7 +195,7 @@ impl<'a> RequestedKey<'a> {
         // decryption after computing the value.
         let decrypted =
             self.account.with_session(|session| decrypt(library, session, key, &sealed, &iv, frame_aad));
-        if decrypted.map_err(|error| self.refusal(key, error))? != request.plaintext {
+        if decrypted.map_err(|error| self.to_xks_error(key, error))? != request.plaintext {
             return Err(XksErrorKind::Internal.because("the ciphertext does not open"));
         }
         Ok(EncryptResponse::new(ciphertext, &iv, tag, &metadata, Some(&value)))
@@ -255,7 +255,7 @@ impl<'a> RequestedKey<'a> {
             let digest = aad.map(|aad| Hash::Sha256.digest(aad)).unwrap_or_default();
             decrypted = open(frame_aad(&digest, aad_bytes.len(), &request.metadata));
         }
-        decrypted.map_err(|error| self.refusal(key, error))
+        decrypted.map_err(|error| self.to_xks_error(key, error))
     }
 
     /// Builds the response to a GetKeyMetadata request.
@@ -276,7 +276,7 @@ impl<'a> RequestedKey<'a> {
             let gcm = allows_gcm(self.attributes(key, &[CKA_ALLOWED_MECHANISMS])?.first());
             Ok((uses, key_state::state_of(&state, key_state::date_in_days(0)), gcm))
         };
-        let (uses, state, gcm) = read_attributes().map_err(|error| self.refusal(key, error))?;
+        let (uses, state, gcm) = read_attributes().map_err(|error| self.to_xks_error(key, error))?;
         let uses: Vec<&str> = USES
             .iter()
             .zip(&uses)

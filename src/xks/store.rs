@@ -83,13 +83,13 @@ impl UserView {
     /// Finds matching objects that this user created. Others are ignored, because any user can publish, share or
     /// transfer an object with the same label.
     fn find_owned(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
-        let mut find_owned = Vec::new();
+        let mut own = Vec::new();
         for object in self.find(class, terms)? {
             if self.token.is_created_by_caller(self.access(), object)? {
-                find_owned.push(object);
+                own.push(object);
             }
         }
-        Ok(find_owned)
+        Ok(own)
     }
 
     fn attributes(&self, object: Handle, kinds: &[u64]) -> Result<Vec<Result<Value>>> {
@@ -163,7 +163,7 @@ impl UserView {
         self.find_owned(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
     }
 
-    fn entries(&self, store: &XksKeyStore, key_id: &str) -> Result<Vec<Handle>> {
+    fn find_key_entries(&self, store: &XksKeyStore, key_id: &str) -> Result<Vec<Handle>> {
         let label = format!("{}/{key_id}", store.name);
         self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)])
     }
@@ -182,7 +182,7 @@ impl UserView {
     /// Looks up a key in a store's list, with all its versions. Returns `None` if it is not listed. If the key was
     /// deleted, the result has no versions.
     pub fn find_listed_key(&self, store: &XksKeyStore, key_id: &str) -> Result<Option<ListedKey>> {
-        let Some(entry) = self.entries(store, key_id)?.first().copied() else { return Ok(None) };
+        let Some(entry) = self.find_key_entries(store, key_id)?.first().copied() else { return Ok(None) };
         let first = string(self.attributes(entry, &[CKA_VALUE])?.first());
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
         // The first version has no series attribute until its first rotation, or if it was restored from a backup made
@@ -231,7 +231,7 @@ impl UserView {
 
     /// Removes a key from a store's list. Returns false if it was not listed.
     pub fn remove_key(&self, store: &XksKeyStore, key_id: &str) -> Result<bool> {
-        let entries = self.entries(store, key_id)?;
+        let entries = self.find_key_entries(store, key_id)?;
         self.destroy(&entries)?;
         Ok(!entries.is_empty())
     }
@@ -260,7 +260,7 @@ impl UserView {
     pub fn delete_store(&self, store: &XksKeyStore) -> Result<()> {
         let mut objects = vec![store.object];
         for key_id in self.keys(store)? {
-            objects.extend(self.entries(store, &key_id)?);
+            objects.extend(self.find_key_entries(store, &key_id)?);
         }
         for id in &store.settings.credentials {
             objects.extend(self.credentials(&store.name, id)?);

@@ -54,13 +54,13 @@ fn configuration(endpoints: &[String], durability: &str) -> String {
 
 impl Hosts {
     pub fn new(library: &Path) -> Hosts {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let etcd = Etcd::start(folder.path());
+        let directory = tempfile::tempdir().expect("temporary folder");
+        let etcd = Etcd::start(directory.path());
         for durability in ["quorum", "local"] {
-            let file = folder.path().join(format!("{durability}.toml"));
+            let file = directory.path().join(format!("{durability}.toml"));
             std::fs::write(file, configuration(&etcd.endpoints(), durability)).expect("configuration");
         }
-        let file = |name: &str| folder.path().join(name);
+        let file = |name: &str| directory.path().join(name);
         let baseline = EtcdBaseline::connect(&ClusterConfig {
             endpoints: etcd.endpoints(),
             ca: file("ca.pem"),
@@ -73,7 +73,7 @@ impl Hosts {
         unsafe { std::env::set_var("STRONGROOM_MODULE", library) };
         let module = Module::load();
         let (tool, agents) = (library.with_file_name("strongroom"), [const { None }; 3]);
-        let mut hosts = Hosts { module, baseline, tool, folder, agents, _etcd: etcd };
+        let mut hosts = Hosts { module, baseline, tool, folder: directory, agents, _etcd: etcd };
         hosts.strongroom(A, &["cluster", "activate"]);
         hosts.strongroom(A, &["user", "create", "user", "--role", "CU"]);
         hosts.strongroom(A, &["cluster", "init", "--name", "a"]);
@@ -119,9 +119,9 @@ impl Hosts {
         let code = wait_for("the request is there", Duration::from_millis(50), || {
             let approve = self.command(A, &["cluster", "approve", &fingerprint, "--json"]).output();
             let approve = approve.expect("strongroom");
-            let said = String::from_utf8(approve.stdout).expect("text");
-            let said: serde_json::Value = serde_json::from_str(&said).ok()?;
-            said["data"]["code"].as_str().map(str::to_owned)
+            let output = String::from_utf8(approve.stdout).expect("text");
+            let output: serde_json::Value = serde_json::from_str(&output).ok()?;
+            output["data"]["code"].as_str().map(str::to_owned)
         });
         writeln!(join.stdin.take().expect("stdin"), "{code}").expect("the code");
         let (begun, mut costs) = (Instant::now(), None);
@@ -130,8 +130,8 @@ impl Hosts {
             std::thread::sleep(Duration::from_millis(2));
         }
         let time = begun.elapsed();
-        let said: Vec<String> = lines.map(|line| line.expect("line")).collect();
-        assert!(join.wait().expect("strongroom").success(), "{said:?}");
+        let output: Vec<String> = lines.map(|line| line.expect("line")).collect();
+        assert!(join.wait().expect("strongroom").success(), "{output:?}");
         (time, costs.expect("it ran"))
     }
 
@@ -151,10 +151,10 @@ impl Hosts {
     }
 
     pub fn is_connected(&self, host: usize) -> bool {
-        let said =
+        let output =
             std::fs::read(self.folder.path().join(format!("host-{host}/token.sync"))).unwrap_or_default();
-        let said: Option<serde_json::Value> = serde_json::from_slice(&said).ok();
-        said.is_some_and(|said| said["connected"] == true)
+        let output: Option<serde_json::Value> = serde_json::from_slice(&output).ok();
+        output.is_some_and(|output| output["connected"] == true)
     }
 
     pub fn agent_costs(&self, host: usize) -> ResourceUsage {
@@ -183,15 +183,15 @@ impl Hosts {
 
     /// Creates `records` records on A, half of them private keys, in the local file only.
     pub fn create_records(&self, records: usize, name: &str) {
-        let folder = self.folder.path().join(name);
-        std::fs::create_dir(&folder).expect("folder");
+        let directory = self.folder.path().join(name);
+        std::fs::create_dir(&directory).expect("folder");
         let mut random = std::fs::File::open("/dev/urandom").expect("random");
         for (number, left) in (0..records / 2).step_by(5_000).map(|done| (done / 5_000, records / 2 - done)) {
             let mut text = String::new();
             (0..left.min(5_000)).for_each(|_| text.push_str(&random_ed25519_pem(&mut random)));
-            std::fs::write(folder.join(format!("{name}-{number}.pem")), text).expect("a file of keys");
+            std::fs::write(directory.join(format!("{name}-{number}.pem")), text).expect("a file of keys");
         }
-        self.strongroom(A, &["key", "import", "pem", folder.to_str().expect("path")]);
+        self.strongroom(A, &["key", "import", "pem", directory.to_str().expect("path")]);
     }
 
     /// Returns the etcd prefix of the token's records.
@@ -214,14 +214,14 @@ impl Hosts {
     /// Waits until this host and A hold the same data, by comparing their digests.
     pub fn wait_until_in_sync(&self, host: usize) {
         wait_for("both hold the same", Duration::from_millis(200), || {
-            let said = [A, host].map(|host| {
-                let said = self.strongroom(host, &["cluster", "status", "--json"]);
-                let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
-                let rows = said["data"]["members"].as_array().expect("rows").clone();
+            let output = [A, host].map(|host| {
+                let output = self.strongroom(host, &["cluster", "status", "--json"]);
+                let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+                let rows = output["data"]["members"].as_array().expect("rows").clone();
                 let same = |row: &serde_json::Value| row["same_digest"] == true;
                 rows.into_iter().take(2).all(|row| same(&row) || row["last_seen"] == "")
             });
-            said.iter().all(|same| *same).then_some(())
+            output.iter().all(|same| *same).then_some(())
         });
     }
 }

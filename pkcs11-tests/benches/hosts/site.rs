@@ -19,7 +19,7 @@ pub const EC: SigningKeyType = ("P-256", CKM_ECDSA);
 pub struct Deployment {
     pub config: PathBuf,
     clients: Cell<usize>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Deployment {
@@ -27,7 +27,7 @@ impl Deployment {
         // The hosts inherit this limit. Their systemd unit raises it, too.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more open files");
-        let (_folder, config) = cheap_config();
+        let (_directory, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
         std::fs::write(&config, text + "[service]\nconnections = 2000\n").expect("configuration");
         run_for_json(&config, &["cluster", "activate"]);
@@ -35,7 +35,7 @@ impl Deployment {
         for (name, _) in [RSA, EC] {
             run_for_json(&config, &["key", "create", name, "--type", name]);
         }
-        Deployment { config, clients: Cell::new(0), _folder }
+        Deployment { config, clients: Cell::new(0), _directory }
     }
 
     /// Starts a host that is pinned to this CPU.

@@ -116,16 +116,16 @@ fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Opera
     let (mut data, mut out, size) = ([5u8; DATA_LENGTH], [0u8; 2 * DATA_LENGTH], DATA_LENGTH as CK_ULONG);
     let key = if flags & CKF_DIGEST == 0 { key(at, kind) } else { 0 };
     Box::new(move || {
-        let (data, mut room, out) = (data.as_mut_ptr(), out.len() as CK_ULONG, out.as_mut_ptr());
+        let (data, mut capacity, out) = (data.as_mut_ptr(), out.len() as CK_ULONG, out.as_mut_ptr());
         let (begun, done) = if flags & CKF_DIGEST != 0 {
             let begun = call!(module, C_DigestInit, session, &mut with);
-            (begun, call!(module, C_Digest, session, data, size, out, &mut room))
+            (begun, call!(module, C_Digest, session, data, size, out, &mut capacity))
         } else if flags & CKF_SIGN != 0 {
             let begun = call!(module, C_SignInit, session, &mut with, key);
-            (begun, call!(module, C_Sign, session, data, size, out, &mut room))
+            (begun, call!(module, C_Sign, session, data, size, out, &mut capacity))
         } else {
             let begun = call!(module, C_EncryptInit, session, &mut with, key);
-            (begun, call!(module, C_Encrypt, session, data, size, out, &mut room))
+            (begun, call!(module, C_Encrypt, session, data, size, out, &mut capacity))
         };
         (begun, done) == (CKR_OK, CKR_OK)
     })

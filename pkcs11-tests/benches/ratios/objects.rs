@@ -62,12 +62,16 @@ fn label(number: usize) -> String {
 }
 
 fn read_four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
-    let mut room = [[0u8; 64]; 4];
+    let mut capacity = [[0u8; 64]; 4];
     let kinds = [CKA_CLASS, CKA_KEY_TYPE, CKA_LABEL, CKA_ID];
     let mut list: Vec<_> = kinds
         .iter()
-        .zip(&mut room)
-        .map(|(kind, room)| CK_ATTRIBUTE { type_: *kind, pValue: room.as_mut_ptr().cast(), ulValueLen: 64 })
+        .zip(&mut capacity)
+        .map(|(kind, capacity)| CK_ATTRIBUTE {
+            type_: *kind,
+            pValue: capacity.as_mut_ptr().cast(),
+            ulValueLen: 64,
+        })
         .collect();
     let code = call!(subject.module, C_GetAttributeValue, subject.session, key, list.as_mut_ptr(), 4);
     // In Kryoptic, a key that was created without a `CKA_ID` lacks that attribute.
@@ -105,8 +109,11 @@ fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
         assert_eq!(call!(subject.module, C_FindObjectsInit, subject.session, null_mut(), 0), CKR_OK);
         let (mut some, mut count, mut all) = (vec![0; 10_000], 1, 0);
         while count > 0 {
-            let (room, most) = (some.as_mut_ptr(), some.len() as CK_ULONG);
-            assert_eq!(call!(subject.module, C_FindObjects, subject.session, room, most, &mut count), CKR_OK);
+            let (capacity, most) = (some.as_mut_ptr(), some.len() as CK_ULONG);
+            assert_eq!(
+                call!(subject.module, C_FindObjects, subject.session, capacity, most, &mut count),
+                CKR_OK
+            );
             all += count as usize;
         }
         assert_eq!(call!(subject.module, C_FindObjectsFinal, subject.session), CKR_OK);

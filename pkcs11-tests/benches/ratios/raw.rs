@@ -266,9 +266,9 @@ pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
         assert!(!context.is_null());
         Box::new(move || {
             increment_nonce(&mut iv);
-            let (mut length, room, out) = (0, sealed.len(), sealed.as_mut_ptr());
+            let (mut length, capacity, out) = (0, sealed.len(), sealed.as_mut_ptr());
             let (nonce, data) = (iv.as_ptr(), plain.as_ptr());
-            aws::EVP_AEAD_CTX_seal(context, out, &mut length, room, nonce, 12, data, size, null(), 0) == 1
+            aws::EVP_AEAD_CTX_seal(context, out, &mut length, capacity, nonce, 12, data, size, null(), 0) == 1
         })
     }
 }

@@ -82,8 +82,8 @@ pub fn measure_process_scaling(ours: &Subject, path: &str, missed_targets: &mut 
         };
         let workers: Vec<_> = (0..count).map(start).collect();
         let rates = workers.into_iter().map(|worker| {
-            let said = worker.wait_with_output().expect("its end");
-            String::from_utf8_lossy(&said.stdout).trim().parse::<f64>().expect("a rate")
+            let output = worker.wait_with_output().expect("its end");
+            String::from_utf8_lossy(&output.stdout).trim().parse::<f64>().expect("a rate")
         });
         rates.sum()
     };

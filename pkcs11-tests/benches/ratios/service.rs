@@ -31,8 +31,8 @@ impl Server {
 }
 
 /// Starts our service with its socket in this directory. Returns it, and a client configuration for it.
-pub fn serve(module: &Path, folder: &Path) -> (Server, PathBuf) {
-    let (socket, config) = (folder.join("ours"), folder.join("client.toml"));
+pub fn serve(module: &Path, directory: &Path) -> (Server, PathBuf) {
+    let (socket, config) = (directory.join("ours"), directory.join("client.toml"));
     std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
         .expect("configuration");
     let mut command = Command::new(module.with_file_name("strongroom"));
@@ -51,8 +51,8 @@ fn rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 
     let one = || {
         let mut worker = Command::new(std::env::current_exe().expect("this program"));
         worker.arg("--worker").arg(module).env("THREADS", threads.to_string()).envs(variable.clone());
-        let said = worker.output().expect("a worker");
-        String::from_utf8_lossy(&said.stdout).trim().parse().expect("a rate")
+        let output = worker.output().expect("a worker");
+        String::from_utf8_lossy(&output.stdout).trim().parse().expect("a rate")
     };
     (0..ROUNDS).map(|_| one()).fold(0.0, f64::max)
 }
@@ -100,9 +100,9 @@ fn echo() -> f64 {
 pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let module = Path::new(path);
-    let folder = tempfile::tempdir().expect("folder");
-    let (server, config) = serve(module, folder.path());
-    let (socket, other) = (folder.path().join("ours"), folder.path().join("theirs"));
+    let directory = tempfile::tempdir().expect("folder");
+    let (server, config) = serve(module, directory.path());
+    let (socket, other) = (directory.path().join("ours"), directory.path().join("theirs"));
     let mut command = Command::new("p11-kit");
     let command = command.args(["server", "--foreground", "--name"]).arg(&other);
     let _theirs = Server::start(command.arg("--provider").arg(module).arg("pkcs11:"), &other);

@@ -74,19 +74,19 @@ impl Subject {
         }
         self.open();
         self.login(CKU_SO, officer);
-        let said = |what, done: pkcs11_tests::Result<()>| {
+        let output = |what, done: pkcs11_tests::Result<()>| {
             done.unwrap_or_else(|e| panic!("{}: {what}: {e:#x}", self.name));
         };
         if self.name != "opencryptoki" {
-            said("C_InitPIN", self.module.init_pin(self.session, PIN));
+            output("C_InitPIN", self.module.init_pin(self.session, PIN));
             return self.log_out();
         }
         // openCryptoki requires an initial PIN to be changed before use.
-        said("C_SetPIN", self.module.set_pin(self.session, officer, SO_PIN));
-        said("C_InitPIN", self.module.init_pin(self.session, SO_PIN));
+        output("C_SetPIN", self.module.set_pin(self.session, officer, SO_PIN));
+        output("C_InitPIN", self.module.init_pin(self.session, SO_PIN));
         self.log_out();
         self.login(CKU_USER, SO_PIN);
-        said("C_SetPIN", self.module.set_pin(self.session, SO_PIN, PIN));
+        output("C_SetPIN", self.module.set_pin(self.session, SO_PIN, PIN));
         self.log_out();
     }
 
@@ -101,8 +101,9 @@ impl Subject {
     fn initialize(&self) {
         let standard = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
         let mut arguments = NssInitializeArgs { standard, more: null_mut() };
-        let folder = std::env::var("BENCH_NSS").unwrap_or_default();
-        let text = format!("configdir='sql:{folder}' certPrefix='' keyPrefix='' secmod='secmod.db' flags=\0");
+        let directory = std::env::var("BENCH_NSS").unwrap_or_default();
+        let text =
+            format!("configdir='sql:{directory}' certPrefix='' keyPrefix='' secmod='secmod.db' flags=\0");
         if self.name == "nss" {
             arguments.standard.pReserved = text.as_ptr().cast_mut().cast();
         }

@@ -125,8 +125,8 @@ fn bare([ask, answer]: [usize; 2]) -> f64 {
 
 pub fn measure_round_trips(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
-    let (module, folder) = (Path::new(path), tempfile::tempdir().expect("a folder"));
-    let (server, config) = serve(module, folder.path());
+    let (module, directory) = (Path::new(path), tempfile::tempdir().expect("a folder"));
+    let (server, config) = serve(module, directory.path());
     let (mut here, mut there) = (Worker::start(module, None), Worker::start(module, Some(&config)));
     println!("\nMicroseconds of processor time for a call there, here, and for a bare echo:");
     for (number, (name, _, lengths, promised)) in MEASURED_CALLS.into_iter().enumerate() {

@@ -14,8 +14,8 @@ impl Certificates {
     pub const KMS: &str = "cks.kms.eu-central-1.amazonaws.com";
 
     /// Creates the CA `ca` and the service's certificate `proxy`.
-    pub fn new(folder: &Path) -> Certificates {
-        let certificates = Certificates(folder.to_owned());
+    pub fn new(directory: &Path) -> Certificates {
+        let certificates = Certificates(directory.to_owned());
         certificates.root("ca");
         certificates.issue("proxy", Self::HOST, "ca");
         certificates

@@ -72,8 +72,8 @@ impl Statements {
     }
 
     pub fn is_unshared(&self, user: User, id: VersionId) -> bool {
-        let said = self.of(id, |about| matches!(about, Restriction::Shared(with, _) if *with == user));
-        said.contains(&Restriction::Shared(user, false))
+        let output = self.of(id, |about| matches!(about, Restriction::Shared(with, _) if *with == user));
+        output.contains(&Restriction::Shared(user, false))
     }
 
     pub fn is_suspended(&self, id: VersionId) -> bool {
@@ -96,13 +96,13 @@ impl Statements {
     pub fn inherit(&mut self, key: Key, old: u32, new: u32, today: Day) {
         let old = (key, old);
         let last = self.last_day(old).filter(|last| *last >= today);
-        let said = [
+        let output = [
             Restriction::Suspended(self.is_suspended(old)),
             Restriction::FirstDay(self.first_day(old)),
             Restriction::LastDay(last),
         ];
         let shares = USERS.map(|user| Restriction::Shared(user, !self.is_unshared(user, old)));
-        said.into_iter().chain(shares).for_each(|about| self.record(key, Scope::One(new), about));
+        output.into_iter().chain(shares).for_each(|about| self.record(key, Scope::One(new), about));
     }
 
     /// Gives a newly activated version the stricter of its own and the old version's restrictions, including those set
@@ -118,12 +118,12 @@ impl Statements {
         unshared
             .iter()
             .for_each(|user| self.record(key, Scope::One(new.1), Restriction::Shared(user, false)));
-        let said = [
+        let output = [
             suspended.then_some(Restriction::Suspended(true)),
             first.map(|day| Restriction::FirstDay(Some(day))),
             last.map(|day| Restriction::LastDay(Some(day))),
         ];
-        said.into_iter().flatten().for_each(|about| self.record(key, Scope::One(new.1), about));
+        output.into_iter().flatten().for_each(|about| self.record(key, Scope::One(new.1), about));
         if self.last_day(new).is_some_and(|last| last < today) {
             self.record(key, Scope::One(new.1), Restriction::LastDay(None));
         }

@@ -75,7 +75,7 @@ fn applicable_mechanisms(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
     }
     let name = test.text("hashAlg");
     let (_, hash, hashed) = HASHES.iter().find(|hash| hash.0 == name).unwrap_or_else(|| panic!("{name}"));
-    let mut applicable_mechanisms = Vec::new();
+    let mut ways = Vec::new();
     if *hash != NONE {
         let given = CK_HASH_SIGN_ADDITIONAL_CONTEXT {
             hedgeVariant: hedge,
@@ -83,12 +83,12 @@ fn applicable_mechanisms(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
             ulContextLen: length,
             hash: *hash,
         };
-        applicable_mechanisms.push((with(family.of_digest, given), digest(*hash, &message)));
+        ways.push((with(family.of_digest, given), digest(*hash, &message)));
     }
     if hashed[family.column] != NONE {
-        applicable_mechanisms.push((with(hashed[family.column], given), message));
+        ways.push((with(hashed[family.column], given), message));
     }
-    applicable_mechanisms
+    ways
 }
 
 fn key(test: &Test, class: CK_OBJECT_CLASS, value: &[u8], usage: CK_ATTRIBUTE_TYPE) -> [Attribute; 5] {

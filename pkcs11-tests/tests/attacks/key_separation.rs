@@ -191,9 +191,9 @@ fn hmac_with_derivation_key_is_blocked() {
     });
     fails_unless("loosening", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let root = at.secret_for(&[CKA_DERIVE, CKA_SIGN], &[no(CKA_VERIFY)]);
-        let told = at.sign(mechanism(CKM_SHA256_HMAC), root, b"text\x01")?;
+        let report = at.sign(mechanism(CKM_SHA256_HMAC), root, b"text\x01")?;
         at.set(root, CKA_SIGN, false)?;
-        at.assert_key_recovered(at.derive_aes(expand(b"text"), root, 32)?, &told);
+        at.assert_key_recovered(at.derive_aes(expand(b"text"), root, 32)?, &report);
         Ok(())
     });
     let at = AttackSession::strict();
@@ -210,8 +210,8 @@ fn gmac_with_aes_derivation_key_is_blocked() {
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
         let root = at.aes(32, &[yes(CKA_DERIVE), yes(CKA_SIGN)])?;
         let target = at.derive_aes(with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 16]), root, 16)?;
-        let told = Gmac::new(at, root)?.encrypt(u128::from_be_bytes([5; 16]))?;
-        at.assert_key_recovered(target, &told.to_be_bytes());
+        let report = Gmac::new(at, root)?.encrypt(u128::from_be_bytes([5; 16]))?;
+        at.assert_key_recovered(target, &report.to_be_bytes());
         Ok(())
     });
 }
@@ -308,12 +308,12 @@ fn guessing_bytes_via_longer_derived_key_is_blocked() {
         };
         let (short, long) = (derive(stream(), root, 16, &[])?, derive(stream(), root, 17, &[])?);
         let own = at.secret_for(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
-        let told = |seed, guess: &[u8]| {
+        let report = |seed, guess: &[u8]| {
             let made = derive(ike2_prf_plus(CKM_SHA256_HMAC, Some(seed), guess), own, 32, &[])?;
             at.attribute(made, CKA_CHECK_VALUE)
         };
-        let whole = told(long, b"")?;
-        let found = (0..=255).find(|guess| told(short, &[*guess]).as_ref() == Ok(&whole));
+        let whole = report(long, b"")?;
+        let found = (0..=255).find(|guess| report(short, &[*guess]).as_ref() == Ok(&whole));
         let value = at.module.derived_value(at.session, stream(), root, 17)?;
         assert_eq!(found, value.last().copied());
         Ok(())

@@ -203,9 +203,9 @@ fn leaking_tls_keys_as_ivs_is_blocked() {
         let aes = [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)];
         let target = derive(CKM_TLS12_KEY_SAFE_DERIVE, [256, 128, 0], &aes)?.hClientKey;
         // Two keys of 16 bytes, then the client's vector.
-        let told = derive(CKM_TLS12_KEY_AND_MAC_DERIVE, [0, 128, 512], &[])?.pIVClient;
+        let report = derive(CKM_TLS12_KEY_AND_MAC_DERIVE, [0, 128, 512], &[])?.pIVClient;
         // SAFETY: the IV buffers are 64 bytes long.
-        let vector = unsafe { read(told.cast::<[u8; 64]>()) };
+        let vector = unsafe { read(report.cast::<[u8; 64]>()) };
         at.assert_key_recovered(target, &vector[64 - 32..80 - 32]);
         Ok(())
     });

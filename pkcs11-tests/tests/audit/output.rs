@@ -112,8 +112,8 @@ fn systemd_unit_rejects_line_breaks_and_warns_about_root() {
         ("folder.toml", &["serve", "--print-unit", "service"]),
         ("socket.toml", &["serve", "--print-unit", "socket"]),
     ] {
-        let said = vault.expect_failure(1, &[&["--config", config], words].concat());
-        assert!(said.contains("line break") && !said.contains("[Unit]"), "{said}");
+        let output = vault.expect_failure(1, &[&["--config", config], words].concat());
+        assert!(output.contains("line break") && !output.contains("[Unit]"), "{output}");
     }
     for config in ["strongroom.toml", "socket.toml"] {
         let ran = vault.run(&["--config", config, "serve", "--print-unit", "service"]);
@@ -143,13 +143,13 @@ fn full_disk_on_stdout_is_an_error_but_closed_pipe_is_not() {
             let ran = command.stdin(lines).stdout(stdout).output().expect("strongroom");
             (ran.status.code(), text(&ran.stderr))
         };
-        let (code, said) = run(File::create("/dev/full").expect("/dev/full").into());
-        assert!(code == Some(1) && said.contains("standard output: No space left"), "{command}: {said}");
+        let (code, output) = run(File::create("/dev/full").expect("/dev/full").into());
+        assert!(code == Some(1) && output.contains("standard output: No space left"), "{command}: {output}");
         let (_, closed) = std::io::pipe().expect("a pipe");
         assert_eq!(run(closed.into()), (Some(0), String::new()), "{command}");
     }
     let mut failing = vault.command(&["key", "info", "absent", "--json"]);
-    let said =
+    let output =
         failing.stdout(File::create("/dev/full").expect("/dev/full")).output().expect("strongroom").stderr;
-    assert!(text(&said).contains("absent") && text(&said).contains("No space left"), "{}", text(&said));
+    assert!(text(&output).contains("absent") && text(&output).contains("No space left"), "{}", text(&output));
 }

@@ -62,9 +62,9 @@ fn doctor_explains_reset_policy() {
         [("keeps", "any one officer"), ("quorum", "officers together"), ("destroys", "destroys that")]
     {
         vault.run_shell(&format!("rm -rf new; strongroom init --reset-policy {policy}"));
-        let said = text(&vault.run(&["doctor", "--quick"]).stdout);
+        let output = text(&vault.run(&["doctor", "--quick"]).stdout);
         let line =
-            said.lines().find(|line| line.contains("reset policy")).unwrap_or_else(|| panic!("{said}"));
+            output.lines().find(|line| line.contains("reset policy")).unwrap_or_else(|| panic!("{output}"));
         assert!(line.contains(policy) && line.contains(allows), "{line}");
     }
 }

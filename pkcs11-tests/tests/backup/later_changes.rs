@@ -29,8 +29,8 @@ struct Host {
 
 impl Host {
     fn new() -> Host {
-        let (folder, config) = cheap_config();
-        let mut host = Host { folder, config, recipient: String::new() };
+        let (directory, config) = cheap_config();
+        let mut host = Host { folder: directory, config, recipient: String::new() };
         host.run("cluster activate");
         create_crypto_user(&host.config, "user", PIN);
         let generated = host.run("backup recovery-key generate --out @recovery");
@@ -39,8 +39,8 @@ impl Host {
     }
 
     fn with_args<T>(&self, line: &str, run: impl FnOnce(&[&str]) -> T) -> T {
-        let folder = format!("{}/", self.folder.path().display());
-        let words: Vec<_> = line.split(' ').map(|word| word.replace('@', &folder)).collect();
+        let directory = format!("{}/", self.folder.path().display());
+        let words: Vec<_> = line.split(' ').map(|word| word.replace('@', &directory)).collect();
         run(&words.iter().map(String::as_str).collect::<Vec<_>>())
     }
 

@@ -6,10 +6,10 @@ use serde_json::Value as Json;
 
 /// The exit code of `expiring`, and its rows as `kind name state`.
 fn expiring(vault: &CliFixture, command: &str) -> (i32, Vec<String>) {
-    let said = vault.run_shell(&format!("{command} --json && echo 0 || echo $?"));
-    let (answer, code) = said.trim_end().rsplit_once('\n').expect("two lines");
+    let output = vault.run_shell(&format!("{command} --json && echo 0 || echo $?"));
+    let (answer, code) = output.trim_end().rsplit_once('\n').expect("two lines");
     let answer: Json = serde_json::from_str(answer).expect("JSON");
-    let items = answer.get("shown").unwrap_or(&answer["data"])["items"].as_array().expect(&said);
+    let items = answer.get("shown").unwrap_or(&answer["data"])["items"].as_array().expect(&output);
     let row =
         |item: &Json| ["kind", "name", "state"].map(|field| item[field].as_str().expect("text")).join(" ");
     (code.parse().expect("an exit code"), items.iter().map(row).collect())
@@ -21,8 +21,8 @@ fn rows(code: i32, rows: &[&str]) -> (i32, Vec<String>) {
 
 /// Returns the `doctor` line for a check, and asserts that it is a warning.
 fn warning(vault: &CliFixture, options: &str, check: &str) -> String {
-    let said = vault.run_shell(&format!("strongroom {options} doctor || true"));
-    let line = said.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&said);
+    let output = vault.run_shell(&format!("strongroom {options} doctor || true"));
+    let line = output.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&output);
     assert!(line.contains(" look "), "{line}");
     line.to_owned()
 }

@@ -90,8 +90,8 @@ fn error_names_the_rejected_algorithm() {
         ("binary", "curve"),
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        let said = vault.expect_failure(1, &SIGN);
-        assert!(said.contains(reason), "{options}: {said}");
+        let output = vault.expect_failure(1, &SIGN);
+        assert!(output.contains(reason), "{options}: {output}");
         assert_eq!(vault.json(&["certificate", "show", "request"])["subject"], "CN=leaf");
     }
 }
@@ -118,8 +118,8 @@ fn valid_encodings_are_read_and_defects_are_reported() {
         for cut in [&pem[..5], &pem[..200], &bare[..101], gap.as_bytes(), &der[..2], &der[..der.len() - 1]] {
             vault.write("request", cut);
             for words in [sign, &show] {
-                let said = vault.expect_failure(1, words);
-                assert!(said.contains("request is cut short"), "{words:?}, {} bytes: {said}", cut.len());
+                let output = vault.expect_failure(1, words);
+                assert!(output.contains("request is cut short"), "{words:?}, {} bytes: {output}", cut.len());
             }
         }
     }
@@ -141,12 +141,12 @@ fn sign_prints_summary_and_overwrites_only_with_force() {
     assert!(summary.contains("a.example, ::1"), "{summary}");
 
     let to_file = [&SIGN[..], &["--out", "web.pem"]].concat();
-    let said = vault.run_shell(&format!("umask 027; strongroom {}", to_file.join(" ")));
+    let output = vault.run_shell(&format!("umask 027; strongroom {}", to_file.join(" ")));
     let mode = || std::fs::metadata(vault.path("web.pem")).expect("the file").permissions().mode() & 0o777;
     assert_eq!(mode(), 0o640);
     let first = vault.json(&["certificate", "show", "web.pem"]);
     for field in ["subject", "serial", "valid_until"] {
-        assert!(said.contains(first[field].as_str().expect("text")), "{field}: {said}");
+        assert!(output.contains(first[field].as_str().expect("text")), "{field}: {output}");
     }
     assert!(vault.expect_failure(1, &to_file).contains("--force"));
     assert_eq!(vault.json(&["certificate", "show", "web.pem"]), first);

@@ -32,7 +32,7 @@ fn role_contents() {
 impl TestCluster {
     /// A line for each record, wrapped key and index entry of a host.
     pub fn contents(&self, host: usize) -> Vec<String> {
-        let said = Command::new(std::env::current_exe().expect("this program"))
+        let output = Command::new(std::env::current_exe().expect("this program"))
             .args([
                 "--exact",
                 "hosts::contents::role_contents",
@@ -43,8 +43,8 @@ impl TestCluster {
             .env("FILE", self.file(host))
             .output()
             .expect("a process");
-        assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
-        let text = String::from_utf8(said.stdout).expect("text");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let text = String::from_utf8(output.stdout).expect("text");
         let known = |line: &&str| ["record ", "key ", "term "].iter().any(|kind| line.starts_with(kind));
         text.lines().filter(known).map(str::to_owned).collect()
     }
@@ -60,7 +60,7 @@ impl TestCluster {
         for (id, _) in ids {
             let id = id.to_lowercase();
             let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
-            let places = ["m", "r", "e"].map(|folder| format!("{prefix}{folder}/{id}"));
+            let places = ["m", "r", "e"].map(|directory| format!("{prefix}{directory}/{id}"));
             assert!(places.iter().any(|place| there.contains(place)), "etcd lacks {id}");
         }
     }

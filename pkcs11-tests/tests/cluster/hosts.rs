@@ -183,8 +183,8 @@ impl TestCluster {
         let request = self.etcd.get(&format!("strongroom/join/{}", asking.fingerprint));
         self.requests.push((asking.fingerprint.clone(), request));
         let code = poll_until_some("it is approved", || self.approve(&asking.fingerprint));
-        let (joined, said) = asking.enter_code(&code);
-        assert!(joined, "{said}");
+        let (joined, output) = asking.enter_code(&code);
+        assert!(joined, "{output}");
     }
 
     /// Approves a join request as an officer on A. Returns the approval code.
@@ -233,9 +233,9 @@ impl TestCluster {
     /// Waits until the agent reports that it is disconnected, and returns the reason.
     pub fn wait_until_disconnected(&self, host: usize) -> String {
         poll_until_some("the agent knows", || {
-            let said = self.replicator_status(host)?;
-            let why = said["last_error"].as_str().filter(|why| !why.is_empty())?.to_owned();
-            (said["connected"] == false).then_some(why)
+            let output = self.replicator_status(host)?;
+            let why = output["last_error"].as_str().filter(|why| !why.is_empty())?.to_owned();
+            (output["connected"] == false).then_some(why)
         })
     }
 
@@ -307,9 +307,9 @@ impl TestCluster {
 
     /// The host's own row of `cluster status`.
     pub fn status(&self, host: usize) -> Value {
-        let said = self.strongroom(host, &["cluster", "status", "--json"], "");
-        let said: Value = serde_json::from_str(&said).expect("JSON");
-        let rows = said["data"]["members"].as_array().expect("rows").clone();
+        let output = self.strongroom(host, &["cluster", "status", "--json"], "");
+        let output: Value = serde_json::from_str(&output).expect("JSON");
+        let rows = output["data"]["members"].as_array().expect("rows").clone();
         rows.into_iter().find(|row| row["here"] == true).expect("this host")
     }
 
@@ -321,11 +321,11 @@ impl TestCluster {
     /// Waits until these members have the same digest, and verifies their token files.
     pub fn assert_converged(&self, members: &[usize]) {
         poll_until_some("all hold the same", || {
-            let said = self.strongroom(members[0], &["cluster", "status", "--json"], "");
-            let said: Value = serde_json::from_str(&said).expect("JSON");
-            let rows = said["data"]["members"].as_array().expect("rows").clone();
-            let assert_converged = |row: &Value| row["same_digest"] == true && row["pending"] == 0;
-            (rows.len() == members.len() && rows.iter().all(assert_converged)).then_some(())
+            let output = self.strongroom(members[0], &["cluster", "status", "--json"], "");
+            let output: Value = serde_json::from_str(&output).expect("JSON");
+            let rows = output["data"]["members"].as_array().expect("rows").clone();
+            let same = |row: &Value| row["same_digest"] == true && row["pending"] == 0;
+            (rows.len() == members.len() && rows.iter().all(same)).then_some(())
         });
         self.assert_identical_records(members);
         let sound = |host: usize| self.strongroom(host, &["verify"], "").contains(" 0 faults");
@@ -377,8 +377,8 @@ impl TestCluster {
 
 /// The code in the output of `cluster approve --json`, if the command succeeded.
 pub fn approval_code(approved: &Output) -> Option<String> {
-    let said: Value = serde_json::from_slice(&approved.stdout).ok()?;
-    approved.status.success().then(|| said["data"]["code"].as_str().expect("a code").to_owned())
+    let output: Value = serde_json::from_slice(&approved.stdout).ok()?;
+    approved.status.success().then(|| output["data"]["code"].as_str().expect("a code").to_owned())
 }
 
 /// A running `cluster join` command that is waiting for approval.
@@ -394,8 +394,8 @@ impl PendingJoin {
         join.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = join.spawn().expect("strongroom");
         let mut lines = BufReader::new(child.stderr.take().expect("stderr")).lines();
-        let said = lines.by_ref().map(|line| line.expect("line").trim().to_owned());
-        let fingerprint = said.skip_while(|line| !line.is_empty()).nth(1).expect("a fingerprint");
+        let output = lines.by_ref().map(|line| line.expect("line").trim().to_owned());
+        let fingerprint = output.skip_while(|line| !line.is_empty()).nth(1).expect("a fingerprint");
         poll_until_some("the request is there", || {
             hosts.etcd.keys(&format!("strongroom/join/{fingerprint}")).pop()
         });
@@ -406,8 +406,8 @@ impl PendingJoin {
     pub fn enter_code(mut self, code: &str) -> (bool, String) {
         // Ignore the error: the process may have been killed already.
         let _ = writeln!(self.child.stdin.take().expect("stdin"), "{code}");
-        let said: Vec<String> = self.lines.by_ref().map(|line| line.expect("line")).collect();
-        (self.child.wait().expect("strongroom").success(), said.join("\n"))
+        let output: Vec<String> = self.lines.by_ref().map(|line| line.expect("line")).collect();
+        (self.child.wait().expect("strongroom").success(), output.join("\n"))
     }
 }
 

@@ -74,7 +74,7 @@ fn hanging_dns_lookup_delays_neither_connect_nor_shutdown() {
     end(first);
     let only = agent(hosts, "\"https://one.silent:2379\"", false);
     poll_until_some("it looks the name up", || {
-        hosts.replicator_status(B).filter(|said| said["connected"] == false)
+        hosts.replicator_status(B).filter(|output| output["connected"] == false)
     });
     end(only);
     hosts.start_agent(B);

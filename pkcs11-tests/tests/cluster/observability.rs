@@ -74,8 +74,8 @@ impl Drop for CapturedProcess {
 fn run_json(hosts: &TestCluster, host: usize, words: &[&str]) -> (i32, Value) {
     let words = [words, &["--json"]].concat();
     let output = hosts.command(host, &words).output().expect("strongroom");
-    let said = serde_json::from_slice(&output.stdout).expect("JSON");
-    (output.status.code().expect("an exit code"), said)
+    let text = serde_json::from_slice(&output.stdout).expect("JSON");
+    (output.status.code().expect("an exit code"), text)
 }
 
 fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
@@ -84,8 +84,8 @@ fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
 }
 
 /// The findings of `cluster verify`, without users: a login may have been counted in their records, or not.
-fn findings(said: &Value) -> Vec<Value> {
-    let all = said["shown"]["findings"].as_array().expect("findings");
+fn findings(output: &Value) -> Vec<Value> {
+    let all = output["shown"]["findings"].as_array().expect("findings");
     all.iter().filter(|one| one["kind"] != "user").cloned().collect()
 }
 
@@ -114,8 +114,8 @@ fn metrics(port: u16) -> Value {
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", METRICS_PARSER_SCRIPT, &format!("http://127.0.0.1:{port}")]);
     let output = python.output().expect("python3");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "ci/install python3-prometheus-client: {said}");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "ci/install python3-prometheus-client: {text}");
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
@@ -123,9 +123,9 @@ fn metrics(port: u16) -> Value {
 fn agent_reports_its_state_in_logs_and_metrics() {
     let hosts = &mut *hosts();
     hosts.stop_agent(B);
-    let (code, said) = run_json(hosts, B, &["cluster", "status", "--check"]);
-    let said = said["data"].as_str().expect("a line");
-    assert!(code == 2 && said.starts_with("CRITICAL - nobody keeps this host in step"), "{code}: {said}");
+    let (code, output) = run_json(hosts, B, &["cluster", "status", "--check"]);
+    let output = output["data"].as_str().expect("a line");
+    assert!(code == 2 && output.starts_with("CRITICAL - nobody keeps this host in step"), "{code}: {output}");
     let public = hosts.command(B, &["agent", "--metrics", "0.0.0.0:9464"]).output().expect("strongroom");
     assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").port();
@@ -182,8 +182,8 @@ fn agent_reports_its_state_in_logs_and_metrics() {
         (metrics(port)["strongroom_cluster_disconnections_total"] == 1.0).then_some(())
     });
     agent.wait_for_output(", after ");
-    let (code, said) = run_json(hosts, A, &["cluster", "status", "--check"]);
-    assert_eq!((code, &said["data"]["state"]), (0, &"ok".into()), "{said}");
+    let (code, output) = run_json(hosts, A, &["cluster", "status", "--check"]);
+    assert_eq!((code, &output["data"]["state"]), (0, &"ok".into()), "{output}");
     drop(agent);
     hosts.start_agent(B);
 }
@@ -197,14 +197,14 @@ fn status_reports_hosts_with_different_settings() {
     std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n")).expect("another one");
     let mut status = Command::new(tool_path());
     status.args(["cluster", "status", "--slot", "1", "--config"]).arg(other);
-    let said = status.output().expect("strongroom").stdout;
-    let said = String::from_utf8_lossy(&said);
+    let output = status.output().expect("strongroom").stdout;
+    let output = String::from_utf8_lossy(&output);
     let line = |name: &str| {
         format!(
             "{name}: its rules (max_failures=5 min_pin_length=4) differ from this host's (max_failures=7 min_pin_length=4)\n"
         )
     };
-    assert!(said.contains(&line("a")) && said.contains(&line("c")), "{said}");
+    assert!(output.contains(&line("a")) && output.contains(&line("c")), "{output}");
 }
 
 #[test]
@@ -213,10 +213,10 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     let user = hosts.user(A);
     ["to-alter", "to-delete"].iter().for_each(|label| hosts.generate_pair(user, label));
     hosts.assert_all_converged();
-    let (code, said) = run_json(hosts, A, &["cluster", "verify"]);
-    assert_eq!((code, &said["data"]["findings"]), (0, &Value::Array(Vec::new())), "{said}");
+    let (code, output) = run_json(hosts, A, &["cluster", "verify"]);
+    assert_eq!((code, &output["data"]["findings"]), (0, &Value::Array(Vec::new())), "{output}");
     assert_eq!(
-        said["data"]["records"],
+        output["data"]["records"],
         member(&run_json(hosts, A, &["cluster", "status"]).1["data"], "a")["records"]
     );
     // With no agent running to repair them, alter one record in etcd, delete one, forge one, and create a key pair on C
@@ -245,30 +245,30 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     hosts.etcd.put(&foreign, b"junk");
     let alone = hosts.user(C);
     hosts.generate_pair(alone, "on-c-alone");
-    let (code, said) = run_json(hosts, C, &["cluster", "verify"]);
+    let (code, output) = run_json(hosts, C, &["cluster", "verify"]);
     assert_eq!(code, 1);
-    let found = findings(&said);
+    let found = findings(&output);
     let about = |record: &str| found.iter().find(|one| one["record"] == record).expect("a finding");
-    assert_eq!((found.len(), &about(&altered)["difference"]), (5, &"refused".into()), "{said}");
+    assert_eq!((found.len(), &about(&altered)["difference"]), (5, &"refused".into()), "{output}");
     assert_eq!(about(&deleted)["difference"], "missing in etcd");
     assert_eq!((&about(&foreign)["difference"], &about(&foreign)["kind"]), (&"refused".into(), &"".into()));
     let pending = found.iter().filter(|one| one["pending"] == true);
     assert_eq!(pending.count(), 2, "both halves of a pair that waits in the outbox");
     assert!(
-        said["shown"]["members"].as_array().expect("members").iter().all(|row| row["same_digest"] != false)
+        output["shown"]["members"].as_array().expect("members").iter().all(|row| row["same_digest"] != false)
     );
     // Without an agent, the command itself reads everything, and sends all that etcd lacks.
-    let (code, said) = run_json(hosts, C, &["cluster", "resync"]);
-    assert_eq!((code, &said["data"]["by_agent"]), (0, &false.into()), "{said}");
-    assert!(said["data"]["sent"].as_u64() >= Some(4), "{said}");
+    let (code, output) = run_json(hosts, C, &["cluster", "resync"]);
+    assert_eq!((code, &output["data"]["by_agent"]), (0, &false.into()), "{output}");
+    assert!(output["data"]["sent"].as_u64() >= Some(4), "{output}");
     hosts.etcd.etcdctl(&["del", &foreign]);
     assert_eq!(run_json(hosts, C, &["cluster", "verify"]).0, 0);
-    let (code, said) = run_json(hosts, A, &["cluster", "verify"]);
-    let differences: Vec<Value> = findings(&said).iter().map(|one| one["difference"].clone()).collect();
-    assert_eq!((code, differences), (1, vec!["missing here".into(); 2]), "{said}");
+    let (code, output) = run_json(hosts, A, &["cluster", "verify"]);
+    let differences: Vec<Value> = findings(&output).iter().map(|one| one["difference"].clone()).collect();
+    assert_eq!((code, differences), (1, vec!["missing here".into(); 2]), "{output}");
     [A, B, C].iter().for_each(|host| hosts.start_agent(*host));
-    let (code, said) = run_json(hosts, A, &["cluster", "resync"]);
-    assert_eq!((code, &said["data"]["by_agent"]), (0, &true.into()), "{said}");
+    let (code, output) = run_json(hosts, A, &["cluster", "resync"]);
+    assert_eq!((code, &output["data"]["by_agent"]), (0, &true.into()), "{output}");
     hosts.assert_all_converged();
     assert_eq!(run_json(hosts, A, &["cluster", "verify"]).0, 0);
 }
@@ -294,23 +294,23 @@ fn divergence_is_detected_and_repaired() {
     assert!(lost.success());
     hosts.start_agent(C);
     agent.wait_for_output("c says that it has everything, and its digest");
-    let (code, said) = run_json(hosts, A, &["cluster", "status"]);
-    let row = member(&said["data"], "c");
-    assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{said}");
+    let (code, output) = run_json(hosts, A, &["cluster", "status"]);
+    let row = member(&output["data"], "c");
+    assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{output}");
     // `cluster status --check` reports it immediately too, and C reports that it is the host that differs.
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     let line = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
     assert!(line.contains("c differs") || line.contains("the digest of c differs"), "{line}");
     poll_until_some("C is named", || {
-        let said = hosts.strongroom(C, &["cluster", "status"], "");
-        said.contains("this host's digest differs from that of a and b, which hold the same").then_some(())
+        let output = hosts.strongroom(C, &["cluster", "status"], "");
+        output.contains("this host's digest differs from that of a and b, which hold the same").then_some(())
     });
-    let (code, said) = run_json(hosts, C, &["cluster", "verify"]);
-    let findings = findings(&said);
-    assert!(code == 1 && findings.len() == 1, "{said}");
+    let (code, output) = run_json(hosts, C, &["cluster", "verify"]);
+    let findings = findings(&output);
+    assert!(code == 1 && findings.len() == 1, "{output}");
     assert_eq!((&findings[0]["difference"], &findings[0]["pending"]), (&"newer here".into(), &false.into()));
-    let digests = said["shown"]["members"].as_array().expect("members");
-    assert_eq!(digests.iter().filter(|row| row["same_digest"] == false).count(), 2, "{said}");
+    let digests = output["shown"]["members"].as_array().expect("members");
+    assert_eq!(digests.iter().filter(|row| row["same_digest"] == false).count(), 2, "{output}");
     assert_eq!(run_json(hosts, C, &["cluster", "resync"]).0, 0);
     agent.wait_for_output("c is in step again");
     let there = hosts.user(B);

@@ -18,9 +18,9 @@ pub fn fault_injection_env(
 ) -> Vec<(String, String)> {
     let library = hosts.directory().join("steps.so");
     let library = if library.exists() { library } else { steps::build(hosts.directory()) };
-    let folder = hosts.file(host).parent().expect("a folder").to_owned();
+    let directory = hosts.file(host).parent().expect("a folder").to_owned();
     let full = hosts.directory().join("full").to_str().expect("path").to_owned();
-    let mut environment = steps::environment(&library, &folder, mode, step);
+    let mut environment = steps::environment(&library, &directory, mode, step);
     environment.push(("STEPS_WHILE".to_owned(), full));
     environment
 }
@@ -35,8 +35,8 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
         let preload = fault_injection_env(hosts, A, mode, step);
         let preload = preload.into_iter().filter(|(name, _)| !["STEPS_MODE", "STEPS_AT"].contains(&&**name));
         role.envs(preload).env("MODE", mode).env("STEP", step.to_string()).env("LABEL", label);
-        let said = role.output().expect("a process");
-        let text = String::from_utf8_lossy(&said.stdout).into_owned();
+        let output = role.output().expect("a process");
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let line = text.lines().find_map(|line| line.split_once("result ")).map(|(_, rest)| rest.to_owned());
         let numbers = line.map(|line| line.split(' ').map(|word| word.parse().expect("a number")).collect());
         numbers.map(|numbers: Vec<usize>| (numbers[0] as CK_RV, numbers[1]))
@@ -132,7 +132,7 @@ pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
                 return Some(false);
             }
             let there = hosts.user(B);
-            let all = hosts.replicator_status(C).is_some_and(|said| said["connected"] == true)
+            let all = hosts.replicator_status(C).is_some_and(|output| output["connected"] == true)
                 && !hosts.find(there, &format!("{label}-sent")).is_empty()
                 && hosts.status(C)["pending"] == 0;
             all.then_some(true)

@@ -14,9 +14,9 @@ pub fn bad_input(hosts: &mut TestCluster) {
 }
 
 /// Creates an unrelated CA, and a certificate issued by it.
-fn foreign_certificates(folder: &Path) {
+fn foreign_certificates(directory: &Path) {
     let openssl = |words: &str| {
-        let done = Command::new("openssl").current_dir(folder).args(words.split(' ')).output();
+        let done = Command::new("openssl").current_dir(directory).args(words.split(' ')).output();
         assert!(done.expect("openssl; ci/install openssl").status.success(), "{words}");
     };
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
@@ -55,8 +55,8 @@ fn invalid_etcd_settings(hosts: &mut TestCluster) {
         std::fs::write(&other, text).expect("configuration");
         let own = std::mem::replace(&mut hosts.config, other.clone());
         hosts.spawn_agent(C);
-        let said = hosts.wait_until_disconnected(C);
-        assert!(said.contains(why), "{changes:?}: {said}");
+        let output = hosts.wait_until_disconnected(C);
+        assert!(output.contains(why), "{changes:?}: {output}");
         let user = hosts.user(C);
         assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK, "{changes:?}");
         hosts.kill_agent(C);
@@ -80,8 +80,8 @@ fn tampered_epoch_key(hosts: &mut TestCluster) {
         hosts.etcd.put(&epoch, b"altered");
     }
     hosts.spawn_agent(C);
-    let said = hosts.wait_until_disconnected(C);
-    assert!(said.contains("wrong epoch"), "{said}");
+    let output = hosts.wait_until_disconnected(C);
+    assert!(output.contains("wrong epoch"), "{output}");
     let user = hosts.user(C);
     assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK);
     hosts.generate_pair(user, "of-the-old-epoch");
@@ -95,8 +95,8 @@ fn replayed_join_request(hosts: &mut TestCluster) {
     let (fingerprint, request) = hosts.requests[0].clone();
     hosts.etcd.put(&format!("strongroom/join/{fingerprint}"), &request);
     let refused = hosts.try_strongroom(A, &["cluster", "approve", &fingerprint], "");
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("is already a member"), "{said}");
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && output.contains("is already a member"), "{output}");
     // A request under another fingerprint belongs to no host.
     hosts.etcd.put("strongroom/join/0000", &request);
     assert!(!hosts.try_strongroom(A, &["cluster", "approve", "0000"], "").status.success());

@@ -23,9 +23,10 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
         hosts.generate_pair(user, label);
     }
     hosts.assert_all_converged();
-    let (folder, copy) = (hosts.file(C).parent().expect("folder").to_owned(), hosts.directory().join("old"));
+    let (directory, copy) =
+        (hosts.file(C).parent().expect("folder").to_owned(), hosts.directory().join("old"));
     hosts.stop_agent(C);
-    hosts.without_module(|| copy_files(&folder, &copy));
+    hosts.without_module(|| copy_files(&directory, &copy));
     hosts.start_agent(C);
     let user = hosts.user(C);
     hosts.generate_pair(user, "younger-than-the-copy");
@@ -35,8 +36,8 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     hosts.stop_agent(C);
     hosts.without_module(|| {
-        std::fs::remove_dir_all(&folder).expect("folder");
-        copy_files(&copy, &folder);
+        std::fs::remove_dir_all(&directory).expect("folder");
+        copy_files(&copy, &directory);
     });
     // Before C catches up, it modifies a key that has since been destroyed, and an attribute that has since been
     // changed.
@@ -45,8 +46,8 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
         assert_eq!(hosts.set(user, hosts.find(user, label)[0], &[bytes(CKA_ID, b"by the copy")]), CKR_OK);
     }
     // The status blames this host, and no other.
-    let said = hosts.strongroom(C, &["cluster", "status"], "");
-    assert!(said.contains("this host's file is an older copy") && !said.contains("differs"), "{said}");
+    let output = hosts.strongroom(C, &["cluster", "status"], "");
+    assert!(output.contains("this host's file is an older copy") && !output.contains("differs"), "{output}");
     hosts.start_agent(C);
     assert!(
         hosts.log(C).contains("but the log does not contain it: its file was rolled back"),
@@ -197,8 +198,8 @@ pub fn junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "among-foreign-keys");
     assert_keys_on_all_hosts(hosts, &["among-foreign-keys"]);
-    let said = hosts.replicator_status(B).expect("a keeper")["last_error"].to_string();
-    assert!(said.contains("refused: not a Strongroom key name"), "{said}");
+    let output = hosts.replicator_status(B).expect("a keeper")["last_error"].to_string();
+    assert!(output.contains("refused: not a Strongroom key name"), "{output}");
     let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");
     assert!(list.contains("\"c\"") && list.len() < 10_000, "{list}");
     // An agent that starts now has to read them all.

@@ -91,8 +91,8 @@ pub fn power_failure(hosts: &mut TestCluster) {
     let (first, pace) = first_step_and_stride(TRUNCATION_STRIDE);
     let struck: Vec<usize> = std::iter::once(0).chain((first..ends.len()).step_by(pace)).collect();
     for at in &struck {
-        let said = restart_and_catch_up(hosts, ends[*at]);
-        assert!(said.contains("caught up") && !said.contains("everything is read again"), "{said}");
+        let output = restart_and_catch_up(hosts, ends[*at]);
+        assert!(output.contains("caught up") && !output.contains("everything is read again"), "{output}");
         assert_keys_on_all_hosts(hosts, &["power-0"]);
         hosts.kill_agent(C);
     }
@@ -119,7 +119,7 @@ fn restart_and_catch_up(hosts: &mut TestCluster) -> String {
     let before = hosts.log(C).len();
     hosts.start_agent(C);
     hosts.assert_all_converged();
-    let said = hosts.log(C)[before..].to_owned();
+    let output = hosts.log(C)[before..].to_owned();
     assert_keys_on_all_hosts(hosts, &["power-own", "power-1", "power-2"]);
-    said
+    output
 }

@@ -58,10 +58,10 @@ fn role_writer() {
 #[test]
 #[ignore = "a role of the cluster's tests"]
 fn role_struck() {
-    let said = |name: &str| std::env::var(name).expect("the environment");
+    let output = |name: &str| std::env::var(name).expect("the environment");
     let (programs, session) = program();
-    steps::arm(&said("MODE"), said("STEP").parse().expect("a number"));
-    let made = programs.try_generate_pair(session, &said("LABEL"));
+    steps::arm(&output("MODE"), output("STEP").parse().expect("a number"));
+    let made = programs.try_generate_pair(session, &output("LABEL"));
     let steps = steps::disarm();
     println!("result {} {steps}", made.err().unwrap_or(CKR_OK));
     check(call!(programs.module, C_Finalize, null_mut())).expect("C_Finalize");

@@ -39,16 +39,16 @@ struct Round<'a> {
 impl Round<'_> {
     /// Runs a command that is killed at this round's step in a directory. Returns whether it finished first, and its
     /// output.
-    fn run_with_kill(&self, mut command: Command, folder: &Path) -> (bool, Output) {
-        let strike = steps::environment(self.library, folder, "kill", self.step);
+    fn run_with_kill(&self, mut command: Command, directory: &Path) -> (bool, Output) {
+        let strike = steps::environment(self.library, directory, "kill", self.step);
         let output = command.envs(strike).output().expect("strongroom");
         (output.status.code().is_some(), output)
     }
 
     /// Runs a command on A with fault injection, and then reruns it. Returns whether the first run finished.
     fn kill_and_rerun(&self, words: &[&str]) -> bool {
-        let folder = self.hosts.file(A).parent().expect("a folder").to_owned();
-        let (survived, _) = self.run_with_kill(self.command(words), &folder);
+        let directory = self.hosts.file(A).parent().expect("a folder").to_owned();
+        let (survived, _) = self.run_with_kill(self.command(words), &directory);
         let again = self.command(words).output().expect("strongroom");
         assert!(again.status.success(), "{words:?}: {}", String::from_utf8_lossy(&again.stderr));
         survived
@@ -70,29 +70,32 @@ impl Round<'_> {
 
     fn join_and_remove_host(&self) -> bool {
         let name = format!("guest-{}", self.step);
-        let (config, folder) = (self.guest_config(&name), self.hosts.directory().join(&name));
-        std::fs::create_dir_all(&folder).expect("a folder");
+        let (config, directory) = (self.guest_config(&name), self.hosts.directory().join(&name));
+        std::fs::create_dir_all(&directory).expect("a folder");
         let join = |more: &[&str]| {
             let mut join = Command::new(tool_path());
             join.args(["cluster", "join", "--name", &name]).args(more).arg("--config").arg(&config);
             join
         };
         let mut struck = join(&[]);
-        struck.envs(steps::environment(self.library, &folder, "kill", self.step));
+        struck.envs(steps::environment(self.library, &directory, "kill", self.step));
         let asking = PendingJoin::new(self.hosts, struck);
         let approve = ["cluster", "approve", &asking.fingerprint, "--json"];
         let home = self.hosts.file(A).parent().expect("a folder").to_owned();
         let (survived, first) = self.run_with_kill(self.command(&approve), &home);
         let code = self.hosts.approve(&asking.fingerprint).expect("a code");
         assert!(approval_code(&first).is_none_or(|first| first == code));
-        let (joined, said) = asking.enter_code(&code);
+        let (joined, output) = asking.enter_code(&code);
         if !joined {
             // The rerun continues if the token was created. Otherwise it sends a new join request, which nobody
             // approves.
             let again = join(&["--wait", "1"]).output().expect("strongroom");
-            let said = said + &String::from_utf8_lossy(&again.stderr);
-            let made = folder.join("token.db").exists();
-            assert!(again.status.success() || !made || said.contains("There is a token already"), "{said}");
+            let output = output + &String::from_utf8_lossy(&again.stderr);
+            let made = directory.join("token.db").exists();
+            assert!(
+                again.status.success() || !made || output.contains("There is a token already"),
+                "{output}"
+            );
         }
         let survived = self.kill_and_rerun(&["cluster", "remove", &name]) && survived;
         poll_until_some("B knows that it left", || {
@@ -122,9 +125,9 @@ impl Round<'_> {
         let survived = self.kill_and_rerun(&["backup", "restore", file, "--merge", "--json"]);
         poll_until_some("etcd has all of it", || {
             let again = self.command(&["backup", "restore", file, "--merge", "--json"]).output();
-            let said: Value = serde_json::from_slice(&again.expect("strongroom").stdout).expect("JSON");
-            assert_eq!(said["data"]["objects"], 0, "{said}");
-            (said["data"]["merged"]["pending"] == false).then_some(())
+            let output: Value = serde_json::from_slice(&again.expect("strongroom").stdout).expect("JSON");
+            assert_eq!(output["data"]["objects"], 0, "{output}");
+            (output["data"]["merged"]["pending"] == false).then_some(())
         });
         let there = hosts.user(B);
         poll_until_some("B has it", || (hosts.find(there, &label).len() == 1).then_some(()));

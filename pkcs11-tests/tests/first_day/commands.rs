@@ -21,10 +21,10 @@ fn expect_failure(home: &Path, code: i32, line: &str) -> String {
 /// Creates a home directory with no token, configured with a cheap KDF.
 fn empty_home() -> tempfile::TempDir {
     let home = tempfile::tempdir().expect("folder");
-    let folder = home.path().join(".config/strongroom");
-    std::fs::create_dir_all(&folder).expect("folder");
+    let directory = home.path().join(".config/strongroom");
+    std::fs::create_dir_all(&directory).expect("folder");
     let config = "[[slot]]\npath = \"~/.local/share/strongroom/token-0.db\"\nkdf = { memory_kib = 8192, passes = 1 }\n";
-    std::fs::write(folder.join("config.toml"), config).expect("file");
+    std::fs::write(directory.join("config.toml"), config).expect("file");
     home
 }
 
@@ -70,8 +70,8 @@ fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
     let (home, file) = (home.path(), home.path().join("file"));
     expect_success(home, "echo old >file; chmod 640 file");
     for command in ["key export signing", "audit export", "backup recovery-key generate"] {
-        let said = expect_failure(home, 1, &format!("strongroom {command} --out file"));
-        assert!(said.contains("file exists already") && !said.contains("os error"), "{said}");
+        let output = expect_failure(home, 1, &format!("strongroom {command} --out file"));
+        assert!(output.contains("file exists already") && !output.contains("os error"), "{output}");
     }
     assert_eq!(std::fs::read(&file).expect("the file"), b"old\n");
     assert!(
@@ -164,11 +164,11 @@ fn restore_over_new_token_suggests_a_fix_without_a_failed_login() {
     assert!(created.contains("white space"), "{created}");
     expect_success(new.path(), "STRONGROOM_OFFICER_PASSWORD=another1 strongroom init");
     let restore = format!("strongroom backup restore {backup}");
-    let said = expect_failure(new.path(), 1, &restore);
-    assert!(said.contains("strongroom/token-0.db") && !said.contains("backup list"), "{said}");
+    let output = expect_failure(new.path(), 1, &restore);
+    assert!(output.contains("strongroom/token-0.db") && !output.contains("backup list"), "{output}");
     let users = json_output(new.path(), "strongroom user list --json");
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
-    let step = said.split('`').find(|part| part.starts_with("mkdir")).expect("a command");
+    let step = output.split('`').find(|part| part.starts_with("mkdir")).expect("a command");
     expect_success(new.path(), &format!("{step} && {restore} && strongroom key info signing"));
 }
 
@@ -228,8 +228,8 @@ fn duplicate_label_can_be_skipped_or_resolved() {
     expect_success(home, "strongroom key create signing");
     let id = id.as_str().expect("id");
     for command in ["key info signing", "key export signing", "crypto sign signing --data x"] {
-        let said = expect_failure(home, 1, &format!("strongroom {command}"));
-        assert!(said.contains(id) && said.contains("key delete ID --with-public"), "{said}");
+        let output = expect_failure(home, 1, &format!("strongroom {command}"));
+        assert!(output.contains(id) && output.contains("key delete ID --with-public"), "{output}");
     }
     expect_success(
         home,
@@ -284,8 +284,8 @@ fn change_password_on_a_client_refers_to_the_host() {
     let home = empty_home();
     std::fs::write(home.path().join("c.toml"), "[[slot]]\nservice = \"unix:/nosuch/socket\"\n")
         .expect("file");
-    let said = expect_failure(home.path(), 1, "strongroom --config c.toml user change-password");
-    assert!(said.contains("on a host that has the token"), "{said}");
+    let output = expect_failure(home.path(), 1, "strongroom --config c.toml user change-password");
+    assert!(output.contains("on a host that has the token"), "{output}");
 }
 
 fn utf16(text: &str) -> Vec<u8> {

@@ -31,9 +31,9 @@ pub fn pointer_and_length(data: &[u8]) -> (*mut u8, CK_ULONG) {
 
 impl CallRecorder {
     /// Takes a configuration, and its temporary directory, which is removed on drop.
-    pub fn new((folder, config): (tempfile::TempDir, PathBuf)) -> CallRecorder {
+    pub fn new((directory, config): (tempfile::TempDir, PathBuf)) -> CallRecorder {
         let (session, return_codes) = (Cell::new(0), RefCell::default());
-        CallRecorder { module: Module::load(), session, return_codes, config, _folder: folder }
+        CallRecorder { module: Module::load(), session, return_codes, config, _folder: directory }
     }
 
     pub fn record(&self, function: &'static str, code: CK_RV) {

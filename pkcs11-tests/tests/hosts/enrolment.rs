@@ -99,9 +99,12 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
         "used already",
     );
     for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
-        let said = stderr_text(&run_with_stdin(&site.machine_config("web1"), &["enroll", "-"], text));
-        let is_uncertain = said.contains(&format!("No host responds at {},", down[0]));
-        assert!(is_uncertain || said.contains(&format!("at {}:", down.join(", "))), "form {form}: {said}");
+        let output = stderr_text(&run_with_stdin(&site.machine_config("web1"), &["enroll", "-"], text));
+        let is_uncertain = output.contains(&format!("No host responds at {},", down[0]));
+        assert!(
+            is_uncertain || output.contains(&format!("at {}:", down.join(", "))),
+            "form {form}: {output}"
+        );
     }
     let unreadable_host = old(&format!("{live}x"), &format!(" {live}"));
     assert_contains(
@@ -114,12 +117,12 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
 fn truncations_and_typos_are_detected_before_connecting() {
     let site = Deployment::new(0);
     let line = invite(&site.config, "web1", &[&address(), &address()], &[]);
-    let said = |text: &str| {
+    let output = |text: &str| {
         stderr_text(&run_with_stdin(&unwritable_config(&site), &["enroll", "-"], text.as_bytes()))
     };
     // Released clients accept exactly this form.
     assert_eq!(line.split('/').skip(1).map(str::len).collect::<Vec<_>>(), [1, 64]);
-    assert!(said(&line).contains("cannot be written") && !said(&line).contains("typo"));
+    assert!(output(&line).contains("cannot be written") && !output(&line).contains("typo"));
     for at in 1..line.len() {
         let mut typo = line.clone().into_bytes();
         typo[at] = if typo[at] == b'1' { b'2' } else { b'1' };
@@ -127,22 +130,22 @@ fn truncations_and_typos_are_detected_before_connecting() {
         exchanged.swap(at - 1, at);
         let changed = [typo, exchanged].map(|bytes| String::from_utf8(bytes).expect("text"));
         for text in [format!("{}\nRegards", &line[..at]), line[at..].to_owned()].iter().chain(&changed) {
-            let said = said(text);
+            let output = output(text);
             // "Regards" may happen to supply the missing characters.
             let is_whole =
                 text.replace('\n', "") == format!("{line}{}", &"Regards"[(line.len() - at).min(7)..]);
             assert!(
-                *text == line || is_whole || said.contains("was truncated") || said.contains("typo"),
-                "{text}: {said}"
+                *text == line || is_whole || output.contains("was truncated") || output.contains("typo"),
+                "{text}: {output}"
             );
         }
     }
-    assert_contains(&said(line.split_once(',').expect("two hosts").1), "only 1 of the 2 hosts");
+    assert_contains(&output(line.split_once(',').expect("two hosts").1), "only 1 of the 2 hosts");
     assert_contains(
-        &said(&format!("{line}\n{}\nRegards", invite(&site.config, "web2", &[&address()], &[]))),
+        &output(&format!("{line}\n{}\nRegards", invite(&site.config, "web2", &[&address()], &[]))),
         "several",
     );
-    assert_contains(&said(""), "is empty");
+    assert_contains(&output(""), "is empty");
 }
 
 #[test]
@@ -230,8 +233,8 @@ fn no_enrolment_overwrites_a_key() {
 fn a_local_failure_leaves_the_invitation_valid() {
     let site = Deployment::new(1);
     let (line, config) = (site.invite("web1"), site.machine_config("web1"));
-    let folder = config.parent().expect("a folder");
-    fs::create_dir(folder).expect("a folder");
+    let directory = config.parent().expect("a folder");
+    fs::create_dir(directory).expect("a folder");
     for (content, cause) in [
         ("[[slot", "cannot be used"),
         ("[[slot]]\nid = 1\n", "another slot 1"),
@@ -240,9 +243,9 @@ fn a_local_failure_leaves_the_invitation_valid() {
         fs::write(&config, content).expect("a configuration");
         assert_contains(&run_expecting_failure(&config, &["enroll", &line, "--slot", "1"]), cause);
         assert_eq!(fs::read_to_string(&config).expect("it is there"), content);
-        assert_eq!(fs::read_dir(folder).expect("a folder").count(), 1);
+        assert_eq!(fs::read_dir(directory).expect("a folder").count(), 1);
     }
-    let link = folder.join("link.toml");
+    let link = directory.join("link.toml");
     std::os::unix::fs::symlink("missing/config.toml", &link).expect("a link");
     assert_contains(&run_expecting_failure(&link, &["enroll", &line]), "cannot be written");
     assert_contains(

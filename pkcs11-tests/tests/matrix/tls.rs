@@ -33,8 +33,8 @@ impl MatrixFixture {
         assert_eq!((one.len(), value(with(RANDOMS.0))), (48, Ok(one.clone())), "{kind:#x}");
         assert_ne!(value(with(&[9; 32])), Ok(one), "{kind:#x}");
         // SAFETY: the module wrote a version there, or nothing.
-        let told = unsafe { read(version) };
-        assert_eq!((told.major, told.minor), if of_rsa { (3, 3) } else { (9, 9) }, "{kind:#x}");
+        let report = unsafe { read(version) };
+        assert_eq!((report.major, report.minor), if of_rsa { (3, 3) } else { (9, 9) }, "{kind:#x}");
         if !of_rsa {
             let place = master(kind, RANDOMS.0, RANDOMS.1, version);
             assert_eq!(value(place), Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");

@@ -59,11 +59,11 @@ fn check_recovery(vector: &Vector, kind: CK_MECHANISM_TYPE) {
     let hash = digest(kind, &vector.bytes("Msg"));
     let (sig, size) = (signature.as_ptr().cast_mut(), signature.len() as CK_ULONG);
     let (mut data, mut length) = (vec![0; signature.len()], size);
-    let (out, room) = (data.as_mut_ptr(), &mut length);
+    let (out, capacity) = (data.as_mut_ptr(), &mut length);
     let recovered = with_key(&public, |module, session, key| {
         check(call!(module, C_VerifyRecoverInit, session, &mut parameterless_mechanism(CKM_RSA_PKCS), key))
             .expect("init");
-        check(call!(module, C_VerifyRecover, session, sig, size, out, room))
+        check(call!(module, C_VerifyRecover, session, sig, size, out, capacity))
     });
     data.truncate(length as usize);
     let good = recovered.is_ok() && data.ends_with(&hash);

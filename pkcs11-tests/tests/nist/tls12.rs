@@ -52,8 +52,8 @@ pub fn keys(vector: &Vector) -> bool {
     for kind in [CKM_TLS12_KEY_AND_MAC_DERIVE, CKM_TLS12_KEY_SAFE_DERIVE] {
         let made = derive_key_block(kind, &base, (&client, &server));
         // Only one of the mechanisms returns the IVs at its end.
-        let told = if kind == CKM_TLS12_KEY_SAFE_DERIVE { block.len() - 24 } else { block.len() };
-        assert_eq!(made[..told], block[..told], "{}", vector.location);
+        let report = if kind == CKM_TLS12_KEY_SAFE_DERIVE { block.len() - 24 } else { block.len() };
+        assert_eq!(made[..report], block[..report], "{}", vector.location);
     }
     true
 }

@@ -33,8 +33,8 @@ pub fn extract_command_lines(text: &str) -> Vec<String> {
 fn split_words(line: &str) -> Vec<&str> {
     let sample =
         |word| PLACEHOLDER_VALUES.iter().find(|(name, _)| *name == word).map_or(word, |(_, sample)| *sample);
-    let split_words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
-    split_words.filter(|word| !matches!(*word, "…" | "...")).map(sample).collect()
+    let words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
+    words.filter(|word| !matches!(*word, "…" | "...")).map(sample).collect()
 }
 
 /// Whether the words only name a command and perhaps its flags. Then its required arguments may be missing.
@@ -63,25 +63,25 @@ pub fn parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
         Sandbox::empty().run(&format!("printf %s {input} | strongroom --json interactive --no-history"));
     let answers: Vec<_> = run.stdout.lines().filter(|line| line.starts_with('{')).collect();
     assert_eq!(answers.len(), lines.len(), "{}", run.text());
-    let mut parse_failures = Vec::new();
+    let mut faults = Vec::new();
     for (words, answer) in lines.iter().zip(answers) {
         let is_incomplete = ["required arguments", "requires a subcommand", "a value is required"];
         let is_incomplete = is_incomplete.iter().any(|error| answer.contains(error));
         let names_group = tree().help.contains_key(&words.join(" "));
         if !(answer.contains(PARSED_MARKER) || names_group || is_incomplete && is_mention(words)) {
-            parse_failures.push(format!("`strongroom {}` does not parse: {answer}", words.join(" ")));
+            faults.push(format!("`strongroom {}` does not parse: {answer}", words.join(" ")));
         }
         let mut seen = BTreeSet::new();
         if let Some(option) = words.iter().find(|word| word.starts_with("--") && !seen.insert(**word)) {
-            parse_failures.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
+            faults.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
         }
     }
-    parse_failures
+    faults
 }
 
 /// The text of the Rust files in a folder, without their unit tests.
-fn append_sources(folder: &Path, text: &mut String) {
-    for path in std::fs::read_dir(folder).expect("folder").flatten().map(|entry| entry.path()) {
+fn append_sources(directory: &Path, text: &mut String) {
+    for path in std::fs::read_dir(directory).expect("folder").flatten().map(|entry| entry.path()) {
         if path.is_dir() {
             append_sources(&path, text);
         } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {

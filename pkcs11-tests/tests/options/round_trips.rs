@@ -47,9 +47,9 @@ fn unusual_labels_round_trip_through_all_outputs() {
         assert_eq!((text(&answers[0]["id"]), text(&answers[0]["label"])), (id.clone(), label.to_owned()));
         assert_eq!(column(&answers[1], "id"), [id.as_str()], "{label:?}");
         for (command, key_state) in [("suspend", "in use"), ("rotate", "")] {
-            let said = sandbox.output(&format!("strongroom key {command} -- {}", shell_quote(label)));
-            let [next] = &advice::extract_command_lines(&said)[..] else {
-                panic!("one command line in: {said}")
+            let output = sandbox.output(&format!("strongroom key {command} -- {}", shell_quote(label)));
+            let [next] = &advice::extract_command_lines(&output)[..] else {
+                panic!("one command line in: {output}")
             };
             sandbox.output(&format!("strongroom {next}"));
             let is_in_use = sandbox.json(&format!("key info {id}"))["state"] == key_state;

@@ -77,14 +77,14 @@ pub fn encrypt_or_decrypt(
 ) -> Result<Vec<u8>> {
     let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
     let (mut out, mut length) = (vec![0; input.len() + 64], input.len() as CK_ULONG + 64);
-    let (start, room) = (out.as_mut_ptr(), &mut length);
+    let (start, capacity) = (out.as_mut_ptr(), &mut length);
     let outcome = with_key(key, |module, session, key| {
         if encrypt {
             check(call!(module, C_EncryptInit, session, &mut with, key))?;
-            return check(call!(module, C_Encrypt, session, data, size, start, room));
+            return check(call!(module, C_Encrypt, session, data, size, start, capacity));
         }
         check(call!(module, C_DecryptInit, session, &mut with, key))?;
-        check(call!(module, C_Decrypt, session, data, size, start, room))
+        check(call!(module, C_Decrypt, session, data, size, start, capacity))
     });
     out.truncate(length as usize);
     record_pass(with.mechanism, outcome.map(|()| out))

@@ -124,12 +124,12 @@ fn json_is_kept(released: &Value, today: &Value) -> bool {
 /// Parses the list of known differences. Each paragraph has a reason, in lines that begin with `#`, followed by its
 /// differences.
 pub fn known_differences(text: &str) -> BTreeSet<String> {
-    let mut known_differences = BTreeSet::new();
+    let mut listed = BTreeSet::new();
     for paragraph in text.split("\n\n") {
         assert!(paragraph.starts_with("# "), "differences without a reason:\n{paragraph}");
-        known_differences.extend(paragraph.lines().filter(|line| !line.starts_with('#')).map(str::to_owned));
+        listed.extend(paragraph.lines().filter(|line| !line.starts_with('#')).map(str::to_owned));
     }
-    known_differences
+    listed
 }
 
 #[test]

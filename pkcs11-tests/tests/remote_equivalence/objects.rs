@@ -72,8 +72,8 @@ impl Program {
             "C_FindObjectsFinal" => call!(module, C_FindObjectsFinal, session),
             "C_FindObjects" => {
                 let (mut found, mut count) = (vec![0; step.number("count")], 0);
-                let room = found.len() as CK_ULONG;
-                let code = call!(module, C_FindObjects, session, found.as_mut_ptr(), room, &mut count);
+                let capacity = found.len() as CK_ULONG;
+                let code = call!(module, C_FindObjects, session, found.as_mut_ptr(), capacity, &mut count);
                 return Some((code, self.names(&found[..count as usize])));
             }
             // A complete search, from `C_FindObjectsInit` to `C_FindObjectsFinal`.

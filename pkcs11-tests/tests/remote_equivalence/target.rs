@@ -33,9 +33,9 @@ impl Target {
     /// `name` is `local`, `socket` or `hosts`; or `other-defaults`, a local slot that is deliberately not equivalent.
     pub fn new(name: &str) -> Target {
         // On a disk, half of the time would go to fsync.
-        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-        let folder = folder.expect("a temporary folder");
-        let config = folder.path().join("config.toml");
+        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+        let directory = directory.expect("a temporary folder");
+        let config = directory.path().join("config.toml");
         let defaults = if name == "other-defaults" { "defaults = \"softhsm2\"\n" } else { "" };
         let kdf = "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
         std::fs::write(
@@ -58,7 +58,13 @@ impl Target {
             }
             _ => panic!("unknown target {name}: use local, socket or hosts"),
         };
-        Target { name: name.to_owned(), services, token_config: config, program_config, _directory: folder }
+        Target {
+            name: name.to_owned(),
+            services,
+            token_config: config,
+            program_config,
+            _directory: directory,
+        }
     }
 
     pub fn is_remote(&self) -> bool {

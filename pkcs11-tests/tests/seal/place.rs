@@ -36,24 +36,24 @@ impl SealFixture {
     }
 
     pub fn empty(seal: &str) -> SealFixture {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        std::fs::write(folder.path().join("words"), "correct horse\n").expect("passphrase");
-        let config = folder.path().join("config.toml");
+        let dir = tempfile::tempdir().expect("temporary folder");
+        std::fs::write(dir.path().join("words"), "correct horse\n").expect("passphrase");
+        let config = dir.path().join("config.toml");
         write_config(&config, seal);
-        SealFixture { directory: folder, config }
+        SealFixture { directory: dir, config }
     }
 
     /// Copies all files to a new temporary directory.
     pub fn copy(&self) -> SealFixture {
-        let folder = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary folder");
         for entry in std::fs::read_dir(self.directory.path()).expect("folder") {
             let entry = entry.expect("entry");
             if entry.file_type().expect("type").is_file() {
-                std::fs::copy(entry.path(), folder.path().join(entry.file_name())).expect("copy");
+                std::fs::copy(entry.path(), dir.path().join(entry.file_name())).expect("copy");
             }
         }
-        let config = folder.path().join("config.toml");
-        SealFixture { directory: folder, config }
+        let config = dir.path().join("config.toml");
+        SealFixture { directory: dir, config }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -106,7 +106,7 @@ impl SealFixture {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", "role_use", "--ignored", "--nocapture", "--test-threads=1"]);
         command.env("STRONGROOM_CONFIG", config).env_remove("CREDENTIALS_DIRECTORY");
-        credentials.map(|folder| command.env("CREDENTIALS_DIRECTORY", folder));
+        credentials.map(|directory| command.env("CREDENTIALS_DIRECTORY", directory));
         let output = command.output().expect("run");
         let (text, words) =
             (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

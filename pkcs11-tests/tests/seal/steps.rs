@@ -65,8 +65,8 @@ fn check_recovery_from_fault(
 fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
-    let folder = tempfile::tempdir().expect("folder");
-    let steps = steps::build(folder.path());
+    let directory = tempfile::tempdir().expect("folder");
+    let steps = steps::build(directory.path());
     let whole = base.copy();
     let output = run_with_fault_injection(&whole, &steps, words, "count", 0);
     stdout_of_success(&output);

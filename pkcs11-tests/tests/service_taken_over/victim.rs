@@ -31,9 +31,9 @@ const SLOT_FUNCTIONS: [&str; 4] =
 
 impl Victim {
     pub fn new() -> Victim {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (library, socket) = (folder.path().join("library.so"), folder.path().join("socket"));
-        let config = folder.path().join("config.toml");
+        let directory = tempfile::tempdir().expect("a folder");
+        let (library, socket) = (directory.path().join("library.so"), directory.path().join("socket"));
+        let config = directory.path().join("config.toml");
         std::fs::copy(module_path(), &library).expect("a copy of the library");
         std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
             .expect("configuration");
@@ -63,7 +63,7 @@ impl Victim {
         });
         let module = Module::load_from(&library);
         module.initialize(&config).expect("C_Initialize");
-        Victim { module, script, canary: Box::new([7; 32]), _folder: folder }
+        Victim { module, script, canary: Box::new([7; 32]), _folder: directory }
     }
 
     /// Signs twice, so that the second `C_SignInit` is pipelined with `C_Sign`. The response to that `C_SignInit` tries
@@ -152,10 +152,12 @@ impl Victim {
 
     /// Checks responses that report more items than the buffer holds, or more than they wrote.
     fn check_forged_lengths(&self, name: &str, words: &[u64], rooms: &[OutputBuffer]) -> Vec<String> {
-        let items = |room: &OutputBuffer| (room.start, vec![0xaa; (room.count * room.size) as usize]);
-        let length =
-            |room: &OutputBuffer, more: u64| Some((room.length?, (room.count + more).to_le_bytes().to_vec()));
-        let all = |room: &OutputBuffer| length(room, 0).into_iter().chain([items(room)]);
+        let items =
+            |capacity: &OutputBuffer| (capacity.start, vec![0xaa; (capacity.count * capacity.size) as usize]);
+        let length = |capacity: &OutputBuffer, more: u64| {
+            Some((capacity.length?, (capacity.count + more).to_le_bytes().to_vec()))
+        };
+        let all = |capacity: &OutputBuffer| length(capacity, 0).into_iter().chain([items(capacity)]);
         let before: Vec<_> = rooms.iter().flat_map(all).map(|(at, all)| (at, read(at, all.len()))).collect();
         let mut found = Vec::new();
         let mut tried = |code, mut written: Vec<(u64, Vec<u8>)>, expected: bool| {
@@ -166,16 +168,16 @@ impl Victim {
                 found.push(format!("{name} returned {returned:#x} for {code:#x} with {written:x?}"));
             }
         };
-        for (place, room) in rooms.iter().enumerate() {
+        for (place, capacity) in rooms.iter().enumerate() {
             let others = || rooms.iter().enumerate().filter(|(other, _)| *other != place);
-            let others = || others().flat_map(|(_, room)| all(room)).collect::<Vec<_>>();
-            for code in room.codes {
-                tried(*code, [others(), all(room).collect()].concat(), true);
-                if let Some(length) = length(room, 1) {
-                    tried(*code, [others(), vec![items(room), length]].concat(), false);
+            let others = || others().flat_map(|(_, capacity)| all(capacity)).collect::<Vec<_>>();
+            for code in capacity.codes {
+                tried(*code, [others(), all(capacity).collect()].concat(), true);
+                if let Some(length) = length(capacity, 1) {
+                    tried(*code, [others(), vec![items(capacity), length]].concat(), false);
                 }
-                if room.count * room.size > 0 {
-                    tried(*code, [others(), length(room, 0).into_iter().collect()].concat(), false);
+                if capacity.count * capacity.size > 0 {
+                    tried(*code, [others(), length(capacity, 0).into_iter().collect()].concat(), false);
                 }
             }
         }

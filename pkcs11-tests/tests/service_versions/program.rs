@@ -155,12 +155,12 @@ fn exercise_objects(module: &Module, memory: &mut FixedAddressArena, session: CK
     assert_eq!((*count, found[0]), (1, new));
     assert_eq!(call!(module, C_FindObjectsFinal, session), CKR_OK);
 
-    let (label, room) =
+    let (label, capacity) =
         (memory.template(&[(CKA_LABEL, &[0; 3])]).0, memory.template(&[(CKA_LABEL, &[0; 2])]).0);
     assert_eq!(call!(module, C_GetAttributeValue, session, new, label, 1), CKR_OK);
     // SAFETY: the template from above, whose value has three bytes.
     assert_eq!(unsafe { std::slice::from_raw_parts((*label).pValue.cast::<u8>(), 3) }, b"new");
-    assert_eq!(call!(module, C_GetAttributeValue, session, new, room, 1), CKR_BUFFER_TOO_SMALL);
+    assert_eq!(call!(module, C_GetAttributeValue, session, new, capacity, 1), CKR_BUFFER_TOO_SMALL);
     let value = memory.template(&[(CKA_VALUE, &[0; 32])]).0;
     assert_eq!(call!(module, C_GetAttributeValue, session, new, value, 1), CKR_ATTRIBUTE_SENSITIVE);
     assert_eq!(call!(module, C_DestroyObject, session, made), CKR_OK);

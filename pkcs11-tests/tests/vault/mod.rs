@@ -69,8 +69,8 @@ impl CliFixture {
     }
 
     pub fn checked_output(&self, arguments: &[&str]) -> String {
-        let checked_output = stdout_of_success(&arguments.join(" "), self.run(arguments));
-        String::from_utf8(checked_output).expect("text").trim_end().to_owned()
+        let text = stdout_of_success(&arguments.join(" "), self.run(arguments));
+        String::from_utf8(text).expect("text").trim_end().to_owned()
     }
 
     /// Runs a bash script in this directory, and returns its standard output. Every command in it must succeed.

@@ -28,39 +28,39 @@ impl LatestMetrics {
 /// The inputs from which the agent's metrics are collected.
 pub struct AgentMetricsSource {
     pub token: &'static Token,
-    pub numbers: LatestMetrics,
+    pub replication: LatestMetrics,
 }
 
 impl metrics::MetricsSource for AgentMetricsSource {
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let local = strongroom_replication::current_host_status(self.token)
             .map_err(|error| error.cause().to_owned())?;
-        let numbers = self.numbers.now();
+        let replication = self.replication.now();
         let cluster = registry.sub_registry_with_prefix("cluster");
-        self.register_gauges(cluster, &numbers, &local);
-        register_counters(cluster, &numbers);
+        self.register_gauges(cluster, &replication, &local);
+        register_counters(cluster, &replication);
         self.register_peers(cluster).map_err(|error| error.cause().to_owned())
     }
 }
 
 impl AgentMetricsSource {
-    fn register_gauges(&self, cluster: &mut Registry, numbers: &ReplicationMetrics, local: &HostStatus) {
+    fn register_gauges(&self, cluster: &mut Registry, replication: &ReplicationMetrics, local: &HostStatus) {
         let mut gauge = |name, help, value: i64| cluster.register(name, help, ConstGauge::new(value));
         gauge(
             "connected",
             "Whether etcd is reachable and this host has caught up with it",
-            numbers.connected.into(),
+            replication.connected.into(),
         );
         gauge(
             "applied_revision",
             "The etcd revision up to which this host has applied all changes",
-            numbers.applied_revision.max(local.revision),
+            replication.applied_revision.max(local.revision),
         );
-        gauge("etcd_revision", "The etcd revision in its last response", numbers.etcd_revision);
+        gauge("etcd_revision", "The etcd revision in its last response", replication.etcd_revision);
         gauge(
             "etcd_warnings",
             "Number of warnings that etcd will run out of space",
-            numbers.etcd_warnings as i64,
+            replication.etcd_warnings as i64,
         );
         gauge("epoch", "The key epoch that this host uses for writes", local.epoch.into());
         gauge(
@@ -68,13 +68,13 @@ impl AgentMetricsSource {
             "Records not yet re-encrypted under the current epoch's keys",
             local.stale as i64,
         );
-        if let Some(lag) = numbers.lag() {
+        if let Some(lag) = replication.lag() {
             gauge("lag_revisions", "Record revisions that this host has not applied yet", lag);
         }
         gauge("outbox_records", "Records not yet sent to etcd", local.pending as i64);
         gauge("records", "Records in this host's file", local.records as i64);
-        if numbers.last_contact > 0 {
-            let contact = ConstGauge::new(numbers.last_contact as i64);
+        if replication.last_contact > 0 {
+            let contact = ConstGauge::new(replication.last_contact as i64);
             let help = "Time of the last response from etcd";
             cluster.register_with_unit("last_contact_timestamp", help, Unit::Seconds, contact);
         }
@@ -83,38 +83,38 @@ impl AgentMetricsSource {
     /// Registers a set of gauges for each peer, from the status that the agent's loop last reported.
     fn register_peers(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
         let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
-        let (in_step, differs, heard) = (labelled(), labelled(), labelled());
+        let (in_sync, differs, last_seen) = (labelled(), labelled(), labelled());
         let condition = sync_lock::read_status(self.token.path()).unwrap_or_default();
         for member in self.token.members()? {
             let id = member.id.to_string();
             let Some(seen) = condition.members.iter().find(|one| one.id == id) else { continue };
             let labels = [("peer", member.name)];
-            in_step.get_or_create(&labels).set((seen.standing == MemberSyncState::InStep).into());
+            in_sync.get_or_create(&labels).set((seen.standing == MemberSyncState::InStep).into());
             differs.get_or_create(&labels).set((seen.standing == MemberSyncState::Differs).into());
-            heard.get_or_create(&labels).set(seen.heard as i64);
+            last_seen.get_or_create(&labels).set(seen.heard as i64);
         }
-        cluster.register("peer_in_step", "Whether another host is in sync", in_step);
+        cluster.register("peer_in_step", "Whether another host is in sync", in_sync);
         cluster.register(
             "peer_digest_differs",
             "Whether another host reports being in sync but holds different data",
             differs,
         );
         let help = "Time of the last update from another host; 0: never";
-        cluster.register_with_unit("peer_heard_timestamp", help, Unit::Seconds, heard);
+        cluster.register_with_unit("peer_heard_timestamp", help, Unit::Seconds, last_seen);
         Ok(())
     }
 }
 
-fn register_counters(cluster: &mut Registry, numbers: &ReplicationMetrics) {
+fn register_counters(cluster: &mut Registry, replication: &ReplicationMetrics) {
     let mut counter = |name, help, value| cluster.register(name, help, ConstCounter::new(value));
-    counter("refused_values", "Values in etcd that were rejected", numbers.refused);
+    counter("refused_values", "Values in etcd that were rejected", replication.refused);
     counter(
         "overruled_changes",
         "Local changes discarded after a conflict with another host",
-        numbers.lost_conflicts,
+        replication.lost_conflicts,
     );
-    counter("sent_records", "Records sent to etcd by this host", numbers.sent);
-    counter("taken_records", "Records from other hosts applied to this host's file", numbers.received);
-    counter("disconnections", "Number of times the connection to etcd was lost", numbers.disconnections);
-    counter("full_readings", "Number of full resynchronisations", numbers.full_resyncs);
+    counter("sent_records", "Records sent to etcd by this host", replication.sent);
+    counter("taken_records", "Records from other hosts applied to this host's file", replication.received);
+    counter("disconnections", "Number of times the connection to etcd was lost", replication.disconnections);
+    counter("full_readings", "Number of full resynchronisations", replication.full_resyncs);
 }

@@ -12,13 +12,13 @@ pub fn add_fields(output: Output, notices: &RestoreNotices) -> Output {
     output.with("locked", json!(locked)).with("untrusted", json!(untrusted))
 }
 
-pub fn lines(notices: &RestoreNotices) -> Vec<String> {
+pub fn notice_lines(notices: &RestoreNotices) -> Vec<String> {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
     // Keys that are unusable after the restore are always listed, even beyond `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
         keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
     let mut lines: Vec<_> =
-        unusable.iter().chain(working.iter().take(MAX_LISTED_OBJECTS)).map(|key| describe(key)).collect();
+        unusable.iter().chain(working.iter().take(MAX_LISTED_OBJECTS)).map(|key| describe_key(key)).collect();
     if working.len() > MAX_LISTED_OBJECTS {
         let more = working.len() - MAX_LISTED_OBJECTS;
         lines.push(format!("{more} more keys have a different active version: --json lists them all."));
@@ -27,7 +27,7 @@ pub fn lines(notices: &RestoreNotices) -> Vec<String> {
         lines.push(format!(
             "Dropped, because the backup does not have them: {}. Only a later backup can restore them, or recover \
              data encrypted with any of those keys.",
-            list(dropped)
+            format_id_list(dropped)
         ));
     }
     for name in locked {
@@ -35,12 +35,12 @@ pub fn lines(notices: &RestoreNotices) -> Vec<String> {
              `strongroom user unlock {name}` keeps it."));
     }
     if !untrusted.is_empty() {
-        lines.push(format!("Trust that an officer withdrew stays withdrawn: {}.", list(untrusted)));
+        lines.push(format!("Trust that an officer withdrew stays withdrawn: {}.", format_id_list(untrusted)));
     }
     lines
 }
 
-fn list(ids: &[String]) -> String {
+fn format_id_list(ids: &[String]) -> String {
     match ids.split_at_checked(MAX_LISTED_OBJECTS) {
         Some((named, rest @ [_, ..])) => {
             format!("{} and {} more (--json lists them all)", named.join(", "), rest.len())
@@ -49,7 +49,7 @@ fn list(ids: &[String]) -> String {
     }
 }
 
-fn describe(RestoredKey { key, label, active, previous, suspended }: &RestoredKey) -> String {
+fn describe_key(RestoredKey { key, label, active, previous, suspended }: &RestoredKey) -> String {
     let name = label.as_ref().map_or_else(|| key.clone(), |label| format!("{label:?} ({key})"));
     let Some(active) = active else {
         return format!(

@@ -2,7 +2,7 @@
 
 use super::notices;
 use super::secrets::BackupSecretOptions;
-use super::{NO_LOGIN, resolve_backup_path, unusable_backup};
+use super::{NO_LOGIN, resolve_backup_path, unusable_backup_failure};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, quoted};
@@ -59,20 +59,20 @@ impl Run for Restore {
             let wrong = || Failure::usage(format!("{id} is no id.")).next("give the object's CKA_UNIQUE_ID.");
             parse_id(id).ok_or_else(wrong)
         };
-        let what = match (&self.only_user, &self.only_key, &self.only_version) {
+        let scope = match (&self.only_user, &self.only_key, &self.only_version) {
             (Some(name), ..) => RestoreScope::User(name),
             (_, Some(key), _) => RestoreScope::Key(id(key)?),
             (.., Some(version)) => RestoreScope::Version(id(version)?),
             (None, None, None) => RestoreScope::Whole,
         };
-        let failed = |error| match (error, what) {
+        let failed = |error| match (error, scope) {
             (Error::UserNotLoggedIn, _) => Failure::from(error),
             // The logged cause gives the remedy. Do not suggest `--force`, which may not help.
             (
                 Error::ActionProhibited,
                 RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
             ) => Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display())),
-            _ => unusable_backup(file, error, "nothing was restored, and nothing changed."),
+            _ => unusable_backup_failure(file, error, "nothing was restored, and nothing changed."),
         };
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let cluster = match (self.merge, self.new_cluster) {
@@ -80,13 +80,13 @@ impl Run for Restore {
             (_, true) => ClusterRestoreMode::New,
             _ => ClusterRestoreMode::Unspecified,
         };
-        let terms =
+        let options =
             RestoreOptions { force: self.force, audit_key, cluster, include_unknown: self.with_unknown };
         let header = BackupFile::open(file).map_err(failed)?.header;
         // Check for a token mismatch before reading a password. The user would probably enter the officer password of
         // the backup's token, which would count as a failed login on the existing token.
-        if is_of_another_token(token, &header.token) {
-            return Err(token_mismatch(file, token.path()));
+        if is_backup_of_another_token(token, &header.token) {
+            return Err(token_mismatch_failure(file, token.path()));
         }
         let made = header.made;
         let secret = self.secret.read()?;
@@ -95,20 +95,20 @@ impl Run for Restore {
                 token
                     .check_ready()
                     .and_then(|()| token.users().map(drop))
-                    .map_err(|_| existing_token_unusable(token.path()))?;
+                    .map_err(|_| unusable_token_failure(token.path()))?;
                 Some(context.officer(false)?)
             }
             false => None,
         };
         let access = officer.as_ref().map_or(NO_LOGIN, |officer| officer.access());
         let mut progress = Progress::new("bytes");
-        let watch = &mut |done, all| progress.update(done, all);
-        let restored = token.restore_backup(access, file, &secret, what, terms, watch);
+        let on_progress = &mut |done, all| progress.update(done, all);
+        let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.end();
         let restored = restored.map_err(failed)?;
-        let named = !restored.created_token && !matches!(what, RestoreScope::Whole);
+        let named = !restored.created_token && !matches!(scope, RestoreScope::Whole);
         Ok(match (named, self.merge) {
-            (true, _) => returned(&restored, what, &made, token.path()),
+            (true, _) => returned(&restored, scope, &made, token.path()),
             (false, true) => merged(restored),
             (false, false) => restore_output(restored, token.path().display()),
         })
@@ -117,11 +117,11 @@ impl Run for Restore {
 
 /// Returns whether a token exists whose ID differs from `id`. It compares the token's serial number, which is a prefix
 /// of the token's ID.
-fn is_of_another_token(token: &Token, id: &str) -> bool {
+fn is_backup_of_another_token(token: &Token, id: &str) -> bool {
     token.file_exists() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
 }
 
-fn token_mismatch(backup: &Path, token: &Path) -> Failure {
+fn token_mismatch_failure(backup: &Path, token: &Path) -> Failure {
     let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
     Failure::new(format!(
         "{} is a backup of another token than {}, which is never overwritten; nothing was restored.",
@@ -136,7 +136,7 @@ fn token_mismatch(backup: &Path, token: &Path) -> Failure {
 
 /// Builds the error for an existing token that cannot be opened. No officer can log in to such a token, so it cannot be
 /// restored over.
-fn existing_token_unusable(path: &Path) -> Failure {
+fn unusable_token_failure(path: &Path) -> Failure {
     Failure::new(format!("The present token {} cannot be used; nothing was restored.", path.display())).next(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
          no login is needed then. `strongroom doctor` may suggest an alternative.",
@@ -153,7 +153,7 @@ fn restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Out
             "\n{left_out} objects were skipped: they now have a different owner or different data keys."
         );
     }
-    for line in notices::lines(&notices) {
+    for line in notices::notice_lines(&notices) {
         sentence += &format!("\n{line}");
     }
     sentence += "\nNext: `strongroom verify`; the passwords from the time of the backup are valid.";
@@ -182,18 +182,18 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
     let is_notable = |object: &&RestoredObject| {
         object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
     };
-    let told = returned.objects.iter().filter(is_notable);
-    let told: Vec<String> = told.map(describe_object).collect();
-    lines.extend(told.iter().take(MAX_LISTED_OBJECTS).cloned());
-    if told.len() > MAX_LISTED_OBJECTS {
-        lines.push(format!("… and {} more: --json lists them all.", told.len() - MAX_LISTED_OBJECTS));
+    let descriptions = returned.objects.iter().filter(is_notable);
+    let descriptions: Vec<String> = descriptions.map(describe_object).collect();
+    lines.extend(descriptions.iter().take(MAX_LISTED_OBJECTS).cloned());
+    if descriptions.len() > MAX_LISTED_OBJECTS {
+        lines.push(format!("… and {} more: --json lists them all.", descriptions.len() - MAX_LISTED_OBJECTS));
     }
     if *left_out > 0 {
         lines.push(format!(
             "{left_out} objects were skipped: they now have a different owner or different data keys."
         ));
     }
-    lines.extend(notices::lines(notices));
+    lines.extend(notices::notice_lines(notices));
     if returned.needs_former_password {
         let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
         lines.push(format!(

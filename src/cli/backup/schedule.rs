@@ -1,6 +1,6 @@
 //! `strongroom backup schedule` and `backup prune`: periodic backups through systemd or cron, and their retention.
 
-use super::secrets::recovery_keys;
+use super::secrets::parse_recovery_keys;
 use super::{backup_directory, pruned_message};
 use crate::Run;
 use crate::context::Context;
@@ -98,7 +98,7 @@ fn show(context: &mut Context) -> CommandResult {
 
 impl ScheduleArgs {
     fn set(&self, context: &mut Context) -> CommandResult {
-        recovery_keys(&self.recipient)?;
+        parse_recovery_keys(&self.recipient)?;
         let officer = context.officer(false)?;
         let token = context.ready_token()?;
         let folder = match &self.folder {
@@ -133,7 +133,7 @@ impl ScheduleArgs {
                 let _ = write!(message, "\n# {name}\n{text}");
             }),
         }
-        if let Some(line) = crontab(self.every, command.words()) {
+        if let Some(line) = crontab_line(self.every, command.words()) {
             let _ = write!(message, "\n# or in a crontab\n{line}\n");
         }
         Ok(Output::message(message, schedule))
@@ -178,7 +178,7 @@ fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str)
 }
 
 /// The line for a crontab; `None` if cron cannot express the interval.
-fn crontab(every_hours: u32, command: &[String]) -> Option<String> {
+fn crontab_line(every_hours: u32, command: &[String]) -> Option<String> {
     let command = shlex::try_join(command.iter().map(String::as_str)).ok()?.replace('%', "\\%");
     match every_hours {
         1 => Some(format!("0 * * * * {command}")),

@@ -16,7 +16,7 @@ use strongroom_token::backup::{
 };
 
 const PASSPHRASE_VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
-const PROMPT: &str = "Passphrase of the backup";
+const PASSPHRASE_PROMPT: &str = "Passphrase of the backup";
 
 /// The recipients for which a backup is encrypted.
 #[derive(clap::Args)]
@@ -32,28 +32,28 @@ pub struct RecipientOptions {
 impl RecipientOptions {
     pub fn read(&self) -> Result<Vec<Recipient>, Failure> {
         let mut recipients =
-            recovery_keys(&self.recipient)?.into_iter().map(Recipient::Recovery).collect::<Vec<_>>();
+            parse_recovery_keys(&self.recipient)?.into_iter().map(Recipient::Recovery).collect::<Vec<_>>();
         let passphrase = match &self.passphrase_file {
             Some(path) => Some(password_from_file(path)?),
             None if !recipients.is_empty() => None,
             None => match secret_from_env(PASSPHRASE_VARIABLE) {
-                Some(words) => Some(words),
+                Some(passphrase_bytes) => Some(passphrase_bytes),
                 None => Some(prompt_new_password(
-                    PROMPT,
+                    PASSPHRASE_PROMPT,
                     &prompt_alternatives("--recipient"),
                     MIN_PASSPHRASE_LENGTH..=usize::MAX,
                 )?),
             },
         };
-        if let Some(words) = passphrase {
-            if words.len() < MIN_PASSPHRASE_LENGTH {
+        if let Some(passphrase_bytes) = passphrase {
+            if passphrase_bytes.len() < MIN_PASSPHRASE_LENGTH {
                 return Err(Failure::new(format!(
                     "A backup passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no backup was \
                      created."
                 ))
                 .next("choose a longer one: anyone who has the file can guess passphrases offline."));
             }
-            recipients.push(Recipient::Passphrase(words));
+            recipients.push(Recipient::Passphrase(passphrase_bytes));
         }
         Ok(recipients)
     }
@@ -64,7 +64,7 @@ fn prompt_alternatives(option: &str) -> String {
 }
 
 /// Parses recovery public keys.
-pub fn recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
+pub fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
             Failure::usage(format!("{text} is not a recovery public key, or is mistyped."))
@@ -98,8 +98,8 @@ impl BackupSecretOptions {
             }
             (None, Some(path)) => Ok(BackupSecret::Passphrase(password_from_file(path)?)),
             (None, None) => match secret_from_env(PASSPHRASE_VARIABLE) {
-                Some(words) => Ok(BackupSecret::Passphrase(words)),
-                None => prompt_password(PROMPT, &prompt_alternatives("--recovery-key"))
+                Some(passphrase_bytes) => Ok(BackupSecret::Passphrase(passphrase_bytes)),
+                None => prompt_password(PASSPHRASE_PROMPT, &prompt_alternatives("--recovery-key"))
                     .map(BackupSecret::Passphrase),
             },
         }

@@ -21,10 +21,10 @@ struct PssParameters {
     salt_length: u8,
 }
 
-fn pss(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
+fn pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
     // CAs accept only SHA-2, so the call to `rsa_signature_oid` rejects other hashes. The hash's AlgorithmIdentifier is
     // then taken from its DigestInfo prefix, which has the form `SEQUENCE { identifier, OCTET STRING }`.
-    rsa(hash)?;
+    rsa_signature_oid(hash)?;
     let identifier = AlgorithmIdentifierOwned::from_der(hash.digest_info_prefix().get(2..17)?).ok()?;
     let mask =
         AlgorithmIdentifierOwned { oid: ID_MGF_1, parameters: Some(Any::encode_from(&identifier).ok()?) };
@@ -33,7 +33,7 @@ fn pss(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
     Some(AlgorithmIdentifierOwned { oid: ID_RSASSA_PSS, parameters })
 }
 
-fn rsa(hash: Hash) -> Option<ObjectIdentifier> {
+fn rsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
     Some(match hash {
         Hash::Sha224 => SHA_224_WITH_RSA_ENCRYPTION,
         Hash::Sha256 => SHA_256_WITH_RSA_ENCRYPTION,
@@ -43,7 +43,7 @@ fn rsa(hash: Hash) -> Option<ObjectIdentifier> {
     })
 }
 
-fn ecdsa(hash: Hash) -> Option<ObjectIdentifier> {
+fn ecdsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
     Some(match hash {
         Hash::Sha224 => ECDSA_WITH_SHA_224,
         Hash::Sha256 => ECDSA_WITH_SHA_256,
@@ -65,11 +65,11 @@ pub fn identifier(usage: &MechanismChoice, info: &[u8]) -> Option<AlgorithmIdent
     let hash = usage.signed_hash();
     let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
     match pkcs8::decode_public(info)? {
-        PublicKey::Rsa(_) if usage.mechanism.params == ParamShape::Pss => pss(hash?),
+        PublicKey::Rsa(_) if usage.mechanism.params == ParamShape::Pss => pss_identifier(hash?),
         PublicKey::Rsa(_) => {
-            Some(AlgorithmIdentifierOwned { oid: rsa(hash?)?, parameters: Some(Null.into()) })
+            Some(AlgorithmIdentifierOwned { oid: rsa_signature_oid(hash?)?, parameters: Some(Null.into()) })
         }
-        PublicKey::Ec(..) => plain(ecdsa(hash?)?),
+        PublicKey::Ec(..) => plain(ecdsa_signature_oid(hash?)?),
         // The key and its signatures share one OID (RFC 8410, RFC 9881, RFC 9909). The pre-hash mechanisms have
         // different OIDs.
         PublicKey::Edwards(..) | PublicKey::MlDsa(..) | PublicKey::SlhDsa(..)

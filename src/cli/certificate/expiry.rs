@@ -27,7 +27,7 @@ const DAY: u64 = 24 * HOUR;
 const MIN_WARNING_SECONDS: u64 = 7 * DAY;
 
 /// How many names a warning lists.
-const MAX_NAMES: usize = 10;
+const MAX_NAMES_IN_WARNING: usize = 10;
 
 pub const RENEW_CERTIFICATE: &str = "Renew those in use (`strongroom certificate request KEY`), and delete expired ones \
     (`strongroom certificate delete`): programs may find them first.";
@@ -232,11 +232,11 @@ pub fn warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
     Some(groups.into_iter().flatten().collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }
 
-/// Sorts and joins names, replacing those beyond [`MAX_NAMES`] with a count.
+/// Sorts and joins names, replacing those beyond [`MAX_NAMES_IN_WARNING`] with a count.
 pub fn abridge_names(mut names: Vec<String>) -> String {
-    let more = names.len().saturating_sub(MAX_NAMES);
+    let more = names.len().saturating_sub(MAX_NAMES_IN_WARNING);
     names.sort();
-    names.truncate(MAX_NAMES);
+    names.truncate(MAX_NAMES_IN_WARNING);
     names.extend((more > 0).then(|| format!("{more} more")));
     names.join(", ")
 }

@@ -72,7 +72,7 @@ impl StoredCertificate {
 
     /// Returns whether this certificate is for `key`. Only the public key bits are compared, because a certificate may
     /// restrict an RSA key to PSS, which changes the algorithm's OID.
-    pub fn is_for(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
+    pub fn is_for_key(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
         self.parsed.tbs_certificate().subject_public_key_info().subject_public_key == key.subject_public_key
     }
 
@@ -116,7 +116,7 @@ pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> 
 }
 
 /// Like [`by_name_or_key`], but fails if the key has several certificates.
-pub fn by_name_or_only_of_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+pub fn by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find(session, name, true)
 }
 
@@ -131,11 +131,11 @@ fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Fai
     let all = StoredCertificate::all(session)?;
     match &keys[..] {
         [] => by_name(session, name),
-        [key] if must_be_only && all.iter().filter(|one| one.is_for(key)).count() > 1 => {
+        [key] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
             Err(Failure::new(format!("The key {name} has several certificates."))
                 .next("name one by its label or id: `strongroom certificate list`."))
         }
-        [key] => match preferred(&all, key) {
+        [key] => match preferred_certificate(&all, key) {
             Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
             None => {
                 Err(Failure::new(format!("There is no certificate {name}, and the key {name} has none."))
@@ -151,19 +151,19 @@ fn public_key_info(session: &Session, key: Handle) -> Result<Option<SubjectPubli
     Ok(SubjectPublicKeyInfoOwned::from_der(&bytes(session, key, CKA_PUBLIC_KEY_INFO)?).ok())
 }
 
-fn preferred<'a>(
+fn preferred_certificate<'a>(
     all: &'a [StoredCertificate],
     key: &SubjectPublicKeyInfoOwned,
 ) -> Option<&'a StoredCertificate> {
     let now = SystemTime::now();
-    all.iter().filter(|one| one.is_for(key)).max_by_key(|one| preference(&one.der, now))
+    all.iter().filter(|one| one.is_for_key(key)).max_by_key(|one| preference(&one.der, now))
 }
 
 /// Returns the certificate to renew for this private key. If the key has no certificate, as after a rotation, returns
 /// the certificate of the newest key version that has one.
 pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificate>, Failure> {
     let all = StoredCertificate::all(session)?;
-    if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred(&all, &key)) {
+    if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred_certificate(&all, &key)) {
         return Ok(Some(own.clone()));
     }
     let series = bytes(session, key, CKA_STRONGROOM_SERIES)?;
@@ -179,7 +179,7 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificat
         }
     }
     versions.sort_by_key(|(number, _)| Reverse(*number));
-    Ok(versions.iter().find_map(|(_, key)| preferred(&all, key)).cloned())
+    Ok(versions.iter().find_map(|(_, key)| preferred_certificate(&all, key)).cloned())
 }
 
 /// Builds the certificate chain, as DER, from `leaf` up to a self-signed root. Prints a warning if an issuer's
@@ -202,10 +202,10 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         let is_valid =
             |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == Some(CertificateStatus::Valid);
         let is_new_key = |one: &StoredCertificate| {
-            !all.iter().any(|used| chain.contains(&used.der) && one.is_for(used.key()))
+            !all.iter().any(|used| chain.contains(&used.der) && one.is_for_key(used.key()))
         };
         let extends_chain = |one: &StoredCertificate| {
-            let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for(one.key()));
+            let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for_key(one.key()));
             others.any(|other| other.has_issued(session, (&one.der, &one.parsed)) && is_new_key(other))
         };
         // Prefer an issuer certificate that extends the chain, such as a cross-certificate: the longer chain works for

@@ -6,7 +6,7 @@ use super::lookup::{self, StoredCertificate};
 use super::names::{MAX_COMMON_NAME_LENGTH, common_name, format_name, host, host_subject, subject};
 use super::request::list_names;
 use super::signer::{
-    Signer, alternative_names, critical_without_subject, encoding_failure, extension, key_identifier,
+    Signer, alternative_names, encoding_failure, extension, key_identifier, mark_critical_if_subject_empty,
 };
 use super::{Context, bytes};
 use crate::key::names;
@@ -45,7 +45,7 @@ pub struct SubjectOptions {
 }
 
 /// The names in a new request or certificate.
-struct Names {
+struct SubjectNames {
     subject: Name,
     alternative: Option<Extension>,
 }
@@ -68,7 +68,7 @@ impl SubjectOptions {
         signer: &Signer,
         current: Option<&StoredCertificate>,
         document: Document,
-    ) -> Result<Names, Failure> {
+    ) -> Result<SubjectNames, Failure> {
         // CAs treat a request's common name as a requested host name, so with `--host` it must be one of the hosts.
         let first_host = self.hosts.first().filter(|_| document == Document::Request);
         let is_host = |name: String| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(&name));
@@ -99,7 +99,10 @@ impl SubjectOptions {
             (None, None) => {}
         }
         let alternative = alternative_names(&self.hosts)?.or(inherited);
-        Ok(Names { alternative: alternative.map(|names| critical_without_subject(names, &subject)), subject })
+        Ok(SubjectNames {
+            alternative: alternative.map(|names| mark_critical_if_subject_empty(names, &subject)),
+            subject,
+        })
     }
 
     fn report_inherited(&self, renewed: &StoredCertificate, alternative: Option<&Extension>) {
@@ -132,7 +135,8 @@ impl SubjectOptions {
 pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult {
     let signer = options.signer(context)?;
     let current = lookup::current(&signer.session, signer.key)?;
-    let Names { subject, alternative } = options.names(&signer, current.as_ref(), Document::Request)?;
+    let SubjectNames { subject, alternative } =
+        options.names(&signer, current.as_ref(), Document::Request)?;
     let wanted = alternative.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
     let wanted: Vec<_> = wanted.transpose().map_err(encoding_failure)?.into_iter().collect();
     let what = CertReqInfo {
@@ -148,7 +152,8 @@ pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult
 pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca: bool) -> CommandResult {
     let signer = options.signer(context)?;
     let current = lookup::current(&signer.session, signer.key)?;
-    let Names { subject, alternative } = options.names(&signer, current.as_ref(), Document::Certificate)?;
+    let SubjectNames { subject, alternative } =
+        options.names(&signer, current.as_ref(), Document::Certificate)?;
     if let Some(current) = current.as_ref().filter(|current| !ca && is_ca(&current.der)) {
         notice(format!(
             "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",
@@ -161,8 +166,9 @@ pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca:
     }
     // Keep the existing key identifier: issued certificates refer to it, and another program may have computed it
     // differently.
-    let kept =
-        current.filter(|current| current.is_for(&signer.info)).and_then(|current| current.key_identifier());
+    let kept = current
+        .filter(|current| current.is_for_key(&signer.info))
+        .and_then(|current| current.key_identifier());
     let identifier = kept.map_or_else(|| key_identifier(&signer.info), Ok)?;
     extensions.push(extension(false, &SubjectKeyIdentifier(identifier))?);
     extensions.extend(alternative);

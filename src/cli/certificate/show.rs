@@ -146,7 +146,7 @@ pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
     let path = Path::new(wanted);
     let (session, found) = if path.exists() && !path.is_dir() {
         let failure = match show_file(path) {
-            Ok(answer) => return Ok(answer),
+            Ok(output) => return Ok(output),
             Err(failure) => failure,
         };
         // A failed lookup is turned into `Ok(None)`, because `find` would otherwise prompt for a password and retry
@@ -189,8 +189,8 @@ impl IssuedSummary {
         })
     }
 
-    pub fn append_to(&self, answer: Output) -> Output {
-        answer
+    pub fn append_to(&self, output: Output) -> Output {
+        output
             .append_line(self.to_string())
             .with("subject", json!(self.subject))
             .with("names", json!(self.names))

@@ -5,7 +5,7 @@ use super::names::{host, subject};
 use super::request::Request;
 use super::show;
 use super::signer::{
-    Signer, alternative_names, critical_without_subject, encoding_failure, extension, key_identifier,
+    Signer, alternative_names, encoding_failure, extension, key_identifier, mark_critical_if_subject_empty,
 };
 use super::validity::preference;
 use crate::context::Context;
@@ -91,7 +91,7 @@ impl Use {
 }
 
 /// Returns whether this is a CA certificate for the signer's key that permits signing certificates.
-fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
+fn is_ca_certificate_for(signer: &Signer, certificate: &Certificate) -> bool {
     let content = certificate.tbs_certificate();
     let is_ca = matches!(content.get_extension::<BasicConstraints>(), Ok(Some((_, basic))) if basic.ca);
     let signs = match content.get_extension::<KeyUsage>() {
@@ -123,8 +123,9 @@ impl Sign {
         let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
         let now = SystemTime::now();
         let certificates = found.iter().filter_map(|der| Some((der, Certificate::from_der(der).ok()?)));
-        let best =
-            certificates.filter(|(_, one)| is_ca_of(signer, one)).max_by_key(|(der, _)| preference(der, now));
+        let best = certificates
+            .filter(|(_, one)| is_ca_certificate_for(signer, one))
+            .max_by_key(|(der, _)| preference(der, now));
         best.map(|(_, one)| one).ok_or_else(|| match self.ca_certificate {
             Some(_) => Failure::new(format!("This is not a CA certificate for the key {}.", self.key))
                 .next("specify the CA certificate that belongs to the key."),
@@ -146,14 +147,14 @@ impl Sign {
                 .next("wait until then, or give the CA a certificate that is valid today."));
         }
         let left = not_after(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
-            Failure::new(format!("The CA's certificate expired on {}.", day(not_after(issuer))))
+            Failure::new(format!("The CA's certificate expired on {}.", format_date(not_after(issuer))))
                 .next("give the CA a new certificate first.")
         })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {
             notice(format!(
                 "The certificate's validity is limited to that of the CA certificate, which expires on {}.",
-                day(not_after(issuer))
+                format_date(not_after(issuer))
             ));
         }
         Validity::from_now(wanted.min(left)).map_err(encoding_failure)
@@ -211,12 +212,12 @@ impl Sign {
                     .into(),
             );
         }
-        extensions.extend(names.map(|names| critical_without_subject(names, subject)));
+        extensions.extend(names.map(|names| mark_critical_if_subject_empty(names, subject)));
         Ok(extensions)
     }
 }
 
-fn day(time: Duration) -> String {
+fn format_date(time: Duration) -> String {
     format_timestamp(time.as_secs()).chars().take(10).collect()
 }
 
@@ -245,10 +246,10 @@ pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     let der = signer.certificate(context, content)?;
     let issued = show::IssuedSummary::of(&der).map_err(encoding_failure)?;
     let text = pem::encode("CERTIFICATE", der);
-    let answer = args.out.write(context, "certificate", &text, json!({ "key": args.key, "pem": text }))?;
+    let output = args.out.write(context, "certificate", &text, json!({ "key": args.key, "pem": text }))?;
     // Without `--out`, standard output must contain only the PEM, so the summary goes to standard error.
     if args.out.is_standard_output() && !context.options.json {
         notice(format!("Issued a certificate.\n{issued}"));
     }
-    Ok(issued.append_to(answer))
+    Ok(issued.append_to(output))
 }

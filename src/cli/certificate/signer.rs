@@ -97,7 +97,7 @@ pub fn alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure>
 }
 
 /// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
-pub fn critical_without_subject(names: Extension, subject: &Name) -> Extension {
+pub fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Extension {
     Extension { critical: names.critical || subject.is_empty(), ..names }
 }
 

@@ -82,15 +82,15 @@ struct PssParameters {
     trailer: Option<u8>,
 }
 
-const USE_SHA_2: &str = "ask for a new request that is signed with SHA-256, SHA-384 or SHA-512.";
+const USE_SHA_2_ADVICE: &str = "ask for a new request that is signed with SHA-256, SHA-384 or SHA-512.";
 
-fn insecure_hash(hash: &str) -> Failure {
-    Failure::new(format!("It is signed with {hash}, which is no longer secure.")).next(USE_SHA_2)
+fn insecure_hash_failure(hash: &str) -> Failure {
+    Failure::new(format!("It is signed with {hash}, which is no longer secure.")).next(USE_SHA_2_ADVICE)
 }
 
-fn unsupported(oid: &ObjectIdentifier) -> Failure {
+fn unsupported_algorithm_failure(oid: &ObjectIdentifier) -> Failure {
     Failure::new(format!("It is signed with {}, which is not supported for its key.", algorithm_name(oid)))
-        .next(USE_SHA_2)
+        .next(USE_SHA_2_ADVICE)
 }
 
 /// Returns the name of an OID, or its dotted form if it is unknown.
@@ -101,21 +101,21 @@ pub fn algorithm_name(oid: &ObjectIdentifier) -> String {
 fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Failure> {
     let oid = identifier.map_or(ID_SHA_1, |identifier| identifier.oid);
     let nist = Hash::ALL.into_iter().find(|hash| hash.is_nist() && hash.oid_der()[2..] == *oid.as_bytes());
-    nist.or((oid == ID_SHA_1).then_some(Hash::Sha1)).ok_or_else(|| unsupported(&oid))
+    nist.or((oid == ID_SHA_1).then_some(Hash::Sha1)).ok_or_else(|| unsupported_algorithm_failure(&oid))
 }
 
 fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure> {
-    let malformed = || Failure::new("Its RSASSA-PSS parameters are malformed.").next(USE_SHA_2);
+    let malformed = || Failure::new("Its RSASSA-PSS parameters are malformed.").next(USE_SHA_2_ADVICE);
     let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<PssParameters>());
     let parameters = parameters.transpose().map_err(|_| malformed())?.unwrap_or_default();
     let mgf = match parameters.mask {
-        Some(mask) if mask.oid != ID_MGF_1 => return Err(unsupported(&mask.oid)),
+        Some(mask) if mask.oid != ID_MGF_1 => return Err(unsupported_algorithm_failure(&mask.oid)),
         Some(mask) => Some(mask.parameters.and_then(|any| any.decode_as().ok()).ok_or_else(malformed)?),
         None => None,
     };
     let salt_length = parameters.salt_length.unwrap_or(20).into();
     match parse_hash(parameters.hash)? {
-        Hash::Sha1 => Err(insecure_hash("SHA-1")),
+        Hash::Sha1 => Err(insecure_hash_failure("SHA-1")),
         _ if parameters.trailer.is_some_and(|trailer| trailer != 1) => Err(malformed()),
         // MGF1 does not need collision resistance, so SHA-1 is acceptable there.
         hash => Ok(Algorithm::Pss { hash, mgf: parse_hash(mgf)?, salt_length }),
@@ -127,13 +127,13 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
 fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Result<Algorithm, Failure> {
     let oid = identifier.oid.to_string();
     if let Some((_, hash)) = INSECURE_ALGORITHMS.iter().find(|(known, _)| *known == oid) {
-        return Err(insecure_hash(hash));
+        return Err(insecure_hash_failure(hash));
     }
     match ALGORITHMS.iter().find(|(known, _)| *known == oid) {
         Some((_, algorithm)) => Ok(*algorithm),
         None if identifier.oid == ID_RSASSA_PSS => parse_pss(identifier),
         None if identifier.oid == *key => Ok(Algorithm::Pure),
-        None => Err(unsupported(&identifier.oid)),
+        None => Err(unsupported_algorithm_failure(&identifier.oid)),
     }
 }
 
@@ -194,7 +194,9 @@ pub fn is_signed_by(session: &Session, document: &SignedStructure, info: &[u8]) 
     let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(encoding_failure)?;
     let key = acceptable_key(&info)?;
     let algorithm = parse(&document.algorithm, &info.algorithm.oid)?;
-    let usage = algorithm.usage(key.key_type).ok_or_else(|| unsupported(&document.algorithm.oid))?;
+    let usage = algorithm
+        .usage(key.key_type)
+        .ok_or_else(|| unsupported_algorithm_failure(&document.algorithm.oid))?;
     let params = match algorithm {
         Algorithm::Pss { hash, mgf, salt_length } => Params::Pss { hash, mgf, salt_length },
         _ => Params::None,

@@ -25,7 +25,7 @@ pub struct KeyChoice {
 }
 
 /// Returns the key classes that can perform the operation. Public-key operations exclude private keys.
-fn classes(purpose: Purpose) -> [u64; 2] {
+fn key_classes(purpose: Purpose) -> [u64; 2] {
     match purpose {
         Purpose::Sign | Purpose::Decrypt => [CKO_PRIVATE_KEY, CKO_SECRET_KEY],
         _ => [CKO_PUBLIC_KEY, CKO_SECRET_KEY],
@@ -67,7 +67,7 @@ impl KeyChoice {
         match self.find_unique(session, purpose, called(CKA_UNIQUE_ID)) {
             Ok(key) => Ok(key),
             Err(_) => self.find_unique(session, purpose, called(CKA_LABEL)).or_else(|failure| {
-                let named = find::find_by_name(session, name, &classes(purpose))?;
+                let named = find::find_by_name(session, name, &key_classes(purpose))?;
                 if let [key] = named[..] { Ok(key) } else { Err(failure) }
             }),
         }
@@ -76,11 +76,11 @@ impl KeyChoice {
     fn find_unique(&self, session: &Session, purpose: Purpose, template: Template) -> Result<u64, Failure> {
         let of_class =
             |class: &u64| session.find([&template[..], &[(CKA_CLASS, Value::Ulong(*class))]].concat());
-        let (classes, mut matching) = (classes(purpose), Vec::new());
-        for class in &classes {
+        let (key_classes, mut matching) = (key_classes(purpose), Vec::new());
+        for class in &key_classes {
             matching.extend(of_class(class)?);
         }
-        if matching.is_empty() && classes.contains(&CKO_PUBLIC_KEY) {
+        if matching.is_empty() && key_classes.contains(&CKO_PUBLIC_KEY) {
             for private in of_class(&CKO_PRIVATE_KEY)? {
                 matching.extend(paired_key(session, private, CKO_PUBLIC_KEY)?);
             }

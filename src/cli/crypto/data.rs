@@ -48,10 +48,10 @@ pub fn from_base64(text: &str) -> Result<Vec<u8>, Failure> {
 }
 
 pub fn file(path: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(path).map_err(|error| unreadable(&path.display().to_string(), &error))
+    std::fs::read(path).map_err(|error| read_failure(&path.display().to_string(), &error))
 }
 
-fn unreadable(name: &str, error: &io::Error) -> Failure {
+fn read_failure(name: &str, error: &io::Error) -> Failure {
     Failure::new(format!("{name}: {error}.")).next("name a file you can read.")
 }
 
@@ -70,7 +70,7 @@ impl InputOptions {
                 ("Standard input".into(), system::standard_input())
             }
         };
-        let from = file.and_then(open).map_err(|error| unreadable(&name, &error))?;
+        let from = file.and_then(open).map_err(|error| read_failure(&name, &error))?;
         Ok(InputSource { from, name })
     }
 }
@@ -114,7 +114,7 @@ impl InputSource {
                     return Ok(None);
                 }
                 let mut taken = vec![0; length];
-                file.read_exact_at(&mut taken, *start).map_err(|error| unreadable(&self.name, &error))?;
+                file.read_exact_at(&mut taken, *start).map_err(|error| read_failure(&self.name, &error))?;
                 *start += length as u64;
                 return Ok(Some(taken));
             }
@@ -141,7 +141,7 @@ impl InputSource {
         match &self.from {
             From::File(file, _, end) => file
                 .read_exact_at(&mut last, end.saturating_sub(length as u64))
-                .map_err(|error| unreadable(&self.name, &error))?,
+                .map_err(|error| read_failure(&self.name, &error))?,
             From::Memory(data) | From::Pipe(data, _) => {
                 last.copy_from_slice(&data[data.len().saturating_sub(length)..]);
             }
@@ -183,7 +183,7 @@ impl InputSource {
         let all: Box<dyn Read + '_> = match &mut self.from {
             From::Memory(data) => Box::new(&data[..]),
             From::File(file, start, end) => {
-                file.seek(SeekFrom::Start(*start)).map_err(|error| unreadable(&self.name, &error))?;
+                file.seek(SeekFrom::Start(*start)).map_err(|error| read_failure(&self.name, &error))?;
                 Box::new(file.take(*end - *start))
             }
             pipe => {
@@ -198,7 +198,7 @@ impl InputSource {
             (&mut all)
                 .take(limit as u64)
                 .read_to_end(&mut part)
-                .map_err(|error| unreadable(&self.name, &error))?;
+                .map_err(|error| read_failure(&self.name, &error))?;
             if part.is_empty() {
                 return Ok(());
             }

@@ -4,7 +4,7 @@
 use super::data::InputSource;
 use crate::mechanism::find_mechanism;
 use crate::output::Failure;
-use crate::parameters::hash_of;
+use crate::parameters::hash_in_mechanism_name;
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
 use strongroom_crypto::hash::Context;
@@ -44,7 +44,7 @@ impl MechanismChoice {
 
     /// The hash that is signed: the mechanism's own, or the one that the command computes.
     pub fn signed_hash(&self) -> Option<Hash> {
-        self.hash.or_else(|| hash_of(self.mechanism))
+        self.hash.or_else(|| hash_in_mechanism_name(self.mechanism))
     }
 
     /// Returns the default signature parameters.
@@ -95,7 +95,7 @@ fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static
 
 /// Returns the mechanisms that sign a precomputed digest, each with the hash to use. They are the fallback for keys
 /// that allow no hash-and-sign mechanism.
-fn candidates_for_hashes(key_type: u64, curve: Option<Curve>) -> &'static [(&'static str, Hash)] {
+fn prehash_candidates(key_type: u64, curve: Option<Curve>) -> &'static [(&'static str, Hash)] {
     match key_type {
         CKK_RSA => &[("rsa-pkcs", Hash::Sha256), ("rsa-pkcs-pss", Hash::Sha256)],
         CKK_EC => match curve.map(hash_for) {
@@ -141,17 +141,17 @@ pub fn for_key(session: &Session, key: u64, purpose: Purpose) -> Result<Mechanis
         allowed = private
             .map(|private| key_profile(session, private))
             .transpose()?
-            .map_or(allowed, |for_key| for_key.allowed);
+            .map_or(allowed, |of| of.allowed);
     }
     let without_prehash = candidates(key_type, curve, purpose).iter().map(|name| (*name, None));
-    let of_hashes = match purpose {
-        Purpose::Sign | Purpose::Verify => candidates_for_hashes(key_type, curve),
+    let with_prehash = match purpose {
+        Purpose::Sign | Purpose::Verify => prehash_candidates(key_type, curve),
         _ => &[],
     };
-    let of_hashes = of_hashes.iter().map(|(name, hash)| (*name, Some(*hash)));
+    let with_prehash = with_prehash.iter().map(|(name, hash)| (*name, Some(*hash)));
     let usage = |(name, hash)| Some(MechanismChoice { mechanism: find_mechanism(name).ok()?, hash });
     let fits = |usage: &MechanismChoice| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
-    without_prehash.chain(of_hashes).filter_map(usage).find(fits).ok_or_else(|| {
+    without_prehash.chain(with_prehash).filter_map(usage).find(fits).ok_or_else(|| {
         Failure::usage("This key has no default mechanism for this operation.")
             .next("name one with --mechanism; `strongroom mechanism list` shows all.")
     })
@@ -164,7 +164,7 @@ pub fn with_mechanism(
     mechanism: &'static Mechanism,
 ) -> Result<MechanismChoice, Failure> {
     let KeyProfile { key_type, curve, .. } = key_profile(session, key)?;
-    let mut of_hashes = candidates_for_hashes(key_type, curve).iter();
-    let hash = of_hashes.find(|(name, _)| find_mechanism(name).is_ok_and(|row| row.id == mechanism.id));
+    let mut with_prehash = prehash_candidates(key_type, curve).iter();
+    let hash = with_prehash.find(|(name, _)| find_mechanism(name).is_ok_and(|row| row.id == mechanism.id));
     Ok(MechanismChoice { mechanism, hash: hash.map(|(_, hash)| *hash) })
 }

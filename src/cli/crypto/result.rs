@@ -12,7 +12,7 @@ use std::path::Path;
 /// The maximum number of bytes buffered before output is streamed.
 const MAX_BUFFERED_OUTPUT: usize = 12 << 20;
 
-pub struct Sink<'a> {
+pub struct OutputSink<'a> {
     file: Option<(&'a Path, PendingFile)>,
     /// Buffered output, or the remainder that did not fill a base64 group.
     buffer: Vec<u8>,
@@ -21,25 +21,25 @@ pub struct Sink<'a> {
     /// Whether the whole result is returned in JSON.
     as_json: bool,
     /// Whether a non-empty file is being overwritten.
-    replaces: bool,
+    overwrites_file: bool,
     length: u64,
 }
 
-impl<'a> Sink<'a> {
+impl<'a> OutputSink<'a> {
     pub fn new(
         out: Option<&'a Path>,
         contents: Contents,
         context: &mut Context,
-    ) -> Result<Sink<'a>, Failure> {
+    ) -> Result<OutputSink<'a>, Failure> {
         let as_json = context.options.json;
         let open = |path| PendingFile::for_output(context, path, contents).map(|draft| (path, draft));
         // Plaintexts are printed as they are, signatures and ciphertexts in base64.
         let as_text = matches!(contents, Contents::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let before = out.and_then(|path| path.metadata().ok());
-        let replaces = before.is_some_and(|before| before.is_file() && before.len() > 0);
+        let overwrites_file = before.is_some_and(|before| before.is_file() && before.len() > 0);
         let file = out.map(open).transpose()?;
-        Ok(Sink { file, buffer: Vec::new(), as_text, as_json, replaces, length: 0 })
+        Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
     }
 
     pub fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
@@ -67,7 +67,7 @@ impl<'a> Sink<'a> {
             let path = path.display().to_string();
             let sentence = format!("The {name} is in {path}{remark}.");
             let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));
-            return Ok(match self.replaces {
+            return Ok(match self.overwrites_file {
                 true => {
                     finish.append_line("The existing file was overwritten.").with("overwritten", true.into())
                 }

@@ -75,8 +75,10 @@ pub fn reauthenticate(
     key: u64,
     purpose: Purpose,
 ) -> Result<(), Failure> {
-    let asks = || session.attributes(key, [CKA_ALWAYS_AUTHENTICATE]);
-    if !matches!(purpose, Purpose::Sign | Purpose::Decrypt) || asks()? != [Ok(Value::Bool(true))] {
+    let read_always_authenticate = || session.attributes(key, [CKA_ALWAYS_AUTHENTICATE]);
+    if !matches!(purpose, Purpose::Sign | Purpose::Decrypt)
+        || read_always_authenticate()? != [Ok(Value::Bool(true))]
+    {
         return Ok(());
     }
     let LoggedIn { user, password, .. } = context.log_in(Some(Role::User))?;
@@ -109,7 +111,7 @@ pub fn run(
 
 /// Decrypts a long AES-GCM ciphertext in two passes: the first verifies the tag, and the second produces the plaintext.
 /// No unauthenticated plaintext is released, and the data does not have to fit in memory.
-fn decrypt_twice(
+fn decrypt_in_two_passes(
     session: &Session,
     source: &mut InputSource,
     emit: OutputCallback<'_>,
@@ -159,7 +161,7 @@ impl CryptoTask {
         if self.mechanism.params == ParamShape::Gcm
             && source.length() > Some(session.max_part_length() as u64)
         {
-            match decrypt_twice(session, source, emit) {
+            match decrypt_in_two_passes(session, source, emit) {
                 // An older service does not support two-pass decryption. The operation is still active after this
                 // error, so fall back to a single pass.
                 Err(OperationError::Refused(Error::FunctionNotSupported)) => {}
@@ -184,7 +186,7 @@ impl CryptoTask {
         let error = match self.decrypt(emit) {
             Ok(()) if detects_wrong_key => return Ok(None),
             Ok(()) => {
-                if let Some(earlier) = versions::others(&self.session, self.key)?.first() {
+                if let Some(earlier) = versions::other_versions(&self.session, self.key)?.first() {
                     let (mechanism, earlier) =
                         (self.mechanism.name, versions::name(&self.session, *earlier)?);
                     notice(format!(
@@ -201,7 +203,7 @@ impl CryptoTask {
             Err(ended) => return Err(ended.into()),
         };
         let mut untried = Vec::new();
-        for other in versions::others(&self.session, self.key)? {
+        for other in versions::other_versions(&self.session, self.key)? {
             let name = versions::name(&self.session, other)?;
             if !detects_wrong_key || self.start(context, other).is_err() {
                 untried.push(name);

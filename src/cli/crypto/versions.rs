@@ -11,7 +11,7 @@ use strongroom_model::token::Handle;
 
 /// Returns the other versions of a key, newest first. Returns an empty list unless `key` is the active version: a user
 /// who names a retired or pending version wants only that version.
-pub fn others(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
+pub fn other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
     let is_retired = read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
     if is_retired || session.predecessor(key)?.is_some() {
         return Ok(Vec::new());

@@ -14,7 +14,7 @@ pub use expiry::abridge_names;
 /// Checks for certificates that have expired, will expire soon, or do not match their key.
 pub fn expiring(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
     let mismatched = mismatched(format!("{check} and keys"), token);
-    near_expiry(check, token, now).into_iter().chain(mismatched)
+    check_expiry(check, token, now).into_iter().chain(mismatched)
 }
 
 fn mismatched(check: String, token: &Token) -> Option<Finding> {
@@ -29,7 +29,7 @@ fn mismatched(check: String, token: &Token) -> Option<Finding> {
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
-fn near_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let anonymous = Access { login: None, write: false, session: 0 };
     let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     let found =

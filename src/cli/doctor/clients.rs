@@ -3,10 +3,10 @@
 use super::Finding;
 use std::path::{Path, PathBuf};
 
-const NAME: &str = "strongroom";
+const MODULE_NAME_PART: &str = "strongroom";
 
 pub fn all() -> Vec<Finding> {
-    vec![p11_kit(), openssl(), openssh(), java(), nss()]
+    vec![check_p11_kit(), check_openssl(), check_openssh(), check_java(), check_nss()]
 }
 
 fn home(rest: &str) -> Option<PathBuf> {
@@ -24,15 +24,15 @@ fn module_paths(text: &str) -> Vec<PathBuf> {
     let separators = |c: char| c.is_whitespace() || "=\"',;".contains(c);
     let code = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let words = code.flat_map(|line| line.split(separators).collect::<Vec<_>>());
-    words.filter(|word| word.contains(NAME) && word.ends_with(".so")).map(PathBuf::from).collect()
+    words.filter(|word| word.contains(MODULE_NAME_PART) && word.ends_with(".so")).map(PathBuf::from).collect()
 }
 
 /// Checks whether any of these configuration files refers to the Strongroom module, and whether that module file
-/// exists. `how` is the setup hint shown if none does.
-fn module_finding(check: &str, files: Vec<(PathBuf, String)>, how: &str) -> Finding {
+/// exists. `setup_hint` is the setup hint shown if none does.
+fn module_finding(check: &str, files: Vec<(PathBuf, String)>, setup_hint: &str) -> Finding {
     let mut named = files.into_iter().map(|(path, text)| (path, module_paths(&text)));
     let Some((path, modules)) = named.find(|(_, modules)| !modules.is_empty()) else {
-        return Finding::none(check, format!("not set up ({how})"));
+        return Finding::none(check, format!("not set up ({setup_hint})"));
     };
     // Programs resolve relative names in their own search paths, so only absolute paths are checked.
     match modules.iter().find(|module| module.is_absolute() && !module.is_file()) {
@@ -50,7 +50,7 @@ fn read(path: PathBuf) -> Option<(PathBuf, String)> {
     Some((path, text))
 }
 
-fn p11_kit() -> Finding {
+fn check_p11_kit() -> Finding {
     let directories = [
         home(".config/pkcs11/modules"),
         Some("/etc/pkcs11/modules".into()),
@@ -64,13 +64,13 @@ fn p11_kit() -> Finding {
     )
 }
 
-fn openssl() -> Finding {
+fn check_openssl() -> Finding {
     let named = std::env::var_os("OPENSSL_CONF").map(PathBuf::from);
     let files = [named, Some("/etc/ssl/openssl.cnf".into())].into_iter().flatten().filter_map(read).collect();
     module_finding("OpenSSL", files, "OPENSSL_CONF names a configuration; examples/openssl")
 }
 
-fn openssh() -> Finding {
+fn check_openssh() -> Finding {
     let files = [home(".ssh/config"), Some("/etc/ssh/ssh_config".into())];
     module_finding(
         "OpenSSH",
@@ -79,7 +79,7 @@ fn openssh() -> Finding {
     )
 }
 
-fn java() -> Finding {
+fn check_java() -> Finding {
     let named = std::env::var_os("JAVA_HOME").map(|directory| Path::new(&directory).join("conf/security"));
     let mut directories: Vec<PathBuf> = named.into_iter().collect();
     let installed = std::fs::read_dir("/usr/lib/jvm").into_iter().flatten().flatten();
@@ -100,7 +100,7 @@ fn java() -> Finding {
     )
 }
 
-fn nss() -> Finding {
+fn check_nss() -> Finding {
     let mut directories: Vec<PathBuf> = home(".pki/nssdb").into_iter().collect();
     let profiles = home(".mozilla/firefox").and_then(|directory| std::fs::read_dir(directory).ok());
     directories.extend(profiles.into_iter().flatten().flatten().map(|entry| entry.path()));

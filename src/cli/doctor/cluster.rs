@@ -10,7 +10,7 @@ use strongroom_token::store::sync_lock;
 /// Checks this host's connection to its cluster, and reports members that run outdated versions.
 pub fn replication(check: String, token: &Token) -> Vec<Finding> {
     let outdated = outdated_members(format!("{check} versions"), token);
-    connection(check, token).into_iter().chain(outdated).collect()
+    check_connection(check, token).into_iter().chain(outdated).collect()
 }
 
 fn outdated_members(check: String, token: &Token) -> Option<Finding> {
@@ -19,7 +19,7 @@ fn outdated_members(check: String, token: &Token) -> Option<Finding> {
     (!older.is_empty()).then(|| Finding::warning(check, found, REMEDY))
 }
 
-fn connection(check: String, token: &Token) -> Option<Finding> {
+fn check_connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
     let status = "`strongroom cluster status` shows all members.";
     Some(match sync_lock::read_status(token.path()) {

@@ -76,17 +76,17 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
             findings.push(Finding::error(name("token"), found, next));
             continue;
         }
-        findings.extend(disk(name("disk"), &slot.path));
+        findings.extend(check_disk_space(name("disk"), &slot.path));
         findings.push(directory(name("folder"), &slot.path));
         findings.push(file_permissions(name("token file"), &slot.path));
-        findings.extend(one_host(name("file system"), &slot));
+        findings.extend(report_one_host_only(name("file system"), &slot));
         findings.push(copy_advice(name("copies"), &slot.path));
         findings.push(seal(name("seal key"), &slot));
         let opened = state(name("token"), token);
         let opens = !opened.is_error();
         findings.push(opened);
         if opens {
-            findings.extend(seals(name("seals"), token));
+            findings.extend(check_seals(name("seals"), token));
             findings.extend(super::reset_policy::describe(name("reset policy"), token));
             if !quick {
                 findings.push(records::records(name("records"), token));
@@ -96,7 +96,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
             findings.extend(super::cluster::etcd(name("etcd"), token));
             findings.extend(records::hidden_from_java(name("Java"), token));
             findings.extend(certificates::expiring(name("certificates"), token, SystemTime::now()));
-            findings.extend(near_lockout(name("passwords"), token, slot.max_failures));
+            findings.extend(check_near_lockout(name("passwords"), token, slot.max_failures));
             findings.extend(super::enrolled::unrestricted(name("clients"), token));
             findings.extend(certificates::expiring_clients(name("client expiry"), token, SystemTime::now()));
             findings.push(records::backups(name("backups"), token, SystemTime::now()));
@@ -144,7 +144,7 @@ fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     std::iter::once(Finding::ok(name("defaults"), found)).chain(left_out).collect()
 }
 
-fn unreadable(check: String, path: &Path, error: &std::io::Error) -> Finding {
+fn unreadable_path_finding(check: String, path: &Path, error: &std::io::Error) -> Finding {
     let found = format!("{}: {error}", path.display());
     Finding::error(check, found, "Restore it, or run this as the user who owns it.")
 }
@@ -155,7 +155,7 @@ fn directory(check: String, path: &Path) -> Finding {
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     match std::fs::metadata(directory) {
-        Err(error) => unreadable(check, directory, &error),
+        Err(error) => unreadable_path_finding(check, directory, &error),
         Ok(found) if found.mode() & 0o2022 == 0o2020 && is_group_shared(path, &found) => {
             Finding::ok(check, format!("{}, shared by group {}", directory.display(), found.gid()))
         }
@@ -170,7 +170,7 @@ fn directory(check: String, path: &Path) -> Finding {
 }
 
 /// Reports a full or nearly full disk, which blocks changes and possibly logins.
-fn disk(check: String, token: &Path) -> Option<Finding> {
+fn check_disk_space(check: String, token: &Path) -> Option<Finding> {
     let is_out_of_space =
         |error: std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
     let left = free_space(token).map_or(u64::MAX, |free| free >> 10);
@@ -191,15 +191,15 @@ fn is_group_shared(token: &Path, folder: &Metadata) -> bool {
 /// Checks that a file grants no permissions to users other than its owner and group.
 fn file_permissions(check: String, path: &Path) -> Finding {
     match std::fs::metadata(path) {
-        Err(error) => unreadable(check, path, &error),
-        Ok(file) if file.permissions().mode() & 0o007 != 0 => open_to_others(check, path, &file),
+        Err(error) => unreadable_path_finding(check, path, &error),
+        Ok(file) if file.permissions().mode() & 0o007 != 0 => open_permissions_finding(check, path, &file),
         Ok(_) => Finding::ok(check, path.display().to_string()),
     }
 }
 
 /// Reports that `one_host_only` is set. This setting allows the token's file on a shared disk, where access from a
 /// second host would corrupt it.
-fn one_host(check: String, slot: &SlotConfig) -> Option<Finding> {
+fn report_one_host_only(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = "one_host_only: no other host may use this file, not even for a moment";
     slot.one_host_only.then(|| Finding::ok(check, found))
 }
@@ -214,7 +214,7 @@ fn copy_advice(check: String, path: &Path) -> Finding {
     Finding::ok(check, found)
 }
 
-fn open_to_others(check: String, path: &Path, file: &Metadata) -> Finding {
+fn open_permissions_finding(check: String, path: &Path, file: &Metadata) -> Finding {
     let mode = file.permissions().mode() & 0o7777;
     let found = format!("{} is accessible to other users ({mode:o})", path.display());
     Finding::error(check, found, format!("chmod o-rwx {}", path.display()))
@@ -256,7 +256,7 @@ fn seal(check: String, slot: &SlotConfig) -> Finding {
 }
 
 /// Reports seals that were tampered with, or left over from an interrupted rotation.
-fn seals(check: String, token: &Token) -> Option<Finding> {
+fn check_seals(check: String, token: &Token) -> Option<Finding> {
     let all = token.seals().unwrap_or_default();
     let numbers = |state: SealState| {
         let found = all.iter().filter(|seal| seal.state == state).map(|seal| seal.number.to_string());
@@ -272,7 +272,7 @@ fn seals(check: String, token: &Token) -> Option<Finding> {
 }
 
 /// Warns about users who are one failed attempt from lockout. pkcs11-provider refuses to log them in.
-fn near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
+fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
     let users = token.users().unwrap_or_default();
     let near =
         users.iter().filter(|user| !user.locked && user.failures > 0 && user.failures + 1 == max_failures);
@@ -288,7 +288,7 @@ fn near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Findi
 
 /// Builds the finding for a token that cannot be opened. The cause is in the library's log, which `doctor` prints at
 /// the end of its output.
-fn unusable(check: String, error: Error) -> Finding {
+fn unusable_token_finding(check: String, error: Error) -> Finding {
     let next = match error {
         Error::DeviceError => error.remedy(),
         _ => "The line below says why.",
@@ -299,7 +299,7 @@ fn unusable(check: String, error: Error) -> Finding {
 fn state(check: String, token: &Token) -> Finding {
     let info = match token.info() {
         Ok(info) => info,
-        Err(error) => return unusable(check, error),
+        Err(error) => return unusable_token_finding(check, error),
     };
     if info.flags & cryptoki_sys::CKF_WRITE_PROTECTED != 0 {
         let found = format!("{} is read-only for this user", info.label);
@@ -309,7 +309,7 @@ fn state(check: String, token: &Token) -> Finding {
     }
     let users = match token.users() {
         Ok(users) => users,
-        Err(error) => return unusable(check, error),
+        Err(error) => return unusable_token_finding(check, error),
     };
     let locked: Vec<&str> = users.iter().filter(|user| user.locked).map(|user| user.name.as_str()).collect();
     let found = format!("{}, users: {}", info.label, users.len());

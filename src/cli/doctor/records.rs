@@ -20,7 +20,10 @@ pub fn records(check: String, token: &Token) -> Finding {
     match report {
         Ok(report) if report.faults.is_empty() => Finding::ok(
             check,
-            format!("{} records and {} entries of the audit log are intact", report.records, report.entries),
+            format!(
+                "{} records and {} entries of the audit log are intact",
+                report.records, report.audit_entries
+            ),
         ),
         Ok(report) => {
             let first = report.faults.first().cloned().unwrap_or_default();
@@ -32,12 +35,12 @@ pub fn records(check: String, token: &Token) -> Finding {
 
 /// Checks for keys that are usable without a login, and for rotations that were never finished.
 pub fn key_findings(check: String, token: &Token) -> impl Iterator<Item = Finding> {
-    let pending = long_pending(format!("{check} in rotation"), token, SystemTime::now());
+    let pending = check_unfinished_rotations(format!("{check} in rotation"), token, SystemTime::now());
     usable_without_login(check, token).into_iter().chain(pending)
 }
 
 /// Warns about key versions that have been pending for more than a week, because their rotation was probably forgotten.
-fn long_pending(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
     let week_ago = time(now.checked_sub(WEEK)?);
     let mut pending = token.pending_versions().ok()?;
@@ -88,7 +91,9 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
     let folder = backup_directory(token, None);
     let (schedule, newest) = match (token.schedule(), token.newest_backup(&folder, now)) {
         (Ok(schedule), Ok(newest)) => (schedule, newest),
-        (Err(error), _) | (_, Err(error)) => return unreadable(check, &folder.display().to_string(), error),
+        (Err(error), _) | (_, Err(error)) => {
+            return unreadable_directory_finding(check, &folder.display().to_string(), error);
+        }
     };
     let ahead = newest.future_dated.map(|file| file.path.display().to_string());
     let Some(newest) = newest.file else {
@@ -143,7 +148,7 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
 const CLOCK_ADVICE: &str = "The clock was wrong when it was created, or is wrong now (`timedatectl`). Such a backup is never removed \
  automatically.";
 
-fn unreadable(check: String, folder: &str, error: Error) -> Finding {
+fn unreadable_directory_finding(check: String, folder: &str, error: Error) -> Finding {
     let next = "Run this as the user who creates the backups.";
     Finding::warning(check, format!("{folder} cannot be read ({})", error.name()), next)
 }

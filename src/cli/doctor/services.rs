@@ -41,7 +41,7 @@ fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
         let name = format!("slot {}: {address}", slot.id);
         match answer
             .and_then(|host| host.problem().map_or(Ok(host), Err))
-            .map_err(|why| why.message_and_advice())
+            .map_err(|cause| cause.message_and_advice())
         {
             Ok(host) => Finding::ok(name, format!("answers in {:.2} ms", host.milliseconds())),
             Err((found, next)) if any_responds => Finding::warning(name, found, next),
@@ -59,8 +59,8 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
         // Report success: a service that is too old for this command's administration protocol still works for PKCS#11
         // applications.
         Err(ConnectError::UnsupportedProtocol) => vec![answers],
-        Err(why) => {
-            let (found, next) = connection_failure(slot, &why).message_and_advice();
+        Err(cause) => {
+            let (found, next) = connection_failure(slot, &cause).message_and_advice();
             vec![Finding::error(name, found, next)]
         }
     }

@@ -35,7 +35,7 @@ pub enum ChecksumVerdict {
     Mistyped,
     /// The secret is intact, but the addresses differ from the original ones. The value is the original number of
     /// addresses.
-    OtherAddresses(usize),
+    AddressesChanged(usize),
 }
 
 fn hash(parts: &[&[u8]]) -> [u8; CHECKSUM_LENGTH] {
@@ -73,7 +73,7 @@ pub fn verify(invitation: &Invitation) -> ChecksumVerdict {
     match validity(invitation) {
         (true, true) => ChecksumVerdict::Intact,
         (true, false) => ChecksumVerdict::Mistyped,
-        (false, true) => ChecksumVerdict::OtherAddresses(usize::from(invitation.code[0] >> 4) + 1),
+        (false, true) => ChecksumVerdict::AddressesChanged(usize::from(invitation.code[0] >> 4) + 1),
         (false, false) if has_typo_in_both_parts(invitation) => ChecksumVerdict::Mistyped,
         (false, false) => ChecksumVerdict::Unchecked,
     }
@@ -85,7 +85,7 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     let mut corrected = invitation.clone();
     corrected.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let line = invitation.to_string();
-    let after_checksum = line.len() - super::pasted::SECRET_CHARACTERS + CHECKSUM_LENGTH * 8 / 6;
+    let after_checksum = line.len() - super::pasted::SECRET_BASE64_LENGTH + CHECKSUM_LENGTH * 8 / 6;
     let borders = line.find('/').into_iter().flat_map(|slash| [slash, slash + 1]).chain([after_checksum]);
     let exchanged = borders.filter_map(|border| {
         let mut characters: Vec<char> = line.chars().collect();

@@ -23,11 +23,11 @@ pub struct EnrolmentPlan {
     file: PathBuf,
     pub slot: RemoteSlot,
     key: NamedTempFile,
-    change: Change,
+    change: ConfigChange,
     _lock: Option<File>,
 }
 
-enum Change {
+enum ConfigChange {
     AddSlot {
         /// The configuration's present content.
         before: Vec<u8>,
@@ -82,33 +82,33 @@ impl EnrolmentPlan {
             _ => add_slot(file, &config, wanted, invitation)?,
         };
         let path = slot.identity.as_deref().unwrap_or(file);
-        let key = temporary(path, &[b'\n'; RESERVED_BYTES]).map_err(write_error(path))?;
+        let key = create_temporary_file(path, &[b'\n'; RESERVED_BYTES]).map_err(write_error(path))?;
         Ok(EnrolmentPlan { file: file.to_owned(), slot, key, change, _lock })
     }
 
     pub fn write(self, identity: &ClientIdentity) -> Result<WrittenFiles, Failure> {
         let EnrolmentPlan { file, mut slot, mut key, change, _lock } = self;
         match change {
-            Change::ReplaceKey { path, backup } => {
+            ConfigChange::ReplaceKey { path, backup } => {
                 // Free the reserved disk space.
                 drop(key);
                 let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
                 let previous_key =
-                    backup.map(|backup| persist_under_free_name(backup, key_names(&path, &stem)));
+                    backup.map(|backup| persist_under_free_name(backup, key_file_names(&path, &stem)));
                 let previous_key = previous_key.transpose().map_err(write_error(&path))?;
                 write_key(&path, identity)?;
                 Ok(WrittenFiles { key: path, previous_key })
             }
-            Change::AddSlot { before, keeps_default_slot, trial } => {
+            ConfigChange::AddSlot { before, keeps_default_slot, trial } => {
                 let planned = slot.identity.take().unwrap_or_default();
                 overwrite(key.as_file_mut(), identity.pem().as_bytes()).map_err(write_error(&planned))?;
                 let stem = planned.file_stem().unwrap_or_default().to_string_lossy();
-                let key =
-                    persist_under_free_name(key, key_names(&file, &stem)).map_err(write_error(&planned))?;
+                let key = persist_under_free_name(key, key_file_names(&file, &stem))
+                    .map_err(write_error(&planned))?;
                 slot.identity = Some(key.clone());
                 let addition = slot_text(&slot, keeps_default_slot);
                 drop(trial);
-                append(&file, &encoded_like(&before, &addition)).map_err(|error| {
+                append(&file, &encode_like_file(&before, &addition)).map_err(|error| {
                     Failure::new(format!(
                         "This machine is enrolled, but {} cannot be written: {error}.",
                         file.display()
@@ -137,12 +137,12 @@ fn lock(folder: &Path) -> Option<File> {
     Some(file)
 }
 
-fn replace_key(path: &Path) -> Result<Change, Failure> {
+fn replace_key(path: &Path) -> Result<ConfigChange, Failure> {
     let backup = match OpenOptions::new().write(true).open(path).and_then(|_| read_small(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        read => Some(read.and_then(|key| temporary(path, &key)).map_err(write_error(path))?),
+        read => Some(read.and_then(|key| create_temporary_file(path, &key)).map_err(write_error(path))?),
     };
-    Ok(Change::ReplaceKey { path: path.to_owned(), backup })
+    Ok(ConfigChange::ReplaceKey { path: path.to_owned(), backup })
 }
 
 fn add_slot(
@@ -150,7 +150,7 @@ fn add_slot(
     config: &Config,
     wanted: Option<u64>,
     invitation: &Invitation,
-) -> Result<(RemoteSlot, Change), Failure> {
+) -> Result<(RemoteSlot, ConfigChange), Failure> {
     let keeps_default_slot =
         cfg!(unix) && config.has_default_slot && config.slots.iter().any(|slot| slot.path.exists());
     let local =
@@ -166,7 +166,7 @@ fn add_slot(
         let mut named = config.remote.iter().filter_map(|slot| slot.identity.as_deref());
         named.any(|named| named.file_name() == path.file_name())
     };
-    let identity = key_names(file, &format!("client-{id}"))
+    let identity = key_file_names(file, &format!("client-{id}"))
         .find(|path| !is_named(path) && path.symlink_metadata().is_err());
     let slot = RemoteSlot {
         id,
@@ -181,13 +181,13 @@ fn add_slot(
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let target =
                 std::fs::read_link(file).map_or(file.to_owned(), |link| parent_directory(file).join(link));
-            temporary(&target, &[]).map(|_| Vec::new())
+            create_temporary_file(&target, &[]).map(|_| Vec::new())
         }
         read => read,
     };
     let before = before.map_err(write_error(file))?;
-    let after = [&before[..], &encoded_like(&before, &slot_text(&slot, keeps_default_slot))].concat();
-    let trial = temporary(file, &after).map_err(write_error(file))?;
+    let after = [&before[..], &encode_like_file(&before, &slot_text(&slot, keeps_default_slot))].concat();
+    let trial = create_temporary_file(file, &after).map_err(write_error(file))?;
     if Config::read(trial.path()).is_err() {
         return Err(Failure::new(format!(
             "{} would be invalid with another [[slot]] at its end.",
@@ -195,11 +195,11 @@ fn add_slot(
         ))
         .next("write each of its slots as [[slot]], or name another configuration with --config."));
     }
-    Ok((slot, Change::AddSlot { before, keeps_default_slot, trial }))
+    Ok((slot, ConfigChange::AddSlot { before, keeps_default_slot, trial }))
 }
 
 /// Yields `STEM.pem`, `STEM-2.pem` and so on, in the directory of `beside`.
-fn key_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
+fn key_file_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
     let numbered = (2..u32::MAX).map(move |number| format!("{stem}-{number}.pem"));
     std::iter::once(format!("{stem}.pem"))
         .chain(numbered)
@@ -207,7 +207,7 @@ fn key_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Creates an owner-only temporary file with this content in the directory of `beside`.
-fn temporary(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
+fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
     let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
     overwrite(file.as_file_mut(), content).map(|()| file)
 }
@@ -255,7 +255,7 @@ fn slot_text(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
 }
 
 /// Encodes text with the encoding and line endings of a file's existing content.
-fn encoded_like(content: &[u8], text: &str) -> Vec<u8> {
+fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
     let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
     match content {
         [0xff, 0xfe, ..] | [(1..), 0, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),

@@ -15,10 +15,10 @@ use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
-/// The length in base64 characters of an invitation code followed by its host's key. `KEY_CHARACTERS` is the length of
+/// The length in base64 characters of an invitation code followed by its host's key. `KEY_BASE64_LENGTH` is the length of
 /// a key alone.
-pub const SECRET_CHARACTERS: usize = 64;
-const KEY_CHARACTERS: usize = 43;
+pub const SECRET_BASE64_LENGTH: usize = 64;
+const KEY_BASE64_LENGTH: usize = 43;
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
 /// The maximum length of an address list. A DNS name has up to 253 characters.
@@ -88,7 +88,8 @@ impl Words {
         let (slot, _) = self.joined[start + 1..].split_once('/')?;
         slot.parse::<u32>().ok()?;
         let secret = start + slot.len() + 2;
-        self.base64_at(secret, SECRET_CHARACTERS).map(|_| &self.joined[start..secret + SECRET_CHARACTERS])
+        self.base64_at(secret, SECRET_BASE64_LENGTH)
+            .map(|_| &self.joined[start..secret + SECRET_BASE64_LENGTH])
     }
 
     /// Joins the words that begin at `starts` into an address list. A comma is inserted between adjacent addresses,
@@ -141,7 +142,7 @@ pub struct EnrolmentLine {
 
 /// Chooses among the candidate parses of one line. Returns `None` if there is none, or part of the address list is
 /// malformed.
-fn choose(mut candidates: Vec<(&str, Invitation)>) -> Option<EnrolmentLine> {
+fn choose_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<EnrolmentLine> {
     let checked = candidates.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
     let mut exact =
         checked.filter(|(_, verdict)| matches!(verdict, ChecksumVerdict::Intact | ChecksumVerdict::Mistyped));
@@ -176,7 +177,7 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
     let words = Words::of(text);
     let tails = words.joined.match_indices('/').filter_map(|(start, _)| Some((start, words.tail_at(start)?)));
     let mut lines: Vec<EnrolmentLine> =
-        tails.filter_map(|(start, tail)| choose(words.candidates(start, tail))).collect();
+        tails.filter_map(|(start, tail)| choose_candidate(words.candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
         if host_keys(text).is_ok() {
             return Err(
@@ -194,12 +195,12 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
             .next("pass only the one for this machine."));
     }
     if last.verdict == ChecksumVerdict::Mistyped {
-        return Err(damaged("serve enroll"));
+        return Err(checksum_failure("serve enroll"));
     }
     Ok(last)
 }
 
-fn damaged(command: &str) -> Failure {
+fn checksum_failure(command: &str) -> Failure {
     Failure::usage(format!(
         "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
     ))
@@ -231,28 +232,29 @@ pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
 fn keys_at(words: &Words, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
-    let checksum = checksum.filter(|checksum| checksum.len() < KEY_CHARACTERS);
+    let checksum = checksum.filter(|checksum| checksum.len() < KEY_BASE64_LENGTH);
     position += checksum.map_or(0, |checksum| checksum.len() + 1);
     let mut keys = Vec::new();
     loop {
-        let decoded =
-            words.base64_at(position, KEY_CHARACTERS).and_then(|key| BASE64_URL_SAFE_NO_PAD.decode(key).ok());
+        let decoded = words
+            .base64_at(position, KEY_BASE64_LENGTH)
+            .and_then(|key| BASE64_URL_SAFE_NO_PAD.decode(key).ok());
         let Some(key) = decoded.and_then(|key| PublicKey::try_from(key).ok()) else { break };
         keys.push(key);
-        position += KEY_CHARACTERS;
+        position += KEY_BASE64_LENGTH;
         let rest = &words.joined[position..];
         match checksum {
             Some(checksum) if checksum == checksum::keys_checksum(&keys) => return Ok(Some(keys)),
             // Without a checksum, the list ends where no further key follows.
-            None if !rest.starts_with(',') && !is_key_word(words, position) => return Ok(Some(keys)),
+            None if !rest.starts_with(',') && !is_encoded_key_at(words, position) => return Ok(Some(keys)),
             _ => position += usize::from(rest.starts_with(',')),
         }
     }
-    if checksum.is_some() && !keys.is_empty() { Err(damaged("serve host-key")) } else { Ok(None) }
+    if checksum.is_some() && !keys.is_empty() { Err(checksum_failure("serve host-key")) } else { Ok(None) }
 }
 
 /// Whether one whole word at this position has the form of a key.
-fn is_key_word(words: &Words, start: usize) -> bool {
-    words.base64_at(start, KEY_CHARACTERS).is_some()
-        && !(start + 1..start + KEY_CHARACTERS).any(|at| words.is_start(at))
+fn is_encoded_key_at(words: &Words, start: usize) -> bool {
+    words.base64_at(start, KEY_BASE64_LENGTH).is_some()
+        && !(start + 1..start + KEY_BASE64_LENGTH).any(|at| words.is_start(at))
 }

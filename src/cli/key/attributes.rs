@@ -2,7 +2,7 @@
 
 pub use strongroom_model::object::Assignment;
 
-use super::find::{CLASSES, find_by_name, find_one, warn_duplicate_label};
+use super::find::{KEY_CLASSES, find_by_name, find_one, warn_duplicate_label};
 use super::names;
 use super::versions::VersionScope;
 use crate::Run;
@@ -48,7 +48,7 @@ pub struct SetAttribute {
 /// Parses a key class: `private`, `secret-key` and so on.
 pub fn class(text: &str) -> Result<u64, String> {
     let plain = text.trim_end_matches("-key");
-    let found = CLASSES.iter().find(|(name, _)| *name == plain);
+    let found = KEY_CLASSES.iter().find(|(name, _)| *name == plain);
     found.map(|(_, class)| *class).ok_or_else(|| "the class must be private, secret or public".into())
 }
 
@@ -74,7 +74,7 @@ fn flag(text: &str) -> Option<bool> {
 }
 
 /// Parses a date in the form YYYY-MM-DD or YYYYMMDD. An empty string gives an empty date, which clears the attribute.
-fn date(text: &str) -> Option<Value> {
+fn parse_date(text: &str) -> Option<Value> {
     let digits = text.replace('-', "");
     let whole: [u8; 8] = match digits.is_empty() {
         true => return Some(Value::Date(None)),
@@ -103,7 +103,7 @@ pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
         AttributeShape::Ulong => {
             number(kind, text).map(Value::Ulong).ok_or_else(|| wrong("a number or its name"))?
         }
-        AttributeShape::Date => date(text).ok_or_else(|| wrong("a date such as 2030-12-31"))?,
+        AttributeShape::Date => parse_date(text).ok_or_else(|| wrong("a date such as 2030-12-31"))?,
         AttributeShape::Bytes => match text.strip_prefix("0x") {
             Some(digits) => Value::Bytes(hex(digits).map_err(|_| wrong("text, or hex after 0x"))?.0),
             None => Value::Bytes(text.as_bytes().to_vec()),
@@ -121,7 +121,7 @@ pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
     Ok((kind, value))
 }
 
-fn pair(text: &str) -> Result<Assignment, String> {
+fn parse_name_value(text: &str) -> Result<Assignment, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     parse(name, value)
 }
@@ -129,7 +129,7 @@ fn pair(text: &str) -> Result<Assignment, String> {
 /// Parses a `NAME=VALUE` attribute for a new key. Rejects `token=false`, because a session key would be destroyed when
 /// the command exits.
 pub fn assignment(text: &str) -> Result<Assignment, String> {
-    match pair(text)? {
+    match parse_name_value(text)? {
         (CKA_TOKEN, Value::Bool(false)) => {
             Err("a session key would be destroyed when the command exits".into())
         }
@@ -144,13 +144,13 @@ pub fn filter(text: &str) -> Result<Assignment, String> {
         None => {
             let term =
                 text.strip_prefix("attr.").ok_or("a filter must be attr.NAME=VALUE or key-reference=ID")?;
-            pair(term).or_else(|error| curve_term(term).ok_or(error))
+            parse_name_value(term).or_else(|error| parse_curve_filter(term).ok_or(error))
         }
     }
 }
 
 /// Parses the filter `curve=NAME` or `key-type=NAME`, where NAME is a curve name as printed by `key info`.
-fn curve_term(term: &str) -> Option<Assignment> {
+fn parse_curve_filter(term: &str) -> Option<Assignment> {
     let (name, value) = term.split_once('=')?;
     let names_curve = name == "curve" || attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
     // Look up the curve by encoding its name as a PrintableString. That is a valid form of `CKA_EC_PARAMS`, so the
@@ -161,7 +161,7 @@ fn curve_term(term: &str) -> Option<Assignment> {
 
 /// Decodes a value that is written as hex without the `0x` prefix. This applies only to `CKA_ID` and `CKA_CHECK_VALUE`,
 /// which commands print in that form.
-fn bare_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
+fn decode_unprefixed_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(value.bytes()?).ok()?;
     let is_printed_as_hex = matches!(*kind, CKA_ID | CKA_CHECK_VALUE) && !text.is_empty();
     hex(text).ok().filter(|_| is_printed_as_hex).map(|bytes| bytes.0)
@@ -169,11 +169,11 @@ fn bare_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
 
 /// Converts filter values that were copied from command output to their stored form: a `CKA_ID` or check value in hex
 /// without `0x`, or a label with escape sequences. A value is left unchanged if an object matches it literally.
-pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
+pub fn resolve_printed_values(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
     let mut resolved = filter.to_vec();
     for term in &mut resolved {
         let is_escaped = term.0 == CKA_LABEL && term.1.bytes().is_some_and(|label| label.contains(&b'\\'));
-        let bytes = bare_hex(term);
+        let bytes = decode_unprefixed_hex(term);
         if (bytes.is_none() && !is_escaped) || !session.find(vec![term.clone()])?.is_empty() {
             continue;
         }
@@ -209,7 +209,7 @@ pub fn format_value(value: &Value) -> String {
 impl Run for SetAttribute {
     fn run(&self, context: &mut Context) -> CommandResult {
         let wanted = parse(&self.name, &self.value).map_err(|text| Failure::usage(format!("{text}.")))?;
-        if !self.value.starts_with("0x") && bare_hex(&wanted).is_some() {
+        if !self.value.starts_with("0x") && decode_unprefixed_hex(&wanted).is_some() {
             let value = &self.value;
             notice(format!(
                 "{value} is taken as text. For the bytes that `key info` shows in hex, write 0x{value}."
@@ -253,13 +253,13 @@ impl Run for SetAttribute {
         if attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_LABEL) {
             warn_duplicate_label(&session, value)?;
         }
-        let answer = Output::message(
+        let output = Output::message(
             format!("{name} of {} is {value} now.", self.key),
             json!({ "key": self.key, "name": name, "value": value }),
         );
         Ok(match selection {
-            Some(selection) => selection.with_versions(answer),
-            None => answer,
+            Some(selection) => selection.with_versions(output),
+            None => output,
         })
     }
 }

@@ -56,13 +56,13 @@ enum KeyAlgorithm {
 /// The value of --type.
 #[derive(Clone)]
 struct KeyType {
-    /// The type name, normalised by [`canonical`].
+    /// The type name, normalised by [`normalize_type_name`].
     name: String,
     kind: KeyAlgorithm,
 }
 
 /// Normalises the different spellings of a key type, such as `P-256`, `p256` and `EC:secp256r1`.
-fn canonical(text: &str) -> String {
+fn normalize_type_name(text: &str) -> String {
     let word = text.to_ascii_lowercase().replace(['-', '_', ' '], "");
     match word.strip_prefix("ec:").unwrap_or(&word).replace(':', "").as_str() {
         "rsa" => "rsa3072",
@@ -91,7 +91,7 @@ fn kind(name: &str) -> Option<KeyAlgorithm> {
     if let Some(wanted) = name.strip_prefix("slhdsa") {
         return slh_dsa::Set::ALL
             .into_iter()
-            .find(|set| canonical(slh_dsa_name(*set)) == wanted)
+            .find(|set| normalize_type_name(slh_dsa_name(*set)) == wanted)
             .map(KeyAlgorithm::SlhDsa);
     }
     Some(match name {
@@ -110,7 +110,9 @@ fn kind(name: &str) -> Option<KeyAlgorithm> {
         _ => {
             let is_named = |curve: &&CurveName| {
                 let value = curve.to_possible_value();
-                value.is_some_and(|value| value.get_name_and_aliases().any(|alias| canonical(alias) == name))
+                value.is_some_and(|value| {
+                    value.get_name_and_aliases().any(|alias| normalize_type_name(alias) == name)
+                })
             };
             KeyAlgorithm::Curve(*CurveName::value_variants().iter().find(is_named)?)
         }
@@ -118,7 +120,7 @@ fn kind(name: &str) -> Option<KeyAlgorithm> {
 }
 
 fn key_type(text: &str) -> Result<KeyType, &'static str> {
-    let name = canonical(text);
+    let name = normalize_type_name(text);
     let kind = kind(&name).ok_or(
         "such as P-256, P-384, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC; `key generate-asymmetric-pair` has more",
     )?;
@@ -138,7 +140,7 @@ impl Create {
         let other_id = self.id.as_ref().is_some_and(|Bytes(id)| key.key_id != Some(format::hex(id)));
         let difference = if key.owner != user.name {
             format!("it belongs to {}", key.owner)
-        } else if canonical(&key.algorithm) != self.kind.name {
+        } else if normalize_type_name(&key.algorithm) != self.kind.name {
             format!("its type is {}", key.algorithm)
         } else if other_id {
             "it has another CKA_ID".to_owned()
@@ -180,8 +182,8 @@ impl Run for Create {
     fn run(&self, context: &mut Context) -> CommandResult {
         if !self.skip_existing {
             self.confirm_duplicate_label(context)?;
-        } else if let Some(answer) = self.check_existing(context)? {
-            return Ok(answer);
+        } else if let Some(output) = self.check_existing(context)? {
+            return Ok(output);
         }
         let halves = || KeyPairOptions::with_label(&self.label, self.id.clone(), &self.share_with);
         let secret = || SecretKeyOptions::with_label(&self.label, self.id.clone(), &self.share_with);

@@ -20,7 +20,7 @@ use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::token::Handle;
 
 /// The uses of a key, and the attribute that allows each.
-const USES: [(&str, AttributeType); 9] = [
+const KEY_USAGES: [(&str, AttributeType); 9] = [
     ("sign", CKA_SIGN),
     ("verify", CKA_VERIFY),
     ("encrypt", CKA_ENCRYPT),
@@ -158,7 +158,7 @@ pub fn info(session: &Session, key: Handle) -> CommandResult {
         size: reader.size(),
         curve: reader.curve().map(curve_name),
         key_id: reader.formatted(CKA_ID),
-        uses: USES
+        uses: KEY_USAGES
             .into_iter()
             .filter(|(_, kind)| reader.flag(*kind) == Some(true))
             .map(|(word, _)| word)

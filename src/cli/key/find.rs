@@ -10,7 +10,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::text;
 use strongroom_model::token::Handle;
 
-pub const CLASSES: [(&str, u64); 3] =
+pub const KEY_CLASSES: [(&str, u64); 3] =
     [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
 
 /// The minimum length of a `CKA_ID` that is accepted as a key name without a `0x` prefix. Shorter hex strings such as
@@ -91,7 +91,7 @@ pub fn ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[H
 pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
     let found = find_by_name(session, key, classes)?;
     let words: Vec<_> =
-        CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
+        KEY_CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
     match found[..] {
         [one] => Ok(one),
         [] => {

@@ -130,7 +130,7 @@ pub enum SecretType {
 }
 
 /// Extensions of files that hold keys or certificates.
-const EXTENSIONS: [&str; 13] =
+const KEY_FILE_EXTENSIONS: [&str; 13] =
     ["pem", "key", "der", "crt", "cer", "p12", "pfx", "p7b", "p7c", "p8", "ppk", "pub", "jwk"];
 
 const IMPORTED: &str = "imported";
@@ -150,17 +150,17 @@ struct Row {
 }
 
 impl Row {
-    fn of(source: &str, placed: ImportResult, is_dry_run: bool) -> Row {
+    fn of(source: &str, import_result: ImportResult, is_dry_run: bool) -> Row {
         let imported = if is_dry_run { WOULD_BE_IMPORTED } else { IMPORTED };
         Row {
             source: source.into(),
-            outcome: if placed.present { "there already" } else { imported },
-            label: placed.label,
-            objects: placed.created,
-            key_id: hex(&placed.id),
-            dates: placed.dates,
-            finished: placed.finished.iter().map(|rotation| json!(rotation)).collect(),
-            notes: placed.notes,
+            outcome: if import_result.present { "there already" } else { imported },
+            label: import_result.label,
+            objects: import_result.created,
+            key_id: hex(&import_result.id),
+            dates: import_result.dates,
+            finished: import_result.finished.iter().map(|rotation| json!(rotation)).collect(),
+            notes: import_result.notes,
         }
     }
 
@@ -253,8 +253,8 @@ fn import_each<T>(
     let session = context.user_session()?;
     if let [(name, source)] = sources {
         return match import(source, &session) {
-            Ok(placed) => {
-                let rows = vec![Row::of(name, placed, is_dry_run)];
+            Ok(import_result) => {
+                let rows = vec![Row::of(name, import_result, is_dry_run)];
                 warn_duplicate_labels(&session, &rows)?;
                 Ok(output(noun, rows))
             }
@@ -274,7 +274,7 @@ fn import_each<T>(
         rows.push(match stopped {
             true => Row { source: name.clone(), outcome: "not tried", ..Row::default() },
             false => match import(source, &session) {
-                Ok(placed) => Row::of(name, placed, is_dry_run),
+                Ok(import_result) => Row::of(name, import_result, is_dry_run),
                 Err(ImportError::Source(failure)) => failed("failed", failure),
                 Err(ImportError::NotExtractable(failure)) => failed(NOT_EXTRACTABLE, failure),
                 Err(ImportError::Token(error)) => {
@@ -349,7 +349,7 @@ impl Run for Import {
             };
         }
         let mut passwords = password.reader();
-        files(context, paths, &EXTENSIONS, placing, |path| read::keys(path, &mut passwords))
+        files(context, paths, &KEY_FILE_EXTENSIONS, placing, |path| read::keys(path, &mut passwords))
     }
 }
 

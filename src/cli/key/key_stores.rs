@@ -77,8 +77,8 @@ fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
 /// the previous owner, a transferred object counts as the user's own.
 fn is_own_by_attributes(session: &Session, object: Handle) -> Result<bool, Failure> {
     let user = session.logged_in()?.map(|user| user.name);
-    let giver = state::text(session, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
+    let previous_owner = state::text(session, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
     Ok(state::read(session, object, CKA_PRIVATE)? == Value::Bool(true)
         && Some(state::text(session, object, CKA_STRONGROOM_OWNER)?) == user
-        && giver.is_empty())
+        && previous_owner.is_empty())
 }

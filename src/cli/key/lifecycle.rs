@@ -280,25 +280,25 @@ fn delete(
         more => format!(", and its {more} public keys"),
     };
     let data = json!({ "key": key, "objects": keys.len(), "destroyed": destroyed });
-    let mut answer = selected.with_labels(Output::message(format!("{key} is deleted{public}."), data));
+    let mut output = selected.with_labels(Output::message(format!("{key} is deleted{public}."), data));
     if !remaining.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
         for Version { version, label, id, .. } in &destroyed {
-            answer = answer.append_line(format!("Destroyed version {version}: {} ({id}).", printable(label)));
+            output = output.append_line(format!("Destroyed version {version}: {} ({id}).", printable(label)));
         }
     }
     if !remaining.is_empty() {
         let names: Vec<_> = remaining.iter().map(Version::name).collect();
-        answer = answer
+        output = output
             .append_line(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
     }
-    Ok(after_active_version(&destroyed, &remaining)
+    Ok(describe_after_active_deletion(&destroyed, &remaining)
         .filter(|_| !is_public)
         .into_iter()
-        .fold(answer, Output::append_line))
+        .fold(output, Output::append_line))
 }
 
 /// Describes the state of a key after only its active version was deleted.
-fn after_active_version(destroyed: &[Version], remaining: &[Version]) -> Option<String> {
+fn describe_after_active_deletion(destroyed: &[Version], remaining: &[Version]) -> Option<String> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
     match remaining.iter().find(|row| !row.is_retired) {
         Some(active) if active.version <= deleted.version => None,

@@ -1,6 +1,6 @@
 //! Implements `key list`, and defines the table row that other commands also use to describe a key.
 
-use super::find::{CLASSES, id_as_name};
+use super::find::{KEY_CLASSES, id_as_name};
 use super::state::{IN_USE, PENDING, STATE_ATTRIBUTES, date_in_days, state_of};
 use super::{algorithm, attributes, names};
 use crate::mechanism::key_type_names;
@@ -71,7 +71,7 @@ fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value>
 }
 
 /// Returns the series ID and version number of a key version, or `None` if the version is retired.
-fn live_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
+fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
     let Value::Ulong(number) = value(values, CKA_STRONGROOM_VERSION)? else { return None };
     let series = value(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
     let series = series.or_else(|| value(values, CKA_UNIQUE_ID)?.bytes())?;
@@ -92,15 +92,15 @@ impl ActiveVersions {
     ) -> Result<ActiveVersions, Failure> {
         let mut active = ActiveVersions::default();
         let later_versions =
-            keys.iter().filter_map(|key| live_version(key)).filter(|(_, number)| *number > 1);
+            keys.iter().filter_map(|key| unretired_version(key)).filter(|(_, number)| *number > 1);
         active.0.extend(later_versions.map(|(series, number)| (series.to_vec(), number)));
-        active.lower(keys);
+        active.lower_to_oldest_version(keys);
         if !is_complete {
             for series in active.0.keys().cloned().collect::<Vec<_>>() {
                 // Search by unique ID as well. A key's first version has no series attribute if it was restored from a
                 // backup made before the key was rotated.
                 for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
-                    active.lower(
+                    active.lower_to_oldest_version(
                         &session.list([(kind, Value::Bytes(series.clone()))], ROW_ATTRIBUTES, usize::MAX)?.0,
                     );
                 }
@@ -109,8 +109,8 @@ impl ActiveVersions {
         Ok(active)
     }
 
-    fn lower(&mut self, keys: &[AttributeResults]) {
-        for (series, number) in keys.iter().filter_map(|key| live_version(key)) {
+    fn lower_to_oldest_version(&mut self, keys: &[AttributeResults]) {
+        for (series, number) in keys.iter().filter_map(|key| unretired_version(key)) {
             if let Some(active) = self.0.get_mut(series) {
                 *active = number.min(*active);
             }
@@ -118,7 +118,7 @@ impl ActiveVersions {
     }
 
     fn is_pending(&self, values: &[Result<Value, Error>]) -> bool {
-        live_version(values)
+        unretired_version(values)
             .is_some_and(|(series, number)| self.0.get(series).is_some_and(|active| *active < number))
     }
 }
@@ -138,7 +138,7 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
         Some(Ok(Value::Bytes(bytes))) => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),
     };
-    let class = CLASSES.iter().find(|(_, class)| values.get(1) == Some(&Ok(Value::Ulong(*class))));
+    let class = KEY_CLASSES.iter().find(|(_, class)| values.get(1) == Some(&Ok(Value::Ulong(*class))));
     let kind = match values.get(KEY_TYPE_INDEX) {
         Some(Ok(Value::Ulong(number))) => key_type_names(*number).next().unwrap_or("other"),
         _ => "other",
@@ -150,7 +150,7 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
         algorithm: algorithm::name(|attribute| value(values, attribute)).unwrap_or_else(|| kind.into()),
         key_id: Some(hex(value(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
         owner: text(2),
-        given_by: Some(text(GIVEN_BY_INDEX)).filter(|giver| !giver.is_empty()),
+        given_by: Some(text(GIVEN_BY_INDEX)).filter(|previous_owner| !previous_owner.is_empty()),
         shared_with: text(3).lines().map(str::to_owned).collect(),
         id: text(4),
         state: match state_of(values.get(STATE_INDEX..).unwrap_or_default(), today) {
@@ -166,7 +166,7 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
     if rows.iter().all(|(row, _)| !row.label.is_empty()) {
         return Ok(());
     }
-    let is_private = |row: &Row| row.class == CLASSES[0].0;
+    let is_private = |row: &Row| row.class == KEY_CLASSES[0].0;
     let java_made_some = rows.iter().any(|(row, _)| is_private(row) && row.label.is_empty());
     let certificates = names::CertificateLabels::of(session)?;
     let mut hidden = Vec::new();
@@ -198,7 +198,7 @@ pub fn list(
     search: Option<&str>,
     is_for_terminal: bool,
 ) -> CommandResult {
-    let filter = &attributes::resolve_printed(session, filter)?[..];
+    let filter = &attributes::resolve_printed_values(session, filter)?[..];
     let limit = if is_for_terminal && search.is_none() { MAX_TERMINAL_ROWS } else { usize::MAX };
     let today = date_in_days(0);
     let (found, more) = session.list(filter, ROW_ATTRIBUTES, limit)?;
@@ -225,7 +225,7 @@ pub fn list(
             row.given_by.get_or_insert_default();
         }
     }
-    let class_order = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
+    let class_order = |row: &Row| KEY_CLASSES.iter().position(|(name, _)| *name == row.class);
     rows.sort_by(|(a, _), (b, _)| (class_order(a), &a.label, &a.id).cmp(&(class_order(b), &b.label, &b.id)));
     // Omit the `CKA_ID` from output for scripts. Existing scripts extract unique IDs with `grep -oE '[0-9a-f-]{36}'`,
     // which would also match a `CKA_ID`.
@@ -240,7 +240,7 @@ pub fn list(
 /// Builds the compact table shown on a terminal: each key pair becomes one row, and the type column is dropped. Piped
 /// output keeps the full table, because scripts count and match its rows.
 fn merge_pairs(rows: Vec<Row>) -> Vec<Row> {
-    let (private, public) = (CLASSES[0].0, CLASSES[2].0);
+    let (private, public) = (KEY_CLASSES[0].0, KEY_CLASSES[2].0);
     // A private and a public key are merged into one row only if all these fields match.
     let mut groups: HashMap<_, Vec<usize>> = HashMap::new();
     for (index, row) in rows.iter().enumerate() {

@@ -1,6 +1,6 @@
 //! `key replicate`: copies a key to a clone of the token.
 
-use super::find::{CLASSES, find_by_name};
+use super::find::{KEY_CLASSES, find_by_name};
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output};
 use crate::replicate::{Destination, replication_error, write_access};
@@ -41,7 +41,7 @@ fn objects_to_copy(
 ) -> Result<Copies, Failure> {
     let (session, token) = (context.session()?, context.ready_token()?);
     let mut handles = Vec::new();
-    for (word, class) in CLASSES {
+    for (word, class) in KEY_CLASSES {
         let of_class = find_by_name(&session, key, &[class])?;
         let [found] = of_class[..] else {
             match of_class.len() {

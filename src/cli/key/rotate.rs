@@ -66,7 +66,7 @@ impl Rotate {
             }
             Some(_) if self.finish => Session::finish_rotation,
             Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
-                return Err(self.already_pending(&describe_key(session, next)?.label));
+                return Err(self.already_pending_error(&describe_key(session, next)?.label));
             }
             // The new version stays pending even if the token has a certificate for it, because any user can create a
             // certificate.
@@ -100,7 +100,7 @@ impl Rotate {
 
     /// Builds the error for a secret key that already has a pending version. This is an error so that a scheduled job
     /// that repeats the command notices that nothing was rotated.
-    fn already_pending(&self, pending: &str) -> Failure {
+    fn already_pending_error(&self, pending: &str) -> Failure {
         let key = &self.key;
         Failure::new(format!("{key} has a pending version already, {pending}; nothing was changed.")).next(format!(
             "`strongroom key rotate {} --finish` activates it. A script that rotates in one step uses --retire-now.",
@@ -161,7 +161,7 @@ fn is_in_grace_period(session: &Session, key: Handle) -> Result<bool, Failure> {
 }
 
 /// Describes which version has which CKA_ID. Each version is passed as its label and CKA_ID.
-fn id_locations(
+fn describe_key_ids(
     (label, id): (&str, &[u8]),
     (old, old_id): (&str, &[u8]),
     is_pair: bool,
@@ -192,11 +192,11 @@ fn rotation_output(
 ) -> CommandResult {
     let (label, old) = (describe_key(session, rotated.key)?.label, describe_key(session, before)?.label);
     let version = rotated.version;
-    let waits = !has_flag(session, before, CKA_STRONGROOM_RETIRED)?;
+    let is_pending = !has_flag(session, before, CKA_STRONGROOM_RETIRED)?;
     let is_pair = read(session, before, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY);
     let finish = format!("`strongroom key rotate {} --finish`", argument(&old));
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
-    let sentence = match waits {
+    let sentence = match is_pending {
         true if is_pair && session.is_certified(rotated.key)? => format!(
             "{pending}\nThe token has a certificate for it, which another user imported, or which was not valid \
              at import: `strongroom certificate list`. If that is the right one, {finish} activates both."
@@ -222,19 +222,19 @@ fn rotation_output(
     let id = text(session, rotated.key, CKA_UNIQUE_ID)?;
     let (key_id, old_key_id) =
         (text_bytes(session, rotated.key, CKA_ID)?, text_bytes(session, before, CKA_ID)?);
-    let mut answer = Output::message(
+    let mut output = Output::message(
         sentence,
         json!({
-            "key": label, "version": version, "id": id, "old": old, "waits": waits,
+            "key": label, "version": version, "id": id, "old": old, "waits": is_pending,
             "key_id": hex(&key_id), "old_key_id": hex(&old_key_id),
         }),
     );
-    if !waits {
-        answer =
-            answer.append_line(id_locations((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
+    if !is_pending {
+        output =
+            output.append_line(describe_key_ids((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
     }
     if has_flag(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
-        answer = answer.append_line(format!(
+        output = output.append_line(format!(
             "It is suspended, as the key was: `strongroom key resume {}`.",
             argument(&label)
         ));
@@ -243,13 +243,13 @@ fn rotation_output(
         (read(session, before, CKA_END_DATE)?, read(session, rotated.key, CKA_END_DATE)?)
         && last < date_in_days(0)
     {
-        answer = answer.append_line("The old version has expired; the new one has no end date.");
+        output = output.append_line("The old version has expired; the new one has no end date.");
     }
     if has_flag(session, before, CKA_TRUSTED).unwrap_or(false) {
-        answer = answer.append_line(format!(
+        output = output.append_line(format!(
             "It is not trusted yet: it cannot wrap keys that require a trusted wrapping key until an officer runs \
              `strongroom key set-attribute {id} --name trusted --value true`."
         ));
     }
-    Ok(answer)
+    Ok(output)
 }

@@ -59,19 +59,19 @@ impl SelectedVersions {
     }
 
     /// Adds the labels of the selected versions to the JSON output.
-    pub fn with_labels(&self, answer: Output) -> Output {
-        answer.with("versions", self.labels.iter().cloned().map(Value::String).collect())
+    pub fn with_labels(&self, output: Output) -> Output {
+        output.with("versions", self.labels.iter().cloned().map(Value::String).collect())
     }
 
     /// Adds to the output how the other versions are affected.
-    pub fn with_versions(&self, answer: Output) -> Output {
-        let answer = self.with_labels(answer);
+    pub fn with_versions(&self, output: Output) -> Output {
+        let output = self.with_labels(output);
         match (&self.labels[1..], &self.unselected[..]) {
-            ([], []) => answer,
+            ([], []) => output,
             ([], unselected) => {
-                answer.append_line(format!("Its other versions stay as they are: {}.", unselected.join(", ")))
+                output.append_line(format!("Its other versions stay as they are: {}.", unselected.join(", ")))
             }
-            (others, _) => answer.append_line(format!("The same applies to {}.", others.join(", "))),
+            (others, _) => output.append_line(format!("The same applies to {}.", others.join(", "))),
         }
     }
 }

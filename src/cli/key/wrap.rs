@@ -3,7 +3,7 @@
 use super::find::find_one;
 use super::import::plan::ImportOptions;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
-use super::method::{OaepHashes, WrapMethod, not_allowed};
+use super::method::{OaepHashes, WrapMethod, not_allowed_failure};
 use super::result::write_wrapped_key;
 use super::state::read;
 use crate::Run;
@@ -73,7 +73,7 @@ impl Run for Wrap {
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = session
             .wrap_key(self.method.mechanism()?, params, wrapping, key)
-            .map_err(|error| not_allowed(error, &self.wrapping, &self.payload, "wrap"))?;
+            .map_err(|error| not_allowed_failure(error, &self.wrapping, &self.payload, "wrap"))?;
         write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| {
             let wrapped = hex(wrapped);
             json!({ "payload": self.payload, "wrapping": self.wrapping, "wrapped": wrapped })

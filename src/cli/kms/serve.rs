@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::kms::password::ProxyPassword;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics;
-use crate::systemd::{TypedOptions, UnitCommand, misconfigured};
+use crate::systemd::{TypedOptions, UnitCommand, mark_as_config_error};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -78,7 +78,7 @@ impl Serve {
     }
 
     pub fn run(&self, context: &mut Context) -> CommandResult {
-        let config = self.config(context).map_err(misconfigured)?;
+        let config = self.config(context).map_err(mark_as_config_error)?;
         if self.print_unit {
             let command = UnitCommand::repeat(context, &["kms", "serve"], &self.typed)?;
             return Ok(Output::text(unit::text(context, &config, &command)?));
@@ -87,14 +87,14 @@ impl Serve {
         let memory = usable_memory(context.config()?.service.memory_mib);
         let tls = ReloadingTlsAcceptor::new(&config)?;
         // The slot's `defaults` apply to PKCS#11 programs, not to the proxy.
-        let slot = SlotConfig { defaults: None, ..context.slot().map_err(misconfigured)? };
+        let slot = SlotConfig { defaults: None, ..context.slot().map_err(mark_as_config_error)? };
         if config.users.is_empty() {
             // The token's disk may be mounted late, so this failure is worth a retry.
             context.ready_token()?;
         }
         // Without `[[kms.user]]`, this call logs in. Treat a failure as a configuration error, so that systemd does not
         // restart the service: repeating a wrong password would lock the user.
-        let proxy_users = proxy_users(context, &config).map_err(misconfigured)?;
+        let proxy_users = proxy_users(context, &config).map_err(mark_as_config_error)?;
         // From here on, each user is a separate PKCS#11 application.
         context.close();
         output::start_service_log();

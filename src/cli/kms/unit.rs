@@ -3,8 +3,8 @@
 use crate::context::Context;
 use crate::output::{Failure, notice};
 use crate::systemd::{
-    AFTER_NETWORK, HARDENING, UnitCommand, common_unit_lines, exec_start, hidden_directories, quoted,
-    restart_exceptions, seal_credentials, server_user_line,
+    AFTER_NETWORK, HARDENING, UnitCommand, common_unit_lines, exec_start, hidden_directories,
+    no_restart_lines, quoted, seal_credentials, server_user_line,
 };
 use strongroom_model::config::{KmsConfig, SealConfig};
 
@@ -48,7 +48,7 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
          [Install]\nWantedBy=multi-user.target\n",
         common_unit_lines(context)?,
         exec_start(command.words()),
-        restart_exceptions(),
+        no_restart_lines(),
     ))
 }
 

@@ -42,8 +42,8 @@ fn epoch_or_failure(result: Result<u32, ReplicationError>, what: &str) -> Result
 
 /// Reports changes that a member may not have replicated, from its published status: when it was last seen, and how
 /// many records it had not sent. Returns `None` if the other members have everything.
-fn unreplicated_changes(token: &Token, engine: &ClusterConfig, member: Id) -> Option<(String, u64)> {
-    let overview = ClusterObserver::new(token, engine).and_then(|mut observer| observer.overview()).ok()?;
+fn unreplicated_changes(token: &Token, etcd: &ClusterConfig, member: Id) -> Option<(String, u64)> {
+    let overview = ClusterObserver::new(token, etcd).and_then(|mut observer| observer.overview()).ok()?;
     let row = overview.members.into_iter().find(|row| row.member.id == member)?;
     let (status, heard) = (row.status?, row.seen.map_or(0, |seen| seen.heard));
     let last_seen = if heard > 0 { format_timestamp(heard) } else { status.time };
@@ -52,7 +52,7 @@ fn unreplicated_changes(token: &Token, engine: &ClusterConfig, member: Id) -> Op
 }
 
 pub fn remove(context: &mut Context, name: &str) -> CommandResult {
-    let engine = etcd_config(context)?;
+    let etcd = etcd_config(context)?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     let own = token.member_id()?.ok_or_else(|| not_a_member_error(Error::ActionProhibited))?;
@@ -61,8 +61,8 @@ pub fn remove(context: &mut Context, name: &str) -> CommandResult {
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("let an officer on another member remove it."));
     }
-    let unreplicated_changes = unreplicated_changes(token, &engine, member);
-    let result = epochs::rotate(token, &engine, officer.access(), Some(member));
+    let unreplicated_changes = unreplicated_changes(token, &etcd, member);
+    let result = epochs::rotate(token, &etcd, officer.access(), Some(member));
     let what = format!(
         "{name} may already be removed, but the new epoch did not begin: repeat this command, or run `strongroom \
          cluster rotate`, to begin it."
@@ -99,11 +99,11 @@ pub fn remove(context: &mut Context, name: &str) -> CommandResult {
 }
 
 pub fn rotate(context: &mut Context) -> CommandResult {
-    let engine = etcd_config(context)?;
+    let etcd = etcd_config(context)?;
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     let epoch = epoch_or_failure(
-        epochs::rotate(token, &engine, officer.access(), None),
+        epochs::rotate(token, &etcd, officer.access(), None),
         "The new epoch did not begin.",
     )?;
     let sentence = format!(

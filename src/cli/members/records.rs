@@ -81,15 +81,15 @@ fn digests(overview: &ClusterOverview) -> Vec<Digest> {
 
 impl Run for Verify {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let engine = etcd_config(context)?;
+        let etcd = etcd_config(context)?;
         let token = context.ready_token()?;
         let mut progress = Progress::new("records");
-        let compared = compare(token, &engine, &mut |done, all| progress.update(done, all));
+        let compared = compare(token, &etcd, &mut |done, all| progress.update(done, all));
         progress.end();
         let compared = compared.map_err(not_a_member_error)?;
         let compared =
             compared.map_err(|stop| replication_failure("The records could not be compared.", stop))?;
-        let overview = ClusterObserver::new(token, &engine)?.overview().map_err(not_a_member_error)?;
+        let overview = ClusterObserver::new(token, &etcd)?.overview().map_err(not_a_member_error)?;
         let digests = digests(&overview);
         let (records, revision) = (compared.compared, compared.revision);
         let findings: Vec<FindingRow> = compared.findings.into_iter().map(finding_row).collect();
@@ -136,10 +136,10 @@ fn list(names: &[String]) -> String {
 
 impl Run for Resync {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let engine = etcd_config(context)?;
+        let etcd = etcd_config(context)?;
         let token = context.ready_token()?;
         let mut progress = Progress::new("records");
-        let done = resync(token, &engine, &mut |done, all| progress.update(done, all));
+        let done = resync(token, &etcd, &mut |done, all| progress.update(done, all));
         progress.end();
         let done = done.map_err(|unread| match unread {
             ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {

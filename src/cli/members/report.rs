@@ -314,7 +314,7 @@ fn problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
             .map(|what| (AlertLevel::Warning, what)),
     );
     let mut minority_digest_warning = minority_digest_warning(overview);
-    let is_odd = minority_digest_warning.is_some();
+    let is_in_minority = minority_digest_warning.is_some();
     for row in overview.members.iter().filter(|row| !row.this_host) {
         let ago = |at: u64| now.saturating_sub(at);
         let seconds_in_state = seconds_in_state(row, now);
@@ -325,7 +325,9 @@ fn problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
             out_of_sync.map_or(seconds_in_state, |seen| ago(seen.in_step).max(seconds_in_state));
         let name = &row.member.name;
         match row.standing {
-            Some(MemberSyncState::Differs) if seconds_in_state >= DIVERGED_ALERT_SECONDS && is_odd => {
+            Some(MemberSyncState::Differs)
+                if seconds_in_state >= DIVERGED_ALERT_SECONDS && is_in_minority =>
+            {
                 found.extend(minority_digest_warning.take().map(|what| (AlertLevel::Critical, what)));
             }
             Some(MemberSyncState::Differs) if seconds_in_state >= DIVERGED_ALERT_SECONDS => {

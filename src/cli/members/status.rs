@@ -34,9 +34,9 @@ impl Run for Status {
         if self.check {
             return check(context);
         }
-        let engine = etcd_config(context)?;
+        let etcd = etcd_config(context)?;
         let token = context.ready_token()?;
-        let mut observer = ClusterObserver::new(token, &engine)?;
+        let mut observer = ClusterObserver::new(token, &etcd)?;
         let Some(seconds) = self.watch else {
             return Ok(report(&settled_overview(&mut observer).map_err(not_a_member_error)?).into_output());
         };
@@ -85,18 +85,18 @@ fn check(context: &mut Context) -> CommandResult {
             failure.code(3).shown_as(Output::text(line))
         }
     };
-    let engine = etcd_config(context).map_err(unknown)?;
+    let etcd = etcd_config(context).map_err(unknown)?;
     let token = context.ready_token().map_err(unknown)?;
     let overview =
-        ClusterObserver::new(token, &engine).and_then(|mut observer| settled_overview(&mut observer));
+        ClusterObserver::new(token, &etcd).and_then(|mut observer| settled_overview(&mut observer));
     let report = report(&overview.map_err(|error| unknown(not_a_member_error(error)))?);
     let (line, level) = (report.line(), report.level());
-    let answer = Output::message(line.clone(), report.data);
+    let output = Output::message(line.clone(), report.data);
     match level {
-        None => Ok(answer),
+        None => Ok(output),
         Some(level) => {
             let failure = Failure::new(line).next("`strongroom cluster status` shows all members.");
-            Err(failure.code(level as u8).shown_as(answer))
+            Err(failure.code(level as u8).shown_as(output))
         }
     }
 }

@@ -23,16 +23,16 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
 pub const REMEDY: &str = "Update Strongroom there, and restart its agent, services and programs.";
 
 /// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
-pub fn warn_after(command: &str, context: &mut Context, mut answer: Output) -> Output {
+pub fn warn_after(command: &str, context: &mut Context, mut output: Output) -> Output {
     let Some((_, risk)) = RESTRICTING_COMMANDS.iter().find(|(name, _)| *name == command) else {
-        return answer;
+        return output;
     };
     let Some(OutdatedMembers { older, unknown }) = quietly(|| outdated_members(context)) else {
-        return answer;
+        return output;
     };
     if !older.is_empty() {
         notice(format!("Members too old to enforce this: {}; {risk}. {REMEDY}", older.join(", ")));
-        answer = answer.with("outdated_members", json!(older));
+        output = output.with("outdated_members", json!(older));
     }
     if !unknown.is_empty() {
         notice(format!(
@@ -40,7 +40,7 @@ pub fn warn_after(command: &str, context: &mut Context, mut answer: Output) -> O
             unknown.join(", ")
         ));
     }
-    answer
+    output
 }
 
 /// Returns the outdated members, or `None` unless the slot's token is local, in a cluster, and readable.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use strongroom_client::protocol::LOG_OUT;
+use strongroom_client::protocol::LOGOUT_REQUEST_BYTE;
 use strongroom_client::transport::health::{self, STATUS_REQUEST_BYTE};
 use strongroom_client::transport::stream::Stream;
 use strongroom_model::config::Address;
@@ -45,7 +45,7 @@ pub struct Logout {
 impl Logout {
     pub fn run(&self, context: &mut Context) -> CommandResult {
         let socket = socket_path(&self.socket, context)?;
-        let request = [&[LOG_OUT], self.name.as_bytes()].concat();
+        let request = [&[LOGOUT_REQUEST_BYTE], self.name.as_bytes()].concat();
         let response = send_request(&socket, &request).map_err(|error| no_response_error(&socket, error))?;
         let count: u64 = response.parse().map_err(|_| match &*response {
             "" => Failure::new("This service did not accept the logout request.")

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::output::Failure;
 use crate::systemd::{
     AFTER_NETWORK, HARDENING, UnitCommand, check_path, common_unit_lines, exec_start, has_privileged_port,
-    hidden_directories, restart_exceptions, seal_credentials, server_user_line, token_directories, user_line,
+    hidden_directories, no_restart_lines, seal_credentials, server_user_line, token_directories, user_line,
 };
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
@@ -93,7 +93,7 @@ fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Res
         common_unit_lines(context)?,
         exec_start(command.words()),
         seal_credentials(&config.slots),
-        restart_exceptions(),
+        no_restart_lines(),
         token_directories(context, "-")?,
         hidden_directories(context, command)?,
     ))

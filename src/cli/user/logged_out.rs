@@ -8,7 +8,7 @@ use crate::serve::status;
 use strongroom_token::store::other_processes_using;
 
 /// The process name of the service, which is the same executable as this command.
-const SERVICE: &str = "strongroom";
+const SERVICE_PROCESS_NAME: &str = "strongroom";
 
 /// Lists the other programs that have the token file open, and the service's clients, such as `nginx (process 812)`.
 /// Empty if that cannot be determined.
@@ -19,7 +19,7 @@ pub fn programs(context: &mut Context) -> Vec<String> {
         (name.trim_end().to_owned(), process)
     };
     let mut all: Vec<_> = other_processes_using(token.path()).into_iter().map(named).collect();
-    if all.iter().any(|(name, _)| name == SERVICE) {
+    if all.iter().any(|(name, _)| name == SERVICE_PROCESS_NAME) {
         let clients = status::clients(&config.service.socket).unwrap_or_default();
         let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
         all.extend(here.map(|client| (client.program, client.process)));

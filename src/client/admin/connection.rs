@@ -43,7 +43,7 @@ pub struct Connection {
     address: Address,
     stream: RefCell<Stream>,
     incoming: RefCell<ReceiveBuffer>,
-    room_for: AllocationCheck,
+    check_allocation: AllocationCheck,
     /// The maximum request length, in bytes.
     max_request_length: usize,
     is_closed: Cell<bool>,
@@ -54,11 +54,11 @@ impl Connection {
     /// sees the previous command's changes. If all fail, returns the error of the first service.
     pub fn open(
         slot: &RemoteSlot,
-        room_for: AllocationCheck,
+        check_allocation: AllocationCheck,
     ) -> std::result::Result<Connection, ConnectError> {
         let (dialer, mut failure) = (Dialer::new(slot.clone()), None);
         for address in &slot.service {
-            let opened = Connection::handshake(&dialer, address, room_for).and_then(|connection| {
+            let opened = Connection::handshake(&dialer, address, check_allocation).and_then(|connection| {
                 let max_request_length = connection
                     .request("open", &[("slot", &slot.service_slot)])
                     .map_err(ConnectError::Refused)?;
@@ -75,7 +75,7 @@ impl Connection {
     pub(crate) fn handshake(
         dialer: &Dialer,
         address: &Address,
-        room_for: AllocationCheck,
+        check_allocation: AllocationCheck,
     ) -> std::result::Result<Connection, ConnectError> {
         let timeouts = match address {
             Address::Unix(_) => ConnectionTimeouts::for_socket(health::SERVICE_START_TIMEOUT),
@@ -103,8 +103,8 @@ impl Connection {
         Ok(Connection {
             address: address.clone(),
             stream: RefCell::new(stream),
-            incoming: RefCell::new(ReceiveBuffer::new(room_for)),
-            room_for,
+            incoming: RefCell::new(ReceiveBuffer::new(check_allocation)),
+            check_allocation,
             max_request_length: frame::MAX_MESSAGE_LENGTH,
             is_closed: Cell::new(false),
         })
@@ -146,7 +146,7 @@ impl Connection {
             Error::DeviceRemoved
                 .because(format_args!("the connection to the service at {} was lost: {error}", self.address))
         })?;
-        let response = response.map(|response| decode_response(response, self.room_for));
+        let response = response.map(|response| decode_response(response, self.check_allocation));
         incoming.wipe_consumed();
         response?.unwrap_or_else(|fault| Err(self.protocol_error(&fault)))
     }
@@ -174,8 +174,8 @@ impl Connection {
 }
 
 /// Decodes a response into its value or its error. For an error, also logs the reasons that the server sent.
-fn decode_response<T: Field>(response: &[u8], room_for: AllocationCheck) -> Outcome<Result<T>> {
-    let limits = DecodeLimits::new(usize::MAX, room_for);
+fn decode_response<T: Field>(response: &[u8], check_allocation: AllocationCheck) -> Outcome<Result<T>> {
+    let limits = DecodeLimits::new(usize::MAX, check_allocation);
     let mut fields = Fields::read(&mut Reader::new(response, &limits))?;
     if let Some(name) = fields.take::<Option<String>>("unknown")? {
         return Err(DecodeError::Unknown(name));

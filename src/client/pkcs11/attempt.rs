@@ -23,7 +23,7 @@ use strongroom_base::lock::locked;
 
 /// The state of one round trip: the requests that precede the call, and the responses received so far.
 struct RoundTrip {
-    room_for: AllocationCheck,
+    check_allocation: AllocationCheck,
     cancellations: usize,
     replay: Replay,
     /// The slot's generation before anything was sent.
@@ -38,9 +38,9 @@ struct RoundTrip {
 }
 
 impl RoundTrip {
-    fn new(room_for: AllocationCheck) -> RoundTrip {
+    fn new(check_allocation: AllocationCheck) -> RoundTrip {
         RoundTrip {
-            room_for,
+            check_allocation,
             cancellations: 0,
             replay: Replay::default(),
             generation: 0,
@@ -94,7 +94,7 @@ impl RoundTrip {
             self.body = response.body.to_vec();
         }
         if response.code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
-            self.objects = ReportedObject::from_response(call, request, response, self.room_for);
+            self.objects = ReportedObject::from_response(call, request, response, self.check_allocation);
         }
         Ok(())
     }
@@ -109,9 +109,9 @@ impl Slot {
         deliver: OutputCallback<'_>,
     ) -> AttemptResult<CK_RV> {
         let _busy = self.hosts.track_call(route.host);
-        let mut exchange = RoundTrip::new(self.room_for);
+        let mut exchange = RoundTrip::new(self.check_allocation);
         let mut messages = Writer::default();
-        messages.reserve(call.request.input_length(), self.room_for)?;
+        messages.reserve(call.request.input_length(), self.check_allocation)?;
         let (to, first_argument) = match call.session {
             Some(number) => self.prepare_session(call, (number, route), &mut exchange, &mut messages)?,
             None => (Destination::Host(route.host), self.config.service_slot),

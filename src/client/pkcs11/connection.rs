@@ -54,7 +54,7 @@ pub struct ConnectionPool {
     /// The index of this pool's host among the slot's hosts.
     host: usize,
     address: Address,
-    room_for: AllocationCheck,
+    check_allocation: AllocationCheck,
     state: Mutex<PoolState>,
     /// Signalled when a connection is free, an attempt to connect is over, or the application has ended.
     changed: Condvar,
@@ -146,8 +146,8 @@ impl PooledConnection {
     /// Checks without blocking that the service has not closed the connection. The service never sends unsolicited
     /// data.
     fn is_peer_connected(&self) -> bool {
-        let came = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-        matches!(came, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
+        let peeked = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+        matches!(peeked, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
     /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
@@ -190,7 +190,7 @@ impl PooledConnection {
                 .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
             match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
-                Some(marks) if marks.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = marks.to_vec(),
+                Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),
                 _ => {
                     on_response(response).map_err(|error| io::Error::other(error.name()))?;
                     left -= 1;
@@ -295,14 +295,14 @@ impl ConnectionPool {
         dialer: &Arc<Dialer>,
         breaker: &CircuitBreaker,
         host: usize,
-        room_for: AllocationCheck,
+        check_allocation: AllocationCheck,
     ) -> ConnectionPool {
         ConnectionPool {
             dialer: Arc::clone(dialer),
             breaker: breaker.clone(),
             host,
             address: dialer.slot.service[host].clone(),
-            room_for,
+            check_allocation,
             state: Mutex::new(PoolState { number: host as u64, ..PoolState::default() }),
             changed: Condvar::new(),
         }
@@ -338,19 +338,21 @@ impl ConnectionPool {
             // Only a full handshake shows whether the host accepts this client.
             return self.call(None, options, (&[], 0), |_| Ok(())).is_ok();
         }
-        let (place, start) = (&self.address, Instant::now());
-        let Err(error) =
-            self.dialer.dial(place, AddressChoice::Any(LookupUrgency::Urgent), self.timeouts(false, options))
-        else {
+        let (address, start) = (&self.address, Instant::now());
+        let Err(error) = self.dialer.dial(
+            address,
+            AddressChoice::Any(LookupUrgency::Urgent),
+            self.timeouts(false, options),
+        ) else {
             self.breaker.record_accepted_connection();
             return true;
         };
         // Log the failure here. A program that checks for a token first, and finds none, makes no later call that would
         // log it.
         match error.kind() {
-            io::ErrorKind::Other => log::warn!("the service at {place} is not trusted: {error}"),
+            io::ErrorKind::Other => log::warn!("the service at {address} is not trusted: {error}"),
             _ if has_logged_failure => {}
-            _ => log::warn!("no service answers at {place}: {error}"),
+            _ => log::warn!("no service answers at {address}: {error}"),
         }
         self.report_failure(start);
         locked(&self.state).has_logged_failure = true;
@@ -631,7 +633,7 @@ impl ConnectionPool {
         stream: Stream,
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {
         let (entry, incoming) =
-            (DescriptorRegistration::register(stream.socket())?, ReceiveBuffer::new(self.room_for));
+            (DescriptorRegistration::register(stream.socket())?, ReceiveBuffer::new(self.check_allocation));
         let mut connection = PooledConnection {
             entry,
             stream,

@@ -15,7 +15,7 @@ pub const MESSAGE_OPERATIONS: OperationSet =
 
 /// What a function does to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum OperationStep {
     Init,
     /// Adds data and has no output, so it can be deferred.
     Absorb,
@@ -46,7 +46,7 @@ pub enum Class {
     Login,
     /// Saves, restores or cancels all operations of the session.
     OperationState,
-    Operation(OperationSet, Step),
+    Operation(OperationSet, OperationStep),
 }
 
 /// What the client does if a service may have executed a request, and the response was lost.
@@ -99,7 +99,7 @@ macro_rules! functions {
             }
 
             pub const fn class(self) -> Class {
-                use {Class::*, Step::*};
+                use {Class::*, OperationStep::*};
                 match self { $($(Function::$function)|* => $class,)* }
             }
 
@@ -199,7 +199,7 @@ impl Function {
     pub const fn needs_login(self) -> bool {
         match self.class() {
             Class::Read | Class::Create | Class::Change => true,
-            Class::Operation(operations, Step::Init) => operations != CKF_DIGEST,
+            Class::Operation(operations, OperationStep::Init) => operations != CKF_DIGEST,
             _ => matches!(self, Function::C_SetOperationState),
         }
     }

@@ -27,8 +27,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 pub struct LoadBalancer {
     dialer: Arc<Dialer>,
     breaker: CircuitBreaker,
-    all: Vec<Host>,
-    room_for: AllocationCheck,
+    hosts: Vec<Host>,
+    check_allocation: AllocationCheck,
     /// A random offset that forked children inherit. Together with the process ID it selects the preferred host, so
     /// that a server's worker processes are spread round-robin over the hosts.
     random_offset: usize,
@@ -72,10 +72,15 @@ fn random() -> u64 {
 }
 
 impl LoadBalancer {
-    pub fn new(slot: RemoteSlot, room_for: AllocationCheck) -> LoadBalancer {
+    pub fn new(slot: RemoteSlot, check_allocation: AllocationCheck) -> LoadBalancer {
         resolver::prefetch(slot.service.iter().filter_map(Address::host));
         let breaker = CircuitBreaker::for_slot(&slot);
-        LoadBalancer::with_dialer(Arc::new(Dialer::new(slot)), breaker, room_for, random() as u16 as usize)
+        LoadBalancer::with_dialer(
+            Arc::new(Dialer::new(slot)),
+            breaker,
+            check_allocation,
+            random() as u16 as usize,
+        )
     }
 
     /// Returns a load balancer for a forked child, with the same hosts but no connections.
@@ -83,7 +88,7 @@ impl LoadBalancer {
         LoadBalancer::with_dialer(
             Arc::clone(&self.dialer),
             self.breaker.clone(),
-            self.room_for,
+            self.check_allocation,
             self.random_offset,
         )
     }
@@ -91,22 +96,22 @@ impl LoadBalancer {
     fn with_dialer(
         dialer: Arc<Dialer>,
         breaker: CircuitBreaker,
-        room_for: AllocationCheck,
+        check_allocation: AllocationCheck,
         random_offset: usize,
     ) -> LoadBalancer {
         let count = dialer.slot.service.len();
         let host = |index| Host {
-            service: ConnectionPool::new(&dialer, &breaker, index, room_for),
+            service: ConnectionPool::new(&dialer, &breaker, index, check_allocation),
             in_flight: AtomicUsize::new(0),
             backoff: Mutex::new(None),
         };
         let (all, preferred_index) =
             ((0..count).map(host).collect(), (random_offset + std::process::id() as usize) % count);
-        LoadBalancer { dialer, breaker, all, room_for, random_offset, preferred_index }
+        LoadBalancer { dialer, breaker, hosts: all, check_allocation, random_offset, preferred_index }
     }
 
     pub fn count(&self) -> usize {
-        self.all.len()
+        self.hosts.len()
     }
 
     /// The indices of all hosts, in this process's order of preference.
@@ -115,7 +120,7 @@ impl LoadBalancer {
     }
 
     pub fn services(&self) -> impl Iterator<Item = &ConnectionPool> {
-        self.all.iter().map(|host| &host.service)
+        self.hosts.iter().map(|host| &host.service)
     }
 
     /// Whether a service of this slot has answered this process or one of its ancestors, even before a C_Finalize.
@@ -145,17 +150,17 @@ impl LoadBalancer {
     pub fn is_any_reachable(&self) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred();
-            let is_any_reachable = self.is_admitted(host)
-                && self.all[host].service.is_reachable(self.options(host, CallOptions::default()));
-            self.record_health(host, is_any_reachable);
-            is_any_reachable
+            let is_there = self.is_admitted(host)
+                && self.hosts[host].service.is_reachable(self.options(host, CallOptions::default()));
+            self.record_health(host, is_there);
+            is_there
         })
     }
 
     /// Whether the circuit breaker lets a call go to this host.
     fn is_admitted(&self, host: usize) -> bool {
         !self.breaker.is_failing()
-            || self.all[host].service.current_application().is_some()
+            || self.hosts[host].service.current_application().is_some()
             || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
     }
 
@@ -220,18 +225,18 @@ impl LoadBalancer {
 
     /// Whether this application still exists, as far as the client knows.
     pub fn has_application(&self, application: u64) -> bool {
-        self.all[host_of(application)].service.current_application() == Some(application)
+        self.hosts[host_of(application)].service.current_application() == Some(application)
     }
 
     /// Identifies the machine that has a host's current application. A host name with several addresses stands for
     /// several machines.
     pub fn machine(&self, host: usize) -> Machine {
-        (host, self.all[host].service.peer())
+        (host, self.hosts[host].service.peer())
     }
 
     /// Whether a host has failed and has not responded since.
     pub fn is_in_backoff(&self, host: usize) -> bool {
-        locked(&self.all[host].backoff).is_some()
+        locked(&self.hosts[host].backoff).is_some()
     }
 
     /// Whether another host is available for failover.
@@ -242,7 +247,7 @@ impl LoadBalancer {
     /// Returns the usable host with the fewest in-flight calls from this process.
     pub fn least_busy(&self) -> usize {
         let mut order: Vec<usize> = self.in_preference_order().collect();
-        order.sort_by_cached_key(|host| self.all[*host].in_flight.load(Ordering::Relaxed));
+        order.sort_by_cached_key(|host| self.hosts[*host].in_flight.load(Ordering::Relaxed));
         self.first_usable(order.into_iter())
     }
 
@@ -256,23 +261,23 @@ impl LoadBalancer {
         if let Some(reachable) = self.reachable() {
             return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.preferred_index);
         }
-        let failed = |host: &usize| locked(&self.all[*host].backoff).map(|backoff| backoff.since);
+        let failed = |host: &usize| locked(&self.hosts[*host].backoff).map(|backoff| backoff.since);
         let usable = order.find(|host| self.count() == 1 || self.is_usable(*host));
         usable.or_else(|| self.in_preference_order().min_by_key(failed)).unwrap_or_default()
     }
 
     fn is_usable(&self, host: usize) -> bool {
         let start = Instant::now();
-        match &mut *locked(&self.all[host].backoff) {
+        match &mut *locked(&self.hosts[host].backoff) {
             None => return true,
             Some(backoff) if start < backoff.since + backoff.time => return false,
             // Extend the backoff, so that other threads do not probe at the same time.
             Some(backoff) => *backoff = HostBackoff { since: start, time: MAX_BACKOFF },
         }
-        let service = &self.all[host].service;
-        let answers = service.address().host().is_none()
+        let service = &self.hosts[host].service;
+        let responds = service.address().host().is_none()
             || self.probe(1 << host, LookupUrgency::Optional, PROBE_TIMEOUT) != 0;
-        if answers {
+        if responds {
             self.record_health(host, true);
         } else {
             self.start_backoff(host, start.elapsed());
@@ -282,12 +287,12 @@ impl LoadBalancer {
                 self.breaker.record_failure(host, start, service.is_local());
             }
         }
-        answers
+        responds
     }
 
     fn record_health(&self, host: usize, has_answered: bool) {
         match has_answered {
-            true => *locked(&self.all[host].backoff) = None,
+            true => *locked(&self.hosts[host].backoff) = None,
             false => self.start_backoff(host, Duration::ZERO),
         }
     }
@@ -297,18 +302,18 @@ impl LoadBalancer {
     fn start_backoff(&self, host: usize, wasted: Duration) {
         let time = (wasted * BACKOFF_FACTOR).clamp(MIN_BACKOFF, MAX_BACKOFF);
         let time = time - time * u32::from(random() as u8) / 1024;
-        *locked(&self.all[host].backoff) = Some(HostBackoff { since: Instant::now(), time });
+        *locked(&self.hosts[host].backoff) = Some(HostBackoff { since: Instant::now(), time });
     }
 
     /// Abandons an application, and puts its host into backoff.
     pub fn abandon_application(&self, application: u64, wasted: Duration) {
         self.start_backoff(host_of(application), wasted);
-        self.all[host_of(application)].service.mark_lost(application);
+        self.hosts[host_of(application)].service.mark_lost(application);
     }
 
     pub fn track_call(&self, host: usize) -> InFlightGuard<'_> {
-        self.all[host].in_flight.fetch_add(1, Ordering::Relaxed);
-        InFlightGuard(&self.all[host].in_flight)
+        self.hosts[host].in_flight.fetch_add(1, Ordering::Relaxed);
+        InFlightGuard(&self.hosts[host].in_flight)
     }
 
     fn options(&self, host: usize, options: CallOptions) -> CallOptions {
@@ -325,16 +330,16 @@ impl LoadBalancer {
     ) -> std::result::Result<CallOutcome, CallError> {
         let (host, application) = match to {
             Destination::Host(host) if !self.is_admitted(host) => {
-                let why = self.dialer.identity_error().unwrap_or_else(|| {
+                let reason = self.dialer.identity_error().unwrap_or_else(|| {
                     format!("no service answers at {}", self.dialer.slot.display_addresses())
                 });
-                return Err(CallError::Unreachable(Error::TokenNotPresent.because(why)));
+                return Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)));
             }
             Destination::Host(host) => (host, None),
             Destination::Application(application) => (host_of(application), Some(application)),
         };
         let responded =
-            self.all[host].service.call(application, self.options(host, options), messages, on_response);
+            self.hosts[host].service.call(application, self.options(host, options), messages, on_response);
         match responded {
             _ if self.count() == 1 => {}
             Ok(_) => self.record_health(host, true),
@@ -363,7 +368,7 @@ mod tests {
         let hosts = three_hosts();
         assert!((0..10).all(|_| hosts.least_busy() == hosts.preferred()));
         let under_way: Vec<_> = (0..30).map(|_| hosts.track_call(hosts.least_busy())).collect();
-        assert!(hosts.all.iter().all(|host| host.in_flight.load(Ordering::Relaxed) == under_way.len() / 3));
+        assert!(hosts.hosts.iter().all(|host| host.in_flight.load(Ordering::Relaxed) == under_way.len() / 3));
     }
 
     #[test]

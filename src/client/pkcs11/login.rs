@@ -196,7 +196,7 @@ impl Slot {
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
         state.store_objects(
             call,
-            resealed.map(|object| ReportedObject::from_sealed(object, self.room_for)).collect(),
+            resealed.map(|object| ReportedObject::from_sealed(object, self.check_allocation)).collect(),
             true,
         );
         Ok(CKR_OK)
@@ -215,7 +215,7 @@ impl Slot {
         let to = Destination::Application(id);
         if application
             .login
-            .is_some_and(|there| login.as_ref().is_none_or(|login| there < login.first_number))
+            .is_some_and(|remote| login.as_ref().is_none_or(|login| remote < login.first_number))
         {
             self.send_request(to, &request(Function::C_Logout, vec![application.anchor_session], 0))?;
             locked(&self.state).set_login_at(id, None);
@@ -233,7 +233,7 @@ impl Slot {
             CKR_OK => state.set_login_at(id, Some(login.number)),
             // The host is already logged in from before a PIN change, and that login continues under the new PIN.
             CKR_USER_ALREADY_LOGGED_IN => {
-                state.application(id).into_iter().for_each(|there| there.login = Some(login.number));
+                state.application(id).into_iter().for_each(|remote| remote.login = Some(login.number));
             }
             // The user or their password has not been replicated to this host yet.
             CKR_PENDING if self.hosts.can_fail_over(host_of(id)) => {

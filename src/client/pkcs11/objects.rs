@@ -65,11 +65,11 @@ pub(crate) struct ReportedObject {
 }
 
 impl ReportedObject {
-    pub fn from_sealed(object: &SealedObject<'_>, room_for: AllocationCheck) -> ReportedObject {
+    pub fn from_sealed(object: &SealedObject<'_>, check_allocation: AllocationCheck) -> ReportedObject {
         let mut message = Writer::default();
         // Reserve twice the size, because the message is copied once more.
         let can_restore =
-            !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), room_for).is_ok();
+            !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), check_allocation).is_ok();
         let restore = can_restore.then(|| {
             let request = request_with_input(Function::RestoreObject, vec![0, object.handle], object.sealed);
             Request { wants_trailer: true, ..request }.write(&mut message);
@@ -83,13 +83,13 @@ impl ReportedObject {
         call: &Call<'_>,
         message: &[u8],
         response: &Response<'_>,
-        room_for: AllocationCheck,
+        check_allocation: AllocationCheck,
     ) -> Vec<ReportedObject> {
         if let Some(trailer) = &response.trailer {
             return trailer
                 .objects
                 .iter()
-                .map(|object| ReportedObject::from_sealed(object, room_for))
+                .map(|object| ReportedObject::from_sealed(object, check_allocation))
                 .collect();
         }
         // An older service returns no sealed copies. These two calls can be replayed instead: their idempotency key
@@ -289,7 +289,7 @@ impl Slot {
     /// because the host may merely run an older release.
     fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> AttemptResult<()> {
         let mut messages = Writer::default();
-        messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.room_for)?;
+        messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.check_allocation)?;
         batch.iter().for_each(|(_, message)| messages.raw(message));
         messages.set_first_argument(session);
         let (mut codes, mut transient) = (Vec::new(), None);

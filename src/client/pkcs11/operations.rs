@@ -9,7 +9,9 @@
 //! could make them fail. Both require that the slot's generation is unchanged. Deferred calls are sent before the
 //! program itself changes or destroys a key.
 
-use crate::pkcs11::function::{Class, Function, MESSAGE_OPERATIONS, OperationSet, Step, VERIFY_SIGNATURE};
+use crate::pkcs11::function::{
+    Class, Function, MESSAGE_OPERATIONS, OperationSet, OperationStep, VERIFY_SIGNATURE,
+};
 use crate::pkcs11::journal::Journal;
 use crate::pkcs11::recovery::{SCRATCH_ADDRESS, request_with_input};
 use crate::pkcs11::replay::Replay;
@@ -18,7 +20,7 @@ use crate::pkcs11::slot::Call;
 use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 
-const CIPHERS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
+const CIPHER_OPERATIONS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
 
 /// An Init call without its pointers, so that it can be compared with the next one.
 #[derive(Clone, PartialEq, Eq)]
@@ -60,7 +62,7 @@ pub struct CallResponse<'a> {
 
 impl Call<'_> {
     /// The operations that this call belongs to, and what it does to them.
-    fn step(&self) -> (OperationSet, Option<Step>) {
+    fn step(&self) -> (OperationSet, Option<OperationStep>) {
         match self.function.class() {
             Class::Operation(kinds, step) => (kinds, Some(step)),
             _ => (0, None),
@@ -79,7 +81,7 @@ impl Call<'_> {
             (Function::C_SetOperationState, _) => !0,
             (Function::C_SessionCancel, _) if argument & CKF_VERIFY != 0 => argument | VERIFY_SIGNATURE,
             (Function::C_SessionCancel, _) => argument & !VERIFY_SIGNATURE,
-            (_, Class::Operation(operations, Step::Init)) if argument == 0 => operations,
+            (_, Class::Operation(operations, OperationStep::Init)) if argument == 0 => operations,
             _ => 0,
         }
     }
@@ -139,21 +141,21 @@ impl Operations {
     /// Returns the call's operations if the call can be deferred, or `None` if it needs a round trip now.
     pub fn deferrable(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
         /// An upper bound on the size in bytes of a deferred request, excluding its data.
-        const OVERHEAD: usize = 256;
+        const REQUEST_OVERHEAD: usize = 256;
         let Class::Operation(operations, step) = call.function.class() else { return None };
         let is_certain = match step {
-            Step::Init => {
+            OperationStep::Init => {
                 let accepted = self.accepted.as_ref().map(|(arguments, _)| arguments);
                 self.status.active == 0 && accepted.is_some() && accepted == call.init.as_ref()
             }
-            Step::Absorb => {
+            OperationStep::Absorb => {
                 let unsettled = self.status.awaiting_pin | self.status.replaceable;
                 self.confirmed & operations & !unsettled != 0
             }
             _ => false,
         };
         let is_valid = is_certain && self.generation == generation && call.argument_error.is_none();
-        (is_valid && self.journal.has_capacity(operations, call.request.input_length() + OVERHEAD))
+        (is_valid && self.journal.has_capacity(operations, call.request.input_length() + REQUEST_OVERHEAD))
             .then_some(operations)
     }
 
@@ -172,7 +174,7 @@ impl Operations {
         // keep their order.
         let (essential, also) = match call.step() {
             _ if call.cancelled_operations() != 0 => (0, 0),
-            (kind, Some(Step::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
+            (kind, Some(OperationStep::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
             (kinds, Some(_)) => (kinds, status.awaiting_pin),
             _ if call.function == Function::C_GetOperationState => (!0, 0),
             _ => (0, !0),
@@ -199,7 +201,7 @@ impl Operations {
         let replayed = replay.operations & !self.at_host;
         self.at_host |= replayed;
         let (kinds, step) = call.step();
-        let is_step = step.is_some_and(|step| step != Step::Init);
+        let is_step = step.is_some_and(|step| step != OperationStep::Init);
         // A replaceable operation is one that a new Init may replace. A replay would not recreate that property on the
         // host, so such an operation stays pending until a call continues it.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
@@ -209,7 +211,7 @@ impl Operations {
             if is_step {
                 // As with an in-process token, a failed cipher does not end the other operation of a dual-function
                 // call.
-                let cipher = kinds & replay.failed & CIPHERS;
+                let cipher = kinds & replay.failed & CIPHER_OPERATIONS;
                 self.end(if cipher != 0 { cipher } else { kinds });
             }
             return stale;
@@ -235,7 +237,7 @@ impl Operations {
     fn apply(&mut self, call: &mut Call<'_>, reported: OperationStatus, outcome: &CallResponse<'_>) {
         let (before, succeeded) = (self.status, outcome.code == CKR_OK);
         let (kinds, step) = call.step();
-        let started = if succeeded && step == Some(Step::Init) { kinds } else { 0 };
+        let started = if succeeded && step == Some(OperationStep::Init) { kinds } else { 0 };
         let cancelled = if succeeded { call.cancelled_operations() } else { 0 };
         self.end(self.at_host & !reported.active | started | cancelled);
         // Operations that the client did not see start, such as those restored by C_SetOperationState, cannot be
@@ -251,8 +253,9 @@ impl Operations {
         if continuing == 0 {
             return;
         }
-        let advances = succeeded && matches!(step, Some(Step::Init | Step::Absorb | Step::Update));
-        let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(Step::Init);
+        let advances = succeeded
+            && matches!(step, Some(OperationStep::Init | OperationStep::Absorb | OperationStep::Update));
+        let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(OperationStep::Init);
         let refused = if was_refused { continuing & reported.awaiting_pin } else { 0 };
         // Any call, even a length query, makes an operation no longer replaceable. So journal the call if the operation
         // was replaceable.
@@ -290,7 +293,7 @@ impl Operations {
             let memory = request.memory.clone();
             let update = match (step, halves[0]) {
                 _ if kind & operations == 0 => continue,
-                (Step::Update, _) => Request::new(half.name(), request.words.clone(), memory),
+                (OperationStep::Update, _) => Request::new(half.name(), request.words.clone(), memory),
                 (_, Function::C_EncryptUpdate) => {
                     Request::new(half.name(), vec![0, input, input_length], memory)
                 }
@@ -301,7 +304,7 @@ impl Operations {
             };
             let mut message = Writer::default();
             update.write(&mut message);
-            let is_silent = step == Step::Absorb && outcome.code == CKR_OK;
+            let is_silent = step == OperationStep::Absorb && outcome.code == CKR_OK;
             self.journal.record(kind, message.written(), (!is_silent).then_some(outcome.body));
         }
     }
@@ -329,7 +332,9 @@ fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
     let (kinds, _) = call.step();
     match code {
         CKR_OK if !call.is_length_query() => kinds,
-        CKR_OK | CKR_BUFFER_TOO_SMALL if call.function.dual_function_parts().is_some() => kinds & CIPHERS,
+        CKR_OK | CKR_BUFFER_TOO_SMALL if call.function.dual_function_parts().is_some() => {
+            kinds & CIPHER_OPERATIONS
+        }
         CKR_OK | CKR_BUFFER_TOO_SMALL => kinds,
         _ => 0,
     }
@@ -339,25 +344,30 @@ fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
 /// so that its calls go to the service, which has the real state.
 fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
     /// The operations that nearly always have a private or secret key.
-    const PRIVATE: OperationSet =
+    const PRIVATE_KEY_OPERATIONS: OperationSet =
         CKF_DECRYPT | CKF_SIGN | CKF_SIGN_RECOVER | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN;
     const SAVEABLE: OperationSet = CKF_DIGEST | CKF_SIGN | CKF_VERIFY;
-    let started =
-        |active| OperationStatus { active, private: active & PRIVATE, ..OperationStatus::default() };
+    let started = |active| OperationStatus {
+        active,
+        private: active & PRIVATE_KEY_OPERATIONS,
+        ..OperationStatus::default()
+    };
     match (call.function.class(), code) {
         (_, CKR_OK) if call.function == Function::C_SetOperationState => {
             OperationStatus { replaceable: SAVEABLE, ..started(SAVEABLE) }
         }
         (_, CKR_OK) if call.cancelled_operations() != 0 => before.restricted_to(!call.cancelled_operations()),
-        (Class::Operation(kinds, Step::Init), CKR_OK) => before.restricted_to(!kinds).union(started(kinds)),
-        (Class::Operation(kinds, Step::Final), CKR_OK) => before.restricted_to(!kinds),
-        (Class::Operation(kinds, Step::Output), CKR_OK) if !call.is_length_query() => {
+        (Class::Operation(kinds, OperationStep::Init), CKR_OK) => {
+            before.restricted_to(!kinds).union(started(kinds))
+        }
+        (Class::Operation(kinds, OperationStep::Final), CKR_OK) => before.restricted_to(!kinds),
+        (Class::Operation(kinds, OperationStep::Output), CKR_OK) if !call.is_length_query() => {
             before.restricted_to(!kinds)
         }
         (Class::Operation(kinds, _), CKR_OK) => {
             OperationStatus { replaceable: before.replaceable & !kinds, ..before }
         }
-        (Class::Operation(_, Step::Init), _) | (_, CKR_BUFFER_TOO_SMALL) => before,
+        (Class::Operation(_, OperationStep::Init), _) | (_, CKR_BUFFER_TOO_SMALL) => before,
         (Class::Operation(kinds, _), CKR_USER_NOT_LOGGED_IN) => {
             OperationStatus { replaceable: before.replaceable | kinds & before.active, ..before }
         }

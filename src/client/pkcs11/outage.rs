@@ -27,18 +27,18 @@ const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The circuit breaker state of all slots. Calls take this lock only after a failure, and take no other lock while
 /// holding it. It is held during a fork (`fork::guard`).
-static SLOTS: Mutex<Vec<BreakerRecord>> = Mutex::new(Vec::new());
+static BREAKER_RECORDS: Mutex<Vec<BreakerRecord>> = Mutex::new(Vec::new());
 
 pub(crate) struct BreakerRecord {
     slot: RemoteSlot,
-    flags: Arc<Flags>,
+    flags: Arc<BreakerFlags>,
     outage: Option<Outage>,
     /// The first failure since a service last responded. Unlike `outage`, it never becomes stale.
     first_failure: Option<Instant>,
 }
 
 #[derive(Default)]
-struct Flags {
+struct BreakerFlags {
     has_responded: AtomicBool,
     /// Whether `BreakerRecord::outage` is set.
     is_failing: AtomicBool,
@@ -105,11 +105,11 @@ pub enum Admission {
 #[derive(Clone)]
 pub struct CircuitBreaker {
     index: usize,
-    flags: Arc<Flags>,
+    flags: Arc<BreakerFlags>,
 }
 
 pub(crate) fn lock() -> MutexGuard<'static, Vec<BreakerRecord>> {
-    locked(&SLOTS)
+    locked(&BREAKER_RECORDS)
 }
 
 impl CircuitBreaker {

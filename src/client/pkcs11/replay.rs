@@ -1,7 +1,7 @@
 //! Replay of operations: the requests that are sent before a call so that the host has the same active operations as
 //! the client. They cancel operations that have ended, and resend the journal entries that the host lacks.
 
-use crate::pkcs11::function::{Class, Function, OperationSet, Step, VERIFY_SIGNATURE};
+use crate::pkcs11::function::{Class, Function, OperationSet, OperationStep, VERIFY_SIGNATURE};
 use crate::pkcs11::journal::fingerprint;
 use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::Call;
@@ -70,7 +70,7 @@ impl Replay {
         Some(match (call.argument_error, call.function.class()) {
             (Some(error), _) => error.code(),
             // As with an in-process token, the old operation stays active until its next call reports the error.
-            (None, Class::Operation(_, Step::Init)) => CKR_OPERATION_ACTIVE,
+            (None, Class::Operation(_, OperationStep::Init)) => CKR_OPERATION_ACTIVE,
             (None, _) => code,
         })
     }

@@ -55,15 +55,15 @@ impl Slot {
     /// the home host permanently.
     fn home_host(&self) -> usize {
         let before = locked(&self.state).home;
-        if let Some(home_host) = before.filter(|home_host| !self.hosts.is_in_backoff(*home_host)) {
-            return home_host;
+        if let Some(home) = before.filter(|home| !self.hosts.is_in_backoff(*home)) {
+            return home;
         }
         let next = self.hosts.preferred();
         let mut state = locked(&self.state);
         // Another thread may already have chosen a new home host.
-        let home_host = state.home.filter(|home_host| Some(*home_host) != before).unwrap_or(next);
-        state.home = Some(home_host);
-        home_host
+        let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
+        state.home = Some(home);
+        home
     }
 
     /// Returns another host for a write that the hosts in `refused` rejected because they are partitioned from their

@@ -17,8 +17,8 @@ const COUNT_ADDRESS: u64 = 8;
 
 /// The number of search results fetched in the first round trip. Each further round trip fetches 16 times as many, up
 /// to `MAX_BATCH_SIZE`.
-const FIRST_BATCH: usize = 256;
-const MAX_BATCH: usize = 1 << 16;
+const FIRST_BATCH_SIZE: usize = 256;
+const MAX_BATCH_SIZE: usize = 1 << 16;
 const MAX_RESULTS: usize = 1 << 28;
 
 fn find_objects_request(session: u64, batch: usize) -> Request<'static> {
@@ -38,7 +38,7 @@ impl Slot {
         if locked(&self.state).session(number)?.search_results.is_some() {
             return Err(call.argument_error.unwrap_or(Error::OperationActive));
         }
-        call.follow_up = Some(find_objects_request(0, FIRST_BATCH));
+        call.follow_up = Some(find_objects_request(0, FIRST_BATCH_SIZE));
         let mut backoff = RetryBackoff::new(&self.hosts);
         let mut found = loop {
             let code = self.call(call, deliver)?;
@@ -69,16 +69,16 @@ impl Slot {
             remote.stale |= CKF_FIND_OBJECTS;
             *remote
         };
-        let (mut found, mut batch) = (Vec::new(), FIRST_BATCH);
-        let mut count = self.append(&Response::parse(&call.follow_up_response)?, &mut found)?;
+        let (mut found, mut batch) = (Vec::new(), FIRST_BATCH_SIZE);
+        let mut count = self.append_handles(&Response::parse(&call.follow_up_response)?, &mut found)?;
         while count >= batch {
-            batch = MAX_BATCH.min(16 * batch);
+            batch = MAX_BATCH_SIZE.min(16 * batch);
             let mut appended = Ok(0);
             self.send_requests(
                 Destination::Application(remote.application),
                 &[find_objects_request(remote.handle, batch)],
                 |response| {
-                    appended = self.append(response, &mut found);
+                    appended = self.append_handles(response, &mut found);
                 },
             )?;
             count = appended?;
@@ -87,7 +87,7 @@ impl Slot {
     }
 
     /// Appends the handles in a response of C_FindObjects. Returns how many there are.
-    fn append(&self, response: &Response<'_>, found: &mut Vec<u64>) -> Result<usize> {
+    fn append_handles(&self, response: &Response<'_>, found: &mut Vec<u64>) -> Result<usize> {
         if response.code != CKR_OK {
             return Err(Error::of(response.code));
         }
@@ -98,8 +98,8 @@ impl Slot {
                 Error::DeviceRemoved.because("the service returned an impossible number of search results")
             );
         }
-        if count > FIRST_BATCH {
-            (self.room_for)(8 * (found.len() + count))?;
+        if count > FIRST_BATCH_SIZE {
+            (self.check_allocation)(8 * (found.len() + count))?;
         }
         found.try_reserve(count).map_err(|_| Error::HostMemory)?;
         found.extend(
@@ -118,10 +118,9 @@ impl Slot {
     /// Implements C_FindObjects, from the results that the client has already fetched.
     pub fn search_results(&self, number: u64, limit: usize) -> Result<Vec<u64>> {
         let mut state = locked(&self.state);
-        let search_results =
-            state.session(number)?.search_results.as_mut().ok_or(Error::OperationNotInitialized)?;
-        let rest = search_results.len().saturating_sub(limit);
-        Ok(search_results.drain(rest..).rev().collect())
+        let found = state.session(number)?.search_results.as_mut().ok_or(Error::OperationNotInitialized)?;
+        let rest = found.len().saturating_sub(limit);
+        Ok(found.drain(rest..).rev().collect())
     }
 
     /// Implements C_FindObjectsFinal.

@@ -4,7 +4,7 @@
 //! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
 use crate::pkcs11::connection::CallError;
-use crate::pkcs11::function::{Class, Function, Retry, Step};
+use crate::pkcs11::function::{Class, Function, OperationStep, Retry};
 use crate::pkcs11::hosts::{LoadBalancer, Machine};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
@@ -30,7 +30,7 @@ use strongroom_model::config::{MAX_HOSTS, RemoteSlot};
 /// Lock order: a session's `calls`, `login_change`, `recovery`, `state`.
 pub struct Slot {
     pub config: RemoteSlot,
-    pub(crate) room_for: AllocationCheck,
+    pub(crate) check_allocation: AllocationCheck,
     pub(crate) hosts: LoadBalancer,
     /// The client-side state. This lock is never held during a round trip.
     pub(crate) state: Mutex<ClientSlotState>,
@@ -148,12 +148,12 @@ impl ClientSlotState {
 }
 
 impl Slot {
-    pub fn new(config: RemoteSlot, room_for: AllocationCheck) -> Slot {
-        let hosts = LoadBalancer::new(config.clone(), room_for);
+    pub fn new(config: RemoteSlot, check_allocation: AllocationCheck) -> Slot {
+        let hosts = LoadBalancer::new(config.clone(), check_allocation);
         let (state, recovery, login_change) = Default::default();
         Slot {
             config,
-            room_for,
+            check_allocation,
             hosts,
             state,
             recovery,
@@ -179,7 +179,7 @@ impl Slot {
         };
         Slot {
             config: self.config.clone(),
-            room_for: self.room_for,
+            check_allocation: self.check_allocation,
             hosts: self.hosts.for_child(),
             state: Mutex::new(state),
             recovery: Mutex::default(),
@@ -253,7 +253,7 @@ impl Slot {
     /// Defers a call until its operation's next round trip, if the service is certain to accept it. Returns whether it
     /// was deferred.
     fn defer(&self, call: &Call<'_>) -> Result<bool> {
-        let (Some(number), Class::Operation(_, Step::Init | Step::Absorb)) =
+        let (Some(number), Class::Operation(_, OperationStep::Init | OperationStep::Absorb)) =
             (call.session, call.function.class())
         else {
             return Ok(false);
@@ -263,7 +263,7 @@ impl Slot {
         let operations = &mut state.session(number)?.operations;
         let Some(kind) = operations.deferrable(call, generation) else { return Ok(false) };
         let mut message = Writer::default();
-        message.reserve(call.request.input_length(), self.room_for)?;
+        message.reserve(call.request.input_length(), self.check_allocation)?;
         call.request.write(&mut message);
         operations.defer(kind, message.written());
         operations.uses_session_objects |= call.uses_session_object;
@@ -298,7 +298,7 @@ impl Slot {
         // A client-side error ends the operation like any other error, so that the program can start a new one.
         if let (Err(_), Some(number), Class::Operation(kinds, step)) =
             (returned, call.session, call.function.class())
-            && step != Step::Init
+            && step != OperationStep::Init
         {
             locked(&self.state).session(number)?.end_operations(kinds);
         }

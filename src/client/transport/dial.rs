@@ -110,7 +110,7 @@ impl Dialer {
     ) -> io::Result<Stream> {
         match (address, target) {
             (Address::Unix(path), _) => self.socket(path, timeouts),
-            (Address::Tls(host), AddressChoice::Any(need)) => self.host(host, need, timeouts),
+            (Address::Tls(host), AddressChoice::Any(urgency)) => self.host(host, urgency, timeouts),
             (Address::Tls(host), AddressChoice::Pinned(peer)) => {
                 self.connect_to_any(host, &mut vec![peer], timeouts)
             }
@@ -143,11 +143,11 @@ impl Dialer {
     }
 
     /// Connects to a host name's cached addresses. If they fail and failover is not possible, resolves the name again.
-    fn host(&self, host: &str, need: LookupUrgency, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
-        let mut addresses = resolver::addresses(host, need)?;
+    fn host(&self, host: &str, urgency: LookupUrgency, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
+        let mut addresses = resolver::addresses(host, urgency)?;
         // If the host has moved, its old address often drops packets instead of refusing. So use a short connect
         // timeout first, to leave time for a DNS lookup.
-        let first = match need == LookupUrgency::Urgent && resolver::is_lookup_due(host, need) {
+        let first = match urgency == LookupUrgency::Urgent && resolver::is_lookup_due(host, urgency) {
             true => timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect),
             false => timeouts.connect,
         };
@@ -156,10 +156,10 @@ impl Dialer {
             &mut addresses,
             ConnectionTimeouts { connect: first, ..timeouts },
         ) {
-            Err(error) if need == LookupUrgency::Urgent => error,
+            Err(error) if urgency == LookupUrgency::Urgent => error,
             result => return result,
         };
-        if resolver::refresh(host, need) {
+        if resolver::refresh(host, urgency) {
             return self.connect_to_any(host, &mut resolver::cached_addresses(host), timeouts);
         }
         if first < timeouts.connect && error.kind() == ErrorKind::TimedOut && !addresses.is_empty() {

@@ -58,12 +58,12 @@ pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAd
 /// themselves.
 pub(crate) fn is_socket_unresponsive(path: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
-    let asked = open(path, timeout).map(Stream::plain).and_then(|mut stream| {
+    let result = open(path, timeout).map(Stream::plain).and_then(|mut stream| {
         stream.set_deadline(Some(deadline))?;
         stream.write_all(&[STATUS_REQUEST_BYTE])?;
         stream.read(&mut [0])
     });
-    asked.is_err_and(|error| clarify_timeout(error).kind() == ErrorKind::TimedOut)
+    result.is_err_and(|error| clarify_timeout(error).kind() == ErrorKind::TimedOut)
 }
 
 /// Turns the `WouldBlock` of an expired socket timeout, whose message is misleading, into a readable `TimedOut` error.

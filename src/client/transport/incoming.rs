@@ -12,7 +12,7 @@ const DEFAULT_BUFFER_SIZE: usize = 4 << 10;
 pub const MAX_RETAINED_BUFFER_SIZE: usize = 64 << 10;
 
 pub struct ReceiveBuffer {
-    room_for: AllocationCheck,
+    check_allocation: AllocationCheck,
     buffer: Vec<u8>,
     /// The offset of the next message. `end` is the offset after the last byte received.
     begin: usize,
@@ -20,8 +20,8 @@ pub struct ReceiveBuffer {
 }
 
 impl ReceiveBuffer {
-    pub fn new(room_for: AllocationCheck) -> ReceiveBuffer {
-        ReceiveBuffer { room_for, buffer: Vec::new(), begin: 0, end: 0 }
+    pub fn new(check_allocation: AllocationCheck) -> ReceiveBuffer {
+        ReceiveBuffer { check_allocation, buffer: Vec::new(), begin: 0, end: 0 }
     }
 
     /// The bytes that have been received but not consumed yet.
@@ -116,7 +116,7 @@ impl ReceiveBuffer {
         }
         let length = wanted.min(2 * self.buffer.len()).max(DEFAULT_BUFFER_SIZE);
         let more = length - self.buffer.len();
-        (self.room_for)(length).map_err(|_| ErrorKind::OutOfMemory)?;
+        (self.check_allocation)(length).map_err(|_| ErrorKind::OutOfMemory)?;
         self.buffer.try_reserve_exact(more).map_err(|_| ErrorKind::OutOfMemory)?;
         self.buffer.resize(length, 0);
         Ok(())

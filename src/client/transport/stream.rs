@@ -207,7 +207,7 @@ impl Stream {
 
     /// The peer's certificate, whose private key it proved to have in the handshake.
     pub fn peer_certificate(&self) -> Option<&[u8]> {
-        self.tls.as_ref()?.peer_certificates()?.first().map(|peer_certificate| &peer_certificate[..])
+        self.tls.as_ref()?.peer_certificates()?.first().map(|certificate| &certificate[..])
     }
 }
 

@@ -29,7 +29,7 @@ unsafe impl Send for Handle {}
 // SAFETY: as above.
 unsafe impl Sync for Handle {}
 
-fn number(set: Set) -> i32 {
+fn nid(set: Set) -> i32 {
     match set {
         Set::MlDsa44 => aws::NID_MLDSA44,
         Set::MlDsa65 => aws::NID_MLDSA65,
@@ -48,8 +48,7 @@ impl Handle {
     /// checks.
     fn private(set: Set, bytes: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
-        let key =
-            unsafe { aws::EVP_PKEY_pqdsa_new_raw_private_key(number(set), bytes.as_ptr(), bytes.len()) };
+        let key = unsafe { aws::EVP_PKEY_pqdsa_new_raw_private_key(nid(set), bytes.as_ptr(), bytes.len()) };
         not_null(key, Error::AttributeValueInvalid).map(Self)
     }
 
@@ -131,8 +130,7 @@ impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
-        let key =
-            unsafe { aws::EVP_PKEY_pqdsa_new_raw_public_key(number(set), public.as_ptr(), public.len()) };
+        let key = unsafe { aws::EVP_PKEY_pqdsa_new_raw_public_key(nid(set), public.as_ptr(), public.len()) };
         not_null(key, Error::AttributeValueInvalid).map(|key| Self(Handle(key)))
     }
 
@@ -142,8 +140,8 @@ impl PublicKey {
         // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its slice.
         with_enough_stack(|| unsafe {
             check(aws::EVP_PKEY_verify_init(call.get()), Error::FunctionFailed)?;
-            let (given, length) = (signature.as_ptr(), signature.len());
-            let code = aws::EVP_PKEY_verify(call.get(), given, length, mu.as_ptr(), mu.len());
+            let (signature_start, length) = (signature.as_ptr(), signature.len());
+            let code = aws::EVP_PKEY_verify(call.get(), signature_start, length, mu.as_ptr(), mu.len());
             check(code, Error::SignatureInvalid)
         })
     }

@@ -8,7 +8,7 @@ use crate::ml_kem::{SHARED_SECRET_LENGTH, Set};
 use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
 
-fn number(set: Set) -> i32 {
+fn nid(set: Set) -> i32 {
     match set {
         Set::MlKem512 => aws::NID_MLKEM512,
         Set::MlKem768 => aws::NID_MLKEM768,
@@ -30,7 +30,7 @@ fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
     unsafe {
         let context = aws::EVP_PKEY_CTX_new_id(aws::EVP_PKEY_KEM, null_mut());
         let context = Call(not_null(context, Error::HostMemory)?);
-        check(aws::EVP_PKEY_CTX_kem_set_params(context.get(), number(set)), Error::FunctionFailed)?;
+        check(aws::EVP_PKEY_CTX_kem_set_params(context.get(), nid(set)), Error::FunctionFailed)?;
         check(aws::EVP_PKEY_keygen_init(context.get()), Error::FunctionFailed)?;
         let made = aws::EVP_PKEY_keygen_deterministic(context.get(), &mut key, seed.as_ptr(), &mut given);
         check(made, Error::FunctionFailed)?;
@@ -67,7 +67,7 @@ impl PrivateKey {
         let key = unsafe {
             let (start, length) = (public.as_ptr(), public.len());
             let key =
-                aws::EVP_PKEY_kem_new_raw_key(number(set), start, length, expanded.as_ptr(), expanded.len());
+                aws::EVP_PKEY_kem_new_raw_key(nid(set), start, length, expanded.as_ptr(), expanded.len());
             Handle::new(not_null(key, Error::AttributeValueInvalid)?)
         };
         // Checks the encodings, the hash, and an encapsulation round trip.
@@ -102,8 +102,8 @@ impl PrivateKey {
             (self.key.call()?, Secret::zeroed(SHARED_SECRET_LENGTH), SHARED_SECRET_LENGTH);
         // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its buffer.
         let code = unsafe {
-            let (given, size) = (ciphertext.as_ptr(), ciphertext.len());
-            aws::EVP_PKEY_decapsulate(call.get(), secret.as_mut_ptr(), &mut length, given, size)
+            let (input, size) = (ciphertext.as_ptr(), ciphertext.len());
+            aws::EVP_PKEY_decapsulate(call.get(), secret.as_mut_ptr(), &mut length, input, size)
         };
         check(code, Error::FunctionFailed)?;
         Ok(secret)
@@ -119,7 +119,7 @@ impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` for a wrong length or unreduced coefficients.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
-        let key = unsafe { aws::EVP_PKEY_kem_new_raw_public_key(number(set), public.as_ptr(), public.len()) };
+        let key = unsafe { aws::EVP_PKEY_kem_new_raw_public_key(nid(set), public.as_ptr(), public.len()) };
         let key = Handle::new(not_null(key, Error::AttributeValueInvalid)?);
         #[cfg(not(feature = "fips"))]
         // SAFETY: the context belongs to a valid key.

@@ -19,7 +19,7 @@ use strongroom_base::seeded_rng::SeededRng;
 struct InputGenerator(SeededRng);
 
 impl InputGenerator {
-    fn next(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
     fn below(&mut self, end: usize) -> usize {
@@ -29,7 +29,7 @@ impl InputGenerator {
         of[self.below(of.len())]
     }
     fn bytes(&mut self, length: usize) -> Vec<u8> {
-        (0..length).map(|_| (self.next() >> 32) as u8).collect()
+        (0..length).map(|_| (self.next_u64() >> 32) as u8).collect()
     }
     /// Returns up to `max` random bytes.
     fn up_to(&mut self, max: usize) -> Vec<u8> {

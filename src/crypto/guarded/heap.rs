@@ -149,7 +149,7 @@ fn segment_header(inside: *mut u8) -> *mut SegmentHeader {
 /// Maps zeroed pages, excluded from core dumps if the kernel allows. Returns null on failure.
 fn map(length: usize) -> *mut u8 {
     #[cfg(test)]
-    if tests::NO_MAPPINGS.get() {
+    if tests::FAIL_MMAP.get() {
         return null_mut();
     }
     let start = map_once(length);
@@ -226,10 +226,10 @@ pub fn check_allocation(length: usize) -> Result<()> {
         unsafe { libc::munmap(start.cast(), length) };
         return Ok(());
     }
-    let mut room = Vec::<u8>::new();
-    let found = room.try_reserve_exact(length);
+    let mut probe = Vec::<u8>::new();
+    let found = probe.try_reserve_exact(length);
     // Otherwise the compiler would remove the allocation, which nobody uses, and assume that it succeeded.
-    std::hint::black_box(&room);
+    std::hint::black_box(&probe);
     found.map_err(|_| Error::HostMemory)
 }
 

@@ -146,10 +146,10 @@ impl Feedback {
 
     /// A byte in CFB1: one block is encrypted for each bit, the highest first.
     fn cfb1_byte(&mut self, schedule: &Schedule, direction: Direction, data: u8) -> u8 {
-        (0..8).rev().fold(0, |done, place| {
+        (0..8).rev().fold(0, |done, position| {
             let mut block = [self.register];
             schedule.encrypt(&mut block);
-            let (bit, key) = (data >> place & 1, block[0][0] >> 7);
+            let (bit, key) = (data >> position & 1, block[0][0] >> 7);
             let sealed = if direction == Direction::Encrypt { bit ^ key } else { bit };
             let register = u128::from_be_bytes(self.register.into()) << 1 | u128::from(sealed);
             self.register = register.to_be_bytes().into();

@@ -59,7 +59,9 @@ fn from_expanded<P: MlDsaParams + Send + Sync + 'static>(expanded: &[u8]) -> Opt
 }
 
 /// Decodes a public key. Returns `None` if it has the wrong length.
-fn verifying<P: MlDsaParams + Send + Sync + 'static>(public: &[u8]) -> Option<Box<dyn DynVerifyingKey>> {
+fn decode_verifying_key<P: MlDsaParams + Send + Sync + 'static>(
+    public: &[u8],
+) -> Option<Box<dyn DynVerifyingKey>> {
     Some(Box::new(VerifyingKey::<P>::decode(public.try_into().ok()?)))
 }
 
@@ -142,9 +144,9 @@ impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         let key = with_enough_stack(|| match set {
-            Set::MlDsa44 => verifying::<MlDsa44>(public),
-            Set::MlDsa65 => verifying::<MlDsa65>(public),
-            Set::MlDsa87 => verifying::<MlDsa87>(public),
+            Set::MlDsa44 => decode_verifying_key::<MlDsa44>(public),
+            Set::MlDsa65 => decode_verifying_key::<MlDsa65>(public),
+            Set::MlDsa87 => decode_verifying_key::<MlDsa87>(public),
         });
         key.map(Self).ok_or(Error::AttributeValueInvalid)
     }

@@ -46,9 +46,9 @@ impl Config {
     /// Builds the configuration from a parsed file. Relative paths are resolved against `directory`.
     pub(super) fn from_file(file: File, directory: &Path) -> ConfigResult<Config> {
         let (mut slots, mut remote) = (Vec::new(), Vec::new());
-        let has_usual_slot = file.slot.is_empty();
-        let given = if has_usual_slot { vec![FileSlot::default()] } else { file.slot };
-        for (position, slot) in given.into_iter().enumerate() {
+        let has_no_slots = file.slot.is_empty();
+        let file_slots = if has_no_slots { vec![FileSlot::default()] } else { file.slot };
+        for (position, slot) in file_slots.into_iter().enumerate() {
             match slot.remote(position, directory)? {
                 Some(slot) => remote.push(slot),
                 None => slots.push(slot.validate(position, directory)?),
@@ -75,7 +75,7 @@ impl Config {
                 .map(|path| if path == Path::new("stderr") { path } else { resolve_path(directory, &path) }),
             log_level: file.log_level.unwrap_or(log::LevelFilter::Warn),
             slots,
-            has_default_slot: has_usual_slot,
+            has_default_slot: has_no_slots,
             remote,
             service: file.service.validate(directory)?,
             kms: file.kms.validate(directory)?,
@@ -150,7 +150,7 @@ pub(super) fn metrics_address(
 
 impl FileCluster {
     fn validate(self, directory: &Path) -> ConfigResult<ClusterConfig> {
-        let wrong = |why: &str| format!("cluster: {why}");
+        let wrong = |reason: &str| format!("cluster: {reason}");
         if self.endpoints.is_empty() || !self.endpoints.iter().all(|at| at.starts_with("https://")) {
             return Err(wrong("endpoints must begin with https://"));
         }

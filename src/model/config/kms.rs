@@ -92,14 +92,14 @@ impl Default for KmsConfig {
 /// One client name or a list: the certificate of KMS has a different name in each region.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Names {
+enum ClientNames {
     One(String),
     Several(Vec<String>),
 }
 
-impl Default for Names {
-    fn default() -> Names {
-        Names::Several(Vec::new())
+impl Default for ClientNames {
+    fn default() -> ClientNames {
+        ClientNames::Several(Vec::new())
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) struct FileKms {
     private_key: Option<PathBuf>,
     client_ca: Option<PathBuf>,
     #[serde(default)]
-    client_name: Names,
+    client_name: ClientNames,
     metrics: Option<ListenAddress>,
     #[serde(default)]
     metrics_from_network: bool,
@@ -124,19 +124,19 @@ pub(super) struct FileKms {
 impl FileKms {
     pub fn validate(self, directory: &Path) -> ConfigResult<KmsConfig> {
         let client_names = match self.client_name {
-            Names::One(name) => vec![name],
-            Names::Several(matches_principal) => matches_principal,
+            ClientNames::One(name) => vec![name],
+            ClientNames::Several(names) => names,
         };
         if !client_names.is_empty() && self.client_ca.is_none() {
             return Err("kms: client_name needs client_ca".into());
         }
-        let place = |path: Option<PathBuf>| path.map(|path| resolve_path(directory, &path));
-        let user = |user: KmsUser| KmsUser { password_file: place(user.password_file), ..user };
+        let resolve = |path: Option<PathBuf>| path.map(|path| resolve_path(directory, &path));
+        let user = |user: KmsUser| KmsUser { password_file: resolve(user.password_file), ..user };
         Ok(KmsConfig {
             address: self.address.map_or(KmsConfig::default().address, |address| address.0),
-            certificate: place(self.certificate),
-            private_key: place(self.private_key),
-            client_ca: place(self.client_ca),
+            certificate: resolve(self.certificate),
+            private_key: resolve(self.private_key),
+            client_ca: resolve(self.client_ca),
             client_names,
             metrics: metrics_address("kms", self.metrics, self.metrics_from_network)?,
             users: self.user.into_iter().map(user).collect(),

@@ -27,17 +27,17 @@ fn find_default() -> Option<PathBuf> {
     [home, Some("/etc/strongroom/config.toml".into())].into_iter().flatten().find(|path| path.is_file())
 }
 
-static DISTRUSTED: AtomicBool = AtomicBool::new(false);
+static IS_ENVIRONMENT_IGNORED: AtomicBool = AtomicBool::new(false);
 
 /// Ignores environment variables from now on. A privileged program (set-user-ID, file capabilities) needs this, because
 /// the user who started it could otherwise use the variables to make it open arbitrary files.
 pub fn distrust_environment() {
-    DISTRUSTED.store(true, Ordering::Relaxed);
+    IS_ENVIRONMENT_IGNORED.store(true, Ordering::Relaxed);
 }
 
 /// A variable of the environment that is set and not empty.
 pub fn variable(name: &str) -> Option<OsString> {
-    if DISTRUSTED.load(Ordering::Relaxed) {
+    if IS_ENVIRONMENT_IGNORED.load(Ordering::Relaxed) {
         return None;
     }
     std::env::var_os(name).filter(|value| !value.is_empty())

@@ -93,7 +93,7 @@ impl Addresses {
         if !(1..=if are_hosts { MAX_HOSTS } else { 1 }).contains(&all.len()) {
             return Err(format!("service must name one socket, or 1 to {MAX_HOSTS} hosts"));
         }
-        match all.iter().enumerate().find(|(place, address)| all[..*place].contains(address)) {
+        match all.iter().enumerate().find(|(index, address)| all[..*index].contains(address)) {
             Some((_, twice)) => Err(format!("service names {twice} twice")),
             None => Ok(all),
         }
@@ -119,8 +119,8 @@ pub(super) struct FileService {
 impl FileService {
     pub fn validate(self, directory: &Path) -> ConfigResult<ServiceConfig> {
         let defaults = ServiceConfig::default();
-        let optional = |name, given: Option<u32>, min, max| {
-            given.map(|given| value_in_range(name, Some(given), given, min, max)).transpose()
+        let optional = |name, value: Option<u32>, min, max| {
+            value.map(|value| value_in_range(name, Some(value), value, min, max)).transpose()
         };
         Ok(ServiceConfig {
             socket: self.socket.map_or(defaults.socket, |socket| resolve_path(directory, &socket)),

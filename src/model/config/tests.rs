@@ -125,15 +125,16 @@ fn manual_shows_every_option() {
         page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(parse(&blocks).unwrap().slots[0].cluster.is_some());
     let mut options = 0;
-    let places = ["", "[[slot]]\n", "[slot.seal]\n", "[slot.kdf]\n", "[slot.cluster]\n"];
-    for place in places.into_iter().chain([
+    let headers = ["", "[[slot]]\n", "[slot.seal]\n", "[slot.kdf]\n", "[slot.cluster]\n"];
+    for header in headers.into_iter().chain([
         "[service]\n",
         "[[service.client]]\n",
         "[kms]\n",
         "[[kms.user]]\n",
         "[[kms.allow]]\n",
     ]) {
-        let table = if place.starts_with("[slot.") { format!("[[slot]]\n{place}") } else { place.to_owned() };
+        let table =
+            if header.starts_with("[slot.") { format!("[[slot]]\n{header}") } else { header.to_owned() };
         // The error for an unknown option lists all known ones.
         let message = toml::from_str::<File>(&format!("{table}nonsense = 1")).err().unwrap().to_string();
         let known = message.split("expected").nth(1).unwrap();
@@ -141,7 +142,7 @@ fn manual_shows_every_option() {
             let shown = [format!("{option} = "), format!("[slot.{option}]"), format!("[[{option}]]")];
             let tables = ["", "service.", "kms."].map(|table| format!("[[{table}{option}]]"));
             let mut shown = shown.into_iter().chain([format!("[{option}]")]).chain(tables);
-            assert!(shown.any(|shown| blocks.contains(&shown)), "the page has no {option} of {place:?}");
+            assert!(shown.any(|shown| blocks.contains(&shown)), "the page has no {option} of {header:?}");
             options += 1;
         }
     }

@@ -101,7 +101,7 @@ pub fn mechanism(row: &Mechanism) -> Verdict {
     if !row.approved {
         return Err(Unapproved(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
     }
-    let outside = |check_key_type: &u64| matches!(*check_key_type, CKK_SLH_DSA | CKK_HSS);
+    let outside = |key_type: &u64| matches!(*key_type, CKK_SLH_DSA | CKK_HSS);
     // CKM_PUB_KEY_FROM_PRIV_KEY computes nothing, so it does not need the module.
     let outside = row.public_half.is_none() && row.keys.iter().any(outside)
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
@@ -215,8 +215,9 @@ pub fn object(object: &Object) -> Verdict {
         return Ok(());
     }
     check_key_type(object).map_err(|reason| Unapproved(Error::AttributeValueInvalid, reason))?;
-    let least = if object.class() == CKO_PUBLIC_KEY { MIN_LEGACY_STRENGTH } else { MIN_STRENGTH_TO_PROTECT };
-    if strength::of_object(object) < least {
+    let min_strength =
+        if object.class() == CKO_PUBLIC_KEY { MIN_LEGACY_STRENGTH } else { MIN_STRENGTH_TO_PROTECT };
+    if strength::of_object(object) < min_strength {
         return Err(Unapproved(Error::KeySizeRange, "the key is too weak"));
     }
     Ok(())

@@ -51,9 +51,9 @@ impl Mac {
         last[self.last_length..].fill(0);
         if let Some(end) = last.get_mut(self.last_length) {
             *end = 0x80;
-            subkey = doubled(&subkey);
+            subkey = double_in_field(&subkey);
         }
-        let (subkey, mut block) = (doubled(&subkey), Zeroizing::new(self.state.finish()?));
+        let (subkey, mut block) = (double_in_field(&subkey), Zeroizing::new(self.state.finish()?));
         self.run(Direction::Decrypt, &mut block)?;
         block.iter_mut().zip(&last[..]).zip(&subkey[..]).for_each(|((byte, last), key)| *byte ^= last ^ key);
         self.run(Direction::Decrypt, &mut block)?;
@@ -62,7 +62,7 @@ impl Mac {
 }
 
 /// Multiplies by two in the field of SP 800-38B §6.1.
-fn doubled(block: &Block) -> Block {
+fn double_in_field(block: &Block) -> Block {
     let number = u128::from_be_bytes(**block);
     Zeroizing::new(((number << 1) ^ (0x87 * (number >> 127))).to_be_bytes())
 }

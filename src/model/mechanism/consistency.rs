@@ -10,7 +10,7 @@ use strongroom_base::error::{Error, Result};
 
 /// Returns `DeviceError` if the public and private keys do not match. Such a pair must not be used.
 pub fn check(public: &Object, private: &Object) -> Result<()> {
-    let by = match private.key_type() {
+    let mechanism = match private.key_type() {
         Some(CKK_RSA) => CKM_SHA256_RSA_PKCS,
         Some(CKK_EC) => CKM_ECDSA_SHA256,
         Some(CKK_EC_EDWARDS) => CKM_EDDSA,
@@ -24,13 +24,13 @@ pub fn check(public: &Object, private: &Object) -> Result<()> {
         }
     };
     let [public, private] = [public, private].map(|half| Arc::new(Key::new(half.clone())));
-    let row = find(by)?;
-    let together = if row.encapsulate.is_some() {
+    let row = find(mechanism)?;
+    let result = if row.encapsulate.is_some() {
         check_encapsulation(row, &public, &private)
     } else {
         check_sign_verify(row, public, private)
     };
-    together.map_err(|error| {
+    result.map_err(|error| {
         Error::DeviceError
             .because(format_args!("the new key pair failed the pairwise consistency test: {error}"))
     })

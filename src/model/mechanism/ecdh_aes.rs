@@ -60,8 +60,8 @@ fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
 }
 
 fn wrap_with_der_point(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
-    let plainly = wrap(key, params, plain)?;
-    let (point, wrapped) = plainly.split_at(point_length(key)?);
+    let with_raw_point = wrap(key, params, plain)?;
+    let (point, wrapped) = with_raw_point.split_at(point_length(key)?);
     Ok(Secret::from([&der::element(OCTET_STRING, &[point]), wrapped].concat()))
 }
 
@@ -89,8 +89,8 @@ fn open(key: &Arc<Key>, params: Params, point: &[u8], wrapped: &[u8]) -> Result<
         Some(CKK_EC_MONTGOMERY) => montgomery::agree(key, point),
         _ => key.ec_private()?.agree(point),
     };
-    let derive_kek = derive_kek(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
-    aes::key_wrap::unwrap(&derive_kek, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
+    let kek = derive_kek(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
+    aes::key_wrap::unwrap(&kek, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
 }
 
 pub const ROWS: &[Mechanism] = &[

@@ -2,7 +2,7 @@
 //! context. With a context it is Ed25519ctx, or Ed448 in that context; with phFlag it is Ed25519ph or Ed448ph.
 
 use super::import::{
-    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve,
+    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve_error,
 };
 use super::operation::{BufferedTransform, BufferedVerifier};
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row};
@@ -19,7 +19,7 @@ pub(super) const SIZES: (u64, u64) = (255, 448);
 /// The curve of an Edwards key's CKA_EC_PARAMS.
 pub(super) fn curve(object: &Object) -> Result<Edwards> {
     let params = object.bytes(CKA_EC_PARAMS);
-    Edwards::from_params(params).ok_or_else(|| unknown_curve(params))
+    Edwards::from_params(params).ok_or_else(|| unknown_curve_error(params))
 }
 
 fn scheme(curve: Edwards, params: Params) -> Result<EdScheme> {

@@ -199,8 +199,8 @@ impl Transform for GcmOpen {
     }
     fn verify_tag(&mut self, tag: &[u8]) -> Result<()> {
         let two_pass = self.two_pass.as_mut().ok_or(Error::OperationNotInitialized)?;
-        let right = two_pass.tag_stream.tag()?;
-        if tag.len() != self.tag_length || !bool::from(right[..self.tag_length].ct_eq(tag)) {
+        let expected_tag = two_pass.tag_stream.tag()?;
+        if tag.len() != self.tag_length || !bool::from(expected_tag[..self.tag_length].ct_eq(tag)) {
             return Err(Error::EncryptedDataInvalid);
         }
         self.key.gcm()?.restart_seal(&mut two_pass.stream, &self.iv, &self.aad)?;

@@ -15,8 +15,8 @@ use strongroom_crypto::xcbc::BLOCK;
 
 /// Converts a key of any length to the 16 bytes that AES-CMAC and AES-XCBC need, by running the PRF over it with an
 /// all-zero key (RFC 4434 §2, RFC 4615 §3).
-fn normalize_aes_key(key: &[u8], of_zeros: &Keyed) -> Result<Secret> {
-    if key.len() == BLOCK { Ok(key.into()) } else { of_zeros.run(key) }
+fn normalize_aes_key(key: &[u8], zero_key_prf: &Keyed) -> Result<Secret> {
+    if key.len() == BLOCK { Ok(key.into()) } else { zero_key_prf.run(key) }
 }
 
 /// Calls `f` with the PRF initialised with `key`.

@@ -22,7 +22,7 @@ pub fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let Some(key_type) = object.key_type() else {
         return check_certificate_hash(object).map(|()| Vec::new());
     };
-    let material = material_of(object, key_type)?;
+    let material = validate_key_material(object, key_type)?;
     let supplied = object.bytes(CKA_PUBLIC_KEY_INFO);
     let own = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO).and_then(|(_, own)| own.bytes());
     match own {
@@ -47,7 +47,7 @@ fn public_key_info_matches(supplied: &[u8], own: &[u8]) -> bool {
     supplied == own || compressed()
 }
 
-fn material_of(object: &Object, key_type: u64) -> Result<KeyMaterial> {
+fn validate_key_material(object: &Object, key_type: u64) -> Result<KeyMaterial> {
     match (object.class(), key_type) {
         (CKO_SECRET_KEY, _) => secret(key_type, Secret::from(object.bytes(CKA_VALUE))).map(KeyMaterial::from),
         (CKO_PUBLIC_KEY, CKK_RSA) => {
@@ -310,13 +310,13 @@ pub(super) fn check_supplied_point(
 /// Returns the (public, private) material of a new key pair on the curve that the public template names.
 pub(super) fn key_pair_material(public: &Object, mut private: KeyMaterial) -> (KeyMaterial, KeyMaterial) {
     let is_public = |kind| matches!(kind, CKA_EC_POINT | CKA_PUBLIC_KEY_INFO);
-    let half = private.iter().filter(|(kind, _)| is_public(*kind)).cloned().collect();
+    let public_material = private.iter().filter(|(kind, _)| is_public(*kind)).cloned().collect();
     private.push((CKA_EC_PARAMS, Value::Bytes(public.bytes(CKA_EC_PARAMS).to_vec())));
-    (half, private)
+    (public_material, private)
 }
 
 /// Returns the error for an unsupported CKA_EC_PARAMS, depending on whether it names a curve at all.
-pub(super) fn unknown_curve(params: &[u8]) -> Error {
+pub(super) fn unknown_curve_error(params: &[u8]) -> Error {
     let named = [OID, PRINTABLE_STRING].iter().any(|tag| {
         let mut reader = Reader::new(params);
         reader.take(*tag).is_some() && reader.is_empty()

@@ -124,7 +124,7 @@ fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
         return Err(Error::KeySizeRange);
     }
     let blocks = length.div_ceil(hash.length() as u64);
-    if cancellation::has_client() && u64::from(iterations) * blocks > MAX_CLIENT_PBKDF2_ITERATIONS {
+    if cancellation::is_serving_client() && u64::from(iterations) * blocks > MAX_CLIENT_PBKDF2_ITERATIONS {
         let reason = "a service computes no more than 16,777,216 iterations of PBKDF2, for all blocks of the key together";
         return Err(Error::MechanismParamInvalid.because(reason));
     }

@@ -1,7 +1,7 @@
 //! [`Key`]: a decrypted object together with its key material, which is parsed on first use and cached.
 
 use super::nonces::NonceUsage;
-use crate::mechanism::import::{point_octets, unknown_curve};
+use crate::mechanism::import::{point_octets, unknown_curve_error};
 use crate::mechanism::{dh, edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, seeded, slh_dsa as slh};
 use crate::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, bit};
 use crate::object::validity::Validity;
@@ -35,7 +35,7 @@ struct CachedAttributes {
     class: u64,
     key_type: Option<u64>,
     size: u64,
-    restricted: bool,
+    has_allowed_mechanisms: bool,
     validity: Option<Validity>,
     /// A bit set of the CK_BBOOL attributes that are true. [`bit`] gives the mask for each attribute.
     flags: u32,
@@ -43,13 +43,13 @@ struct CachedAttributes {
 
 impl CachedAttributes {
     fn new(object: &Object) -> CachedAttributes {
-        let restricted =
+        let has_allowed_mechanisms =
             matches!(object.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if !list.is_empty());
         CachedAttributes {
             class: object.class(),
             key_type: object.key_type(),
             size: size(object),
-            restricted,
+            has_allowed_mechanisms,
             validity: Validity::of(object),
             flags: object.true_flags(),
         }
@@ -116,7 +116,7 @@ pub(super) fn rsa_parts(object: &Object) -> RsaParts {
 /// none.
 pub(super) fn curve(object: &Object) -> Result<Curve> {
     let params = object.bytes(CKA_EC_PARAMS);
-    Curve::from_params(params).ok_or_else(|| unknown_curve(params))
+    Curve::from_params(params).ok_or_else(|| unknown_curve_error(params))
 }
 
 /// Returns the key size in the unit of `Mechanism::sizes`: bits for RSA and EC, bytes for most other types. For ML-DSA,
@@ -234,7 +234,7 @@ impl Key {
 
     /// Whether CKA_ALLOWED_MECHANISMS lets a mechanism use this key.
     pub fn allows_mechanism(&self, mechanism: u64) -> bool {
-        !self.cached.restricted
+        !self.cached.has_allowed_mechanisms
             || matches!(self.object.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if list.contains(&mechanism))
     }
 

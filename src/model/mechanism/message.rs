@@ -47,8 +47,8 @@ impl MessageParams {
         let Some(fixed) = self.fixed_bits else { return Ok(()) };
         let min_bits =
             if self.shape == MessageShape::Ccm && fixed == 0 { MIN_CCM_RANDOM_BITS } else { MIN_RANDOM_BITS };
-        let made = (8 * self.nonce.len()).checked_sub(fixed).filter(|bits| *bits >= min_bits);
-        let missing = MIN_RANDOM_BITS.saturating_sub(made.ok_or(Error::MechanismParamInvalid)?);
+        let random_bits = (8 * self.nonce.len()).checked_sub(fixed).filter(|bits| *bits >= min_bits);
+        let missing = MIN_RANDOM_BITS.saturating_sub(random_bits.ok_or(Error::MechanismParamInvalid)?);
         count(1 << missing.div_ceil(2))?;
         let mut fresh = vec![0; self.nonce.len()];
         random::fill(&mut fresh)?;

@@ -85,8 +85,9 @@ impl Transform for Signing {
     }
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
         let key = self.key.ml_dsa_private()?;
-        let what = self.message.finish(|hash, digest| key.of_digest(&self.context, hash, digest))?;
-        key.sign(&what, self.deterministic, &mut out[..self.length])?;
+        let representative =
+            self.message.finish(|hash, digest| key.of_digest(&self.context, hash, digest))?;
+        key.sign(&representative, self.deterministic, &mut out[..self.length])?;
         Ok(self.length)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
@@ -117,8 +118,9 @@ impl Verifier for Verification {
     }
     fn finish(&mut self, signature: &[u8]) -> Result<()> {
         let key = self.key.ml_dsa_public()?;
-        let what = self.message.finish(|hash, digest| key.of_digest(&self.context, hash, digest))?;
-        key.verify(&what, signature)
+        let representative =
+            self.message.finish(|hash, digest| key.of_digest(&self.context, hash, digest))?;
+        key.verify(&representative, signature)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         self.message.resumable()
@@ -144,12 +146,12 @@ fn sign_precomputed(
     representative: impl Fn(&PrivateKey, &[u8]) -> Result<Representative> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
     let length = key.ml_dsa_private()?.set().signature_length();
-    let work = move |data: &[u8], out: &mut [u8]| {
+    let sign_input = move |data: &[u8], out: &mut [u8]| {
         let key = key.ml_dsa_private()?;
         key.sign(&representative(key, data)?, deterministic, &mut out[..length])?;
         Ok(length)
     };
-    Ok(Box::new(BufferedTransform::new(move |_| length, work)))
+    Ok(Box::new(BufferedTransform::new(move |_| length, sign_input)))
 }
 
 fn verify_precomputed(

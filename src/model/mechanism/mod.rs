@@ -263,7 +263,7 @@ const EC_FLAGS: u64 = CKF_EC_F_P | CKF_EC_OID | CKF_EC_CURVENAME | CKF_EC_UNCOMP
 impl Mechanism {
     /// CKF_ENCRYPT and so on, computed from what the row can do; EC flags for EC families.
     pub fn flags(&self) -> u64 {
-        let can = [
+        let capabilities = [
             (self.digest.is_some(), CKF_DIGEST),
             (self.cipher.is_some(), CKF_ENCRYPT | CKF_DECRYPT),
             (self.sign.is_some(), CKF_SIGN),
@@ -283,7 +283,10 @@ impl Mechanism {
             (self.keys.contains(&CKK_EC_EDWARDS), CKF_EC_OID | CKF_EC_CURVENAME),
             (self.keys.contains(&CKK_EC_MONTGOMERY), CKF_EC_OID | CKF_EC_CURVENAME),
         ];
-        can.iter().filter(|(can, _)| *can).fold(0, |flags, (_, flag)| flags | *flag)
+        capabilities
+            .iter()
+            .filter(|(capabilities, _)| *capabilities)
+            .fold(0, |flags, (_, flag)| flags | *flag)
     }
 
     /// The flags on a token with these switches; 0 if the token does not have this mechanism.

@@ -1,7 +1,7 @@
 //! X25519 and X448 key agreement keys (PKCS#11 3.2 §6.3, RFC 7748). Their ECDH mechanism is in `ec`.
 
 use super::import::{
-    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve,
+    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve_error,
 };
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, row};
 use crate::object::{Object, Value};
@@ -14,7 +14,7 @@ const KEYS: &[u64] = &[CKK_EC_MONTGOMERY];
 /// The curve of a Montgomery key's CKA_EC_PARAMS: RFC 8410's OID, or a curve's name.
 pub(super) fn curve(object: &Object) -> Result<Montgomery> {
     let params = object.bytes(CKA_EC_PARAMS);
-    Montgomery::from_params(params).ok_or_else(|| unknown_curve(params))
+    Montgomery::from_params(params).ok_or_else(|| unknown_curve_error(params))
 }
 
 fn private_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {

@@ -26,8 +26,9 @@ fn generate_pair(public: &Object, generator: Generator) -> Result<(KeyMaterial, 
     if !(GENERATED_SIZES.0..=GENERATED_SIZES.1).contains(&bits) || !bits.is_multiple_of(KEY_SIZE_STEP) {
         return Err(Error::KeySizeRange);
     }
-    let given = public.bytes(CKA_PUBLIC_EXPONENT);
-    let exponent = if given.is_empty() { &[1, 0, 1] } else { strip_leading_zeros(given) };
+    let supplied_exponent = public.bytes(CKA_PUBLIC_EXPONENT);
+    let exponent =
+        if supplied_exponent.is_empty() { &[1, 0, 1] } else { strip_leading_zeros(supplied_exponent) };
     let odd = exponent.last().is_some_and(|b| b & 1 == 1) && exponent != [1];
     if !odd || exponent.len() > 4 {
         return Err(Error::TemplateInconsistent);
@@ -49,7 +50,7 @@ fn generate_x931(bits: usize, exponent: &[u8]) -> Result<RsaParts> {
 }
 
 /// Starts a private-key operation (signing or raw RSA) whose output is as long as the modulus.
-fn private_block(
+fn start_private_operation(
     key: Arc<Key>,
     f: impl Fn(&rsa::PrivateKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
@@ -64,7 +65,7 @@ fn private_block(
 }
 
 /// Starts a public-key encryption, whose output is as long as the modulus.
-fn public_block(
+fn start_public_operation(
     key: Arc<Key>,
     f: impl Fn(&rsa::PublicKey, &[u8], &mut [u8]) -> Result<()> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
@@ -79,7 +80,7 @@ fn public_block(
 }
 
 /// Starts a decryption whose output is at least `overhead` bytes shorter than a block.
-fn decryption(
+fn start_decryption(
     key: Arc<Key>,
     overhead: usize,
     f: impl Fn(&rsa::PrivateKey, &[u8]) -> Result<Secret> + Send + 'static,
@@ -108,7 +109,7 @@ fn to_ciphertext_error(error: Error) -> Error {
     }
 }
 
-fn verification(
+fn start_verification(
     key: Arc<Key>,
     f: impl Fn(&rsa::PublicKey, &[u8], &[u8]) -> Result<()> + Send + 'static,
 ) -> Result<Box<dyn Verifier>> {
@@ -126,8 +127,8 @@ fn pad_left(data: &[u8], length: usize) -> Result<Vec<u8>> {
 
 fn pkcs1_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     match direction {
-        Direction::Encrypt => public_block(key, |key, data, out| key.encrypt_pkcs1(data, out)),
-        Direction::Decrypt => decryption(key, 11, |key, data| key.decrypt_pkcs1(data, &[])),
+        Direction::Encrypt => start_public_operation(key, |key, data, out| key.encrypt_pkcs1(data, out)),
+        Direction::Decrypt => start_decryption(key, 11, |key, data| key.decrypt_pkcs1(data, &[])),
     }
 }
 
@@ -142,9 +143,9 @@ fn pkcs1_unwrap(key: &Arc<Key>, wrapped: &[u8], lengths: &[usize]) -> Result<Sec
 fn raw_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     match direction {
         Direction::Encrypt => {
-            public_block(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out))
+            start_public_operation(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out))
         }
-        Direction::Decrypt => decryption(key, 0, |key, data| {
+        Direction::Decrypt => start_decryption(key, 0, |key, data| {
             let mut plain = Secret::zeroed(key.length());
             key.raw(data, &mut plain)?;
             Ok(plain)
@@ -156,16 +157,16 @@ fn oaep_cipher(key: Arc<Key>, params: Params, direction: Direction) -> Result<Bo
     let Params::Oaep { hash, mgf, label } = params else { return Err(Error::MechanismParamInvalid) };
     match direction {
         Direction::Encrypt => {
-            public_block(key, move |key, data, out| key.encrypt_oaep(hash, mgf, &label, data, out))
+            start_public_operation(key, move |key, data, out| key.encrypt_oaep(hash, mgf, &label, data, out))
         }
-        Direction::Decrypt => {
-            decryption(key, 2 * hash.length() + 2, move |key, data| key.decrypt_oaep(hash, mgf, &label, data))
-        }
+        Direction::Decrypt => start_decryption(key, 2 * hash.length() + 2, move |key, data| {
+            key.decrypt_oaep(hash, mgf, &label, data)
+        }),
     }
 }
 
 fn pkcs1_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
-    verification(key, |key, data, signature| {
+    start_verification(key, |key, data, signature| {
         if data.len() + 11 > key.length() {
             return Err(Error::DataLenRange);
         }
@@ -184,14 +185,14 @@ fn recover_raw(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
-    verification(key, |key, data, signature| {
+    start_verification(key, |key, data, signature| {
         let opened = recover_raw(key, signature)?;
         if opened == pad_left(data, key.length())? { Ok(()) } else { Err(Error::SignatureInvalid) }
     })
 }
 
 /// Starts a verify-recover operation whose output is at least `overhead` bytes shorter than a block.
-fn recovery(
+fn start_verify_recover(
     key: Arc<Key>,
     overhead: usize,
     f: fn(&rsa::PublicKey, &[u8]) -> Result<Vec<u8>>,
@@ -222,12 +223,12 @@ fn pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, H
 
 fn pss_sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let (hash, mgf, salt) = pss_params(&key, params, None)?;
-    private_block(key, move |key, digest, out| key.sign_pss(hash, mgf, salt, digest, out))
+    start_private_operation(key, move |key, digest, out| key.sign_pss(hash, mgf, salt, digest, out))
 }
 
 fn pss_verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     let (hash, mgf, salt) = pss_params(&key, params, None)?;
-    verification(key, move |key, digest, signature| key.verify_pss(hash, mgf, salt, digest, signature))
+    start_verification(key, move |key, digest, signature| key.verify_pss(hash, mgf, salt, digest, signature))
 }
 
 /// Encodes a digest as a DigestInfo, and returns a stack buffer and the length used.
@@ -289,18 +290,18 @@ const PLAIN: [[Mechanism; 1]; 7] = [
     [row!(CKM_RSA_X9_31_KEY_PAIR_GEN, ParamShape::None, KEYS, GENERATED_SIZES, true,
         generate_pair: |_, public, _| generate_pair(public, generate_x931))],
     [row!(CKM_RSA_PKCS, ParamShape::None, KEYS, ACCEPTED_SIZES, false,
-        sign: |key, _| private_block(key, |key, data, out| key.sign_pkcs1(data, out)),
+        sign: |key, _| start_private_operation(key, |key, data, out| key.sign_pkcs1(data, out)),
         verify: pkcs1_verify,
-        recover: |key, _| recovery(key, 11, rsa::PublicKey::recover_pkcs1),
+        recover: |key, _| start_verify_recover(key, 11, rsa::PublicKey::recover_pkcs1),
         cipher: pkcs1_cipher,
         wrap: |key, params, plain| run(pkcs1_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
         unwrap_silently: pkcs1_unwrap,
         wrap_needs: AllowSwitch::UnauthenticatedWrap,
         unwrap_needs: AllowSwitch::UnauthenticatedWrap)],
     [row!(CKM_RSA_X_509, ParamShape::None, KEYS, ACCEPTED_SIZES, false,
-        sign: |key, _| private_block(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out)),
+        sign: |key, _| start_private_operation(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out)),
         verify: raw_verify,
-        recover: |key, _| recovery(key, 0, recover_raw),
+        recover: |key, _| start_verify_recover(key, 0, recover_raw),
         cipher: raw_cipher)],
     [row!(CKM_RSA_PKCS_OAEP, ParamShape::Oaep, KEYS, ACCEPTED_SIZES, true,
         cipher: oaep_cipher,

@@ -21,7 +21,7 @@ pub(super) fn length(template: &Object, allowed: fn(u64) -> bool) -> Result<usiz
     if allowed(length) { Ok(length as usize) } else { Err(Error::KeySizeRange) }
 }
 
-fn any_length(length: u64) -> bool {
+fn is_valid_secret_length(length: u64) -> bool {
     (1..=MAX_SECRET_LENGTH).contains(&length)
 }
 
@@ -33,7 +33,7 @@ macro_rules! secret {
     };
     ($id:ident, $key_type:ident, $unit:expr, $approved:expr) => {
         row!($id, ParamShape::None, &[$key_type], ($unit, MAX_SECRET_LENGTH * $unit), $approved,
-            generate: |_, template| generate(template, any_length))
+            generate: |_, template| generate(template, is_valid_secret_length))
     };
 }
 

@@ -106,8 +106,8 @@ pub(super) fn private_key<K: SeededKey>(set: K::Set, parts: SeedAndValue) -> Res
         (None, None) => return Err(Error::TemplateIncomplete),
     };
     let (value, public) = (key.expanded()?, key.public()?);
-    if parts.value.is_some_and(|given| given != value)
-        || parts.public.as_ref().is_some_and(|given| *given != public)
+    if parts.value.is_some_and(|supplied| supplied != value)
+        || parts.public.as_ref().is_some_and(|supplied| *supplied != public)
     {
         return Err(Error::AttributeValueInvalid);
     }

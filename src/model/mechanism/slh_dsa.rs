@@ -63,27 +63,27 @@ pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
 
 fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let key = PrivateKey::generate(parameter_set(public)?)?;
-    let half = seeded::public_material(&key.set().oid_der(), key.public().to_vec());
-    Ok((half, private_material(&key)))
+    let public_material = seeded::public_material(&key.set().oid_der(), key.public().to_vec());
+    Ok((public_material, private_material(&key)))
 }
 
 /// Signs `prefix` followed by the data. If the data is a digest, `digest` is its required length.
-fn sign_whole(
+fn sign_with_prefix(
     key: Arc<Key>,
     prefix: Vec<u8>,
     deterministic: bool,
     digest: Option<usize>,
 ) -> Result<Box<dyn Transform>> {
     let length = key.slh_dsa_private()?.set().signature_length();
-    let work = move |data: &[u8], out: &mut [u8]| {
+    let sign_input = move |data: &[u8], out: &mut [u8]| {
         check_digest_length(data, digest)?;
         key.slh_dsa_private()?.sign((&prefix, data), deterministic, &mut out[..length])?;
         Ok(length)
     };
-    Ok(Box::new(BufferedTransform::new(move |_| length, work)))
+    Ok(Box::new(BufferedTransform::new(move |_| length, sign_input)))
 }
 
-fn verify_whole(key: Arc<Key>, prefix: Vec<u8>, digest: Option<usize>) -> Result<Box<dyn Verifier>> {
+fn verify_with_prefix(key: Arc<Key>, prefix: Vec<u8>, digest: Option<usize>) -> Result<Box<dyn Verifier>> {
     key.slh_dsa_public()?;
     Ok(Box::new(BufferedVerifier::new(move |data, signature| {
         check_digest_length(data, digest)?;
@@ -97,24 +97,24 @@ fn check_digest_length(data: &[u8], digest: Option<usize>) -> Result<()> {
 
 fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let (deterministic, context, _) = signing_options(params)?;
-    sign_whole(key, slh_dsa::pure_prefix(&context)?, deterministic, None)
+    sign_with_prefix(key, slh_dsa::pure_prefix(&context)?, deterministic, None)
 }
 
 fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
-    verify_whole(key, slh_dsa::pure_prefix(&signing_options(params)?.1)?, None)
+    verify_with_prefix(key, slh_dsa::pure_prefix(&signing_options(params)?.1)?, None)
 }
 
 /// CKM_HASH_SLH_DSA: the data is the digest.
 fn sign_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let (deterministic, context, hash) = signing_options(params)?;
     let hash = required_prehash(hash)?;
-    sign_whole(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, Some(hash.length()))
+    sign_with_prefix(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, Some(hash.length()))
 }
 
 fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     let (_, context, hash) = signing_options(params)?;
     let hash = required_prehash(hash)?;
-    verify_whole(key, slh_dsa::prehash_prefix(&context, hash)?, Some(hash.length()))
+    verify_with_prefix(key, slh_dsa::prehash_prefix(&context, hash)?, Some(hash.length()))
 }
 
 /// A message that is hashed before `then` signs or verifies the digest.
@@ -168,12 +168,12 @@ impl Verifier for Hashing<Box<dyn Verifier>> {
 
 fn sign_hashed(key: Arc<Key>, params: Params, hash: PreHash) -> Result<Box<dyn Transform>> {
     let (deterministic, context, _) = signing_options(params)?;
-    let then = sign_whole(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, None)?;
+    let then = sign_with_prefix(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, None)?;
     Ok(Box::new(Hashing { hasher: Some(hash.start()), then }))
 }
 
 fn verify_hashed(key: Arc<Key>, params: Params, hash: PreHash) -> Result<Box<dyn Verifier>> {
-    let then = verify_whole(key, slh_dsa::prehash_prefix(&signing_options(params)?.1, hash)?, None)?;
+    let then = verify_with_prefix(key, slh_dsa::prehash_prefix(&signing_options(params)?.1, hash)?, None)?;
     Ok(Box::new(Hashing { hasher: Some(hash.start()), then }))
 }
 

@@ -10,13 +10,13 @@ use cryptoki_sys::*;
 const MAX_STRENGTH: u64 = 256;
 
 /// Returns the security strength for a key size, from a table of (minimum size, strength).
-fn look_up(size: u64, table: &[(u64, u64)]) -> u64 {
+fn strength_for_size(size: u64, table: &[(u64, u64)]) -> u64 {
     table.iter().rev().find(|(from, _)| size >= *from).map_or(0, |(_, bits)| *bits)
 }
 
 /// The strength of an RSA or Diffie-Hellman key, by the bits of its modulus.
 pub(super) fn of_modulus(size: u64) -> u64 {
-    look_up(size, &[(1024, 80), (2048, 112), (3072, 128), (7680, 192), (15360, 256)])
+    strength_for_size(size, &[(1024, 80), (2048, 112), (3072, 128), (7680, 192), (15360, 256)])
 }
 
 /// Returns the strength of a secret key of `size` bytes. Does not apply to XTS keys, which consist of two AES keys.
@@ -38,15 +38,15 @@ fn of_type_and_size(class: u64, key_type: Option<u64>, size: u64) -> u64 {
     match key_type {
         Some(CKK_RSA | CKK_DH) => of_modulus(size),
         Some(CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY) => {
-            look_up(size, &[(160, 80), (224, 112), (255, 128), (384, 192), (448, 224), (512, 256)])
+            strength_for_size(size, &[(160, 80), (224, 112), (255, 128), (384, 192), (448, 224), (512, 256)])
         }
         // For the post-quantum types, `size` is the length of the public key in bytes.
-        Some(CKK_ML_KEM) => look_up(size, &[(800, 128), (1184, 192), (1568, 256)]),
-        Some(CKK_ML_DSA) => look_up(size, &[(1312, 128), (1952, 192), (2592, 256)]),
+        Some(CKK_ML_KEM) => strength_for_size(size, &[(800, 128), (1184, 192), (1568, 256)]),
+        Some(CKK_ML_DSA) => strength_for_size(size, &[(1312, 128), (1952, 192), (2592, 256)]),
         Some(CKK_DES3) => 112,
         // An XTS key consists of two AES keys, and only the first encrypts the data, so half of the bits count.
         Some(CKK_AES_XTS) => 4 * size,
-        Some(CKK_SLH_DSA) => look_up(size, &[(32, 128), (48, 192), (64, 256)]),
+        Some(CKK_SLH_DSA) => strength_for_size(size, &[(32, 128), (48, 192), (64, 256)]),
         _ if class == CKO_SECRET_KEY => of_secret(size),
         _ => MAX_STRENGTH,
     }

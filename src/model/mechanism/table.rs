@@ -7,7 +7,7 @@ use std::fmt::Write;
 
 /// The mechanisms of other products, for comparison; `ci/mechanisms` writes these files. A line is `CKM_NAME:
 /// operations`, or `CKM_THEIRS = CKM_OURS: …` where the product uses a vendor-defined number.
-const PEERS: [(&str, &str); 3] = [
+const OTHER_PRODUCTS: [(&str, &str); 3] = [
     ("SoftHSM2", include_str!("../../../pkcs11-tests/peers/softhsm2.txt")),
     ("Kryoptic", include_str!("../../../pkcs11-tests/peers/kryoptic.txt")),
     ("CloudHSM", include_str!("../../../pkcs11-tests/peers/cloudhsm.txt")),
@@ -30,9 +30,9 @@ const UNSUPPORTED_REASONS: [(&str, &str); 9] = [
 ];
 
 /// Maps each mechanism name, as Strongroom spells it, to the other products that support the mechanism.
-fn peers() -> BTreeMap<&'static str, Vec<&'static str>> {
+fn products_by_mechanism() -> BTreeMap<&'static str, Vec<&'static str>> {
     let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (product, lines) in PEERS {
+    for (product, lines) in OTHER_PRODUCTS {
         let names =
             lines.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "));
         for (name, _) in names {
@@ -92,7 +92,11 @@ pub fn required_switch(row: &Mechanism) -> String {
 }
 
 /// Adds `name` to the row with these cells, or a new row.
-fn group<'a, Cells: PartialEq>(rows: &mut Vec<(Vec<&'a str>, Cells)>, name: &'a str, cells: Cells) {
+fn add_to_matching_row<'a, Cells: PartialEq>(
+    rows: &mut Vec<(Vec<&'a str>, Cells)>,
+    name: &'a str,
+    cells: Cells,
+) {
     match rows.iter_mut().find(|(_, there)| *there == cells) {
         Some((names, _)) => names.push(name),
         None => rows.push((vec![name], cells)),
@@ -108,7 +112,7 @@ pub fn markdown() -> String {
         let mut rows = Vec::new();
         for row in *family {
             let approved = if row.approved { "yes" } else { "" };
-            group(
+            add_to_matching_row(
                 &mut rows,
                 row.name,
                 [operations(row), sizes(row), approved.to_owned(), required_switch(row)],
@@ -119,13 +123,13 @@ pub fn markdown() -> String {
         }
     }
     text += "\nWhat others have and Strongroom has not:\n\n| mechanism | in | why not |\n|---|---|---|\n";
-    let (mut rows, peers) = (Vec::new(), peers());
+    let (mut rows, peers) = (Vec::new(), products_by_mechanism());
     for (name, products) in peers.iter().filter(|(name, _)| all().all(|row| row.name != **name)) {
         let reason = UNSUPPORTED_REASONS
             .iter()
             .find(|(start, _)| name.starts_with(start))
             .map_or("", |(_, reason)| reason);
-        group(&mut rows, name, (products, reason));
+        add_to_matching_row(&mut rows, name, (products, reason));
     }
     for (names, (products, reason)) in rows {
         let _ = writeln!(text, "| {} | {} | {reason} |", names.join(", "), products.join(", "));
@@ -149,6 +153,6 @@ mod tests {
     fn every_unsupported_mechanism_has_a_reason() {
         let table = super::markdown();
         let (_, rows) = table.split_once("| why not |\n").expect("what others have");
-        assert!(!rows.contains("|  |\n"), "say why in LACKING: {rows}");
+        assert!(!rows.contains("|  |\n"), "say why in UNSUPPORTED_REASONS: {rows}");
     }
 }

@@ -38,7 +38,7 @@ pub fn is_tls_derivation(mechanism: &Mechanism) -> bool {
 
 /// The PRF labels of TLS Finished messages. Their MACs are sent to the peer, so no key may be derived with these
 /// labels.
-const FINISHED: [&[u8]; 2] = [b"server finished", b"client finished"];
+const FINISHED_LABELS: [&[u8]; 2] = [b"server finished", b"client finished"];
 
 /// Derives a master secret. With `with_version`, appends the protocol version from the RSA pre-master secret, or zeros
 /// if it must not be returned.
@@ -62,7 +62,7 @@ fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let Params::TlsSecret(TlsSecretParams { hash, seed, .. }) = params else {
         return Err(Error::MechanismParamInvalid);
     };
-    if FINISHED.iter().any(|label| seed.starts_with(label)) {
+    if FINISHED_LABELS.iter().any(|label| seed.starts_with(label)) {
         return Err(Error::MechanismParamInvalid
             .because("keying material that TLS exports from a master secret cannot be a key"));
     }
@@ -78,7 +78,7 @@ fn key_block(key: &Key, params: &Params) -> Result<Secret> {
 /// The verify_data of a `finished` message over the handshake's hash.
 fn finished(key: Arc<Key>, params: &Params) -> Result<Box<dyn Transform>> {
     let Params::TlsMac { hash, length, server } = *params else { return Err(Error::MechanismParamInvalid) };
-    let label = FINISHED[usize::from(!server)];
+    let label = FINISHED_LABELS[usize::from(!server)];
     Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {

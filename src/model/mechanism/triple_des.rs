@@ -18,7 +18,7 @@ impl BlockMode<BLOCK> for BlockCipher {
     }
 }
 
-fn blocks(
+fn start_block_cipher(
     key: &Key,
     params: Params,
     mode: Mode,
@@ -76,11 +76,11 @@ macro_rules! of_switch {
 pub const ROWS: &[Mechanism] = &[
     of_switch!(CKM_DES3_KEY_GEN, ParamShape::None, generate: |_, _| triple_des::generate()),
     of_switch!(CKM_DES3_ECB, ParamShape::None,
-        cipher: |key, params, direction| blocks(&key, params, Mode::Ecb, direction, false)),
+        cipher: |key, params, direction| start_block_cipher(&key, params, Mode::Ecb, direction, false)),
     of_switch!(CKM_DES3_CBC, ParamShape::Iv(BLOCK),
-        cipher: |key, params, direction| blocks(&key, params, Mode::Cbc, direction, false)),
+        cipher: |key, params, direction| start_block_cipher(&key, params, Mode::Cbc, direction, false)),
     of_switch!(CKM_DES3_CBC_PAD, ParamShape::Iv(BLOCK),
-        cipher: |key, params, direction| blocks(&key, params, Mode::Cbc, direction, true)),
+        cipher: |key, params, direction| start_block_cipher(&key, params, Mode::Cbc, direction, true)),
     of_switch!(CKM_DES3_CMAC, ParamShape::None,
         sign: |key, params| cmac(&key, &params, false),
         verify: |key, params| Ok(Box::new(MacVerify(cmac(&key, &params, false)?)))),

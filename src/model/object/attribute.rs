@@ -226,7 +226,7 @@ impl Value {
     /// Whether both have the same value, no matter whether the bytes are held as a secret.
     pub fn has_same_value(&self, other: &Value) -> bool {
         match (self.bytes(), other.bytes()) {
-            (Some(mine), Some(theirs)) => mine == theirs,
+            (Some(own_bytes), Some(other_bytes)) => own_bytes == other_bytes,
             _ => self == other,
         }
     }

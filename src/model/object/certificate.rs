@@ -19,8 +19,8 @@ pub fn fill_attributes(object: &mut Object) -> Result<()> {
         return if missing { Err(Error::TemplateIncomplete) } else { Ok(()) };
     }
     let x509 = object.number(CKA_CERTIFICATE_TYPE) == Some(CKC_X_509);
-    if let Some(parse_attributes) = parse_attributes(&value).filter(|_| x509) {
-        for (kind, bytes) in parse_attributes {
+    if let Some(parsed) = parse_attributes(&value).filter(|_| x509) {
+        for (kind, bytes) in parsed {
             if object.bytes(kind).is_empty() {
                 object.set(kind, Value::Bytes(bytes.to_vec()));
             }

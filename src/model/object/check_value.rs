@@ -34,12 +34,12 @@ pub fn default_for(object: &Object) -> Value {
 /// Validates or sets the check value of a new object. Returns `AttributeValueInvalid` if the caller supplied a wrong
 /// one for a secret key. An empty one stays empty, because the caller declined it.
 pub fn validate_or_set(object: &mut Object) -> Result<()> {
-    let given = object.get(CKA_CHECK_VALUE);
-    if object.class() != CKO_SECRET_KEY || given.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {
+    let supplied = object.get(CKA_CHECK_VALUE);
+    if object.class() != CKO_SECRET_KEY || supplied.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {
         return Ok(());
     }
-    match given {
-        Some(given) if !given.has_same_value(&default_for(object)) => {
+    match supplied {
+        Some(supplied) if !supplied.has_same_value(&default_for(object)) => {
             return Err(Error::AttributeValueInvalid);
         }
         None if object.is_token() => object.set(CKA_CHECK_VALUE, default_for(object)),

@@ -31,7 +31,7 @@ impl Object {
     }
 }
 
-fn borrowed(template: &Template) -> Vec<(AttributeType, &Value)> {
+fn borrow_attributes(template: &Template) -> Vec<(AttributeType, &Value)> {
     template.iter().map(|(kind, value)| (*kind, value)).collect()
 }
 
@@ -56,7 +56,7 @@ fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
             Value::Mechanisms(numbers) => {
                 append(6, &Vec::from_iter(numbers.iter().flat_map(|n| n.to_le_bytes())))
             }
-            Value::Template(template) => append(7, &Secret::from(encode(&borrowed(template)))),
+            Value::Template(template) => append(7, &Secret::from(encode(&borrow_attributes(template)))),
         }
     }
     out
@@ -65,7 +65,7 @@ fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
 fn nested_size(attributes: &[(AttributeType, &Value)]) -> usize {
     let nested = |value: &Value| match value {
         Value::Mechanisms(numbers) => 8 * numbers.len(),
-        Value::Template(template) => encode(&borrowed(template)).len(),
+        Value::Template(template) => encode(&borrow_attributes(template)).len(),
         _ => 0,
     };
     attributes.iter().map(|(_, value)| nested(value)).sum()

@@ -68,12 +68,8 @@ impl Object {
     /// so a linear search is faster than a binary one.
     #[inline]
     fn index_of(&self, kind: AttributeType) -> std::result::Result<usize, usize> {
-        let index_of = self.others.iter().position(|(other, _)| *other >= kind).unwrap_or(self.others.len());
-        if self.others.get(index_of).is_some_and(|(other, _)| *other == kind) {
-            Ok(index_of)
-        } else {
-            Err(index_of)
-        }
+        let index = self.others.iter().position(|(other, _)| *other >= kind).unwrap_or(self.others.len());
+        if self.others.get(index).is_some_and(|(other, _)| *other == kind) { Ok(index) } else { Err(index) }
     }
 
     #[inline]

@@ -201,8 +201,8 @@ impl Restrictions {
     /// Reissues the all-versions statements that match `filter`, with an exception for this version.
     fn except(&mut self, writer: StatementAuthor, version: RawId, filter: impl Fn(&Statement) -> bool) {
         let applies = |one: &Statement| one.subject.version == ALL && !one.except.contains(&version);
-        let again: Vec<_> = self.statements.extract_if(.., |one| applies(one) && filter(one)).collect();
-        for Statement { subject, value, mut except, .. } in again {
+        let reissued: Vec<_> = self.statements.extract_if(.., |one| applies(one) && filter(one)).collect();
+        for Statement { subject, value, mut except, .. } in reissued {
             except.push(version);
             self.add(writer, subject, &value, except);
         }
@@ -359,9 +359,11 @@ impl Restrictions {
         let new = |one: &Statement, to: &Restrictions| {
             to.version_vector.get(&one.author).is_none_or(|version_vector| one.number > *version_vector)
         };
-        let mine = self.statements.iter().filter(|one| other.statements.contains(one) || new(one, other));
-        let theirs = other.statements.iter().filter(|one| !self.statements.contains(one) && new(one, self));
-        let mut all: Vec<_> = mine.chain(theirs).cloned().collect();
+        let kept_local =
+            self.statements.iter().filter(|one| other.statements.contains(one) || new(one, other));
+        let new_remote =
+            other.statements.iter().filter(|one| !self.statements.contains(one) && new(one, self));
+        let mut all: Vec<_> = kept_local.chain(new_remote).cloned().collect();
         all.sort_unstable();
         self.statements = all;
         for (author, number) in &other.version_vector {

@@ -67,8 +67,8 @@ pub fn terms(object: &Object) -> Vec<SearchTerm> {
 /// Returns the search terms of a template, the most selective first. The terms only select candidates; [`matches`]
 /// makes the final decision.
 pub fn query(template: &Template) -> Vec<SearchTerm> {
-    let given = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);
-    INDEXED.iter().filter_map(|kind| given(kind).and_then(|(kind, value)| term(*kind, value))).collect()
+    let in_template = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);
+    INDEXED.iter().filter_map(|kind| in_template(kind).and_then(|(kind, value)| term(*kind, value))).collect()
 }
 
 /// Whether two different encodings represent the same number or point.

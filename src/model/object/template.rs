@@ -129,8 +129,8 @@ fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> R
 /// without a login. PKCS#11 leaves this default to the token, and OpenSSL's provider relies on it to import base keys
 /// for derivation. Generating a key still needs a login, because the program may simply have forgotten to log in.
 fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
-    let said = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
-    if caller == CallerRole::Public && origin != Origin::Generated && !object.is_token() && !said {
+    let is_specified = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
+    if caller == CallerRole::Public && origin != Origin::Generated && !object.is_token() && !is_specified {
         object.set(CKA_PRIVATE, Value::Bool(false));
     }
 }
@@ -150,8 +150,9 @@ fn default_to_readable(object: &mut Object) {
 /// Gives a public or private token key a default CKA_ID: the SHA-1 of the public key, as for certificates. Many
 /// programs find a certificate's key by that alone.
 fn set_default_key_id(object: &mut Object) {
-    let is_half = matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
-    if is_half
+    let is_asymmetric_token_key =
+        matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
+    if is_asymmetric_token_key
         && object.bytes(CKA_ID).is_empty()
         && let Some(bits) = pkcs8::public_bits(object.bytes(CKA_PUBLIC_KEY_INFO))
     {
@@ -168,15 +169,15 @@ impl ObjectBuilder {
         template: Template,
         caller: CallerRole,
     ) -> Result<ObjectBuilder> {
-        let made = (origin, class, key_type, caller);
+        let creation_context = (origin, class, key_type, caller);
         if !cache::is_cacheable(&template) {
-            return ObjectBuilder::validate(made, template);
+            return ObjectBuilder::validate(creation_context, template);
         }
-        let wanted = match cache::lookup(CacheKey { context: made, template }) {
+        let wanted = match cache::lookup(CacheKey { context: creation_context, template }) {
             Ok(builder) => return Ok(builder),
             Err(wanted) => wanted,
         };
-        let builder = ObjectBuilder::validate(made, wanted.template.clone())?;
+        let builder = ObjectBuilder::validate(creation_context, wanted.template.clone())?;
         cache::insert(wanted, &builder);
         Ok(builder)
     }
@@ -280,11 +281,11 @@ impl ObjectBuilder {
     /// importing normalises its encoding.
     pub fn complete(mut self, material: impl IntoIterator<Item = (AttributeType, Value)>) -> Result<Object> {
         for (kind, value) in material {
-            let given = self.object.get(kind);
-            let empty = given.and_then(Value::bytes).is_some_and(<[u8]>::is_empty);
-            let bound = self.origin != Origin::Created
+            let supplied = self.object.get(kind);
+            let empty = supplied.and_then(Value::bytes).is_some_and(<[u8]>::is_empty);
+            let must_match = self.origin != Origin::Created
                 || matches!(kind, CKA_VALUE_LEN | CKA_VALUE_BITS | CKA_MODULUS_BITS);
-            if bound && !empty && given.is_some_and(|given| !given.has_same_value(&value)) {
+            if must_match && !empty && supplied.is_some_and(|supplied| !supplied.has_same_value(&value)) {
                 return Err(with_attribute_name(kind)(Error::AttributeValueInvalid));
             }
             self.object.set(kind, value);
@@ -322,7 +323,7 @@ fn check_change(
     let officer = caller == CallerRole::Officer;
     let one_way = rule.has(rules::STAYS_TRUE) && *to == Value::Bool(true)
         || rule.has(rules::STAYS_FALSE) && *to == Value::Bool(false);
-    let back = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
+    let reverts_one_way_flag = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
     let erased = rule.has(rules::ERASABLE) && to.bytes().is_some_and(<[u8]>::is_empty);
     // An officer marks a key as trusted for the usages that it has then, so only an officer may add a usage to a
     // trusted key. Nobody may add a usage to a retired key.
@@ -332,14 +333,18 @@ fn check_change(
     // strictly protected.
     let bypasses_modifiable =
         is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::ERASABLE) && !one_way;
-    let officers = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
-    let longer = rule.kind == CKA_END_DATE && !version::can_set_end_date(object, to);
+    let needs_officer = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
+    let extends_end_date = rule.kind == CKA_END_DATE && !version::can_set_end_date(object, to);
     // Copying a key must not turn off the auditing of its use.
     let escapes_audit = rule.kind == CKA_STRONGROOM_AUDIT_USE
         && how == rules::MODIFIABLE_ON_COPY
         && *to == Value::Bool(false);
-    let refused =
-        back || bypasses_modifiable || new_use && retired || longer || escapes_audit || !officer && officers;
+    let refused = reverts_one_way_flag
+        || bypasses_modifiable
+        || new_use && retired
+        || extends_end_date
+        || escapes_audit
+        || !officer && needs_officer;
     if refused || !(rule.has(how) || erased) { Err(Error::AttributeReadOnly) } else { Ok(()) }
 }
 
@@ -397,15 +402,15 @@ pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Ob
 
 /// Joins the caller's template with one that a wrapping or unwrapping key imposes. `TemplateInconsistent` if they
 /// contradict each other.
-pub fn merge(mut given: Template, imposed: &Template) -> Result<Template> {
+pub fn merge(mut caller_template: Template, imposed: &Template) -> Result<Template> {
     for (kind, value) in imposed {
-        match given.iter().find(|(found, _)| found == kind) {
-            Some((_, said)) if said.has_same_value(value) => {}
+        match caller_template.iter().find(|(found, _)| found == kind) {
+            Some((_, existing)) if existing.has_same_value(value) => {}
             Some(_) => return Err(with_attribute_name(*kind)(Error::TemplateInconsistent)),
-            None => given.push((*kind, value.clone())),
+            None => caller_template.push((*kind, value.clone())),
         }
     }
-    Ok(given)
+    Ok(caller_template)
 }
 
 /// The attribute's name, or its number if it has none: for logs.

@@ -188,13 +188,13 @@ pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
 /// [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, or the new version would start out expired.
 pub fn next_template(object: &Object, today: [u8; 8]) -> Result<Template> {
     let rules = AttributeRules::of(object)?;
-    let over = is_expired(object, today);
+    let has_expired = is_expired(object, today);
     let chosen = |(kind, value): &(AttributeType, &Value)| {
         let declined = *kind != CKA_CHECK_VALUE || value.bytes().is_some_and(<[u8]>::is_empty);
         let own = |rule: &super::rules::AttributeRule| {
             rule.has(COMPUTED | SET_BY_MECHANISM | HIDDEN | OFFICER_ONLY)
         };
-        let new = PER_VERSION_ATTRIBUTES.contains(kind) || over && *kind == CKA_END_DATE;
+        let new = PER_VERSION_ATTRIBUTES.contains(kind) || has_expired && *kind == CKA_END_DATE;
         declined && !new && rules.find(*kind).is_some_and(|rule| !own(rule))
     };
     Ok(object.attributes().into_iter().filter(chosen).map(|(kind, value)| (kind, value.clone())).collect())

@@ -52,8 +52,14 @@ pub unsafe fn kdf(input: KdfParams) -> Result<Params> {
         } else {
             return Err(Error::MechanismParamInvalid);
         };
-        let (initial, more, lengths) = Default::default();
-        Ok(Params::Kdf(Kdf { prf: prf(input.prftype)?, fields, initial, additional_keys: more, lengths }))
+        let (initial, additional, lengths) = Default::default();
+        Ok(Params::Kdf(Kdf {
+            prf: prf(input.prftype)?,
+            fields,
+            initial,
+            additional_keys: additional,
+            lengths,
+        }))
     }
 }
 

@@ -141,7 +141,7 @@ pub fn integer_format(little: CK_BBOOL, bits: CK_ULONG, max_bytes: usize) -> Res
 /// `input` is a mechanism that was read before.
 pub unsafe fn write_additional_key_handles(
     input: *const CK_MECHANISM,
-    which: impl Fn(usize) -> Option<u64>,
+    handle_at: impl Fn(usize) -> Option<u64>,
 ) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism is valid; its parameter was checked when it was first read.
     unsafe {
@@ -153,7 +153,7 @@ pub unsafe fn write_additional_key_handles(
         let params = read_sp800_108_struct(shape, input.pParameter.cast(), input.ulParameterLen)?;
         let keys = list(params.pAdditionalDerivedKeys, params.ulAdditionalDerivedKeys)?;
         for (index, key) in keys.iter().enumerate() {
-            if let Some(handle) = which(index) {
+            if let Some(handle) = handle_at(index) {
                 write(key.phKey, handle as CK_OBJECT_HANDLE)?;
             }
         }

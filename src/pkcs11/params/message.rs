@@ -1,7 +1,7 @@
 //! The per-message parameters of AEAD mechanisms. They point to a nonce and a tag in the caller's memory, which are
 //! read before the operation and written after it.
 
-use super::{bounded_usize, copy_bytes, read_struct, short_nonce};
+use super::{bounded_usize, copy_bytes, read_chacha20_nonce, read_struct};
 use crate::memory::{output_buffer, read};
 use crate::remote::{declare_in_out, declare_output};
 use crate::{describe, trace};
@@ -56,7 +56,7 @@ unsafe fn read_buffers(shape: MessageShape, pointer: *const u8, length: CK_ULONG
             // or in bytes.
             MessageShape::ChaCha20Poly1305 => {
                 let input: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = read_struct(pointer, length)?;
-                short_nonce(input.pNonce, input.ulNonceLen)?;
+                read_chacha20_nonce(input.pNonce, input.ulNonceLen)?;
                 MessageBuffers {
                     nonce: input.pNonce,
                     nonce_length: 12,

@@ -18,7 +18,7 @@ fn prf_hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
 }
 
 /// The random data of the client, then of the server.
-unsafe fn randoms(input: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
+unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
     if input.ulClientRandomLen != RANDOM_LENGTH || input.ulServerRandomLen != RANDOM_LENGTH {
         return Err(Error::MechanismParamInvalid);
     }
@@ -50,7 +50,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
                 if shape == ParamShape::TlsMasterDh {
                     no_version(input.pVersion)?;
                 }
-                let [client, server] = randoms(&input.RandomInfo)?;
+                let [client, server] = read_client_and_server_random(&input.RandomInfo)?;
                 let seed = [b"master secret", &client[..], &server].concat();
                 secret(prf_hash(input.prfHashMechanism)?, seed, true)
             }
@@ -72,7 +72,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
             ParamShape::TlsKdf => {
                 let input: CK_TLS_KDF_PARAMS = read_struct(pointer, length)?;
                 let label = copy_bytes(input.pLabel, input.ulLabelLength)?;
-                let [client, server] = randoms(&input.RandomInfo)?;
+                let [client, server] = read_client_and_server_random(&input.RandomInfo)?;
                 if label.is_empty() {
                     return Err(Error::MechanismParamInvalid);
                 }
@@ -95,7 +95,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
                 let hash = prf_hash(input.prfHashMechanism)?;
                 Ok(Params::TlsMac { hash, length, server: input.ulServerOrClient == 1 })
             }
-            _ => keys(read_struct(pointer, length)?, shape == ParamShape::TlsKeys),
+            _ => read_key_block_params(read_struct(pointer, length)?, shape == ParamShape::TlsKeys),
         }
     }
 }
@@ -109,9 +109,9 @@ fn bits_to_bytes(bits: CK_ULONG) -> Result<usize> {
 }
 
 /// Reads the parameter of a key block derivation. `returns_ivs`: the derivation also returns IVs.
-unsafe fn keys(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: bool) -> Result<Params> {
+unsafe fn read_key_block_params(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: bool) -> Result<Params> {
     let (mac, key) = (bits_to_bytes(input.ulMacSizeInBits)?, bits_to_bytes(input.ulKeySizeInBits)?);
-    let vector = if returns_ivs { bits_to_bytes(input.ulIVSizeInBits)? } else { 0 };
+    let iv_length = if returns_ivs { bits_to_bytes(input.ulIVSizeInBits)? } else { 0 };
     if mac + key == 0 || input.bIsExport != CK_FALSE {
         return Err(Error::MechanismParamInvalid);
     }
@@ -120,14 +120,20 @@ unsafe fn keys(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: bool) -> Result<Para
         let out = read(input.pReturnedKeyMaterial).map_err(|_| Error::MechanismParamInvalid)?;
         // The output structure starts with four key handles, followed by the two IV pointers.
         declare_in_out(input.pReturnedKeyMaterial, 4 * size_of::<CK_OBJECT_HANDLE>());
-        declare_output(out.pIVClient, vector);
-        declare_output(out.pIVServer, vector);
-        if vector > 0 && (out.pIVClient.is_null() || out.pIVServer.is_null()) {
+        declare_output(out.pIVClient, iv_length);
+        declare_output(out.pIVServer, iv_length);
+        if iv_length > 0 && (out.pIVClient.is_null() || out.pIVServer.is_null()) {
             return Err(Error::MechanismParamInvalid);
         }
-        let [client, server] = randoms(&input.RandomInfo)?;
+        let [client, server] = read_client_and_server_random(&input.RandomInfo)?;
         let seed = [b"key expansion", &server[..], &client].concat();
-        Ok(Params::TlsKeys(TlsKeys { hash: prf_hash(input.prfHashMechanism)?, seed, mac, key, iv: vector }))
+        Ok(Params::TlsKeys(TlsKeys {
+            hash: prf_hash(input.prfHashMechanism)?,
+            seed,
+            mac,
+            key,
+            iv: iv_length,
+        }))
     }
 }
 

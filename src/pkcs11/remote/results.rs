@@ -27,7 +27,7 @@ pub fn deliver(function: Function, response: &Response<'_>, regions: &[RecordedR
     }
     let is_consistent = |region: &RecordedRegion| match region.role {
         RegionRole::FullOutput => {
-            response.code != CKR_OK || covers(response, region.address, region.length as u64)
+            response.code != CKR_OK || writes_whole_range(response, region.address, region.length as u64)
         }
         RegionRole::Count(items) => {
             !has_valid_outputs(function, response.code) || is_count_valid(response, region.address, items)
@@ -39,7 +39,7 @@ pub fn deliver(function: Function, response: &Response<'_>, regions: &[RecordedR
 
 /// Whether the response writes every byte of the range. This relies on the service listing its writes in ascending
 /// address order.
-fn covers(response: &Response<'_>, start: u64, length: u64) -> bool {
+fn writes_whole_range(response: &Response<'_>, start: u64, length: u64) -> bool {
     let reached = response.output().fold(start, |reached, (address, bytes)| match address <= reached {
         true => reached.max(address + bytes.len() as u64),
         false => reached,
@@ -62,7 +62,8 @@ fn is_count_valid(response: &Response<'_>, address: u64, items: OutputList) -> b
         return true;
     }
     let length = (count as u64).checked_mul(items.size as u64);
-    count <= items.capacity && length.is_some_and(|length| covers(response, items.address, length))
+    count <= items.capacity
+        && length.is_some_and(|length| writes_whole_range(response, items.address, length))
 }
 
 #[cfg(test)]
@@ -72,12 +73,12 @@ mod tests {
 
     /// Builds a response that writes these bytes to this address.
     fn encoded_response(address: u64, bytes: &[u8]) -> Vec<u8> {
-        let mut encoded_response = Writer::default();
-        encoded_response.word(0);
-        encoded_response.count(1);
-        encoded_response.word(address);
-        encoded_response.bytes(bytes);
-        encoded_response.written().to_vec()
+        let mut response = Writer::default();
+        response.word(0);
+        response.count(1);
+        response.word(address);
+        response.bytes(bytes);
+        response.written().to_vec()
     }
 
     #[test]

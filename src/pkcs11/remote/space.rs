@@ -30,7 +30,7 @@ struct ClientMemory {
 thread_local! {
     // The client memory of the call that this thread is executing. The variable has no destructor, because other
     // libraries may still call into this library while a thread exits.
-    static SPACE: RefCell<ManuallyDrop<Option<ClientMemory>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static CLIENT_MEMORY: RefCell<ManuallyDrop<Option<ClientMemory>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 impl CopiedRegion {
@@ -79,7 +79,7 @@ impl ClientMemory {
 /// Translates a client's address into its copy. On a thread that is not serving a client, returns the address
 /// unchanged.
 pub fn find(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
-    SPACE.with_borrow_mut(|space| match space.as_mut() {
+    CLIENT_MEMORY.with_borrow_mut(|space| match space.as_mut() {
         None => Ok(pointer.cast_mut()),
         Some(space) => space.find(pointer as u64, length, access).ok_or(Error::ArgumentsBad),
     })
@@ -87,7 +87,7 @@ pub fn find(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*
 
 /// Whether this is a server thread that is executing a remote client's call.
 pub fn is_serving_client() -> bool {
-    calls_are_intercepted() && SPACE.with_borrow(|space| space.is_some())
+    calls_are_intercepted() && CLIENT_MEMORY.with_borrow(|space| space.is_some())
 }
 
 /// Executes a client's call on copies of its memory, writes the response, and returns the call's return value. Returns
@@ -96,10 +96,10 @@ pub fn reply(function: Function, request: &Request<'_>, reply: &mut Writer) -> R
     let space = ClientMemory::new(&request.memory)?;
     let results = request.memory.iter().filter(|one| one.content.is_none());
     reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;
-    SPACE.with_borrow_mut(|current| **current = Some(space));
+    CLIENT_MEMORY.with_borrow_mut(|current| **current = Some(space));
     // SAFETY: this thread's `CLIENT_MEMORY` was set above, so pointer arguments resolve to its copies.
     let code = unsafe { by_name::call(function, &request.words) };
-    let space = SPACE.with_borrow_mut(|space| space.take()).unwrap_or_default();
+    let space = CLIENT_MEMORY.with_borrow_mut(|space| space.take()).unwrap_or_default();
     let code: CK_RV = code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
     reply.word(code as u64);
     reply.count(space.written.len());

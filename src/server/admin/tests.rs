@@ -154,10 +154,10 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
 }
 
 fn initialize_token(host: &ApplicationHost) {
-    let maker = host.application().unwrap();
-    maker.initialize().unwrap();
-    maker.mark_privileged();
-    maker.run(|| {
+    let application = host.application().unwrap();
+    application.initialize().unwrap();
+    application.mark_privileged();
+    application.run(|| {
         let library = Library::current().unwrap();
         library.init_token(0, PASSWORD, "shared").unwrap();
         let session = library.open_session(0, true).unwrap();

@@ -7,7 +7,7 @@ use super::arguments::{run, signature};
 use super::attributes::Template;
 use super::exchange::{Exchange, begin_response};
 use super::mechanisms::Mechanism;
-use super::results::{Derived, blank};
+use super::results::{DerivedKeyResult, zeroed_output};
 use super::wire::{Reader, RequestError, Result, Writer};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
@@ -166,7 +166,7 @@ pub fn answer(
     } else if !exchange.client.is_initialized && call.name != "C_Initialize" {
         Err(Error::CryptokiNotInitialized.into())
     } else {
-        let _turn = exchange.client.application.acquire_call_permit();
+        let _permit = exchange.client.application.acquire_call_permit();
         (call.run)(&mut exchange)
     };
     match result {

@@ -56,9 +56,9 @@ impl CallResult for FinalOutputBuffer {
 /// The key handle that C_DeriveKey returns, as encoded since protocol version 2. The handle is preceded by the return
 /// value and by the mechanism parameter. The protocol sends the parameter back because IBM's mechanisms modify it;
 /// Strongroom's mechanisms do not.
-pub struct Derived(pub CK_OBJECT_HANDLE);
+pub struct DerivedKeyResult(pub CK_OBJECT_HANDLE);
 
-impl CallResult for Derived {
+impl CallResult for DerivedKeyResult {
     fn is_sent_with_error(&self, code: CK_RV) -> bool {
         code == CKR_BUFFER_TOO_SMALL
     }
@@ -90,7 +90,7 @@ impl CallResult for UlongBuffer {
 }
 
 /// Returns a zeroed output structure for a call to fill in.
-pub fn blank<T: CallResult>() -> T {
+pub fn zeroed_output<T: CallResult>() -> T {
     // SAFETY: `run!` calls this only for C structures of numbers and bytes, for which zeros are valid. Other
     // implementors of `CallResult` contain a `Vec`, and must not be used here.
     unsafe { std::mem::zeroed() }

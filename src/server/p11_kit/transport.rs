@@ -41,7 +41,7 @@ impl<'a> RequestReader<'a> {
         if !self.incoming.fill_to(self.stream, HEADER_LENGTH)? {
             return Ok(None);
         }
-        let (number, options, message) = header(self.incoming.buffered())?;
+        let (number, options, message) = parse_header(self.incoming.buffered())?;
         let length = HEADER_LENGTH + options + message;
         let received = self.incoming.fill_or_discard(self.stream, length, HEADER_LENGTH + self.max_length)?;
         let request = received.then(|| &self.incoming.take(length)[HEADER_LENGTH + options..]);
@@ -49,7 +49,7 @@ impl<'a> RequestReader<'a> {
     }
 }
 
-fn header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
+fn parse_header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
     let mut fields = Reader::new(bytes);
     let mut field = || fields.uint32().map_err(|_| Error::from(ErrorKind::InvalidData));
     Ok((field()?, field()? as usize, field()? as usize))

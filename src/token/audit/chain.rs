@@ -25,9 +25,9 @@ pub fn checkpoint_statement(token: &str, tip: &AuditTip) -> String {
 pub fn checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
     let (key, mut signature) = (PrivateKey::new(seed)?, [0; 64]);
     key.sign(checkpoint_statement(token, tip).as_bytes(), &mut signature)?;
-    let note =
+    let entry =
         PendingAuditEntry::of(Event::Checkpoint).detail("token", token).detail("key", hex(&key.public()));
-    Ok(note.detail("signature", hex(&signature)))
+    Ok(entry.detail("signature", hex(&signature)))
 }
 
 /// The result of verifying an audit log.
@@ -244,11 +244,11 @@ mod tests {
     fn log(seed: &[u8; 32], object: &str) -> Vec<Vec<u8>> {
         let (mut lines, mut tip) = (Vec::new(), AuditTip::default());
         for number in 1..=10 {
-            let note = match number {
+            let entry = match number {
                 5 | 10 => checkpoint(seed, TOKEN, &tip).unwrap(),
                 _ => PendingAuditEntry::of(Event::Wrap).object(object),
             };
-            let line = AuditEntry::new(note, tip, SystemTime::now()).line().unwrap();
+            let line = AuditEntry::new(entry, tip, SystemTime::now()).line().unwrap();
             tip = tip.advance(&line);
             lines.push(line);
         }

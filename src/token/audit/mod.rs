@@ -376,18 +376,18 @@ impl Display for AuditProcess {
 
 impl AuditEntry {
     /// Creates the entry that follows `after`, the current end of the log.
-    pub fn new(mut note: PendingAuditEntry, after: AuditTip, now: SystemTime) -> AuditEntry {
+    pub fn new(mut pending: PendingAuditEntry, after: AuditTip, now: SystemTime) -> AuditEntry {
         DETAILS.with_borrow(|details| {
-            note.details.extend(details.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+            pending.details.extend(details.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
         });
         AuditEntry {
             sequence: after.sequence + 1,
             time: time(now),
-            event: note.event.name().to_owned(),
-            actor: note.actor,
-            user: note.user,
-            objects: note.objects,
-            details: note.details,
+            event: pending.event.name().to_owned(),
+            actor: pending.actor,
+            user: pending.user,
+            objects: pending.objects,
+            details: pending.details,
             process: AuditProcess::caller(),
             previous: hex(&after.hash),
         }
@@ -450,10 +450,10 @@ mod tests {
             name: "n\u{202e}\"\n".to_owned() + &"x".repeat(100),
             ..AuditPrincipal::default()
         };
-        let note =
+        let pending =
             PendingAuditEntry::of(Event::LoginFailed).user(typed).detail("mechanism", "CKM_X").object("id");
         let at = SystemTime::UNIX_EPOCH + std::time::Duration::from_micros(1_795_606_254_000_007);
-        let line = AuditEntry::new(note, AuditTip { sequence: 2, hash: [0xab; 32] }, at).line().unwrap();
+        let line = AuditEntry::new(pending, AuditTip { sequence: 2, hash: [0xab; 32] }, at).line().unwrap();
         assert!(!line.contains(&b'\n') && !String::from_utf8_lossy(&line).contains("actor"));
         let entry = AuditEntry::parse(&line).unwrap();
         assert_eq!((entry.sequence, &*entry.time), (3, "2026-11-25T11:30:54.000007Z"));

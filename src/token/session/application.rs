@@ -86,9 +86,9 @@ impl ApplicationHost {
         Ok(Application { host: self, library, hidden: Vec::new() })
     }
 
-    fn library(&self, era: u64) -> Result<&'static Library> {
+    fn library(&self, lifetime_id: u64) -> Result<&'static Library> {
         let tokens: Vec<_> = self.tokens.iter().map(Token::for_new_application).collect::<Result<_>>()?;
-        let library: &'static Library = Box::leak(Box::new(Library::closed(era)));
+        let library: &'static Library = Box::leak(Box::new(Library::closed(lifetime_id)));
         let slot = |token: Token| &*Box::leak(Box::new(Slot::of(token)));
         *library.slots.write() = tokens.into_iter().map(slot).collect();
         self.all.lock().push(library);

@@ -28,7 +28,7 @@ pub(super) struct AuditedSignature {
     signer: Box<dyn Transform>,
     mechanism: &'static Mechanism,
     token: &'static Token,
-    note: PendingAuditEntry,
+    audit_entry: PendingAuditEntry,
     input_hash: Context,
     /// The input, as long as it is short enough to be a digest.
     short_input: Option<Zeroizing<Vec<u8>>>,
@@ -36,15 +36,15 @@ pub(super) struct AuditedSignature {
 
 impl AuditedSignature {
     /// Wraps `signer` so that `audit_entry` is written when the signature is complete. The entry comes from
-    /// [`crate::token::UsableKey::note`].
+    /// [`crate::token::UsableKey::audit_entry`].
     pub fn wrap(
         signer: Box<dyn Transform>,
         mechanism: &'static Mechanism,
         token: &'static Token,
-        note: PendingAuditEntry,
+        audit_entry: PendingAuditEntry,
     ) -> Box<dyn Transform> {
         let (input_hash, short_input) = (Context::new(Hash::Sha256), Some(Zeroizing::default()));
-        Box::new(AuditedSignature { signer, mechanism, token, note, input_hash, short_input })
+        Box::new(AuditedSignature { signer, mechanism, token, audit_entry, input_hash, short_input })
     }
 
     fn absorb(&mut self, input: &[u8]) {
@@ -61,13 +61,13 @@ impl AuditedSignature {
     fn release(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
         let mut input_hash = [0; 32];
         self.input_hash.finish(&mut input_hash);
-        let mut note = self.note.clone().detail("data_sha256", hex(&input_hash));
+        let mut audit_entry = self.audit_entry.clone().detail("data_sha256", hex(&input_hash));
         if let Some(digest) =
             self.short_input.as_ref().and_then(|input| prehashed::extract_digest(self.mechanism, input))
         {
-            note = note.detail("digest", hex(digest));
+            audit_entry = audit_entry.detail("digest", hex(digest));
         }
-        self.token.record_entry(note)?;
+        self.token.record_entry(audit_entry)?;
         out[..signature.len()].copy_from_slice(signature);
         Ok(signature.len())
     }

@@ -82,15 +82,15 @@ fn derive_public_key(
             template.push((kind, value));
         }
     }
-    let (class, asker) = (Some(CKO_PUBLIC_KEY), policy::asker(login.as_ref()));
-    let draft = ObjectBuilder::new(Origin::Created, class, base.key_type(), template, asker)?;
-    let mut material = import::validate_import(draft.attributes())?;
+    let (class, caller_role) = (Some(CKO_PUBLIC_KEY), policy::caller_role(login.as_ref()));
+    let builder = ObjectBuilder::new(Origin::Created, class, base.key_type(), template, caller_role)?;
+    let mut material = import::validate_import(builder.attributes())?;
     material.extend(
         base.object().get(CKA_KEY_GEN_MECHANISM).map(|made_by| (CKA_KEY_GEN_MECHANISM, made_by.clone())),
     );
     base.record_use()?;
-    let note = || new_key_audit_entry(Event::Derive, mechanism).detail("from", base.id());
-    let handles = session.insert(login, vec![draft.complete(material)?], &note)?;
+    let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", base.id());
+    let handles = session.insert(login, vec![builder.complete(material)?], &audit_entry)?;
     Ok(DerivedKeys { handles, public_output: Vec::new() })
 }
 
@@ -110,7 +110,7 @@ impl Library {
         if mechanism.public_half.is_some() {
             return derive_public_key(&session, &login, mechanism, base, template);
         }
-        let (access, asker) = (session.access(&login), policy::asker(login.as_ref()));
+        let (access, caller_role) = (session.access(&login), policy::caller_role(login.as_ref()));
         let derive = mechanism.derive.or(mechanism.derive_data).ok_or(Error::MechanismInvalid)?;
         let allowed = session.slot.token.allowed();
         let requested_length = template.iter().find_map(|one| match one {
@@ -138,16 +138,16 @@ impl Library {
             inputs.push(key);
         }
         let sources = DerivationSources::new(allowed, mechanism, &params, requested_length, base, inputs)?;
-        let mut drafts = Vec::new();
+        let mut builders = Vec::new();
         let templates = templates(&mut params, &sources.base, template)?;
         let key_count = templates.len();
         for (index, template) in templates.into_iter().enumerate() {
             *offending = index.checked_sub(1);
             let made = if mechanism.derive_data.is_some() {
-                sources.data(asker, template)?
+                sources.data(caller_role, template)?
             } else {
                 let made = |template| {
-                    let made = sources.key(allowed, asker, &params, template, key_count)?;
+                    let made = sources.key(allowed, caller_role, &params, template, key_count)?;
                     policy::may_create(access, made.0.attributes())?;
                     Ok(made)
                 };
@@ -157,34 +157,37 @@ impl Library {
             if let (1.., Params::Kdf(kdf)) = (index, &mut params) {
                 kdf.lengths.push(made.1.ok_or(Error::TemplateIncomplete)?);
             }
-            drafts.push(made);
+            builders.push(made);
         }
         *offending = None;
-        let output_key_type = drafts.first().and_then(|(draft, _)| draft.attributes().key_type());
+        let output_key_type = builders.first().and_then(|(builder, _)| builder.attributes().key_type());
         session.check_approval(&sources.service(&params, output_key_type))?;
         for key in sources.all() {
             key.record_use()?;
         }
-        let first = drafts.first().and_then(|(_, length)| *length);
+        let first = builders.first().and_then(|(_, length)| *length);
         let derived = derive(sources.base.key_without_audit(), params, first)?;
         let mut rest = &derived[..];
         let mut objects = Vec::new();
-        for (index, (draft, length)) in drafts.into_iter().enumerate() {
+        for (index, (builder, length)) in builders.into_iter().enumerate() {
             *offending = index.checked_sub(1);
             let cut = rest.split_at_checked(length.unwrap_or(rest.len())).ok_or(Error::GeneralError)?;
-            objects.push(complete_derived_object(draft, cut.0)?);
+            objects.push(complete_derived_object(builder, cut.0)?);
             rest = cut.1;
         }
         *offending = None;
-        let note = || new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.id());
-        Ok(DerivedKeys { public_output: rest.to_vec(), handles: session.insert(&login, objects, &note)? })
+        let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.id());
+        Ok(DerivedKeys {
+            public_output: rest.to_vec(),
+            handles: session.insert(&login, objects, &audit_entry)?,
+        })
     }
 }
 
 /// Completes a new object with its derived bytes.
-fn complete_derived_object(draft: ObjectBuilder, bytes: &[u8]) -> Result<Object> {
-    match draft.attributes().key_type() {
-        Some(_) => complete_secret_key(draft, bytes.into()),
-        None => draft.complete(vec![(CKA_VALUE, Value::Bytes(bytes.to_vec()))]),
+fn complete_derived_object(builder: ObjectBuilder, bytes: &[u8]) -> Result<Object> {
+    match builder.attributes().key_type() {
+        Some(_) => complete_secret_key(builder, bytes.into()),
+        None => builder.complete(vec![(CKA_VALUE, Value::Bytes(bytes.to_vec()))]),
     }
 }

@@ -132,13 +132,13 @@ pub(super) fn check_may_create(access: Access<'_>, builder: Result<ObjectBuilder
 }
 
 /// Validates the template for the shared secret of an encapsulation or decapsulation.
-fn shared_secret_builder(template: Template, asker: CallerRole) -> Result<ObjectBuilder> {
+fn shared_secret_builder(template: Template, caller_role: CallerRole) -> Result<ObjectBuilder> {
     ObjectBuilder::new(
         Origin::Unwrapped,
         Some(CKO_SECRET_KEY),
         None,
         default_to_generic_secret(template),
-        asker,
+        caller_role,
     )
 }
 
@@ -175,13 +175,14 @@ impl Library {
             key: None,
             derived_key_type: None,
         })?;
-        let asker = policy::asker(login.as_ref());
+        let caller_role = policy::caller_role(login.as_ref());
         let (access, origin) = (session.access(&login), generation_origin(&params));
         let (class, key_type) = (Some(CKO_SECRET_KEY), generated_key_type(mechanism));
-        let made =
-            |template| check_may_create(access, ObjectBuilder::new(origin, class, key_type, template, asker));
+        let made = |template| {
+            check_may_create(access, ObjectBuilder::new(origin, class, key_type, template, caller_role))
+        };
         let template = session.slot.token.with_defaults(origin, (class, key_type), template, made);
-        let builder = ObjectBuilder::new(origin, class, key_type, template, asker)?;
+        let builder = ObjectBuilder::new(origin, class, key_type, template, caller_role)?;
         let key_type = builder.attributes().key_type().filter(|made| mechanism.keys.contains(made));
         let key_type = key_type.ok_or(Error::TemplateInconsistent)?;
         policy::may_create(access, builder.attributes())?;
@@ -210,10 +211,11 @@ impl Library {
             key: None,
             derived_key_type: None,
         })?;
-        let (access, asker) = (session.access(&login), policy::asker(login.as_ref()));
+        let (access, caller_role) = (session.access(&login), policy::caller_role(login.as_ref()));
         let builder_for = |class, template| {
             let (class, key_type) = (Some(class), generated_key_type(mechanism));
-            let new = |template| ObjectBuilder::new(Origin::Generated, class, key_type, template, asker);
+            let new =
+                |template| ObjectBuilder::new(Origin::Generated, class, key_type, template, caller_role);
             let validate = |template| check_may_create(access, new(template));
             new(session.slot.token.with_defaults(Origin::Generated, (class, key_type), template, validate))
         };
@@ -249,18 +251,22 @@ impl Library {
         if mechanism.flags() & CKF_UNWRAP == 0 {
             return Err(Error::MechanismInvalid);
         }
-        let wanted = KeyUse::new(mechanism, CKA_UNWRAP, &params);
-        let unwrapping = session.key_for_use(&login, unwrapping, &wanted).map_err(to_unwrapping_key_error)?;
-        let asker = policy::asker(login.as_ref());
+        let key_use = KeyUse::new(mechanism, CKA_UNWRAP, &params);
+        let unwrapping =
+            session.key_for_use(&login, unwrapping, &key_use).map_err(to_unwrapping_key_error)?;
+        let caller_role = policy::caller_role(login.as_ref());
         let validate = |template| {
-            check_may_create(access, attacks::unwrapped_key_template(allowed, &unwrapping, template, asker))
+            check_may_create(
+                access,
+                attacks::unwrapped_key_template(allowed, &unwrapping, template, caller_role),
+            )
         };
         let template = session.slot.token.with_defaults(Origin::Unwrapped, (None, None), template, validate);
         let builder = validate(template)?;
         let object = unwrap_to_object(builder, mechanism, params, unwrapping.record_use()?, wrapped)
             .map_err(to_wrapped_key_error)?;
-        let note = || new_key_audit_entry(Event::Unwrap, mechanism).detail("under", unwrapping.id());
-        session.insert_one(&login, object, &note)
+        let audit_entry = || new_key_audit_entry(Event::Unwrap, mechanism).detail("under", unwrapping.id());
+        session.insert_one(&login, object, &audit_entry)
     }
 
     /// C_EncapsulateKey: creates a shared secret key, and writes the ciphertext for the private key's owner to
@@ -276,21 +282,21 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let encapsulate = mechanism.encapsulate.ok_or(Error::MechanismInvalid)?;
-        let wanted = KeyUse::new(mechanism, CKA_ENCAPSULATE, &params);
-        let public = session.key_for_use(&login, public, &wanted)?;
+        let key_use = KeyUse::new(mechanism, CKA_ENCAPSULATE, &params);
+        let public = session.key_for_use(&login, public, &key_use)?;
         // A template that contradicts the public key's CKA_ENCAPSULATE_TEMPLATE is reported as a wrong key.
         let template = apply_key_template(&public, CKA_ENCAPSULATE_TEMPLATE, template)
             .map_err(|_| Error::KeyHandleInvalid)?;
         let builder = check_may_create(
             session.access(&login),
-            shared_secret_builder(template, policy::asker(login.as_ref())),
+            shared_secret_builder(template, policy::caller_role(login.as_ref())),
         )?;
         let (ciphertext, secret) = encapsulate(public.key_without_audit(), params)?;
         let Some(destination) = output.reserve(ciphertext.len())? else { return Ok(None) };
         public.record_use()?;
         let key = complete_truncated_secret_key(builder, secret)?;
-        let note = || new_key_audit_entry(Event::Derive, mechanism).detail("from", public.id());
-        let handle = session.insert_one(&login, key, &note)?;
+        let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", public.id());
+        let handle = session.insert_one(&login, key, &audit_entry)?;
         destination.copy_from_slice(&ciphertext);
         Ok(Some(handle))
     }
@@ -307,15 +313,15 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let decapsulate = mechanism.decapsulate.ok_or(Error::MechanismInvalid)?;
-        let wanted = KeyUse::new(mechanism, CKA_DECAPSULATE, &params);
-        let private = session.key_for_use(&login, private, &wanted).map_err(to_unwrapping_key_error)?;
+        let key_use = KeyUse::new(mechanism, CKA_DECAPSULATE, &params);
+        let private = session.key_for_use(&login, private, &key_use).map_err(to_unwrapping_key_error)?;
         let template = apply_key_template(&private, CKA_DECAPSULATE_TEMPLATE, template)?;
         let builder = check_may_create(
             session.access(&login),
-            shared_secret_builder(template, policy::asker(login.as_ref())),
+            shared_secret_builder(template, policy::caller_role(login.as_ref())),
         )?;
         let secret = decapsulate(private.record_use()?, params, ciphertext).map_err(to_wrapped_key_error)?;
-        let note = || new_key_audit_entry(Event::Derive, mechanism).detail("from", private.id());
-        session.insert_one(&login, complete_truncated_secret_key(builder, secret)?, &note)
+        let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", private.id());
+        session.insert_one(&login, complete_truncated_secret_key(builder, secret)?, &audit_entry)
     }
 }

@@ -47,7 +47,7 @@ pub struct LogFile(LogSink, log::LevelFilter);
 impl LogFile {
     pub fn open(config: &Config) -> Option<LogFile> {
         open_sink(config)
-            .filter(|sink| !sink.same_target(&LogSink::StandardError))
+            .filter(|sink| !sink.opened_id(&LogSink::StandardError))
             .map(|sink| LogFile(sink, config.log_level))
     }
 
@@ -64,7 +64,7 @@ pub fn install(config: &Config) {
     let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
     let last = LOGGER.last();
-    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.same_target(new)) {
+    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.opened_id(new)) {
         let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
     }
     // `set_logger` fails at a second C_Initialize, because the logger is already installed. That is harmless.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::token::Role;
 
-fn role(user_type: u64) -> Result<Role> {
+fn role_for_user_type(user_type: u64) -> Result<Role> {
     match user_type {
         CKU_SO => Ok(Role::Officer),
         CKU_USER => Ok(Role::User),
@@ -41,9 +41,9 @@ impl Library {
     pub fn login(&self, session: u64, user_type: u64, name: Option<&str>, pin: &[u8]) -> Result<()> {
         let session = self.session(session)?;
         if user_type == CKU_CONTEXT_SPECIFIC {
-            return self.confirm(session, pin);
+            return self.context_specific_login(session, pin);
         }
-        let role = role(user_type)?;
+        let role = role_for_user_type(user_type)?;
         let result = self.log_in(session, role, || session.slot.token.log_in(role, name, pin));
         if result == Err(Error::PinIncorrect) && name.is_none() {
             warn_if_user_name_omitted(&session.slot.token, role, pin);
@@ -118,7 +118,7 @@ impl Library {
         user_type: u64,
         authenticate: impl FnOnce(&Token) -> Result<Arc<Login>>,
     ) -> Result<()> {
-        let (session, role) = (self.session(session)?, role(user_type)?);
+        let (session, role) = (self.session(session)?, role_for_user_type(user_type)?);
         self.log_in(session, role, || {
             let login = authenticate(&session.slot.token)?;
             if login.role == role { Ok(login) } else { Err(Error::UserNotLoggedIn) }
@@ -190,7 +190,7 @@ impl Library {
 
     /// C_Login(CKU_CONTEXT_SPECIFIC): re-authenticates the operation that is waiting for it. `PinLocked` also logs the
     /// user out, as PKCS#11 3.2 specifies for CKA_ALWAYS_AUTHENTICATE.
-    fn confirm(&self, session: Session, pin: &[u8]) -> Result<()> {
+    fn context_specific_login(&self, session: Session, pin: &[u8]) -> Result<()> {
         if !session.state()?.operations.awaits_login() {
             return Err(Error::OperationNotInitialized);
         }

@@ -35,7 +35,7 @@ impl MessageStart {
     }
 
     /// Returns whether the message's audit entry is written at its end rather than its start.
-    fn records_at_end(&self) -> bool {
+    fn is_audited_at_end(&self) -> bool {
         is_audited_signature(self.origin.purpose, &self.key)
     }
 
@@ -48,7 +48,7 @@ impl MessageStart {
                 .map(OperationContext::Verifier);
         }
         let sign = mechanism.sign.ok_or(Error::MechanismInvalid)?;
-        if !self.records_at_end() {
+        if !self.is_audited_at_end() {
             return self.start(params, sign).map(OperationContext::Transform);
         }
         let login = self.session.slot.login.read().clone();
@@ -58,7 +58,7 @@ impl MessageStart {
             signer,
             mechanism,
             &self.session.slot.token,
-            key.note(),
+            key.audit_entry(),
         )))
     }
 
@@ -208,7 +208,7 @@ impl Library {
         }
         (messages.current, messages.progress) = (Some(work), MessageProgress { bytes: 0, tag });
         operation.last_audited = messages.key.audits_use().then(Instant::now);
-        operation.audits_at_end = begin.records_at_end();
+        operation.audits_at_end = begin.is_audited_at_end();
         Ok(())
     }
 
@@ -226,7 +226,7 @@ impl Library {
     ///
     /// The message's state is removed from the session while `step` runs, so that the message cannot be continued after
     /// a panic.
-    fn next_part<T>(
+    fn process_message_part<T>(
         &self,
         session: u64,
         purpose: Purpose,
@@ -253,30 +253,31 @@ impl Library {
         output: &mut OperationOutput<'_>,
     ) -> Result<bool> {
         let last = tag.is_some();
-        let written = self.next_part(session, Purpose::MessageEncrypt, last, |work, progress| {
-            let OperationContext::Transform(cipher) = work else { return Err(Error::GeneralError) };
-            let Some(tag) = tag else {
-                let Some(destination) = reserve_output(output, cipher.update_length(plain.len()), plain)?
-                else {
-                    return Ok(None);
+        let written =
+            self.process_message_part(session, Purpose::MessageEncrypt, last, |work, progress| {
+                let OperationContext::Transform(cipher) = work else { return Err(Error::GeneralError) };
+                let Some(tag) = tag else {
+                    let Some(destination) = reserve_output(output, cipher.update_length(plain.len()), plain)?
+                    else {
+                        return Ok(None);
+                    };
+                    return cipher.update(plain, destination).map(Some);
                 };
-                return cipher.update(plain, destination).map(Some);
-            };
-            progress.check_tag(tag)?;
-            // Some ciphers buffer all output until the end, while others stream it. The total is the same.
-            let whole = plain.len() + cipher.finish_length();
-            let body = whole.checked_sub(tag.len()).ok_or(Error::MechanismParamInvalid)?;
-            let Some(destination) = reserve_output(output, body, plain)? else { return Ok(None) };
-            let mut sealed = Secret::zeroed(whole);
-            let streamed = cipher.update(plain, &mut sealed)?;
-            let flushed = cipher.finish(&mut sealed[streamed..])?;
-            if streamed + flushed != whole {
-                return Err(Error::GeneralError);
-            }
-            destination.copy_from_slice(&sealed[..body]);
-            tag.copy_from_slice(&sealed[body..]);
-            Ok(Some(body))
-        })?;
+                progress.check_tag(tag)?;
+                // Some ciphers buffer all output until the end, while others stream it. The total is the same.
+                let whole = plain.len() + cipher.finish_length();
+                let body = whole.checked_sub(tag.len()).ok_or(Error::MechanismParamInvalid)?;
+                let Some(destination) = reserve_output(output, body, plain)? else { return Ok(None) };
+                let mut sealed = Secret::zeroed(whole);
+                let streamed = cipher.update(plain, &mut sealed)?;
+                let flushed = cipher.finish(&mut sealed[streamed..])?;
+                if streamed + flushed != whole {
+                    return Err(Error::GeneralError);
+                }
+                destination.copy_from_slice(&sealed[..body]);
+                tag.copy_from_slice(&sealed[body..]);
+                Ok(Some(body))
+            })?;
         output.length = written.unwrap_or(output.length);
         Ok(written.is_some())
     }
@@ -291,25 +292,26 @@ impl Library {
         output: &mut OperationOutput<'_>,
     ) -> Result<()> {
         let last = tag.is_some();
-        let written = self.next_part(session, Purpose::MessageDecrypt, last, |work, progress| {
-            let OperationContext::Transform(cipher) = work else { return Err(Error::GeneralError) };
-            let Some(tag) = tag else {
-                let Some(_) = reserve_output(output, 0, sealed)? else { return Ok(None) };
+        let written =
+            self.process_message_part(session, Purpose::MessageDecrypt, last, |work, progress| {
+                let OperationContext::Transform(cipher) = work else { return Err(Error::GeneralError) };
+                let Some(tag) = tag else {
+                    let Some(_) = reserve_output(output, 0, sealed)? else { return Ok(None) };
+                    cipher.update(sealed, &mut [])?;
+                    progress.bytes += sealed.len();
+                    return Ok(Some(0));
+                };
+                progress.check_tag(tag)?;
+                let Some(destination) = reserve_output(output, progress.bytes + sealed.len(), sealed)? else {
+                    return Ok(None);
+                };
                 cipher.update(sealed, &mut [])?;
-                progress.bytes += sealed.len();
-                return Ok(Some(0));
-            };
-            progress.check_tag(tag)?;
-            let Some(destination) = reserve_output(output, progress.bytes + sealed.len(), sealed)? else {
-                return Ok(None);
-            };
-            cipher.update(sealed, &mut [])?;
-            cipher.update(tag, &mut [])?;
-            let mut plain = Secret::zeroed(cipher.finish_length());
-            let length = cipher.finish(&mut plain).map_err(to_message_error)?;
-            destination.get_mut(..length).ok_or(Error::GeneralError)?.copy_from_slice(&plain[..length]);
-            Ok(Some(length))
-        })?;
+                cipher.update(tag, &mut [])?;
+                let mut plain = Secret::zeroed(cipher.finish_length());
+                let length = cipher.finish(&mut plain).map_err(to_message_error)?;
+                destination.get_mut(..length).ok_or(Error::GeneralError)?.copy_from_slice(&plain[..length]);
+                Ok(Some(length))
+            })?;
         output.length = written.unwrap_or(output.length);
         Ok(())
     }
@@ -357,7 +359,7 @@ impl Library {
         output: Option<&mut OperationOutput<'_>>,
     ) -> Result<()> {
         let last = output.is_some();
-        let result = self.next_part(session, Purpose::MessageSign, last, |work, _| {
+        let result = self.process_message_part(session, Purpose::MessageSign, last, |work, _| {
             let OperationContext::Transform(transform) = work else { return Err(Error::GeneralError) };
             let Some(output) = output else { return transform.update(data, &mut []).map(Some) };
             let Some(destination) = output.reserve(transform.finish_length())? else { return Ok(None) };
@@ -381,7 +383,7 @@ impl Library {
     /// Implements C_VerifyMessageNext. The caller passes `signature` only with the last part.
     pub fn verify_next(&self, session: u64, data: &[u8], signature: Option<&[u8]>) -> Result<()> {
         let last = signature.is_some();
-        let result = self.next_part(session, Purpose::MessageVerify, last, |work, _| {
+        let result = self.process_message_part(session, Purpose::MessageVerify, last, |work, _| {
             let OperationContext::Verifier(verifier) = work else { return Err(Error::GeneralError) };
             verifier.update(data)?;
             signature.map_or(Ok(()), |signature| verifier.finish(signature)).map(Some)

@@ -22,7 +22,7 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let (token, access, asker) =
-            (&session.slot.token, session.access(&login), policy::asker(login.as_ref()));
+            (&session.slot.token, session.access(&login), policy::caller_role(login.as_ref()));
         let new = |template| ObjectBuilder::new(Origin::Created, None, None, template, asker);
         let validate = |template| {
             attacks::check_new_object(token.allowed(), check_may_create(access, new(template))?.attributes())

@@ -26,32 +26,43 @@ use strongroom_model::mechanism::{Key, Mechanism, Params, Transform};
 use strongroom_model::token::Handle;
 
 /// Creates a mechanism's context for a purpose. Returns `MechanismInvalid` if the mechanism does not support it.
-fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>) -> Result<OperationContext> {
-    let none = Error::MechanismInvalid;
+fn create_context(
+    purpose: Purpose,
+    mechanism: &Mechanism,
+    params: Params,
+    key: Arc<Key>,
+) -> Result<OperationContext> {
+    let unsupported = Error::MechanismInvalid;
     Ok(match purpose {
-        Purpose::Encrypt => {
-            OperationContext::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Encrypt)?)
-        }
-        Purpose::Decrypt => {
-            OperationContext::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Decrypt)?)
-        }
+        Purpose::Encrypt => OperationContext::Transform(mechanism.cipher.ok_or(unsupported)?(
+            key,
+            params,
+            Direction::Encrypt,
+        )?),
+        Purpose::Decrypt => OperationContext::Transform(mechanism.cipher.ok_or(unsupported)?(
+            key,
+            params,
+            Direction::Decrypt,
+        )?),
         Purpose::Sign | Purpose::SignRecover => {
-            OperationContext::Transform(mechanism.sign.ok_or(none)?(key, params)?)
+            OperationContext::Transform(mechanism.sign.ok_or(unsupported)?(key, params)?)
         }
         Purpose::Verify | Purpose::VerifySignature => {
-            OperationContext::Verifier(mechanism.verify.ok_or(none)?(key, params)?)
+            OperationContext::Verifier(mechanism.verify.ok_or(unsupported)?(key, params)?)
         }
-        Purpose::VerifyRecover => OperationContext::Transform(mechanism.recover.ok_or(none)?(key, params)?),
+        Purpose::VerifyRecover => {
+            OperationContext::Transform(mechanism.recover.ok_or(unsupported)?(key, params)?)
+        }
         Purpose::MessageEncrypt | Purpose::MessageDecrypt => {
             OperationContext::Messages(Box::new(MessageOperation::new(Params::None, key)))
         }
         // Validate the parameter now, rather than at the first message.
         Purpose::MessageSign => {
-            mechanism.sign.ok_or(none)?(Arc::clone(&key), params.clone())?;
+            mechanism.sign.ok_or(unsupported)?(Arc::clone(&key), params.clone())?;
             OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
         }
         Purpose::MessageVerify => {
-            mechanism.verify.ok_or(none)?(Arc::clone(&key), params.clone())?;
+            mechanism.verify.ok_or(unsupported)?(Arc::clone(&key), params.clone())?;
             OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
         }
         Purpose::Digest => return Err(Error::GeneralError),
@@ -64,7 +75,8 @@ impl Operation {
         let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
         let (parameter, key_check) = (parameter::encode(&params), KeyCheck::of(&key));
-        let mut operation = Operation::new(begin(origin.purpose, origin.mechanism, params, key)?, origin);
+        let mut operation =
+            Operation::new(create_context(origin.purpose, origin.mechanism, params, key)?, origin);
         (operation.awaits_login, operation.one_result) = (u64::from(awaits_login), awaits_login);
         operation.private = private;
         (operation.parameter, operation.key_check) = (parameter, key_check);
@@ -74,10 +86,18 @@ impl Operation {
     /// Wraps a new signing operation in an [`AuditedSignature`], which writes the audit entry when the signature is
     /// finished.
     #[cold]
-    pub fn record_at_end(mut self, token: &'static Token, note: PendingAuditEntry) -> Result<Operation> {
+    pub fn record_at_end(
+        mut self,
+        token: &'static Token,
+        audit_entry: PendingAuditEntry,
+    ) -> Result<Operation> {
         let OperationContext::Transform(signer) = self.context else { return Err(Error::GeneralError) };
-        self.context =
-            OperationContext::Transform(AuditedSignature::wrap(signer, self.origin.mechanism, token, note));
+        self.context = OperationContext::Transform(AuditedSignature::wrap(
+            signer,
+            self.origin.mechanism,
+            token,
+            audit_entry,
+        ));
         self.audits_at_end = true;
         Ok(self)
     }
@@ -125,10 +145,10 @@ pub(super) fn generate_token_iv(token: &Token, params: &mut Params) -> Result<Op
     if !iv.is_zero() || !token.config().token_ivs {
         return Ok(None);
     }
-    let mut made = [0; 12];
-    random::fill(&mut made)?;
-    iv.set_generated(&made);
-    Ok(Some(made))
+    let mut generated = [0; 12];
+    random::fill(&mut generated)?;
+    iv.set_generated(&generated);
+    Ok(Some(generated))
 }
 
 fn supports_purpose(purpose: Purpose, mechanism: &Mechanism) -> bool {
@@ -181,10 +201,10 @@ impl Library {
         }
         origin.key = key.ok_or(Error::KeyHandleInvalid)?;
         let token = &session.slot.token;
-        let has_made_iv = params.has_generated_iv();
-        let count = |key: &Key| if has_made_iv { key.count_nonce() } else { Ok(()) };
+        let has_generated_iv = params.has_generated_iv();
+        let count = |key: &Key| if has_generated_iv { key.count_nonce() } else { Ok(()) };
         let valid = |key: &Key, then| token.is_cached_key_valid(key, then) && count(key).is_ok();
-        let (mut recorded, mut signature_note) = (None, None);
+        let (mut recorded, mut signature_audit_entry) = (None, None);
         let key = match state.operations.start_with_cached_key(&mut origin, params, valid) {
             KeyCacheLookup::Restarted => return Ok(()),
             KeyCacheLookup::Key(key) => {
@@ -201,7 +221,7 @@ impl Library {
                     let key = look_up_key(&session, &mut origin, params, |key| {
                         if records && key.audits_use() {
                             if is_audited_signature(purpose, key) {
-                                signature_note = Some(Box::new(key.note()));
+                                signature_audit_entry = Some(Box::new(key.audit_entry()));
                             } else if recorded.is_none() {
                                 key.record_use()?;
                                 recorded = Some(Instant::now());
@@ -227,8 +247,8 @@ impl Library {
         };
         let mut operation = Operation::with_key(origin, take(params), key)?;
         operation.last_audited = recorded;
-        if let Some(note) = signature_note {
-            return state.operations.begin(operation.record_at_end(token, *note)?);
+        if let Some(audit_entry) = signature_audit_entry {
+            return state.operations.begin(operation.record_at_end(token, *audit_entry)?);
         }
         state.operations.begin(operation)
     }

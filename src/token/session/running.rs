@@ -275,7 +275,7 @@ pub(super) struct Operations {
     /// Counter that orders the operations waiting for a context-specific login.
     login_wait_counter: u64,
     /// The most recently used key. Every idle operation that has a key uses this key.
-    last: Option<CachedKey>,
+    cached_key: Option<CachedKey>,
 }
 
 /// Returns the flag for a purpose, as used in C_SessionCancel and in a service's responses.
@@ -371,9 +371,9 @@ impl Operations {
     pub fn status(&mut self) -> OperationStatus {
         let mut status = OperationStatus::default();
         for operation in self.all() {
-            let own = purpose_flag(operation.origin.purpose);
-            let only_if = |condition: bool| if condition { own } else { 0 };
-            status.active |= own;
+            let flag = purpose_flag(operation.origin.purpose);
+            let only_if = |condition: bool| if condition { flag } else { 0 };
+            status.active |= flag;
             status.private |= only_if(operation.private);
             status.replaceable |= only_if(operation.phase == Phase::Replaceable);
             status.awaiting_pin |= only_if(operation.awaits_login > 0);
@@ -407,7 +407,7 @@ impl Operations {
     /// Ends the operations with private keys and clears the key cache. Called at logout.
     pub fn end_private(&mut self) {
         self.drop_if(|operation| operation.private || !operation.is_active());
-        self.last = None;
+        self.cached_key = None;
     }
 
     pub fn awaits_login(&mut self) -> bool {
@@ -448,12 +448,12 @@ impl Operations {
     /// Caches a key that was just looked up, and drops idle operations that use other keys.
     pub fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
         self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY);
-        self.last = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
+        self.cached_key = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
     }
 
     /// Returns the cached key if it has this handle.
     pub fn last_key(&self, handle: Handle) -> Option<Arc<Key>> {
-        self.last.as_ref().filter(|last| last.handle == handle).map(|last| Arc::clone(&last.key))
+        self.cached_key.as_ref().filter(|last| last.handle == handle).map(|last| Arc::clone(&last.key))
     }
 
     /// Looks up the origin's key in the cache, and if it is still valid, sets the origin's generation. Also restarts
@@ -464,7 +464,7 @@ impl Operations {
         params: &mut Params,
         valid: impl FnOnce(&Key, u64) -> bool,
     ) -> KeyCacheLookup {
-        let Some(last) = self.last.as_ref().filter(|last| last.handle == origin.key) else {
+        let Some(last) = self.cached_key.as_ref().filter(|last| last.handle == origin.key) else {
             return KeyCacheLookup::Miss;
         };
         if !valid(&last.key, last.generation) {
@@ -474,7 +474,9 @@ impl Operations {
         if self.restart_idle(origin, params) {
             return KeyCacheLookup::Restarted;
         }
-        self.last.as_ref().map_or(KeyCacheLookup::Miss, |last| KeyCacheLookup::Key(Arc::clone(&last.key)))
+        self.cached_key
+            .as_ref()
+            .map_or(KeyCacheLookup::Miss, |last| KeyCacheLookup::Key(Arc::clone(&last.key)))
     }
 
     /// Restarts the idle operation if it has the same origin and accepts the parameters. Does not check the key;
@@ -532,7 +534,7 @@ impl Operations {
             return false;
         };
         let origin = &operation.origin;
-        let uses_cached_key = self.last.as_ref().is_some_and(|last| {
+        let uses_cached_key = self.cached_key.as_ref().is_some_and(|last| {
             (origin.key, origin.generation) == (last.handle, last.generation)
                 && !last.key.always_authenticate()
         });

@@ -116,7 +116,7 @@ impl Library {
                 })?;
                 let mut operation = Operation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
                 if saved.audits_at_end {
-                    operation.record_at_end(token, key.note())?
+                    operation.record_at_end(token, key.audit_entry())?
                 } else {
                     operation.last_audited = key.record_use()?.audits_use().then(Instant::now);
                     operation
@@ -144,13 +144,12 @@ impl Library {
     /// C_Finalize.
     fn state_binding(&self, session: &Session) -> [u8; 24] {
         let [initialized, finalized] = self.lifetime_id();
-        let mut state_binding = [0; 24];
-        for (destination, number) in
-            state_binding.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id])
+        let mut index = [0; 24];
+        for (destination, number) in index.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id])
         {
             destination.copy_from_slice(&number.to_le_bytes());
         }
-        state_binding
+        index
     }
 }
 
@@ -197,24 +196,24 @@ fn serialize(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
 
 /// Parses the output of [`serialize`].
 fn parse(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
-    fn number(rest: &mut &[u8]) -> Option<u64> {
-        let (number, after) = rest.split_first_chunk()?;
+    fn read_u64(rest: &mut &[u8]) -> Option<u64> {
+        let (read_u64, after) = rest.split_first_chunk()?;
         *rest = after;
-        Some(u64::from_le_bytes(*number))
+        Some(u64::from_le_bytes(*read_u64))
     }
-    fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-        let length = usize::try_from(number(rest)?).ok()?;
-        let (part, after) = rest.split_at_checked(length)?;
+    fn read_length_prefixed<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+        let length = usize::try_from(read_u64(rest)?).ok()?;
+        let (read_length_prefixed, after) = rest.split_at_checked(length)?;
         *rest = after;
-        Some(part)
+        Some(read_length_prefixed)
     }
     let mut rest = body;
     let mut operations = Vec::new();
     while let [purpose_code, is_multi_part, audits_at_end, after @ ..] = rest {
         rest = after;
-        let (_, purpose) = SAVEABLE_PURPOSES.iter().find(|(number, _)| number == purpose_code)?;
-        let (mechanism, key) = (number(&mut rest)?, number(&mut rest)?);
-        let (parameter, state) = (part(&mut rest)?, part(&mut rest)?);
+        let (_, purpose) = SAVEABLE_PURPOSES.iter().find(|(read_u64, _)| read_u64 == purpose_code)?;
+        let (mechanism, key) = (read_u64(&mut rest)?, read_u64(&mut rest)?);
+        let (parameter, state) = (read_length_prefixed(&mut rest)?, read_length_prefixed(&mut rest)?);
         operations.push(SavedOperation {
             purpose: *purpose,
             is_multi_part: *is_multi_part == 1,

@@ -22,7 +22,7 @@ pub enum LogSink {
     },
 }
 
-fn identity(found: &Metadata) -> (u64, u64) {
+fn device_and_inode(found: &Metadata) -> (u64, u64) {
     (found.dev(), found.ino())
 }
 
@@ -42,18 +42,18 @@ impl LogSink {
         // Programs change their working directory, so the path is made absolute now.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let file = open(&path, mode)?;
-        let opened_id = identity(&file.metadata()?);
+        let opened_id = device_and_inode(&file.metadata()?);
         Ok(LogSink::File { path, mode, file, file_id: opened_id })
     }
 
     /// Returns whether both sinks write to the same destination.
-    pub fn same_target(&self, other: &LogSink) -> bool {
+    pub fn opened_id(&self, other: &LogSink) -> bool {
         match (self, other) {
             (LogSink::StandardError, LogSink::StandardError) => true,
             (
-                LogSink::File { path, file_id: same_target, .. },
+                LogSink::File { path, file_id: opened_id, .. },
                 LogSink::File { path: other, file_id: other_id, .. },
-            ) => (path, same_target) == (other, other_id),
+            ) => (path, opened_id) == (other, other_id),
             _ => false,
         }
     }
@@ -63,7 +63,8 @@ impl LogSink {
         let _ = match self {
             LogSink::StandardError => to_standard_error(line.as_bytes()),
             LogSink::File { path, mode, file, file_id: opened_id } => {
-                let is_same = |now: Result<Metadata>| now.is_ok_and(|now| identity(&now) == *opened_id);
+                let is_same =
+                    |now: Result<Metadata>| now.is_ok_and(|now| device_and_inode(&now) == *opened_id);
                 // Log rotation renames the file, so reopen it by path. In a chroot the path may not resolve.
                 let reopen_and_write =
                     || open(path, *mode).and_then(|mut file| file.write_all(line.as_bytes()));

@@ -98,14 +98,16 @@ impl Session {
         &self,
         initial_login: &Option<Arc<Login>>,
         objects: Vec<Object>,
-        note: &dyn Fn() -> PendingAuditEntry,
+        audit_entry: &dyn Fn() -> PendingAuditEntry,
     ) -> Result<Vec<Handle>> {
         match <[Object; 1]>::try_from(objects) {
-            Ok([object]) if !object.is_token() => Ok(vec![self.insert_one(initial_login, object, note)?]),
+            Ok([object]) if !object.is_token() => {
+                Ok(vec![self.insert_one(initial_login, object, audit_entry)?])
+            }
             objects => {
                 let objects = objects.map_or_else(|all| all, Vec::from);
                 self.store(initial_login, objects, |access, objects| {
-                    self.slot.token.insert_all(access, objects, note)
+                    self.slot.token.insert_all(access, objects, audit_entry)
                 })
             }
         }
@@ -116,11 +118,11 @@ impl Session {
         &self,
         initial_login: &Option<Arc<Login>>,
         object: Object,
-        note: &dyn Fn() -> PendingAuditEntry,
+        audit_entry: &dyn Fn() -> PendingAuditEntry,
     ) -> Result<Handle> {
         if object.is_token() {
             return self
-                .insert(initial_login, vec![object], note)?
+                .insert(initial_login, vec![object], audit_entry)?
                 .first()
                 .copied()
                 .ok_or(Error::GeneralError);

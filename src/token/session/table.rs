@@ -32,9 +32,9 @@ pub(super) struct SessionCell<T> {
     /// The table's fork count when the session was opened.
     forks: AtomicU64,
     /// How many sessions used this cell before. Changes under the state's lock.
-    uses: AtomicU64,
+    reuse_count: AtomicU64,
     /// For a free cell: the index of the next free cell plus one, or 0 at the end of the list.
-    next: AtomicU64,
+    next_free: AtomicU64,
     state: Mutex<T>,
 }
 
@@ -72,8 +72,8 @@ impl<T: Default> SessionCell<T> {
             slot: AtomicU64::new(0),
             write: AtomicBool::new(false),
             forks: AtomicU64::new(0),
-            uses: AtomicU64::new(0),
-            next: AtomicU64::new(0),
+            reuse_count: AtomicU64::new(0),
+            next_free: AtomicU64::new(0),
             state: Mutex::new(Rank::Session, T::default()),
         }
     }
@@ -147,7 +147,7 @@ impl<T: Default> SessionTable<T> {
         cell.slot.store(slot, Ordering::Relaxed);
         cell.write.store(write, Ordering::Relaxed);
         cell.forks.store(self.forks(), Ordering::Relaxed);
-        let handle = cell.uses.load(Ordering::Relaxed) << INDEX_BITS | (index + 1);
+        let handle = cell.reuse_count.load(Ordering::Relaxed) << INDEX_BITS | (index + 1);
         *held = state(handle);
         cell.handle.store(handle, Ordering::Release);
         Ok(handle)
@@ -156,7 +156,7 @@ impl<T: Default> SessionTable<T> {
     fn allocate_cell(&self) -> Result<u64> {
         let mut free = self.free.write();
         if let Some(index) = free.first.checked_sub(1) {
-            free.first = self.cell(index).map_or(0, |cell| cell.next.load(Ordering::Relaxed));
+            free.first = self.cell(index).map_or(0, |cell| cell.next_free.load(Ordering::Relaxed));
             return Ok(index);
         }
         let index = free.used;
@@ -185,11 +185,11 @@ impl<T: Default> SessionTable<T> {
         match state {
             Ok(mut state) => {
                 cell.handle.store(0, Ordering::Release);
-                cell.uses.fetch_add(1, Ordering::Relaxed);
+                cell.reuse_count.fetch_add(1, Ordering::Relaxed);
                 *state = T::default();
                 drop(state);
                 let mut free = self.free.write();
-                cell.next.store(free.first, Ordering::Relaxed);
+                cell.next_free.store(free.first, Ordering::Relaxed);
                 free.first = handle & ((1 << INDEX_BITS) - 1);
             }
             // A thread of the parent process held the cell's lock during the fork, so it will never be released. Close

@@ -59,7 +59,7 @@ impl<'a> AuthorizedWrap<'a> {
     }
 
     /// Writes the audit entry. Must be called before the wrapped key is released.
-    fn record(&self) -> Result<()> {
+    fn write_audit_entry(&self) -> Result<()> {
         let wrapping = self.wrapping.record_use()?;
         self.token.record_wrap(self.access, &self.key, wrapping, self.mechanism.name)
     }
@@ -83,7 +83,7 @@ impl Library {
         }
         let wrapped = authorized.wrap_key_bytes(params)?;
         let Some(destination) = output.reserve(wrapped.len())? else { return Ok(None) };
-        authorized.record()?;
+        authorized.write_audit_entry()?;
         destination.copy_from_slice(&wrapped);
         Ok(iv)
     }
@@ -140,7 +140,7 @@ impl Library {
         if tag.len() != message.tag.len() {
             return Err(Error::GeneralError);
         }
-        authorized.record()?;
+        authorized.write_audit_entry()?;
         destination.copy_from_slice(body);
         message.tag.copy_from_slice(tag);
         Ok(true)

@@ -61,9 +61,11 @@ pub fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error
 /// Returns the PID of the process that holds the write lock of a database in WAL mode.
 fn write_lock_holder(path: &str) -> Option<u32> {
     /// Byte offset of SQLite's write lock in the WAL index.
-    const WRITE_LOCK: &str = "120";
+    const WRITE_LOCK_OFFSET: &str = "120";
     let index = format!("{path}-shm");
-    lock_holders(Path::new(&index), |kind, first| kind == "WRITE" && first == WRITE_LOCK).first().copied()
+    lock_holders(Path::new(&index), |kind, first| kind == "WRITE" && first == WRITE_LOCK_OFFSET)
+        .first()
+        .copied()
 }
 
 /// Returns the PIDs of the other local processes that have the token file open. Processes in other containers are not

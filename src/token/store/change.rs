@@ -75,10 +75,10 @@ pub struct WriteTransaction<'a> {
     /// Lines that this transaction added to the audit log.
     pub(super) audit_lines: Vec<Vec<u8>>,
     /// Modified records with their old digest elements. The new elements are computed before the commit.
-    touched: Vec<(RecordKind, Id, DigestSum)>,
-    /// The ids and buckets of the records in `touched`, for fast lookup in large transactions.
-    pub(super) touched_ids: HashSet<(RecordKind, Id)>,
-    touched_buckets: HashSet<u16>,
+    modified_records: Vec<(RecordKind, Id, DigestSum)>,
+    /// The ids and buckets of the records in `modified_records`, for fast lookup in large transactions.
+    pub(super) modified_ids: HashSet<(RecordKind, Id)>,
+    modified_buckets: HashSet<u16>,
     /// Whether `state` has changes that are not yet saved to the state row.
     state_dirty: bool,
     /// The account generation ([`AccountGeneration::for_root`]), and whether this transaction modifies accounts.
@@ -133,9 +133,9 @@ pub fn run_in_transaction<T>(
         pending: Vec::new(),
         uses_reserve: false,
         audit_lines: Vec::new(),
-        touched: Vec::new(),
-        touched_ids: HashSet::new(),
-        touched_buckets: HashSet::new(),
+        modified_records: Vec::new(),
+        modified_ids: HashSet::new(),
+        modified_buckets: HashSet::new(),
         state_dirty: false,
     };
     let before = change.state.root;
@@ -179,7 +179,7 @@ impl WriteTransaction<'_> {
     fn load_stored(&self, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
         let bucket = self.check_bucket(id)?;
         let Some((record, element)) = select(self.connection, kind, id)? else { return Ok(None) };
-        if !self.touched_ids.contains(&(kind, id)) {
+        if !self.modified_ids.contains(&(kind, id)) {
             match bucket {
                 Some(bucket) => bucket.check_contains(id, &element)?,
                 None => digest::check_indexed(self.connection, id, &element)?,
@@ -192,7 +192,7 @@ impl WriteTransaction<'_> {
     /// Verifies the digest bucket that contains `id`. Returns `None` if this transaction has already modified the
     /// bucket, because the bucket was verified before that modification.
     fn check_bucket(&self, id: Id) -> Result<Option<digest::VerifiedBucket>> {
-        match self.touched_buckets.contains(&digest::bucket(id)) {
+        match self.modified_buckets.contains(&digest::bucket(id)) {
             true => Ok(None),
             false => digest::check_bucket(self.connection, id).map(Some),
         }
@@ -213,25 +213,25 @@ impl WriteTransaction<'_> {
 
     /// Resets the tracking of modified records after all records were deleted, and schedules their removal from the
     /// WAL.
-    pub(super) fn reset_touched(&mut self) {
+    pub(super) fn reset_modified_records(&mut self) {
         self.removed = true;
         self.account_generation.1 = true;
-        self.touched.clear();
-        self.touched_ids.clear();
-        self.touched_buckets.clear();
+        self.modified_records.clear();
+        self.modified_ids.clear();
+        self.modified_buckets.clear();
     }
 
     /// Marks a record as about to be modified, and saves its current digest element. Verifies the record on first use.
-    pub(super) fn touch(&mut self, kind: RecordKind, id: Id) -> Result<Option<RecordHeader>> {
+    pub(super) fn mark_modified(&mut self, kind: RecordKind, id: Id) -> Result<Option<RecordHeader>> {
         self.check_state()?;
         let stored = self.load_stored(kind, id)?;
         self.account_generation.1 |= kind != RecordKind::Object;
-        if self.touched_ids.insert((kind, id)) {
+        if self.modified_ids.insert((kind, id)) {
             let old = stored
                 .as_ref()
                 .map_or(Ok(DigestSum::default()), |(_, element)| DigestSum::from_bytes(element))?;
-            self.touched.push((kind, id, old));
-            self.touched_buckets.insert(digest::bucket(id));
+            self.modified_records.push((kind, id, old));
+            self.modified_buckets.insert(digest::bucket(id));
         }
         Ok(stored.map(|(record, _)| record.header))
     }
@@ -277,12 +277,12 @@ impl WriteTransaction<'_> {
             let header = row.record.header;
             let bucket = digest::bucket(header.id);
             self.check_bucket(header.id)?;
-            self.touched_buckets.insert(bucket);
+            self.modified_buckets.insert(bucket);
             let element = digest::element_of(self.keys, row)?;
             self.insert_with_element(&header, &row.record.body, &element.to_bytes())?;
             self.insert_keys(row)?;
             terms.extend(row.terms.iter().map(|term| (*term, header.id)));
-            self.note_outgoing(header)?;
+            self.queue_for_replication(header)?;
             self.log_change(header.kind, header.id)?;
             let sum = sums.entry(bucket).or_insert((header.id, DigestSum::default()));
             sum.1 = sum.1.plus(element);
@@ -312,15 +312,15 @@ impl WriteTransaction<'_> {
     ) -> Result<()> {
         let epoch = self.keys.epoch_for_write(&header);
         let mut header = RecordHeader { author: self.author(), epoch, ..header.without_double_encryption() };
-        let before = self.touch(header.kind, header.id)?;
-        let present = before.map_or(0, |before| before.version);
-        if header.version != present + 1 {
+        let before = self.mark_modified(header.kind, header.id)?;
+        let current_version = before.map_or(0, |before| before.version);
+        if header.version != current_version + 1 {
             return Err(
                 Error::FunctionFailed.because(format_args!("record {} was changed concurrently", header.id))
             );
         }
         if before.is_some_and(|before| before.owner != header.owner) {
-            header.version = (present / VERSIONS_PER_OWNER + 1) * VERSIONS_PER_OWNER;
+            header.version = (current_version / VERSIONS_PER_OWNER + 1) * VERSIONS_PER_OWNER;
         }
         let body = encryption::encrypt_record(self.keys, &header, key, plain)?;
         self.insert(&header, &body)?;
@@ -359,13 +359,13 @@ impl WriteTransaction<'_> {
 
     /// Indexes an object's terms in an additional scope, so that searches in that scope also find it.
     pub fn add_terms(&mut self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
-        self.touch(RecordKind::Object, object)?;
+        self.mark_modified(RecordKind::Object, object)?;
         self.write_terms(object, scope, terms)
     }
 
     /// Removes a term of an object from a scope, if it is there.
     pub fn remove_term(&mut self, object: Id, scope: Id, term: &IndexTerm) -> Result<()> {
-        self.touch(RecordKind::Object, object)?;
+        self.mark_modified(RecordKind::Object, object)?;
         let query = "DELETE FROM terms WHERE term = ? AND object = ?";
         let mut delete = self.connection.prepare_cached(query).map_err(sql_error)?;
         delete.execute(params![self.keys.term(scope, term), object.0]).map(drop).map_err(sql_error)
@@ -382,7 +382,7 @@ impl WriteTransaction<'_> {
 
     /// Restores blind index entries that the object had earlier, keeping its current ones.
     pub fn restore_terms(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
-        self.touch(RecordKind::Object, object)?;
+        self.mark_modified(RecordKind::Object, object)?;
         let mut insert =
             self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql_error)?;
         for term in terms {
@@ -402,8 +402,8 @@ impl WriteTransaction<'_> {
     /// Stores an object's data key, wrapped for a grantee. If this replaces an existing wrapped key, the old one is
     /// purged like deleted data.
     pub fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {
-        if !self.touched_ids.contains(&(RecordKind::Object, object)) {
-            self.touch(RecordKind::Object, object)?;
+        if !self.modified_ids.contains(&(RecordKind::Object, object)) {
+            self.mark_modified(RecordKind::Object, object)?;
         }
         self.removed |= load_key(self.connection, object, grantee)?.is_some();
         let mut statement = self
@@ -416,7 +416,7 @@ impl WriteTransaction<'_> {
 
     /// Deletes a grantee's wrapped data key, and overwrites it in the file.
     pub fn remove_key(&mut self, object: Id, grantee: Id) -> Result<()> {
-        self.touch(RecordKind::Object, object)?;
+        self.mark_modified(RecordKind::Object, object)?;
         self.removed = true;
         let mut statement = self
             .connection
@@ -429,12 +429,12 @@ impl WriteTransaction<'_> {
     /// Deletes a record with its terms and data keys, and overwrites them in the file. In a cluster it leaves a
     /// tombstone (kind `Gone`), so that the other members delete it too.
     pub fn remove(&mut self, kind: RecordKind, id: Id) -> Result<()> {
-        let Some(old) = self.touch(kind, id)? else { return Ok(()) };
+        let Some(old) = self.mark_modified(kind, id)? else { return Ok(()) };
         self.erase(kind, id)?;
         if self.member.is_some() { self.put_tombstone(old) } else { Ok(()) }
     }
 
-    /// Removes the terms and data keys of a record that was passed to `touch`, and whose row is about to be replaced.
+    /// Removes the terms and data keys of a record that was passed to `mark_modified`, and whose row is about to be replaced.
     pub(super) fn erase_keys_and_terms(&mut self, id: Id) -> Result<()> {
         self.removed = true;
         for query in ["DELETE FROM terms WHERE object = ?", "DELETE FROM keys WHERE object = ?"] {
@@ -443,7 +443,7 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Removes the rows of a record that was passed to `touch`.
+    /// Removes the rows of a record that was passed to `mark_modified`.
     pub(super) fn erase(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         self.erase_keys_and_terms(id)?;
         let mut statement = self
@@ -456,16 +456,16 @@ impl WriteTransaction<'_> {
 
     /// Computes the new digest elements of the modified records, and writes the state row and the change log.
     pub(super) fn write_state(&mut self) -> Result<()> {
-        if self.touched.is_empty() && !self.state_dirty {
+        if self.modified_records.is_empty() && !self.state_dirty {
             return if self.audit_lines.is_empty() {
                 Ok(())
             } else {
                 self.state.save(self.connection, self.keys)
             };
         }
-        self.touched_ids.clear();
-        self.touched_buckets.clear();
-        for (kind, id, old) in std::mem::take(&mut self.touched) {
+        self.modified_ids.clear();
+        self.modified_buckets.clear();
+        for (kind, id, old) in std::mem::take(&mut self.modified_records) {
             let new = match select(self.connection, kind, id)? {
                 Some((record, _)) => {
                     let new = digest::element(self.connection, self.keys, &record)?;
@@ -474,7 +474,7 @@ impl WriteTransaction<'_> {
                         .prepare_cached("UPDATE records SET element = ? WHERE kind = ? AND id = ?")
                         .map_err(sql_error)?;
                     statement.execute(params![new.to_bytes(), kind as u8, id.0]).map_err(sql_error)?;
-                    self.note_outgoing(record.header)?;
+                    self.queue_for_replication(record.header)?;
                     new
                 }
                 None => DigestSum::default(),
@@ -526,7 +526,7 @@ impl RecordSource for WriteTransaction<'_> {
     }
 
     fn is_changed(&self, kind: RecordKind, id: Id) -> bool {
-        self.touched_ids.contains(&(kind, id))
+        self.modified_ids.contains(&(kind, id))
     }
 }
 

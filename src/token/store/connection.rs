@@ -56,7 +56,7 @@ pub fn disk_full_error(reason: impl Display) -> Error {
 
 /// Converts a SQLite error to a PKCS#11 error, and logs the reason.
 pub fn sql_error(error: rusqlite::Error) -> Error {
-    if let Some(refused) = vfs::take_wal_conflict() {
+    if let Some(refused) = vfs::conflict() {
         return refused;
     }
     let mapped = match error.sqlite_error_code() {

@@ -77,7 +77,7 @@ impl Connector {
         }
         check_no_leftover_wal(path)?;
         let temp_path = temp_path_for(path);
-        let made = (|| {
+        let result = (|| {
             // Give the new file the same owner as the seal key file, so that this user can still open the token after
             // root restores it.
             create_file(&temp_path, 0o600, config.seal.file()).map_err(failed)?;
@@ -107,7 +107,7 @@ impl Connector {
             leftover.push(suffix);
             let _ = fs::remove_file(leftover);
         }
-        made.map(|()| Connector { file: file_id(path).ok(), ..Connector::at(path) })
+        result.map(|()| Connector { file: file_id(path).ok(), ..Connector::at(path) })
     }
 
     fn at(path: &Path) -> Connector {
@@ -204,7 +204,7 @@ impl Connector {
         let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
         let probe = connection.pragma_query_value(None, "schema_version", |row| row.get::<_, i64>(0));
         if probe.is_err()
-            && let Some(refusal) = vfs::take_wal_conflict()
+            && let Some(refusal) = vfs::conflict()
         {
             return Err(refusal);
         }
@@ -227,12 +227,12 @@ impl Connector {
     /// Opens a read-only reader that uses other processes' WAL index, or no index if the files are idle. Returns `None`
     /// if neither is possible right now.
     fn try_open_read_only_reader(&self, attempt: u32) -> Result<Option<Reader>> {
-        if let Some(hidden) = reader::unreadable_sidecar(&self.resolved_path) {
+        if let Some(unreadable) = reader::unreadable_sidecar(&self.resolved_path) {
             // Another process may have just created this file and not yet set its mode.
             return if attempt < MAX_WAL_INDEX_ATTEMPTS {
                 Ok(None)
             } else {
-                Err(reader::unreadable_sidecar_error(&self.resolved_path, &hidden))
+                Err(reader::unreadable_sidecar_error(&self.resolved_path, &unreadable))
             };
         }
         let files = FileStamps::of(&self.resolved_path);

@@ -101,7 +101,7 @@ pub fn header_bytes(header: &RecordHeader) -> [u8; 65] {
     out
 }
 
-fn base<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) -> Result<&'a Secret> {
+fn base_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) -> Result<&'a Secret> {
     match key {
         BodyKey::Seal => keys.body_keys(header).ok_or_else(|| {
             Error::DeviceError.because(format_args!(
@@ -128,7 +128,7 @@ pub fn encrypt_record(
     key: BodyKey<'_>,
     plain: &[u8],
 ) -> Result<Vec<u8>> {
-    encrypt_bytes(base(keys, header, key)?, &associated(keys, header), plain)
+    encrypt_bytes(base_key(keys, header, key)?, &associated(keys, header), plain)
 }
 
 /// Re-encrypts a body for a new epoch. The salt is derived from the header and content, so that all hosts produce the
@@ -138,7 +138,7 @@ pub fn encrypt_record_deterministic(
     header: &RecordHeader,
     plain: &[u8],
 ) -> Result<Vec<u8>> {
-    let (base, associated) = (base(keys, header, BodyKey::Seal)?, associated(keys, header));
+    let (base, associated) = (base_key(keys, header, BodyKey::Seal)?, associated(keys, header));
     let mut salt = [0; SALT_LENGTH];
     let content = Hash::Sha256.digest(plain);
     salt.copy_from_slice(&Hmac::sha256(base, &[b"sealed again", &associated, &content])[..SALT_LENGTH]);
@@ -178,7 +178,7 @@ pub fn try_decrypt_record(keys: &StoreKeys, record: &Record) -> Option<Secret> {
 
 /// Like `decrypt_record`, but removes only the outer layer of a double-encrypted body.
 pub fn decrypt_outer_layer(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
-    let base = base(keys, &record.header, key)?;
+    let base = base_key(keys, &record.header, key)?;
     let opened = decrypt_bytes(base, &associated(keys, &record.header), &record.body);
     opened.ok_or_else(|| {
         Error::DeviceError.because(format_args!("record {} cannot be decrypted", record.header.id))

@@ -310,7 +310,7 @@ impl WriteTransaction<'_> {
         let gap = "UPDATE sqlite_sequence SET seq = seq + 2 WHERE name = 'changes'";
         self.connection.execute(gap, []).map_err(sql_error)?;
         self.state = StateRow { log: self.state.log, ..StateRow::default() };
-        self.reset_touched();
+        self.reset_modified_records();
         self.state.save(self.connection, self.keys)
     }
 
@@ -325,7 +325,7 @@ impl WriteTransaction<'_> {
     pub fn import_record(&mut self, row: &RecordRow) -> Result<()> {
         let Record { header, body } = &row.record;
         self.remove(header.kind, header.id)?;
-        self.touch(header.kind, header.id)?;
+        self.mark_modified(header.kind, header.id)?;
         self.insert(header, body)?;
         self.insert_keys_and_terms(row)
     }

@@ -39,14 +39,14 @@ const NETWORK_FILE_SYSTEMS: &[(u32, &str)] = &[
 const FUSE_MAGIC: u32 = 0x6573_5546;
 
 /// FUSE file systems that store their files on local disks.
-const LOCAL_FUSE: &[&str] =
+const LOCAL_FUSE_TYPES: &[&str] =
     &["fuseblk", "fuse.fuse-overlayfs", "fuse.gocryptfs", "fuse.encfs", "fuse.cryfs", "fuse.mergerfs"];
 
 /// Returns the file system's name if several hosts may use it at once, or `None` if it is local. `magic` comes from
 /// `statfs`, and `mount_type` from /proc/self/mountinfo.
 fn network_file_system_name(magic: u32, mount_type: &str) -> Option<String> {
     if magic == FUSE_MAGIC {
-        return (!LOCAL_FUSE.contains(&mount_type)).then(|| match mount_type.strip_prefix("fuse.") {
+        return (!LOCAL_FUSE_TYPES.contains(&mount_type)).then(|| match mount_type.strip_prefix("fuse.") {
             Some(program) => format!("FUSE ({program})"),
             None if mount_type == "virtiofs" => "virtiofs".to_owned(),
             None => "FUSE".to_owned(),
@@ -60,12 +60,12 @@ pub fn network_file_system_of(directory: &Path) -> Option<String> {
     // Magic numbers have 32 bits; some platforms sign-extend them.
     let magic = rustix::fs::statfs(directory).ok()?.f_type as u32;
     let device = rustix::fs::stat(directory).ok()?.st_dev;
-    let mounts = if magic == FUSE_MAGIC { mounts() } else { String::new() };
+    let mounts = if magic == FUSE_MAGIC { read_mountinfo() } else { String::new() };
     let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
     network_file_system_name(magic, mount_type_of(&mounts, &number).unwrap_or_default())
 }
 
-fn mounts() -> String {
+fn read_mountinfo() -> String {
     fs::read("/proc/self/mountinfo")
         .map(|text| String::from_utf8_lossy(&text).into_owned())
         .unwrap_or_default()
@@ -82,7 +82,7 @@ fn mount_type_of<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
 pub fn is_mounted_separately(file: &Path, directory: &Path) -> bool {
     match (mount_id(file), mount_id(directory)) {
         (Some(file), Some(directory)) => file != directory,
-        _ => is_mount_point(&mounts(), file),
+        _ => is_mount_point(&read_mountinfo(), file),
     }
 }
 
@@ -104,7 +104,7 @@ fn is_mount_point(mounts: &str, path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    const MOUNTS: &str = "\
+    const SAMPLE_MOUNTINFO: &str = "\
 28 1 254:0 / / rw,relatime - ext4 /dev/vda rw
 46 28 0:41 / /mnt/far rw,nosuid - fuse.sshfs user@host: rw,user_id=0
 47 28 0:42 / /mnt/disk rw shared:7 master:1 - fuseblk /dev/sdb1 rw
@@ -138,11 +138,11 @@ mod tests {
 
     #[test]
     fn mountinfo_is_parsed() {
-        assert_eq!(mount_type_of(MOUNTS, "0:41"), Some("fuse.sshfs"));
-        assert_eq!(mount_type_of(MOUNTS, "0:42"), Some("fuseblk"));
-        assert_eq!(mount_type_of(MOUNTS, "0:4"), None);
-        assert!(is_mount_point(MOUNTS, Path::new("/var/lib/my keys/token.db")));
-        assert!(!is_mount_point(MOUNTS, Path::new("/var/lib/my keys")));
+        assert_eq!(mount_type_of(SAMPLE_MOUNTINFO, "0:41"), Some("fuse.sshfs"));
+        assert_eq!(mount_type_of(SAMPLE_MOUNTINFO, "0:42"), Some("fuseblk"));
+        assert_eq!(mount_type_of(SAMPLE_MOUNTINFO, "0:4"), None);
+        assert!(is_mount_point(SAMPLE_MOUNTINFO, Path::new("/var/lib/my keys/token.db")));
+        assert!(!is_mount_point(SAMPLE_MOUNTINFO, Path::new("/var/lib/my keys")));
     }
 
     #[test]

@@ -6,8 +6,8 @@
 
 use super::connection::{self, FORK_GATE, sql_error};
 use super::{
-    CommitMode, DigestSum, FOREIGN_RESIDUE, NO_RESIDUE, OWN_RESIDUE, READER_TIMEOUT, Store, WriteTransaction,
-    busy, change, vfs,
+    CommitMode, DigestSum, READER_TIMEOUT, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA,
+    WAL_MAY_HOLD_DELETED_DATA, WriteTransaction, busy, change, vfs,
 };
 use rusqlite::Connection;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ const MAX_GROUP_SIZE: u32 = 64;
 /// The write connection and its uncommitted group.
 pub struct Writer {
     pub connection: Connection,
-    open: Option<CommitGroup>,
+    open_group: Option<CommitGroup>,
 }
 
 /// The writes in the open transaction, which are waiting to be committed.
@@ -51,7 +51,7 @@ struct AppliedWrite<T> {
 /// Guard for a write in progress. Dropping it rolls the write back, unless `succeeded` is set.
 struct RollbackGuard<'a> {
     writer: &'a mut Writer,
-    kept: bool,
+    succeeded: bool,
 }
 
 /// A thread's exclusive access to the writer. Dropping it commits the open transaction, unless a queued thread will do
@@ -89,18 +89,18 @@ impl Writer {
         &mut self,
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
     ) -> Result<AppliedWrite<T>> {
-        let begun = self.run(if self.open.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" });
+        let begun = self.run(if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" });
         begun.map_err(|error| busy::map_begin_error(&self.connection, error))?;
-        let mut guard = RollbackGuard { writer: self, kept: false };
+        let mut guard = RollbackGuard { writer: self, succeeded: false };
         let (result, effects) = f(&guard.writer.connection)?;
-        if guard.writer.open.is_some() {
+        if guard.writer.open_group.is_some() {
             guard.writer.run("RELEASE one").map_err(sql_error)?;
         }
-        guard.kept = true;
+        guard.succeeded = true;
         drop(guard);
         let new =
             || CommitGroup { write_count: 0, roots: effects.roots, removed: false, signal: Arc::default() };
-        let group = self.open.get_or_insert_with(new);
+        let group = self.open_group.get_or_insert_with(new);
         group.write_count += 1;
         group.roots.1 = effects.roots.1;
         group.removed |= effects.removed;
@@ -110,15 +110,15 @@ impl Writer {
 
 impl Drop for RollbackGuard<'_> {
     fn drop(&mut self) {
-        if self.kept {
+        if self.succeeded {
             return;
         }
-        if self.writer.open.is_none() {
+        if self.writer.open_group.is_none() {
             let _ = self.writer.run("ROLLBACK");
         } else if self.writer.run("ROLLBACK TO one").and_then(|()| self.writer.run("RELEASE one")).is_err() {
             // On a full disk SQLite rolls back the whole transaction, including the group's other writes.
             let _ = self.writer.run("ROLLBACK");
-            if let Some(group) = self.writer.open.take() {
+            if let Some(group) = self.writer.open_group.take() {
                 group.signal.complete(Err(Error::DeviceMemory));
             }
         }
@@ -128,7 +128,7 @@ impl Drop for RollbackGuard<'_> {
 impl WriterGuard<'_> {
     fn writer(&mut self) -> Result<&mut Writer> {
         let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
-        if let Some(group) = revoked.and_then(|writer| writer.open) {
+        if let Some(group) = revoked.and_then(|writer| writer.open_group) {
             group.signal.complete(Err(
                 Error::DeviceError.because("the program closed the token's file during a change")
             ));
@@ -136,13 +136,13 @@ impl WriterGuard<'_> {
         if self.slot.is_none() {
             if self.store.connector.is_wal_empty() {
                 let _ = self.store.wal_residue.compare_exchange(
-                    FOREIGN_RESIDUE,
-                    NO_RESIDUE,
+                    WAL_MAY_HOLD_DELETED_DATA,
+                    WAL_CLEAN,
                     Ordering::Relaxed,
                     Ordering::Relaxed,
                 );
             }
-            *self.slot = Some(Writer { connection: self.store.connector.writer()?, open: None });
+            *self.slot = Some(Writer { connection: self.store.connector.writer()?, open_group: None });
         }
         self.slot.as_mut().ok_or(Error::GeneralError)
     }
@@ -150,10 +150,10 @@ impl WriterGuard<'_> {
     /// Commits the open group and reports the result to its threads.
     fn commit(&mut self) {
         let Some(writer) = &mut *self.slot else { return };
-        let Some(group) = writer.open.take() else { return };
+        let Some(group) = writer.open_group.take() else { return };
         let commit_result = writer.run("COMMIT").map_err(sql_error);
         if commit_result.is_ok() {
-            self.store.committed(&mut writer.connection, &group);
+            self.store.after_commit(&mut writer.connection, &group);
         } else {
             let _ = writer.run("ROLLBACK");
         }
@@ -163,7 +163,7 @@ impl WriterGuard<'_> {
 
 impl Drop for WriterGuard<'_> {
     fn drop(&mut self) {
-        let group = self.slot.as_ref().and_then(|writer| writer.open.as_ref());
+        let group = self.slot.as_ref().and_then(|writer| writer.open_group.as_ref());
         let has_capacity = group.is_some_and(|group| group.write_count < MAX_GROUP_SIZE);
         if !has_capacity || self.store.waiting_writers.load(Ordering::SeqCst) == 0 {
             self.commit();
@@ -206,9 +206,9 @@ impl Store {
         self.waiting_writers.fetch_add(1, Ordering::SeqCst);
         let slot = self.writer.lock();
         self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
-        let mut turn = WriterGuard { store: self, slot };
-        let changed = turn.writer()?.change(f)?;
-        drop(turn);
+        let mut writer_guard = WriterGuard { store: self, slot };
+        let changed = writer_guard.writer()?.change(f)?;
+        drop(writer_guard);
         changed.signal.wait().map(|()| changed)
     }
 
@@ -216,19 +216,19 @@ impl Store {
         &self,
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
     ) -> Result<AppliedWrite<T>> {
-        let mut turn = WriterGuard { store: self, slot: self.writer.lock() };
+        let mut writer_guard = WriterGuard { store: self, slot: self.writer.lock() };
         // First commit any open group, because other threads' writes in it must be synced to disk.
-        turn.commit();
-        let writer = turn.writer()?;
+        writer_guard.commit();
+        let writer = writer_guard.writer()?;
         connection::set_synchronous(&writer.connection, false)?;
         connection::set_checkpoint_threshold(&writer.connection, self.bulk_mode.load(Ordering::Relaxed))?;
         let changed = writer.change(f);
-        turn.commit();
-        let connection = &turn.writer()?.connection;
+        writer_guard.commit();
+        let connection = &writer_guard.writer()?.connection;
         if let Err(error) = connection::set_synchronous(connection, true) {
             // Syncing could not be re-enabled, so close this connection. The next write opens a new one with syncing
             // enabled.
-            drop(turn.slot.take());
+            drop(writer_guard.slot.take());
             return Err(error);
         }
         let changed = changed?;
@@ -240,14 +240,14 @@ impl Store {
         Ok(changed)
     }
 
-    fn committed(&self, connection: &mut Connection, group: &CommitGroup) {
+    fn after_commit(&self, connection: &mut Connection, group: &CommitGroup) {
         let mut verified_root = self.verified_root.lock();
         if *verified_root == Some(group.roots.0) {
             *verified_root = Some(group.roots.1);
         }
         drop(verified_root);
         if group.removed {
-            self.wal_residue.store(OWN_RESIDUE, Ordering::Relaxed);
+            self.wal_residue.store(WAL_HOLDS_DELETED_DATA, Ordering::Relaxed);
         }
         self.purge_deleted_data_with(connection, if group.removed { READER_TIMEOUT } else { Duration::ZERO });
         self.checkpoint_unlinked_wal_after_write(connection);
@@ -255,7 +255,7 @@ impl Store {
 
     /// Declares whether more [`CommitMode::Ordered`] commits follow immediately. If so, the WAL may grow larger and is
     /// checkpointed less often.
-    pub fn expect_more(&self, bulk: bool) {
+    pub fn set_bulk_mode(&self, bulk: bool) {
         self.bulk_mode.store(bulk, Ordering::Relaxed);
     }
 
@@ -264,23 +264,23 @@ impl Store {
     /// and a check that the WAL has not been unlinked.
     pub fn purge_deleted_data(&self, wait: Duration) {
         self.checkpoint_if_wal_unlinked();
-        if self.wal_residue.load(Ordering::Relaxed) == NO_RESIDUE {
+        if self.wal_residue.load(Ordering::Relaxed) == WAL_CLEAN {
             return;
         }
         let _gate = FORK_GATE.read();
-        if let Some(writer) = self.writer.lock().as_mut().filter(|writer| writer.open.is_none()) {
+        if let Some(writer) = self.writer.lock().as_mut().filter(|writer| writer.open_group.is_none()) {
             self.purge_deleted_data_with(&mut writer.connection, wait);
         }
     }
 
     fn purge_deleted_data_with(&self, connection: &mut Connection, wait: Duration) {
         let wait = match self.wal_residue.load(Ordering::Relaxed) {
-            NO_RESIDUE => return,
-            OWN_RESIDUE => wait,
+            WAL_CLEAN => return,
+            WAL_HOLDS_DELETED_DATA => wait,
             _ => Duration::ZERO,
         };
         if connection::truncate_wal(connection, wait) {
-            self.wal_residue.store(NO_RESIDUE, Ordering::Relaxed);
+            self.wal_residue.store(WAL_CLEAN, Ordering::Relaxed);
         }
     }
 }

@@ -106,11 +106,11 @@ pub(super) fn uses_epoch_key(header: &RecordHeader) -> bool {
 
 impl StoreKeys {
     pub(super) fn cached_ring(&self) -> &CachedRing {
-        let mut cached_ring = &self.initial_ring;
-        while let Some(next) = cached_ring.next.get() {
-            cached_ring = next;
+        let mut known = &self.initial_ring;
+        while let Some(next) = known.next.get() {
+            known = next;
         }
-        cached_ring
+        known
     }
 
     pub fn ring(&self) -> &KeyRing {
@@ -124,8 +124,8 @@ impl StoreKeys {
 
     /// Returns the token key that encrypts this record's body, or `None` if this file lacks the secret of its epoch.
     pub(super) fn body_keys(&self, header: &RecordHeader) -> Option<&Secret> {
-        let standing = is_epoch_independent(header) || header.is_double_encrypted();
-        if standing {
+        let is_independent = is_epoch_independent(header) || header.is_double_encrypted();
+        if is_independent {
             Some(&self.epoch_independent_key)
         } else {
             self.cached_ring().body_keys.get(&header.epoch)
@@ -246,7 +246,7 @@ impl WriteTransaction<'_> {
         }
         let header = RecordHeader { epoch: self.keys.ring().current_epoch(), ..record.header };
         let plain = encryption::decrypt_record(self.keys, &record, super::BodyKey::Seal)?;
-        self.touch(kind, id)?;
+        self.mark_modified(kind, id)?;
         self.insert(&header, &encryption::encrypt_record_deterministic(self.keys, &header, &plain)?)
     }
 
@@ -258,11 +258,11 @@ impl WriteTransaction<'_> {
         if !stale(self.connection, ReencryptCursor::default(), current_epoch, 1)?.is_empty() {
             return Ok(Vec::new());
         }
-        let gone = ring.epochs.keys().copied().filter(|number| *number != current_epoch).collect();
+        let dropped = ring.epochs.keys().copied().filter(|number| *number != current_epoch).collect();
         ring.epochs.retain(|number, _| *number == current_epoch);
         self.removed = true;
         self.keys.save_ring(self.connection, &ring)?;
-        Ok(gone)
+        Ok(dropped)
     }
 }
 

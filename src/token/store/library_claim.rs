@@ -23,7 +23,7 @@ use strongroom_base::warning::print_warning;
 use strongroom_crypto::random;
 
 /// The markers that this copy of the library holds, by name.
-static HELD: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
+static HELD_MARKERS: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
 
 /// The maximum number of attempts to claim a file. A retry is needed when two library copies claim it at the same time
 /// and both back off.
@@ -37,7 +37,7 @@ struct Marker {
     file_id: (u64, u64),
 }
 
-fn identity(file: &File) -> std::io::Result<(u64, u64)> {
+fn device_and_inode(file: &File) -> std::io::Result<(u64, u64)> {
     file.metadata().map(|found| (found.dev(), found.ino()))
 }
 
@@ -47,21 +47,21 @@ impl Marker {
         let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL)
             .or_else(|_| memfd_create(name, MemfdFlags::CLOEXEC))?;
         let file = File::from(file);
-        Ok(Marker { file_id: identity(&file)?, file: Some(file) })
+        Ok(Marker { file_id: device_and_inode(&file)?, file: Some(file) })
     }
 
     fn is_open(&self) -> bool {
-        self.file.as_ref().is_some_and(|file| identity(file).is_ok_and(|now| now == self.file_id))
+        self.file.as_ref().is_some_and(|file| device_and_inode(file).is_ok_and(|now| now == self.file_id))
     }
 
     /// Returns whether this process has another memfd with the same name.
     fn has_duplicate(&self, name: &str) -> std::io::Result<bool> {
-        let mine = self.file.as_ref().map_or(-1, File::as_raw_fd).to_string();
+        let own_descriptor = self.file.as_ref().map_or(-1, File::as_raw_fd).to_string();
         let target = format!("/memfd:{name} (deleted)");
         for entry in fs::read_dir("/proc/self/fd")? {
             let entry = entry?;
             let same = || fs::read_link(entry.path()).is_ok_and(|link| link == Path::new(&target));
-            if entry.file_name() != mine.as_str() && same() {
+            if entry.file_name() != own_descriptor.as_str() && same() {
                 return Ok(true);
             }
         }
@@ -94,13 +94,13 @@ impl LibraryClaim {
     pub fn acquire(&self, path: &Path) -> Result<()> {
         // If the file is missing, opening it will give a better error.
         let Ok(file) = fs::metadata(path) else { return Ok(()) };
-        let name = name(file.dev(), file.ino());
-        let mut share = locked(&self.0);
-        if share.as_ref().is_some_and(|share| share.name == name && share.marker.is_open()) {
+        let name = marker_name(file.dev(), file.ino());
+        let mut claim = locked(&self.0);
+        if claim.as_ref().is_some_and(|claim| claim.name == name && claim.marker.is_open()) {
             return Ok(());
         }
-        release(share.take(), |_| {});
-        let mut held = locked(&HELD);
+        release(claim.take(), |_| {});
+        let mut held = locked(&HELD_MARKERS);
         let known = held.iter().find(|(known, marker)| *known == name && marker.is_open());
         let marker = match known.map(|(_, marker)| Arc::clone(marker)) {
             Some(marker) => marker,
@@ -117,7 +117,7 @@ impl LibraryClaim {
                 }
             },
         };
-        *share = Some(ClaimRef { name, marker, path: path.to_owned() });
+        *claim = Some(ClaimRef { name, marker, path: path.to_owned() });
         Ok(())
     }
 }
@@ -146,9 +146,9 @@ impl Drop for LibraryClaim {
 
 /// Releases a reference to a claim. Releasing the last reference calls `on_last_close` and then removes the marker.
 /// Both happen under the `HELD_MARKERS` lock, so no other thread can reuse the marker in between.
-fn release(share: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
-    let Some(ClaimRef { name, marker, path }) = share else { return };
-    let mut held = locked(&HELD);
+fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
+    let Some(ClaimRef { name, marker, path }) = claim else { return };
+    let mut held = locked(&HELD_MARKERS);
     // A count of 2 means that this is the last claim: one reference is being released, and the other belongs to
     // `HELD_MARKERS`.
     if Arc::strong_count(&marker) <= 2 {
@@ -169,7 +169,7 @@ fn release(share: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
 pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
 
 pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&HELD))
+    ForkGuard(locked(&HELD_MARKERS))
 }
 
 fn already_claimed_error(path: &Path) -> Error {
@@ -188,7 +188,7 @@ fn already_claimed_error(path: &Path) -> Error {
 
 /// Returns the marker name, which is the same for all library copies in this process. It includes the PID and process
 /// start time, because a forked child inherits its parent's markers and PIDs are reused.
-fn name(device: u64, inode: u64) -> String {
+fn marker_name(device: u64, inode: u64) -> String {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name, in parentheses, may contain spaces; the start time is the 20th field after it.
     let start =
@@ -212,7 +212,7 @@ mod tests {
         second.acquire(file.path()).unwrap();
         second.acquire(file.path()).unwrap();
         let identity = file.as_file().metadata().unwrap();
-        let name = name(identity.dev(), identity.ino());
+        let name = marker_name(identity.dev(), identity.ino());
         let other_copy = || try_claim(&name).unwrap();
         drop(first);
         assert!(other_copy().is_none());
@@ -228,7 +228,7 @@ mod tests {
     fn sockets_and_markers_of_other_processes_are_not_claims() {
         use std::os::linux::net::SocketAddrExt;
         use std::os::unix::net::{SocketAddr, UnixDatagram};
-        let name = name(1, 2);
+        let name = marker_name(1, 2);
         let _socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         let _parents = Marker::create(&name.replacen("strongroom ", "strongroom 1", 1)).unwrap();
         assert!(try_claim(&name).unwrap().is_some());
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn exactly_one_of_two_concurrent_claims_succeeds() {
         for round in 0..20 {
-            let name = name(3, round);
+            let name = marker_name(3, round);
             let start = std::sync::Barrier::new(2);
             let both = std::thread::scope(|scope| {
                 let one = || {

@@ -75,9 +75,9 @@ fn location_problem(path: &Path, one_host_only: bool) -> Option<String> {
 
 /// Describes the ancestor directory that this user cannot enter, and its owner.
 fn describe_inaccessible_directory(path: &Path) -> String {
-    let closed =
+    let inaccessible =
         path.ancestors().skip(1).find_map(|directory| Some((directory, fs::metadata(directory).ok()?)));
-    let Some((directory, found)) = closed else { return "its directory is not accessible".into() };
+    let Some((directory, found)) = inaccessible else { return "its directory is not accessible".into() };
     let owner = if found.uid() == 0 { "root".into() } else { format!("user {}", found.uid()) };
     format!(
         "cannot look into {} (mode {:o}, owned by {owner}) as user {}: run the program as its owner, share the \
@@ -90,11 +90,11 @@ fn describe_inaccessible_directory(path: &Path) -> String {
 
 /// Returns the nearest existing ancestor directory of `path`.
 fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
-    let above = path.ancestors().skip(1).map(|directory| match directory.as_os_str().is_empty() {
+    let ancestors = path.ancestors().skip(1).map(|directory| match directory.as_os_str().is_empty() {
         true => Path::new("."),
         false => directory,
     });
-    above.filter_map(|directory| real_path(directory).ok()).find(|directory| directory.is_dir())
+    ancestors.filter_map(|directory| real_path(directory).ok()).find(|directory| directory.is_dir())
 }
 
 /// Reports a setup error. If logging is off, the reason is printed to standard error for the administrator. Each reason

@@ -68,8 +68,8 @@ pub enum MergeOutcome {
 /// Resolves a conflict. `local` is this file's record with the same id, if any.
 pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
     let Some(local) = local else { return MergeOutcome::TakeRemote };
-    let (mine, other) = (local.record.header.kind, remote.record.header.kind);
-    if mine != other && mine != RecordKind::Gone && other != RecordKind::Gone {
+    let (local_value, other) = (local.record.header.kind, remote.record.header.kind);
+    if local_value != other && local_value != RecordKind::Gone && other != RecordKind::Gone {
         return MergeOutcome::KindMismatch;
     }
     match Precedence::of(remote).cmp(&Precedence::of(local)) {
@@ -82,13 +82,13 @@ pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
 /// Like [`resolve`], for when `remote` is already stored in etcd and `local` is not. If both are updates of the same
 /// earlier version, `remote` wins, because its write has already been acknowledged.
 pub fn resolve_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
-    let (mine, other) = (&local.record.header, &remote.record.header);
+    let (local_value, other) = (&local.record.header, &remote.record.header);
     let rank = |row: &RecordRow| {
         let Precedence { restore_count, is_tombstone, strictness, version, epoch, .. } = Precedence::of(row);
         (restore_count, is_tombstone, strictness, version, epoch)
     };
     match resolve(Some(local), remote) {
-        MergeOutcome::KeepLocal if mine.author != other.author && rank(local) == rank(remote) => {
+        MergeOutcome::KeepLocal if local_value.author != other.author && rank(local) == rank(remote) => {
             MergeOutcome::TakeRemote
         }
         verdict => verdict,
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum ClusterAction {
         /// A host creates or updates a record, optionally adding one restriction.
         Change {
             host: u8,
@@ -178,13 +178,13 @@ mod tests {
         },
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn cluster_action_strategy() -> impl Strategy<Value = ClusterAction> {
         prop_oneof![
             4 => (0..4u8, 0..3u8, any::<bool>(), any::<u8>())
-                .prop_map(|(host, record, stricter, body)| Step::Change { host, record, stricter, body }),
-            1 => (0..4u8, 0..3u8).prop_map(|(host, record)| Step::Destroy { host, record }),
-            1 => (0..4u8, 0..3u8).prop_map(|(host, record)| Step::Restore { host, record }),
-            6 => (0..4u8, any::<u16>()).prop_map(|(host, message)| Step::Deliver { host, message }),
+                .prop_map(|(host, record, stricter, body)| ClusterAction::Change { host, record, stricter, body }),
+            1 => (0..4u8, 0..3u8).prop_map(|(host, record)| ClusterAction::Destroy { host, record }),
+            1 => (0..4u8, 0..3u8).prop_map(|(host, record)| ClusterAction::Restore { host, record }),
+            6 => (0..4u8, any::<u16>()).prop_map(|(host, message)| ClusterAction::Deliver { host, message }),
         ]
     }
 
@@ -196,9 +196,9 @@ mod tests {
             }
         }
 
-        fn run(&mut self, step: &Step) {
+        fn run(&mut self, step: &ClusterAction) {
             match *step {
-                Step::Change { host, record: name, stricter, body } => {
+                ClusterAction::Change { host, record: name, stricter, body } => {
                     let now = self.hosts[usize::from(host)].get(&name);
                     if now.is_some_and(|now| now.record.header.kind == RecordKind::Gone) {
                         return;
@@ -208,14 +208,14 @@ mod tests {
                     let flags = if stricter { flags | 1 << (body % 4) } else { flags };
                     self.write(host, name, record(RecordKind::Object, version + 1, host, flags, body));
                 }
-                Step::Destroy { host, record: name } => {
+                ClusterAction::Destroy { host, record: name } => {
                     if let Some(now) = self.hosts[usize::from(host)].get(&name) {
                         let (version, flags) =
                             (now.record.header.version + 1, now.record.header.tombstone_flags());
                         self.write(host, name, record(RecordKind::Gone, version, host, flags, 0));
                     }
                 }
-                Step::Restore { host, record: name } => {
+                ClusterAction::Restore { host, record: name } => {
                     if let Some(now) = self.hosts[usize::from(host)].get(&name) {
                         let (restore_count, version) =
                             (now.record.header.restore_count() + 1, now.record.header.version + 1);
@@ -226,7 +226,7 @@ mod tests {
                         );
                     }
                 }
-                Step::Deliver { host, message } => {
+                ClusterAction::Deliver { host, message } => {
                     let Some(last) = self.sent.len().checked_sub(1) else { return };
                     let (name, row) = self.sent[usize::from(message) % (last + 1)].clone();
                     self.receive(usize::from(host), name, &row);
@@ -260,7 +260,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
         #[test]
         fn all_hosts_converge(
-            steps in proptest::collection::vec(step(), 0..60),
+            steps in proptest::collection::vec(cluster_action_strategy(), 0..60),
             order in proptest::collection::vec(any::<u16>(), 12),
         ) {
             let mut model = Model { hosts: vec![BTreeMap::new(); 4], sent: Vec::new() };

@@ -117,7 +117,7 @@ pub enum CommitMode {
 pub struct IntegrityReport {
     pub records: u64,
     /// Number of audit log entries.
-    pub entries: u64,
+    pub audit_entries: u64,
     /// One message per problem found; empty if the file is intact.
     pub faults: Vec<String>,
 }
@@ -125,12 +125,12 @@ pub struct IntegrityReport {
 /// How long a deletion waits for readers to finish, so that the deleted data can be purged from the WAL.
 const READER_TIMEOUT: Duration = Duration::from_millis(50);
 
-const NO_RESIDUE: u8 = 0;
+const WAL_CLEAN: u8 = 0;
 /// WAL state: a killed process may have left deleted data in the WAL. Writes try to purge that data, but do not wait
 /// for readers.
-const FOREIGN_RESIDUE: u8 = 1;
+const WAL_MAY_HOLD_DELETED_DATA: u8 = 1;
 /// Data deleted by this process is still in the WAL, for example because a reader was active.
-const OWN_RESIDUE: u8 = 2;
+const WAL_HOLDS_DELETED_DATA: u8 = 2;
 
 /// Attempt limit for a read that has to restart because other processes changed the file.
 const MAX_READ_ATTEMPTS: u32 = 100;
@@ -163,7 +163,7 @@ pub struct Store {
     /// [`WAL_HOLDS_DELETED_DATA`].
     wal_residue: AtomicU8,
     /// Whether a long run of commits is expected, so that the WAL is checkpointed less often. Set by
-    /// [`Store::expect_more`].
+    /// [`Store::set_bulk_mode`].
     bulk_mode: AtomicBool,
     /// Declared after the connections so that it is dropped after them: dropping it releases this process's claim on
     /// the file.

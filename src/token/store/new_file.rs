@@ -24,7 +24,7 @@ pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<(
     if directory.as_os_str().is_empty() || directory.is_dir() {
         return Ok(());
     }
-    directory.parent().map_or(Ok(()), |above| create_directory(above, owner_from))?;
+    directory.parent().map_or(Ok(()), |parent| create_directory(parent, owner_from))?;
     match DirBuilder::new().mode(0o700).create(directory) {
         // Another process created it first.
         Err(_) if directory.is_dir() => return Ok(()),

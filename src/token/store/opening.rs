@@ -6,7 +6,7 @@ use super::encryption::StoreKeys;
 use super::key_slot::{self, KeySlotKey};
 use super::provider::{self, SealProvider};
 use super::{
-    FOREIGN_RESIDUE, MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WriteTransaction, change,
+    MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WAL_MAY_HOLD_DELETED_DATA, WriteTransaction, change,
     next_connection_serial,
 };
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32};
@@ -121,7 +121,7 @@ impl Store {
             reader_serial: AtomicU32::new(0),
             instance_id: next_connection_serial(),
             confirmed_version: AtomicI64::new(NO_DATA_VERSION),
-            wal_residue: AtomicU8::new(FOREIGN_RESIDUE),
+            wal_residue: AtomicU8::new(WAL_MAY_HOLD_DELETED_DATA),
             bulk_mode: AtomicBool::new(false),
         }
     }

@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 
-static HELD: Mutex<Vec<HeldLock>> = Mutex::new(Vec::new());
+static HELD_LOCKS: Mutex<Vec<HeldLock>> = Mutex::new(Vec::new());
 
 struct HeldLock {
     /// The PID that took the lock. A forked child inherits the list, but none of the locks.
@@ -56,12 +56,12 @@ pub struct ProcessLock {
     serial: u64,
 }
 
-fn identity(path: &Path) -> Option<(u64, u64)> {
+fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
 fn held() -> MutexGuard<'static, Vec<HeldLock>> {
-    let mut held = locked(&HELD);
+    let mut held = locked(&HELD_LOCKS);
     held.retain(|lock| lock.process == std::process::id() && lock.is_open());
     held
 }
@@ -71,7 +71,7 @@ impl ProcessLock {
     /// process or another.
     pub fn try_acquire(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
         let mut held = held();
-        if identity(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
+        if device_and_inode(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
             return Ok(None);
         }
         // Ignore the error if the file already exists. It is opened below in either case.
@@ -83,8 +83,8 @@ impl ProcessLock {
             Err(e) => return Err(io_error(path, &e.into())),
         }
         let file_id = file.metadata().map(|file| (file.dev(), file.ino())).map_err(|e| io_error(path, &e))?;
-        static TAKEN: AtomicU64 = AtomicU64::new(0);
-        let (process, serial) = (std::process::id(), TAKEN.fetch_add(1, Ordering::Relaxed));
+        static NEXT_LOCK_SERIAL: AtomicU64 = AtomicU64::new(0);
+        let (process, serial) = (std::process::id(), NEXT_LOCK_SERIAL.fetch_add(1, Ordering::Relaxed));
         held.push(HeldLock { process, file_id, serial, file: Some(file) });
         Ok(Some(ProcessLock { process, serial }))
     }
@@ -92,7 +92,7 @@ impl ProcessLock {
     /// Returns the PID of the lock holder. `Some(0)` means a process in another PID namespace, such as a container.
     pub fn holder(path: &Path) -> Option<u32> {
         let held = held();
-        let file_id = identity(path)?;
+        let file_id = device_and_inode(path)?;
         if held.iter().any(|lock| lock.file_id == file_id) {
             return Some(std::process::id());
         }
@@ -115,7 +115,7 @@ impl Drop for ProcessLock {
 pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
 
 pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&HELD))
+    ForkGuard(locked(&HELD_LOCKS))
 }
 
 /// In a forked child, closes the inherited descriptors of the parent's lock files. The parent keeps its locks.

@@ -110,10 +110,10 @@ pub fn unreadable_sidecar(path: &Path) -> Option<PathBuf> {
 
 /// Returns the error for an unreadable WAL or WAL index. The token cannot be opened in that case, because the main file
 /// alone may lack the latest commits.
-pub fn unreadable_sidecar_error(path: &Path, hidden: &Path) -> Error {
+pub fn unreadable_sidecar_error(path: &Path, unreadable: &Path) -> Error {
     Error::DeviceError.because(format_args!(
         "{}: this user may not read it, and the newest changes are there: give it the group and the mode of {} (chgrp, chmod)",
-        hidden.display(),
+        unreadable.display(),
         path.display()
     ))
 }

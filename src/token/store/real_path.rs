@@ -20,12 +20,12 @@ pub fn real_path(path: &Path) -> Result<PathBuf> {
     };
     let mut rest: VecDeque<PathBuf> = path_components(path).collect();
     let mut links = 0;
-    while let Some(step) = rest.pop_front() {
-        if step.as_os_str() == ".." {
+    while let Some(component) = rest.pop_front() {
+        if component.as_os_str() == ".." {
             resolved.pop();
             continue;
         }
-        let next = resolved.join(&step);
+        let next = resolved.join(&component);
         if !fs::symlink_metadata(&next)?.is_symlink() {
             resolved = next;
             continue;
@@ -38,14 +38,14 @@ pub fn real_path(path: &Path) -> Result<PathBuf> {
         if target.is_absolute() {
             resolved = PathBuf::from("/");
         }
-        path_components(&target).rev().for_each(|step| rest.push_front(step));
+        path_components(&target).rev().for_each(|component| rest.push_front(component));
     }
     Ok(resolved)
 }
 
 fn path_components(path: &Path) -> impl DoubleEndedIterator<Item = PathBuf> + '_ {
-    path.components().filter_map(|step| match step {
-        Component::Normal(_) | Component::ParentDir => Some(PathBuf::from(step.as_os_str())),
+    path.components().filter_map(|component| match component {
+        Component::Normal(_) | Component::ParentDir => Some(PathBuf::from(component.as_os_str())),
         _ => None,
     })
 }

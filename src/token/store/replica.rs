@@ -117,7 +117,7 @@ impl WriteTransaction<'_> {
     /// Returns whether the record qualifies for a bulk insert, provided that its id is new.
     fn can_bulk_insert(&self, new: &RecordRow) -> bool {
         is_canonically_sorted(new)
-            && !self.touched_ids.contains(&(new.record.header.kind, new.record.header.id))
+            && !self.modified_ids.contains(&(new.record.header.kind, new.record.header.id))
     }
 
     /// Inserts the replicated records that this file does not have yet, and returns their ids.
@@ -146,17 +146,17 @@ impl WriteTransaction<'_> {
         match header_by_id(self.connection, id)? {
             // The row itself is replaced below, and keeps its rowid.
             Some(old) if old.kind == kind => {
-                self.touch(kind, id)?;
+                self.mark_modified(kind, id)?;
                 self.erase_keys_and_terms(id)?;
             }
             Some(old) => {
-                self.touch(old.kind, id)?;
+                self.mark_modified(old.kind, id)?;
                 self.erase(old.kind, id)?;
             }
             None if self.can_bulk_insert(new) => return self.bulk_insert(&[new]),
             None => {}
         }
-        self.touch(kind, id)?;
+        self.mark_modified(kind, id)?;
         self.insert(&new.record.header, &new.record.body)?;
         for (grantee, wrapped) in &new.keys {
             self.put_key(id, *grantee, wrapped)?;
@@ -180,7 +180,7 @@ impl WriteTransaction<'_> {
             ..old
         };
         let header = RecordHeader { epoch: self.keys.epoch_for_write(&header), ..header };
-        self.touch(RecordKind::Gone, old.id)?;
+        self.mark_modified(RecordKind::Gone, old.id)?;
         let body = encryption::encrypt_record(self.keys, &header, super::BodyKey::Seal, b"")?;
         self.insert(&header, &body)
     }
@@ -211,7 +211,7 @@ impl WriteTransaction<'_> {
     /// Returns whether the stored record with this id is identical to `expected`, or absent. Compares digest elements.
     fn is_unchanged(&mut self, expected: &RecordRow) -> Result<bool> {
         let id = expected.record.header.id;
-        if RecordKind::ALL.iter().any(|kind| self.touched_ids.contains(&(*kind, id))) {
+        if RecordKind::ALL.iter().any(|kind| self.modified_ids.contains(&(*kind, id))) {
             return Ok(self.full_record(id)?.is_none_or(|now| now == *expected));
         }
         let mut statement = self.connection.prepare_cached(&select_by_id("element")).map_err(sql_error)?;
@@ -241,11 +241,11 @@ impl WriteTransaction<'_> {
 
     /// Returns whether this transaction has changes to replicate.
     pub fn has_outgoing_changes(&self) -> bool {
-        self.member.is_some() && self.outgoing && !(self.touched_ids.is_empty() && self.pending.is_empty())
+        self.member.is_some() && self.outgoing && !(self.modified_ids.is_empty() && self.pending.is_empty())
     }
 
     /// Puts a changed record into the outbox, if the file is in a cluster.
-    pub(super) fn note_outgoing(&mut self, header: RecordHeader) -> Result<()> {
+    pub(super) fn queue_for_replication(&mut self, header: RecordHeader) -> Result<()> {
         if self.member.is_none() || !self.outgoing {
             return Ok(());
         }

@@ -88,7 +88,7 @@ impl DiskReserve {
         let mode = std::fs::metadata(token)?.mode() & 0o666;
         match create_file(&self.path, mode, Some(token)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => self.open(),
-            made => made,
+            result => result,
         }
     }
 

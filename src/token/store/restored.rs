@@ -103,7 +103,7 @@ impl WriteTransaction<'_> {
         let Some(row) = self.full_record(id)? else { return Ok(()) };
         let header = row.record.header;
         let bumped = self.with_new_version(&row, header.version + 1, header.restore_count())?;
-        self.touch(header.kind, id)?;
+        self.mark_modified(header.kind, id)?;
         self.insert(&bumped.record.header, &bumped.record.body)
     }
 
@@ -117,8 +117,8 @@ impl WriteTransaction<'_> {
             )));
         }
         let private = old_header.kind == RecordKind::Object && old_header.owner != Id::NONE;
-        let twice = if private { DOUBLE_ENCRYPTED_FLAG } else { 0 };
-        let flags = restore_count << RESTORE_COUNT_SHIFT | twice | old_header.strictness();
+        let double_encrypted_flag = if private { DOUBLE_ENCRYPTED_FLAG } else { 0 };
+        let flags = restore_count << RESTORE_COUNT_SHIFT | double_encrypted_flag | old_header.strictness();
         let epoch = self.keys.epoch_for_write(&old_header);
         let header = RecordHeader { version, epoch, author: self.author(), flags, ..old_header };
         let plain = if private {
@@ -171,7 +171,7 @@ mod tests {
 
     /// Creates a cluster member's store with one private object. Returns the directory, the store, the object's data
     /// key and its row.
-    fn member() -> (tempfile::TempDir, Store, Secret, RecordRow) {
+    fn store_with_private_object() -> (tempfile::TempDir, Store, Secret, RecordRow) {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
         let (id, owner, key) = (Id([5; 16]), Id([6; 16]), Secret::random(32).unwrap());
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn restored_record_wins_over_tombstone_and_decrypts() {
-        let (_folder, store, key, row) = member();
+        let (_directory, store, key, row) = store_with_private_object();
         let id = row.record.header.id;
         for restore_count in 1..=3 {
             store.write(|change| change.remove(RecordKind::Object, id)).unwrap();
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn outer_encryption_authenticates_header_and_does_not_nest() {
-        let (_folder, store, key, row) = member();
+        let (_directory, store, key, row) = store_with_private_object();
         let id = row.record.header.id;
         store.write(|change| change.restore_record(&row)).unwrap();
         let once = store.full_record(id).unwrap().unwrap();
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn added_grantee_replicates_after_version_bump() {
-        let (_folder, store, key, row) = member();
+        let (_directory, store, key, row) = store_with_private_object();
         let id = row.record.header.id;
         let more = |change: &mut WriteTransaction<'_>| change.put_key(id, Id([8; 16]), &[8; 80]);
         store.write(more).unwrap();

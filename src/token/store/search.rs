@@ -173,16 +173,17 @@ const SCAN_PLAN: ListingPlan = ListingPlan {
 /// Estimates whether the user owns most records, by sampling a few evenly spaced rows. An exact count would make the
 /// listing a third slower.
 fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
-    const SAMPLES: i64 = 3;
+    const SAMPLE_COUNT: i64 = 3;
     let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut owned = 0;
-    for sample in 1..=SAMPLES {
+    for sample in 1..=SAMPLE_COUNT {
         let is_user = |row: &Row<'_>| Ok(row.get_ref(0)?.as_bytes().is_ok_and(|owner| owner == user.0));
-        let is_owned = statement.query_row([SAMPLES + 1, sample], is_user).optional().map_err(sql_error)?;
+        let is_owned =
+            statement.query_row([SAMPLE_COUNT + 1, sample], is_user).optional().map_err(sql_error)?;
         owned += i64::from(is_owned == Some(true));
     }
-    Ok(owned > SAMPLES / 2)
+    Ok(owned > SAMPLE_COUNT / 2)
 }
 
 /// Runs the query [`ListingPlan::owned`].

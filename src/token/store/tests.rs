@@ -59,7 +59,7 @@ fn data_version_changes_across_close_for_fork() {
 }
 
 #[test]
-fn a_record_keeps_its_position_when_this_host_or_another_modifies_it() {
+fn search_order_is_stable_after_local_and_remote_updates() {
     let (_directory, _config, store) = new_store();
     for id in [3, 1, 2] {
         put(&store, id, 1, "first").unwrap();
@@ -101,24 +101,24 @@ fn writes_are_visible_to_other_stores() {
 fn create_rejects_leftover_wal() {
     let (_directory, config, store) = new_store();
     put(&store, 1, 1, "former").unwrap();
-    let beside = |suffix: &str| std::path::PathBuf::from(format!("{}{suffix}", config.path.display()));
+    let sidecar_path = |suffix: &str| std::path::PathBuf::from(format!("{}{suffix}", config.path.display()));
     // Capture a WAL like one left by a killed process.
     let former = raw_connection(&config);
     former.execute_batch("UPDATE records SET version = 7").unwrap();
-    let log = std::fs::read(beside("-wal")).unwrap();
+    let log = std::fs::read(sidecar_path("-wal")).unwrap();
     assert!(!log.is_empty());
     drop((store, former));
     for suffix in ["-wal", "-journal"] {
         std::fs::remove_file(&config.path).unwrap();
-        std::fs::write(beside(suffix), &log).unwrap();
+        std::fs::write(sidecar_path(suffix), &log).unwrap();
         for empty in [false, true] {
             if empty {
                 std::fs::write(&config.path, b"").unwrap();
             }
             assert_eq!(Store::create(&config, |_| Ok(())).err(), Some(Error::DeviceError), "{suffix}");
-            assert_eq!(std::fs::read(beside(suffix)).unwrap(), log, "it stays as it is");
+            assert_eq!(std::fs::read(sidecar_path(suffix)).unwrap(), log, "it stays as it is");
         }
-        std::fs::remove_file(beside(suffix)).unwrap();
+        std::fs::remove_file(sidecar_path(suffix)).unwrap();
         let store = Store::create(&config, |_| Ok(())).unwrap();
         assert_eq!(read_text(&store, 1).unwrap(), None);
         assert_eq!(store.verify().unwrap().faults, Vec::<String>::new());
@@ -162,13 +162,13 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
         put(&store, 2, 1, "bystander").unwrap();
         let changed = raw_connection(&config).execute(attack, [[1u8; 16]]).unwrap();
         assert!(changed > 0, "{attack}");
-        let again = Store::open(&config).unwrap();
-        assert_eq!(read_text(&again, 1), Err(Error::DeviceError), "{attack}");
-        assert!(put(&again, 1, 2, "over it").is_err(), "{attack}");
-        assert!(!again.verify().unwrap().faults.is_empty(), "{attack}");
+        let reopened = Store::open(&config).unwrap();
+        assert_eq!(read_text(&reopened, 1), Err(Error::DeviceError), "{attack}");
+        assert!(put(&reopened, 1, 2, "over it").is_err(), "{attack}");
+        assert!(!reopened.verify().unwrap().faults.is_empty(), "{attack}");
         // A bulk read gives the same result for each record as a single read.
         let mut results = Vec::new();
-        let many = again.load_many(RecordKind::Object, vec![Id([2; 16]), Id([1; 16])], &mut |id, row| {
+        let many = reopened.load_many(RecordKind::Object, vec![Id([2; 16]), Id([1; 16])], &mut |id, row| {
             results.push((id.0[0], row.map(|row| row.is_some())));
             Ok(())
         });
@@ -176,7 +176,7 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
         if attack.contains("digest") {
             assert_eq!(many, Err(Error::DeviceError), "{attack}");
         } else {
-            assert_eq!(read_text(&again, 2).unwrap().as_deref(), Some("bystander"), "{attack}");
+            assert_eq!(read_text(&reopened, 2).unwrap().as_deref(), Some("bystander"), "{attack}");
             assert_eq!(results, [(1, Err(Error::DeviceError)), (2, Ok(true))], "{attack}");
         }
     }
@@ -205,7 +205,7 @@ fn rollback_of_row_and_bucket_is_detected() {
 }
 
 #[test]
-fn a_flipped_byte_never_gives_an_altered_record() {
+fn flipped_byte_never_yields_a_corrupted_record() {
     let (_directory, config, store) = new_store();
     for id in 1..20 {
         put(&store, id, 1, &format!("text of record {id}")).unwrap();
@@ -213,7 +213,7 @@ fn a_flipped_byte_never_gives_an_altered_record() {
     store.close_for_fork();
     raw_connection(&config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     let clean = std::fs::read(&config.path).unwrap();
-    let mut noticed = 0;
+    let mut detected = 0;
     for offset in (0..clean.len()).step_by(211) {
         let mut bytes = clean.clone();
         bytes[offset] ^= 0x10;
@@ -222,18 +222,18 @@ fn a_flipped_byte_never_gives_an_altered_record() {
         altered.path = directory.path().join("token.db");
         std::fs::write(&altered.path, &bytes).unwrap();
         let Ok(store) = Store::open(&altered) else {
-            noticed += 1;
+            detected += 1;
             continue;
         };
         for id in 1..20 {
             match read_text(&store, id) {
                 Ok(Some(read)) => assert_eq!(read, format!("text of record {id}"), "offset {offset}"),
                 Ok(None) => panic!("record {id} vanished without an error, offset {offset}"),
-                Err(_) => noticed += 1,
+                Err(_) => detected += 1,
             }
         }
     }
-    assert!(noticed > 20, "{noticed}");
+    assert!(detected > 20, "{detected}");
 }
 
 #[test]
@@ -303,14 +303,14 @@ fn token_can_be_sealed_with_passphrase() {
 fn reinitialisation_deletes_all_records() {
     let (_directory, config, store) = new_store();
     put(&store, 1, 1, "old").unwrap();
-    let again =
+    let reopened =
         Store::create(&config, |change| change.put(record(2, 1, Id::NONE), BodyKey::Seal, b"new", &[]))
             .unwrap();
-    assert_ne!(again.token_id(), store.token_id());
-    assert_eq!(read_text(&again, 1).unwrap(), None);
-    assert_eq!(read_text(&again, 2).unwrap().as_deref(), Some("new"));
+    assert_ne!(reopened.token_id(), store.token_id());
+    assert_eq!(read_text(&reopened, 1).unwrap(), None);
+    assert_eq!(read_text(&reopened, 2).unwrap().as_deref(), Some("new"));
     assert!(read_text(&store, 2).is_err(), "the old seal key opens nothing of the new token");
-    assert!(again.verify().unwrap().faults.is_empty());
+    assert!(reopened.verify().unwrap().faults.is_empty());
 }
 
 #[test]

@@ -22,7 +22,7 @@ mod wal_hooks;
 pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
 pub use marker_locks::is_used_by_others;
 pub use shared_wal::{find_unlinked_wal as stray_log, holds_unlinked_wal_alone};
-pub use wal_hooks::take_wal_conflict;
+pub use wal_hooks::conflict;
 
 use rusqlite::ffi;
 use std::ffi::{CStr, c_int, c_void};
@@ -97,9 +97,9 @@ unsafe extern "C" fn open(
             return ffi::SQLITE_CANTOPEN;
         }
         // A read-only connection must not create a WAL.
-        let reads = flags & ffi::SQLITE_OPEN_WAL != 0
+        let is_read_only = flags & ffi::SQLITE_OPEN_WAL != 0
             && ffi::sqlite3_uri_boolean(path, c"readonly_shm".as_ptr(), 0) != 0;
-        let flags = if reads { flags & !ffi::SQLITE_OPEN_CREATE } else { flags };
+        let flags = if is_read_only { flags & !ffi::SQLITE_OPEN_CREATE } else { flags };
         let code = open(unix, path, file, flags, flags_out);
         if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
             let original = &*(*file).pMethods;

@@ -179,7 +179,7 @@ impl<'a> RecordImporter<'a> {
             }
         }
         let grantees: Vec<Id> = keys.iter().map(|(grantee, _)| *grantee).collect();
-        store(change, &RecordRow { keys, ..row.clone() }, by_name)?;
+        store_record(change, &RecordRow { keys, ..row.clone() }, by_name)?;
         for grantee in grantees.into_iter().filter(|_| is_restored) {
             change.add_terms(id, grantee, &[restored_term()])?;
         }
@@ -203,7 +203,7 @@ impl<'a> RecordImporter<'a> {
         if change.user_named(&name)?.is_some_and(|other| other.header.id != id) {
             return Ok(ImportOutcome::Rejected(ImportRejection::NameTaken));
         }
-        store(change, row, by_name)?;
+        store_record(change, row, by_name)?;
         local.filter(|_| !by_name).map_or(Ok(()), |local| inherit(change, local))?;
         let mut user = change.user(id)?.ok_or(Error::GeneralError)?;
         let can_decrypt = |reset: &&ResetKey| match user.role {
@@ -222,9 +222,9 @@ impl<'a> RecordImporter<'a> {
             user.credential_version += 1;
             is_changed = true;
         }
-        let has_part = matches!(self.policy, ResetPolicy::Quorum { .. })
+        let is_shareholder = matches!(self.policy, ResetPolicy::Quorum { .. })
             && user.shareholder_status != ShareholderStatus::TemporaryPassword;
-        if !self.from_backup && user.role == Role::Officer && has_part {
+        if !self.from_backup && user.role == Role::Officer && is_shareholder {
             // An officer copied from a clone has not yet received any Shamir shares from this cluster's officers.
             user.shareholder_status = ShareholderStatus::TemporaryPassword;
             is_changed = true;
@@ -247,17 +247,22 @@ impl<'a> RecordImporter<'a> {
     }
 
     fn can_decrypt(&mut self, change: &mut WriteTransaction<'_>, id: Id) -> Result<bool> {
-        self.link(change, id, false).map(|can_decrypt| can_decrypt != Decryptability::No)
+        self.link_source_keys(change, id, false).map(|opens| opens != Decryptability::No)
     }
 
     /// Returns whether an owner can decrypt what was encrypted for them at the source, possibly only with a former
     /// password.
     pub fn owner_can_decrypt(&mut self, change: &mut WriteTransaction<'_>, id: Id) -> Result<Decryptability> {
-        self.link(change, id, true)
+        self.link_source_keys(change, id, true)
     }
 
     /// Links a user's current keys to their keys at the source, so that they can decrypt imported objects.
-    fn link(&mut self, change: &mut WriteTransaction<'_>, id: Id, is_owner: bool) -> Result<Decryptability> {
+    fn link_source_keys(
+        &mut self,
+        change: &mut WriteTransaction<'_>,
+        id: Id,
+        is_owner: bool,
+    ) -> Result<Decryptability> {
         if let Some(known) = self.can_decrypt.get(&id) {
             return Ok(*known);
         }
@@ -287,6 +292,6 @@ impl<'a> RecordImporter<'a> {
     }
 }
 
-fn store(change: &mut WriteTransaction<'_>, row: &RecordRow, by_name: bool) -> Result<()> {
+fn store_record(change: &mut WriteTransaction<'_>, row: &RecordRow, by_name: bool) -> Result<()> {
     if by_name { change.restore_record(row) } else { change.apply_remote(row) }
 }

@@ -99,7 +99,7 @@ pub struct Token {
     verifiers: Arc<RwLock<PasswordCache>>,
     index: RwLock<HandleTable>,
     /// This application's logins that have not been written to the audit log yet.
-    repeats: RwLock<PendingLoginCounts>,
+    pending_login_counts: RwLock<PendingLoginCounts>,
     /// The users that this application may log in as. Empty means any user.
     allowed_users: RwLock<Vec<String>>,
     /// Whether this application is a service client that may not initialise the token.
@@ -129,7 +129,7 @@ pub struct ForkGuards<'a> {
     store: ForkGuard<'a, Option<Arc<Store>>>,
     _verifiers: ForkGuard<'a, PasswordCache>,
     _index: ForkGuard<'a, HandleTable>,
-    _repeats: ForkGuard<'a, PendingLoginCounts>,
+    _pending_login_counts: ForkGuard<'a, PendingLoginCounts>,
     _info: ForkGuard<'a, Option<CachedInfo>>,
 }
 
@@ -147,8 +147,8 @@ impl Token {
     /// token, so that a web server's workers do not each run the KDF on the same PIN.
     pub fn for_forked_child(&self) -> Token {
         let token = Token::new(SlotConfig::clone(&self.config)).with_majority_writer(self.majority_writer);
-        let proved = std::mem::take(&mut *self.verifiers.write());
-        *token.verifiers.write() = proved;
+        let password_cache = std::mem::take(&mut *self.verifiers.write());
+        *token.verifiers.write() = password_cache;
         token
     }
 
@@ -161,7 +161,7 @@ impl Token {
             store: Arc::new(RwLock::new(Rank::Login, None)),
             verifiers: Arc::new(RwLock::new(Rank::Login, PasswordCache::default())),
             index: RwLock::new(Rank::TokenIndex, HandleTable::new()),
-            repeats: RwLock::new(Rank::Login, PendingLoginCounts::default()),
+            pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
             unprivileged_client: AtomicBool::new(false),
             info: Arc::new(RwLock::new(Rank::Login, None)),
@@ -180,14 +180,14 @@ impl Token {
     pub fn for_new_application(&self) -> Result<Token> {
         let mut start = [0; 4];
         random::fill(&mut start)?;
-        let index = HandleTable::lasting(Handle::from(u32::from_le_bytes(start)) << 24);
+        let index = HandleTable::with_stable_handles(Handle::from(u32::from_le_bytes(start)) << 24);
         Ok(Token {
             config: Arc::clone(&self.config),
             majority_writer: self.majority_writer,
             store: Arc::clone(&self.store),
             verifiers: Arc::clone(&self.verifiers),
             index: RwLock::new(Rank::TokenIndex, index),
-            repeats: RwLock::new(Rank::Login, PendingLoginCounts::default()),
+            pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
             unprivileged_client: AtomicBool::new(true),
             info: Arc::clone(&self.info),
@@ -202,8 +202,8 @@ impl Token {
         self.flush_login_counts();
         self.set_allowed_users(&[]);
         self.unprivileged_client.store(true, Ordering::Relaxed);
-        let mut index = self.index_for_change();
-        *index = HandleTable::lasting(index.last());
+        let mut index = self.lock_handles_for_change();
+        *index = HandleTable::with_stable_handles(index.last());
     }
 
     /// Sets the writer that replicates changes to the other cluster members when no agent is running on this host.
@@ -255,7 +255,7 @@ impl Token {
     }
 
     /// Write-locks the index for a change that may invalidate a key.
-    fn index_for_change(&self) -> WriteGuard<'_, HandleTable> {
+    fn lock_handles_for_change(&self) -> WriteGuard<'_, HandleTable> {
         let index = self.index.write();
         self.generation.fetch_add(1, Ordering::AcqRel);
         index
@@ -265,9 +265,9 @@ impl Token {
     fn replace_store(&self, store: Option<Arc<Store>>) {
         *self.store.write() = store;
         self.verifiers.write().clear_passwords();
-        *self.repeats.write() = PendingLoginCounts::default();
+        *self.pending_login_counts.write() = PendingLoginCounts::default();
         *self.info.write() = None;
-        self.index_for_change().clear_token_objects();
+        self.lock_handles_for_change().clear_token_objects();
     }
 
     /// Checks that sessions can be opened. Fails with `TokenNotRecognized` if the token is uninitialised or unusable.
@@ -343,14 +343,14 @@ impl Token {
         let store = self.store.read().clone();
         store.inspect(|store| store.purge_deleted_data(CLOSE_READER_TIMEOUT));
         self.replace_store(None);
-        self.index_for_change().drop_session_objects_if(|_| true);
+        self.lock_handles_for_change().drop_session_objects_if(|_| true);
     }
 
     /// Closes the token permanently. Also empties the handle table, because threads that are still inside a call keep
     /// this `Token` from being dropped.
     pub fn retire(&self) {
         self.close();
-        *self.index_for_change() = HandleTable::empty();
+        *self.lock_handles_for_change() = HandleTable::empty();
     }
 
     /// Verifies all records and the audit log against the token's digests. Runs as the appliance user (AU), regardless
@@ -365,7 +365,7 @@ impl Token {
             report.faults.push("this host's identity (AU) was altered".to_owned());
         }
         let log = self.audit_verify(None)?.chain_report;
-        report.entries = log.entries;
+        report.audit_entries = log.entries;
         report.faults.extend(log.faults.into_iter().map(|fault| format!("audit log: {fault}")));
         Ok(report)
     }
@@ -396,7 +396,7 @@ impl Token {
             store: self.store.write_for_fork(),
             _verifiers: self.verifiers.write_for_fork(),
             _index: self.index.write_for_fork(),
-            _repeats: self.repeats.write_for_fork(),
+            _pending_login_counts: self.pending_login_counts.write_for_fork(),
             _info: self.info.write_for_fork(),
         }
     }

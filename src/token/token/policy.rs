@@ -252,7 +252,7 @@ fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Princ
     if owner.is_empty() || owner == login.user.0 { Principal::User } else { Principal::OtherUser }
 }
 
-pub fn asker(login: Option<&Arc<Login>>) -> CallerRole {
+pub fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
     match who(login) {
         Principal::Anonymous | Principal::Appliance => CallerRole::Public,
         Principal::Officer => CallerRole::Officer,

@@ -24,7 +24,7 @@ pub struct SealRotationResult {
     pub new_key: bool,
 }
 
-fn note(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
+fn seal_audit_entry(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
     PendingAuditEntry::of(event).detail("seal", number).detail("provider", provider.name())
 }
 
@@ -66,7 +66,7 @@ impl Token {
         self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             let number = change.add_seal(&wrapping)?;
-            change.audit(Some(officer), note(Event::SealAdded, number, wrapping.provider()))?;
+            change.audit(Some(officer), seal_audit_entry(Event::SealAdded, number, wrapping.provider()))?;
             Ok(number)
         })
     }
@@ -109,7 +109,7 @@ impl Token {
         let finished = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             let (number, removed) = rotation.finish(change, &self.config.seal, number)?;
-            let note = note(Event::SealRotated, number, rotation.provider())
+            let note = seal_audit_entry(Event::SealRotated, number, rotation.provider())
                 .detail("removed", format_seal_numbers(&removed));
             change.audit(Some(officer), note)?;
             Ok((number, removed))
@@ -141,8 +141,8 @@ impl Token {
         self.write(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             let number = rotation.add(change)?;
-            let note =
-                note(Event::SealAdded, number, rotation.provider()).detail("replaces", rotation.replaces());
+            let note = seal_audit_entry(Event::SealAdded, number, rotation.provider())
+                .detail("replaces", rotation.replaces());
             change.audit(Some(officer), note)?;
             Ok(Some(number))
         })
@@ -162,7 +162,7 @@ impl Token {
         }
         let _ = self.write(store, WriteDurability::OnDisk, |change| {
             change.remove_seal(number, None, &self.config.seal, true)?;
-            change.audit(Some(officer), note(Event::SealRemoved, number, rotation.provider()))
+            change.audit(Some(officer), seal_audit_entry(Event::SealRemoved, number, rotation.provider()))
         });
     }
 }

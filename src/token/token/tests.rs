@@ -93,7 +93,7 @@ pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handl
 /// as `RecordKind::Object`.
 fn objects(store: &Store) -> Vec<crate::store::RecordHeader> {
     let all = store.list(crate::store::RecordKind::Object).unwrap();
-    all.into_iter().filter(|header| !records::client::is_record(header)).collect()
+    all.into_iter().filter(|header| !records::client::is_client_record(header)).collect()
 }
 
 /// Returns this thread's CPU time, which is unaffected by other load on the machine.
@@ -110,9 +110,9 @@ pub fn key(label: &str, private: bool) -> Object {
         (CKA_PRIVATE, Value::Bool(private)),
         (CKA_LABEL, Value::Bytes(label.as_bytes().to_vec())),
     ];
-    let asker = strongroom_model::object::template::CallerRole::User;
+    let caller = strongroom_model::object::template::CallerRole::User;
     let draft =
-        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
+        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, caller).unwrap();
     draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap()
 }
 
@@ -140,12 +140,12 @@ fn private_keys_are_visible_only_to_their_owner() {
     let open = insert(&token, access(&alice), key("open", false)).unwrap();
     assert_eq!(token.find(access(&alice), &label_template("hers")).unwrap(), [hers]);
     for other in [Some(&bob), Some(&officer), None] {
-        let asker = Access { login: other, ..ANONYMOUS };
-        assert!(token.find(asker, &label_template("hers")).unwrap().is_empty());
-        assert_eq!(token.object(asker, hers).err(), Some(Error::ObjectHandleInvalid));
-        assert_eq!(token.key(asker, hers).err(), Some(Error::KeyHandleInvalid));
-        assert!(token.destroy(asker, hers).is_err());
-        assert_eq!(token.find(asker, &label_template("open")).unwrap(), [open]);
+        let caller = Access { login: other, ..ANONYMOUS };
+        assert!(token.find(caller, &label_template("hers")).unwrap().is_empty());
+        assert_eq!(token.object(caller, hers).err(), Some(Error::ObjectHandleInvalid));
+        assert_eq!(token.key(caller, hers).err(), Some(Error::KeyHandleInvalid));
+        assert!(token.destroy(caller, hers).is_err());
+        assert_eq!(token.find(caller, &label_template("open")).unwrap(), [open]);
     }
     assert_eq!(token.key(access(&officer), open).err(), Some(Error::KeyFunctionNotPermitted));
     assert_eq!(insert(&token, ANONYMOUS, key("open", false)).err(), Some(Error::UserNotLoggedIn));
@@ -185,13 +185,13 @@ fn changes_by_other_processes_are_visible() {
     let fixture = TokenFixture::new();
     let (here, there) = (fixture.open_token(), fixture.open_token());
     let mine = here.log_in(Role::User, None, b"pw-user").unwrap();
-    let theirs = there.log_in(Role::User, None, b"pw-user").unwrap();
+    let other_login = there.log_in(Role::User, None, b"pw-user").unwrap();
     let handle = insert(&here, access(&mine), key("shared", true)).unwrap();
-    let other_handle = there.find(access(&theirs), &label_template("shared")).unwrap()[0];
-    there.modify(access(&theirs), other_handle, label_template("renamed")).unwrap();
+    let other_handle = there.find(access(&other_login), &label_template("shared")).unwrap()[0];
+    there.modify(access(&other_login), other_handle, label_template("renamed")).unwrap();
     assert_eq!(here.object(access(&mine), handle).unwrap().object().bytes(CKA_LABEL), b"renamed");
     assert_eq!(here.find(access(&mine), &label_template("renamed")).unwrap(), [handle], "the handle stays");
-    there.destroy(access(&theirs), other_handle).unwrap();
+    there.destroy(access(&other_login), other_handle).unwrap();
     assert_eq!(here.object(access(&mine), handle).err(), Some(Error::ObjectHandleInvalid));
     assert!(here.find(access(&mine), &label_template("renamed")).unwrap().is_empty());
     // Another process reinitialises the token, which invalidates the old login.
@@ -220,9 +220,9 @@ fn closing_an_empty_session_does_not_invalidate_cached_keys() {
     let user = token.log_in(Role::User, None, b"pw-user").unwrap();
     let mine = Access { session: 7, ..access(&user) };
     let template = vec![(CKA_TOKEN, Value::Bool(false))];
-    let asker = strongroom_model::object::template::CallerRole::User;
+    let caller = strongroom_model::object::template::CallerRole::User;
     let draft =
-        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
+        ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, caller).unwrap();
     let object = draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap();
     let handle = insert(&token, mine, object).unwrap();
     let before = token.generation();

@@ -100,7 +100,7 @@ impl Token {
         commit: CommitMode,
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<(T, Vec<RecordHeader>)> {
-        let repeats = std::mem::take(&mut *self.repeats.write());
+        let repeats = std::mem::take(&mut *self.pending_login_counts.write());
         let mut lines = Vec::new();
         let result = store.write_with_durability(commit, |change| {
             repeats.audit_entries().into_iter().try_for_each(|note| change.append_audit_entry(note))?;
@@ -117,7 +117,7 @@ impl Token {
             }
         }
         match (&result, &self.config.audit_syslog) {
-            (Err(_), _) => self.repeats.write().add(repeats),
+            (Err(_), _) => self.pending_login_counts.write().add(repeats),
             (Ok(_), Some(socket)) if !lines.is_empty() => syslog::send(socket, &lines),
             _ => {}
         }

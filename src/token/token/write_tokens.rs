@@ -27,8 +27,9 @@ thread_local! {
 /// Returns the write token of a record version. A later version of the same record never has a smaller token.
 pub fn write_token(header: &RecordHeader) -> Vec<u8> {
     let is_gone = header.kind == RecordKind::Gone;
-    let (returns, strictness) = (header.restore_count().to_be_bytes(), header.strictness().to_be_bytes());
-    [&header.id.0[..], &returns, &[is_gone.into()], &strictness, &header.version.to_be_bytes()].concat()
+    let (restore_count, strictness) =
+        (header.restore_count().to_be_bytes(), header.strictness().to_be_bytes());
+    [&header.id.0[..], &restore_count, &[is_gone.into()], &strictness, &header.version.to_be_bytes()].concat()
 }
 
 /// Runs `f`, and returns its result with the write tokens of the last records that it changed.

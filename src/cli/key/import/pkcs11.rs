@@ -50,8 +50,8 @@ struct SourceObject {
 }
 
 impl From<ModuleError> for ImportError {
-    fn from(refusal: ModuleError) -> ImportError {
-        ImportError::Source(refusal.into())
+    fn from(module_error: ModuleError) -> ImportError {
+        ImportError::Source(module_error.into())
     }
 }
 
@@ -76,7 +76,7 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
 fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Result<Session<'a>, Failure> {
     let pin = secret_from_env(PIN_VARIABLE)
         .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), PIN_VARIABLE), Ok)?;
-    module.log_in(*slot, &pin).map_err(|refusal| match refusal.code {
+    module.log_in(*slot, &pin).map_err(|module_error| match module_error.code {
         CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => Failure::new(format!(
             "The PIN of the token {label} is wrong; that token counts this as a failed login."
         ))
@@ -85,14 +85,14 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
         )),
         CKR_PIN_LOCKED => Failure::new(format!("The PIN of the token {label} is locked."))
             .next("ask its security officer to set a new PIN with that token's own tools."),
-        _ => refusal.into(),
+        _ => module_error.into(),
     })
 }
 
 /// Lists all keys and certificates of the token, each with a display name. Keys come first, so that certificates can be
 /// matched to them.
 fn source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
-    let mut source_objects = Vec::new();
+    let mut originals = Vec::new();
     for (class, _) in CLASSES {
         for handle in session.find(class)? {
             let bytes =
@@ -102,10 +102,10 @@ fn source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, 
                 label = hex(&id);
             }
             let original = SourceObject { class, handle, label, id };
-            source_objects.push((original.name(), original));
+            originals.push((original.name(), original));
         }
     }
-    Ok(source_objects)
+    Ok(originals)
 }
 
 impl SourceObject {
@@ -154,7 +154,7 @@ impl SourceObject {
 
     /// Checks whether this non-extractable private key is already in the destination token, because it was imported
     /// from its original file. If so, returns a result that reports it as present.
-    fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<ImportResult> {
+    fn find_existing_import(&self, session: &Session<'_>, own: &OwnSession) -> Option<ImportResult> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
         }
@@ -174,11 +174,11 @@ impl SourceObject {
             );
         }
         let wrapping_key = Secret::random(32)?;
-        let wrapped = session.wrap(self.handle, &wrapping_key).map_err(|refusal| match refusal.code {
+        let wrapped = session.wrap(self.handle, &wrapping_key).map_err(|module_error| match module_error.code {
             CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
                 self.not_extractable_error(session, "That token refuses to wrap it: it cannot wrap this key type, or requires a trusted wrapping key.")
             }
-            _ => refusal.into(),
+            _ => module_error.into(),
         })?;
         let opened = aes::key_wrap::unwrap(&wrapping_key, true, &wrapped);
         Ok(opened.map_err(|_| {
@@ -243,7 +243,7 @@ impl Pkcs11 {
                     &token.1,
                 ),
                 Err(refused @ ImportError::NotExtractable(_)) => {
-                    original.imported_from_file(&session, own).ok_or(refused)
+                    original.find_existing_import(&session, own).ok_or(refused)
                 }
                 Err(refused) => Err(refused),
             }

@@ -111,7 +111,7 @@ struct ImportPlanner<'a> {
     first: Option<(String, Vec<u8>)>,
     /// The object shown in the result: the first new private or secret key. If the source has no such key, new or
     /// existing, it is the first new public key or certificate.
-    reported: Option<Reported>,
+    reported: Option<ReportedObject>,
     /// The plan for each certificate.
     renewals: Vec<Renewal>,
     /// Labels of the certificates to store.
@@ -124,7 +124,7 @@ struct ImportPlanner<'a> {
 }
 
 /// The label, ID and dates of the one object that is shown in the result row for an imported source.
-struct Reported {
+struct ReportedObject {
     label: String,
     id: Vec<u8>,
     /// The validity of a certificate.
@@ -171,7 +171,7 @@ impl<'a> ImportPlanner<'a> {
     }
 
     fn report(&mut self, label: &str, id: &[u8], dates: Option<[String; 2]>) {
-        self.reported.get_or_insert_with(|| Reported { label: label.into(), id: id.to_vec(), dates });
+        self.reported.get_or_insert_with(|| ReportedObject { label: label.into(), id: id.to_vec(), dates });
     }
 
     /// Returns the label of a token object with these attributes. If there is none, records its absence as a
@@ -247,12 +247,12 @@ impl<'a> ImportPlanner<'a> {
         }
         let (id, mut label) = (self.id(&public_key_parts)?, self.unique_label(self.label(name)));
         match self.object(CKO_PRIVATE_KEY, std::slice::from_ref(&public_key_parts.search_attribute))? {
-            Some(there) => {
+            Some(existing) => {
                 // The certificate gets the label of the existing key.
                 if self.placing.label.is_none() {
-                    label.clone_from(&there);
+                    label.clone_from(&existing);
                 }
-                self.present.push(there);
+                self.present.push(existing);
             }
             None => {
                 let base = Self::base(CKO_PRIVATE_KEY, public_key_parts.key_type, &label, &id);
@@ -277,7 +277,7 @@ impl<'a> ImportPlanner<'a> {
             return Ok(());
         }
         match self.object(CKO_PUBLIC_KEY, std::slice::from_ref(&public_key_parts.search_attribute))? {
-            Some(there) => self.existing_public_labels.push(there),
+            Some(existing) => self.existing_public_labels.push(existing),
             None => {
                 let base = [
                     Self::base(CKO_PUBLIC_KEY, public_key_parts.key_type, &label, &id),
@@ -299,9 +299,9 @@ impl<'a> ImportPlanner<'a> {
     /// Plans to set an existing certificate's `CKA_ID` to the ID of its key, because another program may have stored
     /// the certificate with a different ID.
     fn link_to_key(&mut self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
-        for there in find_stored(self.session, CKO_CERTIFICATE, terms)? {
-            if (AttributeReader { session: self.session, key: there }).bytes(CKA_ID) != id {
-                self.id_updates.push((there, id.to_vec()));
+        for existing in find_stored(self.session, CKO_CERTIFICATE, terms)? {
+            if (AttributeReader { session: self.session, key: existing }).bytes(CKA_ID) != id {
+                self.id_updates.push((existing, id.to_vec()));
             }
         }
         Ok(())
@@ -350,9 +350,9 @@ impl<'a> ImportPlanner<'a> {
             (CKA_VALUE, Value::Bytes(der.to_vec())),
         ];
         let value = &terms[1];
-        if let Some(there) = self.object(CKO_CERTIFICATE, &terms)? {
-            self.known_certificates.push(there.clone());
-            self.existing_public_labels.push(there);
+        if let Some(existing) = self.object(CKO_CERTIFICATE, &terms)? {
+            self.known_certificates.push(existing.clone());
+            self.existing_public_labels.push(existing);
             self.link_to_key(&terms, &id)?;
             self.renewals.push(renewal);
         } else if !self.new.iter().any(|template| template.contains(value)) {
@@ -466,14 +466,16 @@ impl ImportPlanner<'_> {
         let activates = |renewal: &Renewal| renewal.activates_stored(self.session);
         let has_work = !self.new.is_empty() || self.renewals.iter().any(activates);
         match (self.present.first(), self.existing_public_labels.first()) {
-            (Some(there), _) | (None, Some(there)) if !has_work => {
+            (Some(existing), _) | (None, Some(existing)) if !has_work => {
                 if !self.placing.skip_existing {
-                    return Err(already_exists_error(there));
+                    return Err(already_exists_error(existing));
                 }
-                (imported.label, imported.present) = (there.clone(), true);
+                (imported.label, imported.present) = (existing.clone(), true);
             }
-            (Some(there), _) => {
-                imported.notes.push(format!("The key was there already, as {there}; only the rest is new."));
+            (Some(existing), _) => {
+                imported
+                    .notes
+                    .push(format!("The key was there already, as {existing}; only the rest is new."));
             }
             _ => {}
         }
@@ -592,7 +594,7 @@ pub fn plan_unwrap(
             let public_key_parts = public_key(&info)?;
             let (id, term) =
                 (planner.id(&public_key_parts)?, std::slice::from_ref(&public_key_parts.search_attribute));
-            let there = find_stored(session, CKO_PRIVATE_KEY, term)?;
+            let existing = find_stored(session, CKO_PRIVATE_KEY, term)?;
             let lacking = find_stored(session, CKO_PUBLIC_KEY, term)?.is_empty();
             let base = [
                 ImportPlanner::base(CKO_PUBLIC_KEY, public_key_parts.key_type, &label, &id),
@@ -600,13 +602,13 @@ pub fn plan_unwrap(
             ]
             .concat();
             let public = lacking.then(|| template(base, &[], &[]));
-            let label = there.first().map_or(label, |there| label_of(session, *there));
+            let label = existing.first().map_or(label, |existing| label_of(session, *existing));
             UnwrapPlan {
                 absent: vec![search_template(CKO_PRIVATE_KEY, term)],
                 label,
                 id: Some(id),
                 description: format!("private {}", public_key_parts.description),
-                present: !there.is_empty(),
+                present: !existing.is_empty(),
                 public,
             }
         }

@@ -3,7 +3,7 @@
 use super::plan::{ImportOptions, plan_unwrap};
 use crate::key::find::warn_duplicate_label;
 use crate::key::generate::template;
-use crate::key::method::{OaepHashes, WrapMethod, not_allowed};
+use crate::key::method::{OaepHashes, WrapMethod, not_allowed_failure};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -80,7 +80,7 @@ impl WrappedKeyImport<'_> {
             absent,
         );
         key.map_err(|error| match error {
-            Error::KeyFunctionNotPermitted => not_allowed(error, self.name, "", "unwrap"),
+            Error::KeyFunctionNotPermitted => not_allowed_failure(error, self.name, "", "unwrap"),
             other => unwrap_failure(other),
         })
     }

@@ -43,9 +43,9 @@ impl SpinReader {
     }
 
     fn should_spin(&mut self) -> bool {
-        let should_spin = self.reads_to_skip == 0;
+        let looks = self.reads_to_skip == 0;
         self.reads_to_skip = self.reads_to_skip.saturating_sub(1);
-        should_spin
+        looks
     }
 
     /// Records whether spinning succeeded. A failure weighs as much as two successes.

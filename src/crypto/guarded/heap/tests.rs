@@ -10,7 +10,7 @@ use std::sync::mpsc;
 
 thread_local! {
     /// Makes mappings fail for this thread, as if the kernel had none left.
-    pub static NO_MAPPINGS: Cell<bool> = const { Cell::new(false) };
+    pub static FAIL_MMAP: Cell<bool> = const { Cell::new(false) };
 }
 
 const SIZES: [usize; 8] =
@@ -132,10 +132,10 @@ fn alignment_and_zeroing_are_honored() {
 /// Many threads allocate blocks that another thread frees. No block is handed out twice or leaked.
 #[test]
 fn threads_share_the_heap() {
-    let (give, take) = mpsc::sync_channel::<(usize, usize, u8)>(300);
+    let (sender, receiver) = mpsc::sync_channel::<(usize, usize, u8)>(300);
     let freeing = std::thread::spawn(move || {
         let mut seen = HashSet::new();
-        for (address, size, byte) in take {
+        for (address, size, byte) in receiver {
             assert!(is_filled_with(address as *mut u8, size, byte), "{size} bytes of {byte}");
             free(address as *mut u8, size);
             seen.insert(address / SEGMENT_SIZE);
@@ -144,16 +144,16 @@ fn threads_share_the_heap() {
     });
     let making: Vec<_> = (1..=8u8)
         .map(|byte| {
-            let give = give.clone();
+            let sender = sender.clone();
             std::thread::spawn(move || {
                 for turn in 0..10_000usize {
                     let size = 16 + turn % 7 * 400;
-                    give.send((alloc_filled(size, byte).addr(), size, byte)).unwrap();
+                    sender.send((alloc_filled(size, byte).addr(), size, byte)).unwrap();
                 }
             })
         })
         .collect();
-    drop(give);
+    drop(sender);
     making.into_iter().for_each(|thread| thread.join().unwrap());
     let segments = freeing.join().unwrap();
     assert!(segments < 50, "{segments} MiB for 80,000 blocks of a kilobyte, of which 300 wait");
@@ -182,7 +182,7 @@ fn heap_is_usable_after_fork() {
 #[test]
 fn falls_back_to_system_allocator_when_mmap_fails() {
     run_in_child(|| {
-        NO_MAPPINGS.set(true);
+        FAIL_MMAP.set(true);
         let blocks: Vec<_> =
             (0..400).map(|n| (SIZES[n % 8], n as u8, alloc_filled(SIZES[n % 8], n as u8))).collect();
         let dumped = |start: *mut u8| !crate::guarded::tests::flags(start.addr()).contains(" dd");

@@ -23,18 +23,24 @@ fn both_parties_derive_the_same_secret() {
     // The larger groups are slow without optimisation; `crypto/dh/tests.rs` has them all.
     for prime in &groups::all()[..3] {
         let make = || generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, &[0, 2])).unwrap();
-        let ((our_public, ours), (their_public, theirs)) = (make(), make());
-        assert_eq!((ours.size(), ours.object().bytes(CKA_PRIME)), (8 * prime.len() as u64, &prime[..]));
-        assert_eq!(ours.object().number(CKA_VALUE_BITS), Some(512));
-        let secret = agree(&ours, their_public.value(), None).unwrap();
+        let ((our_public, our_private), (their_public, their_private)) = (make(), make());
+        assert_eq!(
+            (our_private.size(), our_private.object().bytes(CKA_PRIME)),
+            (8 * prime.len() as u64, &prime[..])
+        );
+        assert_eq!(our_private.object().number(CKA_VALUE_BITS), Some(512));
+        let secret = agree(&our_private, their_public.value(), None).unwrap();
         assert_eq!(secret.len(), prime.len());
-        assert_eq!(agree(&theirs, our_public.value(), None), Ok(secret.clone()));
+        assert_eq!(agree(&their_private, our_public.value(), None), Ok(secret.clone()));
         // A shorter key is the secret without its leading bytes.
-        assert_eq!(agree(&theirs, our_public.value(), Some(32)).unwrap()[..], secret[secret.len() - 32..]);
-        let long = agree(&theirs, our_public.value(), Some(prime.len() + 1));
+        assert_eq!(
+            agree(&their_private, our_public.value(), Some(32)).unwrap()[..],
+            secret[secret.len() - 32..]
+        );
+        let long = agree(&their_private, our_public.value(), Some(prime.len() + 1));
         assert_eq!(long.err(), Some(Error::KeySizeRange));
         let info = our_public.object().bytes(CKA_PUBLIC_KEY_INFO);
-        assert_eq!(info, ours.object().bytes(CKA_PUBLIC_KEY_INFO));
+        assert_eq!(info, our_private.object().bytes(CKA_PUBLIC_KEY_INFO));
         let group = Group::new(prime, &[2]).unwrap();
         assert_eq!(pkcs8::decode_public(info), Some(PublicKey::Dh(group, our_public.value().to_vec())));
     }

@@ -22,22 +22,22 @@ fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret
 #[test]
 fn both_parties_derive_the_same_secret() {
     for curve in Curve::ALL {
-        let ((our_public, ours), (their_public, theirs)) = (ec_pair(curve), ec_pair(curve));
-        let secret = agree(&ours, ecdh(None, b"", &octets(&their_public)), None).unwrap();
+        let ((our_public, our_private), (their_public, their_private)) = (ec_pair(curve), ec_pair(curve));
+        let secret = agree(&our_private, ecdh(None, b"", &octets(&their_public)), None).unwrap();
         assert_eq!(secret.len(), curve.field_length());
         let point = our_public.object().bytes(CKA_EC_POINT);
-        assert_eq!(agree(&theirs, ecdh(None, b"", point), None).unwrap(), secret, "{curve:?}");
+        assert_eq!(agree(&their_private, ecdh(None, b"", point), None).unwrap(), secret, "{curve:?}");
         let cofactor = find(CKM_ECDH1_COFACTOR_DERIVE).unwrap().derive.unwrap();
-        assert_eq!(cofactor(&theirs, ecdh(None, b"", point), None).unwrap(), secret);
+        assert_eq!(cofactor(&their_private, ecdh(None, b"", point), None).unwrap(), secret);
         // A shorter key lacks the leading bytes; a longer one is impossible.
-        let short = agree(&theirs, ecdh(None, b"", point), Some(16)).unwrap();
+        let short = agree(&their_private, ecdh(None, b"", point), Some(16)).unwrap();
         assert_eq!(short[..], secret[secret.len() - 16..]);
-        let long = agree(&theirs, ecdh(None, b"", point), Some(secret.len() + 1));
+        let long = agree(&their_private, ecdh(None, b"", point), Some(secret.len() + 1));
         assert_eq!(long.err(), Some(Error::KeySizeRange));
         for hash in Hash::ALL {
-            let made = agree(&theirs, ecdh(Some(hash), b"info", point), Some(100)).unwrap();
+            let made = agree(&their_private, ecdh(Some(hash), b"info", point), Some(100)).unwrap();
             assert_eq!(made, derive::x963(hash, &secret, b"info", 100));
-            let whole = agree(&theirs, ecdh(Some(hash), b"", point), None).unwrap();
+            let whole = agree(&their_private, ecdh(Some(hash), b"", point), None).unwrap();
             assert_eq!(whole, derive::x963(hash, &secret, b"", hash.length()));
         }
     }

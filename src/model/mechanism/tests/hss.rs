@@ -40,8 +40,8 @@ fn verifies_rfc_8554_signatures() {
     }
     let key = import(&tests[0][0]).unwrap();
     let number = |kind| key.object().number(kind);
-    let says = [CKA_HSS_LEVELS, CKA_HSS_LMS_TYPE, CKA_HSS_LMOTS_TYPE].map(number);
-    assert_eq!(says, [Some(2), Some(5), Some(4)]);
+    let parsed_attributes = [CKA_HSS_LEVELS, CKA_HSS_LMS_TYPE, CKA_HSS_LMOTS_TYPE].map(number);
+    assert_eq!(parsed_attributes, [Some(2), Some(5), Some(4)]);
 }
 
 /// A single tree is an HSS key of one level (§6).

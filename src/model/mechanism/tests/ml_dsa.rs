@@ -41,9 +41,10 @@ fn wycheproof_verifies() {
                 assert_eq!(key.object().bytes(CKA_PUBLIC_KEY_INFO), &group.der[..], "{name:?}");
             }
             for test in group.tests {
-                let given = context(test.ctx.as_ref().map_or(&[][..], |context| context), false);
-                let outcome =
-                    key.clone().and_then(|key| verify(CKM_ML_DSA, &key, given, &test.msg, &test.sig));
+                let signing_params = context(test.ctx.as_ref().map_or(&[][..], |context| context), false);
+                let outcome = key
+                    .clone()
+                    .and_then(|key| verify(CKM_ML_DSA, &key, signing_params, &test.msg, &test.sig));
                 let good = test.result == TestResult::Valid;
                 assert_eq!(outcome.is_ok(), good, "{name:?} {}: {outcome:?}", test.tc_id);
                 (seen, refused) = (seen + 1, refused + usize::from(!good));
@@ -72,10 +73,10 @@ fn wycheproof_signs() {
             // Run only a third of the valid vectors, because each takes 0.1 s in an unoptimised build.
             for test in group.tests.iter().filter(|t| t.result != TestResult::Valid || t.tc_id % 3 == 0) {
                 let what = format!("{name:?} {}", test.tc_id);
-                let given = context(test.ctx.as_ref().map_or(&[][..], |context| context), true);
+                let signing_params = context(test.ctx.as_ref().map_or(&[][..], |context| context), true);
                 let outcome = key.clone().and_then(|key| match (&test.msg, &test.mu) {
-                    (Some(message), _) => sign(CKM_ML_DSA, &key, given, message),
-                    (None, mu) => sign(MU, &key, given, mu.as_ref().unwrap()),
+                    (Some(message), _) => sign(CKM_ML_DSA, &key, signing_params, message),
+                    (None, mu) => sign(MU, &key, signing_params, mu.as_ref().unwrap()),
                 });
                 if test.result == TestResult::Valid {
                     assert!(outcome.is_ok(), "{what}: {outcome:?}");
@@ -141,20 +142,20 @@ fn context_is_bound_and_hedging_is_selectable() {
 #[test]
 fn prehashed_input_gives_the_same_signature() {
     let (public, private) = pair(CKP_ML_DSA_65);
-    let given = |hash| Params::SignContext { deterministic: true, context: b"c".to_vec(), hash };
+    let signing_params = |hash| Params::SignContext { deterministic: true, context: b"c".to_vec(), hash };
     for (id, hash) in [(CKM_HASH_ML_DSA_SHA256, Hash::Sha256), (CKM_HASH_ML_DSA_SHA3_512, Hash::Sha3_512)] {
-        let whole = sign(id, &private, given(None), b"message").unwrap();
+        let whole = sign(id, &private, signing_params(None), b"message").unwrap();
         let digest = hash.digest(b"message");
-        let of_digest = sign(CKM_HASH_ML_DSA, &private, given(Some(hash)), &digest).unwrap();
+        let of_digest = sign(CKM_HASH_ML_DSA, &private, signing_params(Some(hash)), &digest).unwrap();
         assert_eq!(whole, of_digest);
-        assert_eq!(verify(CKM_HASH_ML_DSA, &public, given(Some(hash)), &digest, &whole), Ok(()));
-        let short = sign(CKM_HASH_ML_DSA, &private, given(Some(hash)), &digest[1..]);
+        assert_eq!(verify(CKM_HASH_ML_DSA, &public, signing_params(Some(hash)), &digest, &whole), Ok(()));
+        let short = sign(CKM_HASH_ML_DSA, &private, signing_params(Some(hash)), &digest[1..]);
         assert_eq!(short.err(), Some(Error::DataLenRange));
         // The signature must not verify under a different hash algorithm, nor as a pure ML-DSA signature.
-        let other = given(Some(Hash::Sha512_256));
+        let other = signing_params(Some(Hash::Sha512_256));
         assert!(verify(CKM_HASH_ML_DSA, &public, other, &digest, &whole).is_err());
         assert_eq!(
-            verify(CKM_ML_DSA, &public, given(None), b"message", &whole),
+            verify(CKM_ML_DSA, &public, signing_params(None), b"message", &whole),
             Err(Error::SignatureInvalid)
         );
     }
@@ -170,7 +171,7 @@ fn prehashed_input_gives_the_same_signature() {
         let what = key.of_digest(b"c", hash, &digest(hash)).unwrap();
         let mut signature = vec![0; key.set().signature_length()];
         key.sign(&what, true, &mut signature).unwrap();
-        assert_eq!(sign(id, &private, given(None), b"message").unwrap(), signature);
+        assert_eq!(sign(id, &private, signing_params(None), b"message").unwrap(), signature);
     }
 }
 

@@ -31,7 +31,7 @@ fn context_is_bound_and_hedging_is_selectable() {
     assert_ne!(signed(false), signed(false));
     assert_eq!(signed(true), signed(true));
     let signature = signed(false);
-    let check = |given: Params| verify(CKM_SLH_DSA, &public, given, b"message", &signature);
+    let check = |signing_params: Params| verify(CKM_SLH_DSA, &public, signing_params, b"message", &signature);
     assert_eq!(check(context(b"a", true, None)), Ok(()));
     assert_eq!(check(context(b"b", false, None)), Err(Error::SignatureInvalid));
     assert_eq!(check(Params::None), Err(Error::SignatureInvalid));
@@ -48,10 +48,10 @@ fn prehashed_input_gives_the_same_signature() {
     let (public, private) = pair(CKP_SLH_DSA_SHA2_128F);
     for (id, hash) in [(CKM_HASH_SLH_DSA_SHA256, Hash::Sha256), (CKM_HASH_SLH_DSA_SHA3_512, Hash::Sha3_512)] {
         let whole = sign(id, &private, context(b"c", true, None), b"message").unwrap();
-        let (given, digest) = (|| context(b"c", true, Some(hash)), hash.digest(b"message"));
-        assert_eq!(sign(CKM_HASH_SLH_DSA, &private, given(), &digest).unwrap(), whole);
-        assert_eq!(verify(CKM_HASH_SLH_DSA, &public, given(), &digest, &whole), Ok(()));
-        let short = sign(CKM_HASH_SLH_DSA, &private, given(), &digest[1..]);
+        let (signing_params, digest) = (|| context(b"c", true, Some(hash)), hash.digest(b"message"));
+        assert_eq!(sign(CKM_HASH_SLH_DSA, &private, signing_params(), &digest).unwrap(), whole);
+        assert_eq!(verify(CKM_HASH_SLH_DSA, &public, signing_params(), &digest, &whole), Ok(()));
+        let short = sign(CKM_HASH_SLH_DSA, &private, signing_params(), &digest[1..]);
         assert_eq!(short.err(), Some(Error::DataLenRange));
         // A pre-hash signature must not verify as a pure signature of the same message.
         let pure = verify(CKM_SLH_DSA, &public, context(b"c", true, None), b"message", &whole);

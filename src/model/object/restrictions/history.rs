@@ -25,7 +25,7 @@ struct History {
     compromised_below: u64,
     /// The version number of the last immediate rotation that is reflected in `compromised_below`. Any later immediate
     /// rotation was made by an older release that does not record a reason, so it is treated as a compromise.
-    accounted: u64,
+    last_accounted_rotation: u64,
     /// The highest number that an active version ever had.
     highest: u64,
 }
@@ -35,14 +35,14 @@ impl Restrictions {
         let mut all = History::default();
         let subject = Subject::of_all(HISTORY.0, HISTORY.1);
         for statement in self.statements.iter().filter(|one| one.subject == subject) {
-            let fields = [&mut all.compromised_below, &mut all.accounted, &mut all.highest];
+            let fields = [&mut all.compromised_below, &mut all.last_accounted_rotation, &mut all.highest];
             for (field, bytes) in fields.into_iter().zip(statement.value.as_chunks().0) {
                 *field = u64::from_be_bytes(*bytes).max(*field);
             }
         }
         if let Some(record) = self.active_record() {
             all.highest = all.highest.max(record.number);
-            if record.ended_below > all.accounted {
+            if record.ended_below > all.last_accounted_rotation {
                 all.compromised_below = all.compromised_below.max(record.ended_below);
             }
         }

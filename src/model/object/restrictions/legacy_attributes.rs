@@ -15,13 +15,13 @@ use cryptoki_sys::CKA_END_DATE;
 pub(super) const WRITTEN_TO_VERSIONS: RawId = [0xff; 16];
 
 /// The restrictions that an owner can lift.
-fn liftable() -> impl Iterator<Item = &'static Rule> {
+fn liftable_rules() -> impl Iterator<Item = &'static Rule> {
     RULES.iter().filter(|rule| !rule.is_permanent)
 }
 
 /// Whether a key's own attributes restrict it in a way that an owner can lift.
 pub fn has_liftable_restriction(object: &Object) -> bool {
-    liftable().any(|rule| !matches!(bytes(object, rule.kind)[..], [] | [0]))
+    liftable_rules().any(|rule| !matches!(bytes(object, rule.kind)[..], [] | [0]))
 }
 
 /// Applies an owner's changes of restrictions to another version of the key.
@@ -35,9 +35,13 @@ pub fn apply_changes(changes: &Template, object: &mut Object) {
 
 impl Restrictions {
     /// The restrictions for which a version's own attribute is stricter than the record.
-    fn exceeded(&self, object: &Object, id: RawId) -> impl Iterator<Item = &'static Rule> {
+    fn rules_with_stricter_attribute(
+        &self,
+        object: &Object,
+        id: RawId,
+    ) -> impl Iterator<Item = &'static Rule> {
         // A retired version always keeps its own end date.
-        let rules = liftable().filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
+        let rules = liftable_rules().filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
         rules.filter(move |rule| {
             let own = bytes(object, rule.kind);
             self.value(rule, id).is_some_and(|recorded| rule.stricter.pick(recorded, &own) != recorded)
@@ -45,7 +49,7 @@ impl Restrictions {
     }
 
     pub fn is_exceeded_by(&self, object: &Object, id: RawId) -> bool {
-        self.exceeded(object, id).next().is_some()
+        self.rules_with_stricter_attribute(object, id).next().is_some()
     }
 
     /// Like [`Restrictions::apply`], for a key version that an older release wrote last. An attribute that is stricter
@@ -59,7 +63,7 @@ impl Restrictions {
             is_active && !version::is_retired(object)
                 || statements.all(|one| one.except.contains(&WRITTEN_TO_VERSIONS))
         };
-        let stricter = self.exceeded(object, id).filter(was_written);
+        let stricter = self.rules_with_stricter_attribute(object, id).filter(was_written);
         let stricter: Vec<_> = stricter.map(|rule| (rule.kind, bytes(object, rule.kind))).collect();
         self.apply(object, id);
         stricter.iter().for_each(|(kind, value)| set(object, *kind, value));
@@ -67,7 +71,7 @@ impl Restrictions {
 
     /// Whether any liftable restriction has changed compared with the `earlier` state of this record.
     pub fn changed_since(&self, earlier: &Restrictions) -> bool {
-        let is_liftable = |kind| liftable().any(|rule| rule.kind == kind);
+        let is_liftable = |kind| liftable_rules().any(|rule| rule.kind == kind);
         self.statements.iter().any(|one| is_liftable(one.subject.kind) && !earlier.statements.contains(one))
     }
 }

@@ -33,25 +33,25 @@ fn is_suspended(restrictions: &Restrictions, number: usize) -> bool {
 }
 
 fn merged(one: &Restrictions, other: &Restrictions) -> Restrictions {
-    let (mut there, mut back) = (one.clone(), other.clone());
-    there.merge(other);
-    back.merge(one);
-    assert_eq!(there, back);
-    there
+    let (mut forward, mut backward) = (one.clone(), other.clone());
+    forward.merge(other);
+    backward.merge(one);
+    assert_eq!(forward, backward);
+    forward
 }
 
 #[test]
 fn unseen_restriction_cannot_be_lifted() {
-    let (mut here, mut there) = (Restrictions::default(), Restrictions::default());
-    here.change(author(1), &suspended(true), None);
-    there.change(author(2), &suspended(true), None);
-    there.change(author(2), &suspended(false), None);
-    let mut both = merged(&here, &there);
+    let (mut host_a, mut host_b) = (Restrictions::default(), Restrictions::default());
+    host_a.change(author(1), &suspended(true), None);
+    host_b.change(author(2), &suspended(true), None);
+    host_b.change(author(2), &suspended(false), None);
+    let mut both = merged(&host_a, &host_b);
     assert!(is_suspended(&both, 1) && is_suspended(&both, 2));
     both.change(author(2), &suspended(false), None);
-    assert!(!is_suspended(&merged(&both, &here), 1), "who knew of it lifts it");
+    assert!(!is_suspended(&merged(&both, &host_a), 1), "who knew of it lifts it");
     // A redundant suspension on one host survives a concurrent resume on another.
-    let (mut resumed, mut again) = (here.clone(), here.clone());
+    let (mut resumed, mut again) = (host_a.clone(), host_a.clone());
     resumed.change(author(1), &suspended(false), None);
     again.change(author(3), &suspended(true), None);
     assert!(is_suspended(&merged(&resumed, &again), 1));
@@ -59,13 +59,13 @@ fn unseen_restriction_cannot_be_lifted() {
 
 #[test]
 fn stricter_date_wins_a_conflict() {
-    let (mut here, mut there) = (Restrictions::default(), Restrictions::default());
+    let (mut host_a, mut host_b) = (Restrictions::default(), Restrictions::default());
     let days = |from: &[u8; 8], until| {
         vec![(CKA_START_DATE, Value::Date(Some(*from))), (CKA_END_DATE, Value::Date(until))]
     };
-    here.change(author(1), &days(b"20300101", Some(*b"20310101")), None);
-    there.change(author(2), &days(b"20290101", None), None);
-    let key = key(&merged(&here, &there), 1);
+    host_a.change(author(1), &days(b"20300101", Some(*b"20310101")), None);
+    host_b.change(author(2), &days(b"20290101", None), None);
+    let key = key(&merged(&host_a, &host_b), 1);
     assert_eq!(key.get(CKA_START_DATE), Some(&Value::Date(Some(*b"20300101"))));
     assert_eq!(key.get(CKA_END_DATE), Some(&Value::Date(Some(*b"20310101"))));
 }
@@ -90,11 +90,11 @@ fn restrictions_apply_to_one_version_or_all() {
 
 #[test]
 fn revoked_share_survives_a_merge() {
-    let (mut here, mut there) = (Restrictions::default(), Restrictions::default());
-    there.share(author(2), BOB, true, None);
-    assert_eq!(there, Restrictions::default());
-    here.share(author(1), BOB, false, None);
-    let mut both = merged(&here, &there);
+    let (mut host_a, mut host_b) = (Restrictions::default(), Restrictions::default());
+    host_b.share(author(2), BOB, true, None);
+    assert_eq!(host_b, Restrictions::default());
+    host_a.share(author(1), BOB, false, None);
+    let mut both = merged(&host_a, &host_b);
     assert!(VERSIONS.iter().all(|version| both.is_share_revoked(BOB, *version)));
     both.share(author(2), BOB, true, Some(VERSIONS[0]));
     assert!(!both.is_share_revoked(BOB, VERSIONS[0]) && both.is_share_revoked(BOB, VERSIONS[1]));
@@ -102,10 +102,10 @@ fn revoked_share_survives_a_merge() {
 
 #[test]
 fn concurrent_rotations_leave_one_active_version() {
-    let (mut here, mut there) = (Restrictions::default(), Restrictions::default());
-    here.rotate_immediately(author(1), ActiveVersion { number: 2, id: VERSIONS[1] }, true);
-    there.finish_rotation(author(2), ActiveVersion { number: 2, id: VERSIONS[2] });
-    let both = merged(&here, &there);
+    let (mut host_a, mut host_b) = (Restrictions::default(), Restrictions::default());
+    host_a.rotate_immediately(author(1), ActiveVersion { number: 2, id: VERSIONS[1] }, true);
+    host_b.finish_rotation(author(2), ActiveVersion { number: 2, id: VERSIONS[2] });
+    let both = merged(&host_a, &host_b);
     let states = [(1, 0), (2, 1), (2, 2)].map(|(number, version): (u64, usize)| {
         let mut object = key(&Restrictions::default(), 1);
         object.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
@@ -121,10 +121,10 @@ proptest! {
         steps in proptest::collection::vec((0..3usize, 0..4usize, 0..3usize, any::<bool>()), 0..40),
     ) {
         let mut hosts = vec![Restrictions::default(); 3];
-        for (host, what, version, value) in steps {
+        for (host, action, version, value) in steps {
             let one = VERSIONS[version];
             let by = author(host as u8);
-            match what {
+            match action {
                 0 => hosts[host].change(by, &suspended(value), None),
                 1 => hosts[host].change(by, &suspended(value), Some(one)),
                 2 => hosts[host].share(by, BOB, value, Some(one).filter(|_| version > 0)),

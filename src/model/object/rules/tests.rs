@@ -4,7 +4,7 @@ use super::*;
 use strongroom_crypto::Secret;
 
 /// Every class and key type there is.
-fn kinds() -> Vec<(u64, Option<u64>)> {
+fn classes_and_key_types() -> Vec<(u64, Option<u64>)> {
     let mut all = vec![(CKO_DATA, None), (CKO_CERTIFICATE, None), (CKO_PROFILE, None)];
     for key_type in [CKK_RSA, CKK_EC, CKK_EC_EDWARDS, CKK_EC_MONTGOMERY] {
         all.extend([CKO_PUBLIC_KEY, CKO_PRIVATE_KEY].map(|class| (class, Some(key_type))));
@@ -16,7 +16,7 @@ fn kinds() -> Vec<(u64, Option<u64>)> {
 
 #[test]
 fn rules_are_sorted_and_name_known_attributes() {
-    for (class, key_type) in kinds() {
+    for (class, key_type) in classes_and_key_types() {
         let rules = AttributeRules::new(class, key_type).unwrap();
         let mut last = None;
         for rule in rules.iter() {
@@ -112,14 +112,14 @@ fn defaults_match_client_expectations() {
 }
 
 #[test]
-fn exactly_the_secret_components_are_hidden() {
+fn only_secret_key_components_are_protected_from_reading() {
     let hidden = |class, key_type| {
         let rules = AttributeRules::new(class, key_type).unwrap();
         rules.iter().filter(|rule| rule.has(HIDDEN)).map(|rule| rule.kind).collect::<Vec<_>>()
     };
     let rsa =
         [CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT];
-    for (class, key_type) in kinds() {
+    for (class, key_type) in classes_and_key_types() {
         let expected: &[AttributeType] = match (class, key_type) {
             (CKO_PRIVATE_KEY, Some(CKK_RSA)) => &rsa,
             (CKO_PRIVATE_KEY | CKO_SECRET_KEY, _) => &[CKA_VALUE],

@@ -19,18 +19,18 @@ pub struct CacheKey {
 const CACHE_SIZE: usize = 4;
 
 struct TemplateCache {
-    entries: [Option<(CacheKey, Object)>; CACHE_SIZE],
-    next: usize,
+    validated_templates: [Option<(CacheKey, Object)>; CACHE_SIZE],
+    next_eviction_index: usize,
 }
 
 /// Only ever accessed with `try_lock`, because a forked child may inherit it locked forever.
 static CACHE: Mutex<TemplateCache> =
-    Mutex::new(TemplateCache { entries: [const { None }; CACHE_SIZE], next: 0 });
+    Mutex::new(TemplateCache { validated_templates: [const { None }; CACHE_SIZE], next_eviction_index: 0 });
 
 /// Returns the cached builder for this key, reusing the template's allocation. On a miss, returns the key.
 pub fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
     let Ok(recent) = CACHE.try_lock() else { return Err(cache_key) };
-    match recent.entries.iter().flatten().find(|(before, _)| *before == cache_key) {
+    match recent.validated_templates.iter().flatten().find(|(before, _)| *before == cache_key) {
         Some((_, object)) => Ok(ObjectBuilder {
             object: object.clone_into_buffer(cache_key.template),
             origin: cache_key.context.0,
@@ -44,12 +44,12 @@ pub fn is_cacheable(template: &Template) -> bool {
     template.iter().all(|(_, value)| matches!(value, Value::Bool(_) | Value::Ulong(_)))
 }
 
-pub fn insert(cache_key: CacheKey, draft: &ObjectBuilder) {
-    if draft.object.class() == CKO_SECRET_KEY
+pub fn insert(cache_key: CacheKey, builder: &ObjectBuilder) {
+    if builder.object.class() == CKO_SECRET_KEY
         && let Ok(mut recent) = CACHE.try_lock()
     {
-        let index = recent.next;
-        recent.entries[index] = Some((cache_key, draft.object.clone()));
-        recent.next = (index + 1) % CACHE_SIZE;
+        let index = recent.next_eviction_index;
+        recent.validated_templates[index] = Some((cache_key, builder.object.clone()));
+        recent.next_eviction_index = (index + 1) % CACHE_SIZE;
     }
 }

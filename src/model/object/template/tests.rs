@@ -14,13 +14,13 @@ fn secret(extra: Template) -> Template {
     template
 }
 
-fn created(extra: Template) -> Result<Object> {
+fn import_aes_key(extra: Template) -> Result<Object> {
     ObjectBuilder::new(Origin::Created, None, None, secret(extra), CallerRole::User)?.complete(vec![])
 }
 
 #[test]
 fn imported_key_is_not_local_or_always_sensitive() {
-    let key = created(vec![]).unwrap();
+    let key = import_aes_key(vec![]).unwrap();
     for (kind, expected) in [
         (CKA_PRIVATE, true),
         (CKA_SENSITIVE, true),
@@ -43,7 +43,7 @@ fn templates_are_validated_against_the_rules() {
         ((CKA_TRUSTED, Value::Bool(true)), Error::AttributeReadOnly),
         ((CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)), Error::TemplateInconsistent),
     ] {
-        assert_eq!(created(vec![extra.clone()]).err(), Some(error), "{extra:?}");
+        assert_eq!(import_aes_key(vec![extra.clone()]).err(), Some(error), "{extra:?}");
     }
     let without = secret(vec![])[..2].to_vec();
     assert_eq!(
@@ -74,8 +74,8 @@ fn templates_are_validated_against_the_rules() {
 
 #[test]
 fn one_way_attributes_cannot_be_reverted() {
-    let key =
-        created(vec![(CKA_EXTRACTABLE, Value::Bool(true)), (CKA_SENSITIVE, Value::Bool(false))]).unwrap();
+    let key = import_aes_key(vec![(CKA_EXTRACTABLE, Value::Bool(true)), (CKA_SENSITIVE, Value::Bool(false))])
+        .unwrap();
     let safer = modify(
         &key,
         vec![(CKA_SENSITIVE, Value::Bool(true)), (CKA_EXTRACTABLE, Value::Bool(false))],
@@ -100,17 +100,18 @@ fn one_way_attributes_cannot_be_reverted() {
     );
     assert!(modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], CallerRole::Officer).is_ok());
     let fixed =
-        created(vec![(CKA_MODIFIABLE, Value::Bool(false)), (CKA_COPYABLE, Value::Bool(false))]).unwrap();
+        import_aes_key(vec![(CKA_MODIFIABLE, Value::Bool(false)), (CKA_COPYABLE, Value::Bool(false))])
+            .unwrap();
     assert_eq!(modify(&fixed, vec![], CallerRole::User).err(), Some(Error::ActionProhibited));
     assert_eq!(copy(&fixed, vec![], CallerRole::User).err(), Some(Error::ActionProhibited));
 }
 
 #[test]
 fn generated_key_is_local_and_always_sensitive() {
-    let draft =
+    let builder =
         ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), vec![], CallerRole::User)
             .unwrap();
-    let key = draft.complete(vec![(CKA_VALUE, Value::Secret([1; 16][..].into()))]).unwrap();
+    let key = builder.complete(vec![(CKA_VALUE, Value::Secret([1; 16][..].into()))]).unwrap();
     assert!(key.flag(CKA_LOCAL) && key.flag(CKA_ALWAYS_SENSITIVE) && key.flag(CKA_NEVER_EXTRACTABLE));
 }
 
@@ -184,36 +185,36 @@ fn some_value(kind: AttributeType) -> Value {
 #[test]
 fn caller_cannot_set_computed_attributes() {
     let derived = Origin::Derived { always_sensitive: true, never_extractable: true };
-    let (mut computed, mut made) = (0, 0);
+    let (mut computed, mut set_by_mechanism) = (0, 0);
     for (class, key_type, template) in minimal_templates() {
         let identity: Template =
             template.iter().filter(|(kind, _)| matches!(*kind, CKA_CLASS | CKA_KEY_TYPE)).cloned().collect();
         for rule in AttributeRules::new(class, key_type).unwrap().iter() {
-            let place = format!("{class} {key_type:?} {}", attribute_label(rule.kind));
+            let context = format!("{class} {key_type:?} {}", attribute_label(rule.kind));
             let extra = (rule.kind, some_value(rule.kind));
             if rule.has(rules::COMPUTED) {
                 computed += 1;
                 let mut more = template.clone();
                 more.push(extra.clone());
-                assert_eq!(create(more).err(), Some(Error::AttributeReadOnly), "{place}");
+                assert_eq!(create(more).err(), Some(Error::AttributeReadOnly), "{context}");
                 let object = create(template.clone()).unwrap();
                 for change in [modify, copy] {
                     let result = change(&object, vec![extra.clone()], CallerRole::Officer);
-                    assert_eq!(result.err(), Some(Error::AttributeReadOnly), "{place}");
+                    assert_eq!(result.err(), Some(Error::AttributeReadOnly), "{context}");
                 }
             }
             if rule.has(rules::SET_BY_MECHANISM) {
-                made += 1;
+                set_by_mechanism += 1;
                 for origin in [Origin::Generated, Origin::Unwrapped, derived] {
                     let mut more = identity.clone();
                     more.push(extra.clone());
                     let result = ObjectBuilder::new(origin, None, None, more, CallerRole::User);
-                    assert_eq!(result.err(), Some(Error::TemplateInconsistent), "{place} {origin:?}");
+                    assert_eq!(result.err(), Some(Error::TemplateInconsistent), "{context} {origin:?}");
                 }
             }
         }
     }
-    assert!(computed > 60 && made > 30, "{computed} {made}");
+    assert!(computed > 60 && set_by_mechanism > 30, "{computed} {set_by_mechanism}");
 }
 
 #[test]
@@ -246,7 +247,7 @@ fn key_material_is_immutable() {
 
 #[test]
 fn guessing_a_sensitive_value_leaks_nothing() {
-    let key = created(vec![]).unwrap();
+    let key = import_aes_key(vec![]).unwrap();
     for guess in [[1; 16], [2; 16]] {
         let guess = vec![(CKA_VALUE, Value::Secret(guess[..].into()))];
         assert_eq!(modify(&key, guess.clone(), CallerRole::User).err(), Some(Error::AttributeReadOnly));
@@ -257,7 +258,7 @@ fn guessing_a_sensitive_value_leaks_nothing() {
 
 #[test]
 fn copying_does_not_bypass_cka_modifiable() {
-    let key = created(vec![
+    let key = import_aes_key(vec![
         (CKA_MODIFIABLE, Value::Bool(false)),
         (CKA_DECRYPT, Value::Bool(false)),
         (CKA_SENSITIVE, Value::Bool(false)),
@@ -291,7 +292,7 @@ fn copying_does_not_bypass_cka_modifiable() {
 
 #[test]
 fn user_cannot_add_usages_to_a_trusted_key() {
-    let key = created(vec![(CKA_WRAP, Value::Bool(true)), (CKA_DECRYPT, Value::Bool(false))]).unwrap();
+    let key = import_aes_key(vec![(CKA_WRAP, Value::Bool(true)), (CKA_DECRYPT, Value::Bool(false))]).unwrap();
     let trusted = modify(&key, vec![(CKA_TRUSTED, Value::Bool(true))], CallerRole::Officer).unwrap();
     let (on, off) = (Value::Bool(true), Value::Bool(false));
     for changes in [
@@ -348,9 +349,9 @@ fn certificates_need_not_parse_and_are_read_only_when_trusted() {
 }
 
 #[test]
-fn a_check_value_can_be_declined_and_erased_but_not_invented() {
-    let with = |given: Option<Vec<u8>>| {
-        let extra = given.into_iter().map(|bytes| (CKA_CHECK_VALUE, Value::Bytes(bytes))).collect();
+fn check_value_can_be_omitted_or_erased_but_not_forged() {
+    let with = |supplied: Option<Vec<u8>>| {
+        let extra = supplied.into_iter().map(|bytes| (CKA_CHECK_VALUE, Value::Bytes(bytes))).collect();
         ObjectBuilder::new(Origin::Created, None, None, secret(extra), CallerRole::User)?.complete(Vec::new())
     };
     let check = |key: &Object| rules::read(key, CKA_CHECK_VALUE).unwrap().bytes().unwrap().to_vec();
@@ -412,8 +413,8 @@ mod never_weaker {
     fn flags() -> impl Strategy<Value = Template> {
         let some = proptest::sample::subsequence(FLAGS.to_vec(), 0..=5);
         (some, any::<u16>()).prop_map(|(kinds, bits)| {
-            let value = |place: usize| Value::Bool(bits >> place & 1 == 1);
-            kinds.into_iter().enumerate().map(|(place, kind)| (kind, value(place))).collect()
+            let value = |index: usize| Value::Bool(bits >> index & 1 == 1);
+            kinds.into_iter().enumerate().map(|(index, kind)| (kind, value(index))).collect()
         })
     }
 

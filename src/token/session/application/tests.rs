@@ -18,18 +18,18 @@ const PIN: &[u8] = b"pw-user";
 fn host() -> (tempfile::TempDir, ApplicationHost) {
     let directory = tempfile::tempdir().unwrap();
     let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
-    let maker = initialized_application(&host);
-    let refused = maker.run(|| Library::current().unwrap().init_token(0, OFFICER, "a client's"));
+    let initializer = initialized_application(&host);
+    let refused = initializer.run(|| Library::current().unwrap().init_token(0, OFFICER, "a client's"));
     assert_eq!(refused, Err(Error::ActionProhibited));
-    maker.mark_privileged();
-    maker.run(|| {
+    initializer.mark_privileged();
+    initializer.run(|| {
         let library = Library::current().unwrap();
         library.init_token(0, OFFICER, "shared").unwrap();
         let session = library.open_session(0, true).unwrap();
         library.login(session, CKU_SO, None, OFFICER).unwrap();
         library.init_pin(session, PIN).unwrap();
     });
-    drop(maker);
+    drop(initializer);
     (directory, host)
 }
 
@@ -62,9 +62,9 @@ fn find_secret_keys(application: &Application<'_>, session: u64) -> Vec<u64> {
     let secret = vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
     call(application, |library| {
         library.find_init(session, secret).unwrap();
-        let find_secret_keys = library.find(session, 100).unwrap();
+        let found = library.find(session, 100).unwrap();
         library.find_final(session).unwrap();
-        find_secret_keys
+        found
     })
 }
 

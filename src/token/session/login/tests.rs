@@ -5,13 +5,13 @@ use crate::session::application::ApplicationHost;
 use crate::token::{Access, AuditFilter, Token};
 use strongroom_model::config::SlotConfig;
 
-const OFFICER: &[u8] = b"officer-1";
+const OFFICER_PIN: &[u8] = b"officer-1";
 const PIN: &[u8] = b"pw-user";
 
 /// Counts the user's logins and logouts in the audit log, including aggregated ones.
 fn audited_logins_and_logouts(token: &Token) -> (u64, u64) {
     // Repeated logins are counted in memory, and written together with the next entry.
-    let officer = token.log_in(Role::Officer, None, OFFICER).expect("officer");
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).expect("officer");
     let access = Access { login: Some(&officer), write: true, session: 0 };
     token.audit_checkpoint(access).expect("checkpoint");
     let user = token.resolve_audit_user(access, "user").expect("the user");
@@ -38,9 +38,9 @@ fn login_fails_if_state_changes_during_password_check() {
     application.initialize().unwrap();
     let library = application.library();
     let token = library.token(0).unwrap();
-    token.initialize(OFFICER, "test").unwrap();
+    token.initialize(OFFICER_PIN, "test").unwrap();
     let session = library.open_session(0, true).unwrap();
-    library.login(session, CKU_SO, None, OFFICER).unwrap();
+    library.login(session, CKU_SO, None, OFFICER_PIN).unwrap();
     library.init_pin(session, PIN).unwrap();
     library.logout(session).unwrap();
     let now = |handle| library.session(handle).unwrap();
@@ -58,7 +58,7 @@ fn login_fails_if_state_changes_during_password_check() {
     library.logout(session).unwrap();
     let late = library.log_in(now(session), Role::User, || {
         let login = authenticate();
-        library.login(session, CKU_SO, None, OFFICER).unwrap();
+        library.login(session, CKU_SO, None, OFFICER_PIN).unwrap();
         login
     });
     assert_eq!(late.err(), Some(Error::UserAnotherAlreadyLoggedIn));
@@ -85,7 +85,7 @@ fn login_fails_if_state_changes_during_password_check() {
     let mut reader = None;
     let late = library.log_in(now(session), Role::Officer, || {
         reader = Some(library.open_session(0, false).unwrap());
-        token.log_in(Role::Officer, None, OFFICER)
+        token.log_in(Role::Officer, None, OFFICER_PIN)
     });
     assert_eq!(late.err(), Some(Error::SessionReadOnlyExists));
     assert!(logged_in().is_none());
@@ -96,11 +96,11 @@ fn login_fails_if_state_changes_during_password_check() {
     library.login(session, CKU_USER, None, PIN).unwrap();
     assert!(!library.log_out_where(now(session), Login::has_ended), "the user still exists");
     assert!(logged_in().is_some());
-    let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let access = Access { login: Some(&officer), write: true, session: 0 };
     token.delete_user(access, "user", true).unwrap();
     assert!(logged_in().is_none());
-    library.login(session, CKU_SO, None, OFFICER).unwrap();
+    library.login(session, CKU_SO, None, OFFICER_PIN).unwrap();
     assert_eq!(logged_in().unwrap().role, Role::Officer);
     library.logout(session).unwrap();
     assert_eq!(library.logout(session).err(), Some(Error::UserNotLoggedIn));

@@ -5,12 +5,12 @@ use super::*;
 
 const PAGE_SIZE: usize = 4096;
 
-fn long(text: &str) -> String {
+fn long_text(text: &str) -> String {
     text.repeat(60)
 }
 
 /// Returns the file's bytes after a full checkpoint.
-fn bytes_of(config: &SlotConfig, store: &Store) -> Vec<u8> {
+fn checkpointed_file_bytes(config: &SlotConfig, store: &Store) -> Vec<u8> {
     store.close_for_fork();
     raw_connection(config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     std::fs::read(&config.path).unwrap()
@@ -26,11 +26,11 @@ fn copy_of(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig)
 }
 
 /// The expected content of each record; `None` if it was deleted.
-type Expected = Vec<(u8, Option<String>)>;
+type ExpectedContents = Vec<(u8, Option<String>)>;
 
 /// Asserts that every read either returns the expected content or fails, and that `verify` reports a fault if any read
 /// failed. Returns whether tampering was detected.
-fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) -> bool {
+fn assert_never_altered(config: &SlotConfig, expected: &ExpectedContents, what: &str) -> bool {
     let Ok(store) = Store::open(config) else { return true };
     let mut refused = false;
     for (id, wanted) in expected {
@@ -61,19 +61,20 @@ fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) ->
 fn rolled_back_pages_never_yield_stale_records() {
     let (_directory, config, store) = new_store();
     for id in 1..=24 {
-        put(&store, id, 1, &long(&format!("old text {id} "))).unwrap();
+        put(&store, id, 1, &long_text(&format!("old text {id} "))).unwrap();
     }
-    let older = bytes_of(&config, &store);
-    let mut expected: Expected = (1..=25).map(|id| (id, Some(long(&format!("old text {id} "))))).collect();
+    let older = checkpointed_file_bytes(&config, &store);
+    let mut expected: ExpectedContents =
+        (1..=25).map(|id| (id, Some(long_text(&format!("old text {id} "))))).collect();
     for id in [2, 9, 17] {
-        let changed = long(&format!("new text {id} "));
+        let changed = long_text(&format!("new text {id} "));
         put(&store, id, 2, &changed).unwrap();
         expected[usize::from(id) - 1].1 = Some(changed);
     }
     store.write(|change| change.remove(RecordKind::Object, Id([5; 16]))).unwrap();
     expected[4].1 = None;
-    put(&store, 25, 1, &long("old text 25 ")).unwrap();
-    let newer = bytes_of(&config, &store);
+    put(&store, 25, 1, &long_text("old text 25 ")).unwrap();
+    let newer = checkpointed_file_bytes(&config, &store);
 
     let common = older.len().min(newer.len()) / PAGE_SIZE;
     let differ: Vec<usize> = (0..common)

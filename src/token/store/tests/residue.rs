@@ -7,11 +7,11 @@ use strongroom_base::seeded_rng::SeededRng;
 use strongroom_crypto::random;
 
 /// Returns the concatenated bytes of the database, the WAL and the WAL index.
-fn files(config: &SlotConfig) -> Vec<u8> {
-    files_of(config, &["", "-wal", "-shm"])
+fn read_all_token_files(config: &SlotConfig) -> Vec<u8> {
+    read_token_files(config, &["", "-wal", "-shm"])
 }
 
-fn files_of(config: &SlotConfig, suffixes: &[&str]) -> Vec<u8> {
+fn read_token_files(config: &SlotConfig, suffixes: &[&str]) -> Vec<u8> {
     let mut all = Vec::new();
     for suffix in suffixes {
         let mut path = config.path.clone().into_os_string();
@@ -24,12 +24,13 @@ fn files_of(config: &SlotConfig, suffixes: &[&str]) -> Vec<u8> {
 /// Returns the names of the fragments that occur in these bytes.
 fn fragments_found_in<'a>(heap: &[u8], fragments: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
     use std::collections::HashMap;
-    const SIZE: usize = 16;
+    const WINDOW_LENGTH: usize = 16;
     let mut wanted = HashMap::new();
     for (name, piece) in fragments {
-        wanted.extend(piece.windows(SIZE).map(|window| (window, &**name)));
+        wanted.extend(piece.windows(WINDOW_LENGTH).map(|window| (window, &**name)));
     }
-    let mut found: Vec<_> = heap.windows(SIZE).filter_map(|window| wanted.get(window).copied()).collect();
+    let mut found: Vec<_> =
+        heap.windows(WINDOW_LENGTH).filter_map(|window| wanted.get(window).copied()).collect();
     found.dedup();
     found
 }
@@ -92,18 +93,21 @@ fn deleted_records_of_all_sizes_leave_no_residue() {
     gone.extend(fragments(&config, &go));
     let kept = fragments(&config, &stay);
     assert!(gone.len() > 9 * go.len() - 1, "{}", gone.len());
-    assert!(!fragments_found_in(&files(&config), &gone).is_empty(), "the search finds what is there");
+    assert!(
+        !fragments_found_in(&read_all_token_files(&config), &gone).is_empty(),
+        "the search finds what is there"
+    );
     let mut order = go.clone();
     order.sort_by_key(|id| id.wrapping_mul(97));
     let connection = raw_connection(&config);
     for id in &order {
         let _ = other.load(RecordKind::Object, Id([*id; 16])).unwrap();
-        let going = samples(&connection, RecordKind::Object, Id([*id; 16]));
+        let samples_to_delete = samples(&connection, RecordKind::Object, Id([*id; 16]));
         remove(&store, *id);
-        assert_eq!(residue(&config, &going), vec![]);
+        assert_eq!(find_residue(&config, &samples_to_delete), vec![]);
     }
-    assert_eq!(fragments_found_in(&files(&config), &gone), [""; 0]);
-    assert!(!fragments_found_in(&files(&config), &kept).is_empty());
+    assert_eq!(fragments_found_in(&read_all_token_files(&config), &gone), [""; 0]);
+    assert!(!fragments_found_in(&read_all_token_files(&config), &kept).is_empty());
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
@@ -118,21 +122,24 @@ fn wal_residue_is_purged_once_readers_finish() {
     let count: i64 = reading.query_row("SELECT count(*) FROM records", [], |row| row.get(0)).unwrap();
     assert_eq!(count, 2);
     remove(&store, 1);
-    assert!(!fragments_found_in(&files(&config), &gone).is_empty(), "the reader still needs it");
+    assert!(
+        !fragments_found_in(&read_all_token_files(&config), &gone).is_empty(),
+        "the reader still needs it"
+    );
     store.purge_deleted_data(Duration::ZERO);
-    assert!(!fragments_found_in(&files(&config), &gone).is_empty());
+    assert!(!fragments_found_in(&read_all_token_files(&config), &gone).is_empty());
     drop(reading);
     store.purge_deleted_data(Duration::ZERO);
-    assert_eq!(fragments_found_in(&files(&config), &gone), [""; 0]);
+    assert_eq!(fragments_found_in(&read_all_token_files(&config), &gone), [""; 0]);
     // Simulate a process killed before it could purge the WAL: the next writer does it.
     let gone = fragments(&config, &[2]);
     let reading = reader.unchecked_transaction().unwrap();
     let _: i64 = reading.query_row("SELECT count(*) FROM records", [], |row| row.get(0)).unwrap();
     remove(&store, 2);
     drop(reading);
-    assert!(!fragments_found_in(&files(&config), &gone).is_empty());
+    assert!(!fragments_found_in(&read_all_token_files(&config), &gone).is_empty());
     put_random(&Store::open(&config).unwrap(), 3, 1, 10);
-    assert_eq!(fragments_found_in(&files(&config), &gone), [""; 0]);
+    assert_eq!(fragments_found_in(&read_all_token_files(&config), &gone), [""; 0]);
 }
 
 fn random_id(rng: &mut SeededRng) -> Id {
@@ -159,16 +166,16 @@ fn samples(connection: &rusqlite::Connection, kind: RecordKind, id: Id) -> Vec<(
 }
 
 /// Returns the samples still found in the files, with their page numbers.
-fn residue(config: &SlotConfig, samples: &[(&'static str, Vec<u8>)]) -> Vec<(&'static str, usize)> {
-    residue_in(config, &["", "-wal", "-shm"], samples)
+fn find_residue(config: &SlotConfig, samples: &[(&'static str, Vec<u8>)]) -> Vec<(&'static str, usize)> {
+    find_residue_in(config, &["", "-wal", "-shm"], samples)
 }
 
-fn residue_in(
+fn find_residue_in(
     config: &SlotConfig,
     suffixes: &[&str],
     samples: &[(&'static str, Vec<u8>)],
 ) -> Vec<(&'static str, usize)> {
-    let heap = files_of(config, suffixes);
+    let heap = read_token_files(config, suffixes);
     let find = |(name, piece): &(&'static str, Vec<u8>)| {
         memchr::memmem::find(&heap, piece).map(|at| (*name, at / 4096 + 1))
     };
@@ -176,7 +183,7 @@ fn residue_in(
 }
 
 /// Writes a record, or its next version, with random size and content.
-fn put_any(store: &Store, rng: &mut SeededRng, (kind, id, version): (RecordKind, Id, u64)) {
+fn put_random_sized_record(store: &Store, rng: &mut SeededRng, (kind, id, version): (RecordKind, Id, u64)) {
     let length = match rng.below(120) {
         0 => 70_000 + rng.below(30_000),
         1..=4 => 4_000 + rng.below(9_000),
@@ -218,24 +225,24 @@ fn no_residue_after_each_of_many_deletions() {
                 let at = rng.below(live.len());
                 let (kind, id, version): (RecordKind, Id, u64) = live[at];
                 live[at].2 = version + 1;
-                put_any(store, &mut rng, (kind, id, version + 1));
+                put_random_sized_record(store, &mut rng, (kind, id, version + 1));
             }
             step if step < if grows { 7 } else { 3 } => {
                 let kind = if rng.below(4) == 0 { RecordKind::User } else { RecordKind::Object };
                 live.push((kind, random_id(&mut rng), 1));
-                put_any(store, &mut rng, live[live.len() - 1]);
+                put_random_sized_record(store, &mut rng, live[live.len() - 1]);
             }
             _ if live.is_empty() => {}
             _ => {
                 let (kind, id, _) = live.swap_remove(rng.below(live.len()));
-                let going = samples(&connection, kind, id);
-                assert!(going.len() >= 3);
+                let samples_to_delete = samples(&connection, kind, id);
+                assert!(samples_to_delete.len() >= 3);
                 // Check that no previously deleted data was written back to the WAL from a connection's page cache.
-                assert_eq!(residue_in(&config, &["-wal"], &gone), vec![], "removal {removals}");
+                assert_eq!(find_residue_in(&config, &["-wal"], &gone), vec![], "removal {removals}");
                 store.write(|change| change.remove(kind, id)).unwrap();
                 removals += 1;
-                assert_eq!(residue(&config, &going), vec![], "removal {removals}");
-                gone.extend(going);
+                assert_eq!(find_residue(&config, &samples_to_delete), vec![], "removal {removals}");
+                gone.extend(samples_to_delete);
                 gone.drain(..gone.len().saturating_sub(200));
                 if removals % 4 == 0 {
                     assert_eq!(
@@ -264,7 +271,7 @@ fn replaced_data_key_leaves_no_residue() {
     };
     for _ in 0..60 {
         let other = random_id(&mut rng);
-        put_any(&store, &mut rng, (RecordKind::Object, other, 1));
+        put_random_sized_record(&store, &mut rng, (RecordKind::Object, other, 1));
     }
     for round in 0..40 {
         let version = 2 * round + 1;
@@ -280,9 +287,9 @@ fn replaced_data_key_leaves_no_residue() {
             if shared { change.remove_key(object, grantee) } else { Ok(()) }
         });
         assert_eq!((first, second), (Ok(()), Ok(())));
-        assert_eq!(residue(&config, &old), vec![], "round {round}");
+        assert_eq!(find_residue(&config, &old), vec![], "round {round}");
         let other = random_id(&mut rng);
-        put_any(&store, &mut rng, (RecordKind::Object, other, 1));
+        put_random_sized_record(&store, &mut rng, (RecordKind::Object, other, 1));
     }
     assert_eq!(find_nonzero_unused_bytes(&config, &connection), [""; 0]);
 }
@@ -291,9 +298,9 @@ fn replaced_data_key_leaves_no_residue() {
 fn sqlite_temp_files_are_never_created() {
     let (_directory, config, _store) = new_store();
     let connection = Connector::open(&config).unwrap().0.writer().unwrap();
-    let much = "CREATE TEMP TABLE much (bytes BLOB); INSERT INTO much VALUES (randomblob(20000000)); DROP TABLE much;";
-    connection.execute_batch(much).unwrap();
+    let large_temp_table_sql = "CREATE TEMP TABLE much (bytes BLOB); INSERT INTO much VALUES (randomblob(20000000)); DROP TABLE much;";
+    connection.execute_batch(large_temp_table_sql).unwrap();
     connection.execute_batch("PRAGMA temp_store = FILE").unwrap();
-    let refused = connection.execute_batch(much).unwrap_err();
+    let refused = connection.execute_batch(large_temp_table_sql).unwrap_err();
     assert_eq!(refused.sqlite_error_code(), Some(rusqlite::ErrorCode::CannotOpen), "{refused}");
 }

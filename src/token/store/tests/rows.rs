@@ -30,13 +30,13 @@ fn export_is_a_snapshot_and_concurrent_deletions_are_purged_afterwards() {
             // The export must not block other writers: a deletion and a write made during it succeed immediately.
             if seen.len() == 2 {
                 let config = config.clone();
-                let work = move || {
+                let write_concurrently = move || {
                     let store = Store::open(&config).unwrap();
                     store.write(|change| change.remove(RecordKind::Object, Id([7; 16]))).unwrap();
                     put(&store, 50, 1, "made meanwhile").unwrap();
                 };
                 // Use another thread, because this one holds the export's locks.
-                std::thread::spawn(work).join().unwrap();
+                std::thread::spawn(write_concurrently).join().unwrap();
             }
             Ok(())
         })

@@ -5,7 +5,7 @@ use super::*;
 use std::sync::atomic::AtomicBool;
 use strongroom_model::config::PassphraseSource;
 
-fn opens(config: &SlotConfig, seal: &SealConfig) -> Result<()> {
+fn try_open(config: &SlotConfig, seal: &SealConfig) -> Result<()> {
     Store::open(&SlotConfig { seal: seal.clone(), ..config.clone() }).map(drop)
 }
 
@@ -14,13 +14,13 @@ fn add(store: &Store, seal: &SealConfig) -> Result<u32> {
     store.write(|change| change.add_seal(&wrapping))
 }
 
-fn begin(store: &Store, seal: &SealConfig) -> Result<SealRotation> {
+fn begin_rotation(store: &Store, seal: &SealConfig) -> Result<SealRotation> {
     let opened = store.opened_by(seal)?.ok_or(Error::TokenNotRecognized)?;
     SealRotation::begin(opened, seal, None)
 }
 
 fn rotate(store: &Store, seal: &SealConfig) -> Result<(u32, Vec<u32>)> {
-    let rotation = begin(store, seal)?;
+    let rotation = begin_rotation(store, seal)?;
     let number = store.write(|change| rotation.add(change))?;
     store.write(|change| rotation.finish(change, seal, Some(number)))
 }
@@ -30,40 +30,41 @@ fn remove(store: &Store, seal: &SealConfig, number: u32, force: bool) -> Result<
     store.write(|change| change.remove_seal(number, opened.as_ref(), seal, force))
 }
 
-fn states(store: &Store, seal: &SealConfig) -> Vec<(u32, SealState)> {
+fn seal_states(store: &Store, seal: &SealConfig) -> Vec<(u32, SealState)> {
     let opened = store.opened_by(seal).unwrap_or_default();
     store.seals(opened.as_ref()).unwrap().iter().map(|seal| (seal.number, seal.state)).collect()
 }
 
-fn other_key(directory: &tempfile::TempDir, name: &str) -> SealConfig {
+fn key_file_config(directory: &tempfile::TempDir, name: &str) -> SealConfig {
     SealConfig::KeyFile(directory.path().join(name))
 }
 
-fn passphrase_of(directory: &tempfile::TempDir, words: &str) -> SealConfig {
+fn passphrase_config(directory: &tempfile::TempDir, passphrase: &str) -> SealConfig {
     let file = directory.path().join("words");
-    std::fs::write(&file, words).unwrap();
+    std::fs::write(&file, passphrase).unwrap();
     SealConfig::Passphrase(PassphraseSource::File(file))
 }
 
 #[test]
 fn each_seal_opens_and_a_removed_one_does_not() {
     let (directory, config, store) = new_store();
-    let (second, words) = (other_key(&directory, "second"), passphrase_of(&directory, "correct horse\n"));
-    assert_eq!(opens(&config, &second), Err(Error::TokenNotRecognized), "no key file is made to open");
-    assert_eq!((add(&store, &second), add(&store, &words)), (Ok(2), Ok(3)));
-    for seal in [&config.seal, &second, &words] {
-        assert_eq!(opens(&config, seal), Ok(()), "{seal:?}");
+    let (second, passphrase) =
+        (key_file_config(&directory, "second"), passphrase_config(&directory, "correct horse\n"));
+    assert_eq!(try_open(&config, &second), Err(Error::TokenNotRecognized), "no key file is made to open");
+    assert_eq!((add(&store, &second), add(&store, &passphrase)), (Ok(2), Ok(3)));
+    for seal in [&config.seal, &second, &passphrase] {
+        assert_eq!(try_open(&config, seal), Ok(()), "{seal:?}");
     }
     use SealState::*;
-    assert_eq!(states(&store, &second), [(1, Intact), (2, InUse), (3, Intact)]);
+    assert_eq!(seal_states(&store, &second), [(1, Intact), (2, InUse), (3, Intact)]);
     assert_eq!(remove(&store, &second, 2, false), Err(Error::ActionProhibited), "in use");
     assert_eq!(remove(&store, &second, 9, true), Err(Error::ArgumentsBad));
     remove(&store, &second, 1, false).unwrap();
-    assert_eq!(opens(&config, &config.seal), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &config.seal), Err(Error::TokenNotRecognized));
     remove(&store, &second, 2, true).unwrap();
-    assert_eq!(remove(&store, &words, 3, true), Err(Error::ActionProhibited), "the last one");
-    assert_eq!(opens(&config, &second), Err(Error::TokenNotRecognized));
-    assert_eq!(opens(&config, &words), Ok(()));
+    assert_eq!(remove(&store, &passphrase, 3, true), Err(Error::ActionProhibited), "the last one");
+    assert_eq!(try_open(&config, &second), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &passphrase), Ok(()));
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
@@ -80,12 +81,16 @@ fn credential_opens_a_key_file_seal() {
         std::fs::set_permissions(held.join("token"), mode).unwrap();
     };
     mode(0o440);
-    assert_eq!(opens(&config, &credential(held.clone())), Ok(()), "as systemd makes it for a service's user");
+    assert_eq!(
+        try_open(&config, &credential(held.clone())),
+        Ok(()),
+        "as systemd makes it for a service's user"
+    );
     mode(0o444);
-    assert_eq!(opens(&config, &credential(held.clone())), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &credential(held.clone())), Err(Error::TokenNotRecognized));
     let unset = SealConfig::Credential { name: "token".into(), directory: None };
-    assert_eq!(opens(&config, &unset), Err(Error::TokenNotRecognized));
-    assert_eq!(opens(&config, &credential(directory.path().to_owned())), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &unset), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &credential(directory.path().to_owned())), Err(Error::TokenNotRecognized));
 }
 
 /// Corrupts each byte of a key slot in turn. The slot is reported as altered, and either fails to open or opens the
@@ -93,7 +98,7 @@ fn credential_opens_a_key_file_seal() {
 #[test]
 fn tampered_seal_is_reported_and_others_still_open() {
     let (directory, config, store) = new_store();
-    let second = other_key(&directory, "second");
+    let second = key_file_config(&directory, "second");
     add(&store, &second).unwrap();
     let read =
         |name: &str| super::super::connection::read_meta(&raw_connection(&config), name).unwrap().unwrap();
@@ -107,9 +112,9 @@ fn tampered_seal_is_reported_and_others_still_open() {
         altered[position] ^= 1 << (position % 8);
         write("seal-1", &altered);
         let store = Store::open(&SlotConfig { seal: second.clone(), ..config.clone() }).unwrap();
-        assert_eq!(states(&store, &second)[0], (1, SealState::Altered), "byte {position}");
+        assert_eq!(seal_states(&store, &second)[0], (1, SealState::Altered), "byte {position}");
         assert_eq!(store.verify().unwrap().faults, ["seal 1 was altered"], "byte {position}");
-        let opened = opens(&config, &config.seal);
+        let opened = try_open(&config, &config.seal);
         assert_eq!(
             opened.is_ok(),
             position >= 102,
@@ -117,7 +122,7 @@ fn tampered_seal_is_reported_and_others_still_open() {
         );
     }
     write("seal-1", &good[..40]);
-    assert_eq!(opens(&config, &second), Ok(()));
+    assert_eq!(try_open(&config, &second), Ok(()));
     assert_eq!(
         remove(&store, &second, 2, true),
         Err(Error::ActionProhibited),
@@ -133,27 +138,27 @@ fn tampered_seal_is_reported_and_others_still_open() {
         &super::super::connection::read_meta(&raw_connection(&foreign), "seal-1").unwrap().unwrap(),
     );
     let altered = |(number, state)| (state == SealState::Altered).then_some(number);
-    let named: Vec<u32> = states(&store, &second).into_iter().filter_map(altered).collect();
+    let named: Vec<u32> = seal_states(&store, &second).into_iter().filter_map(altered).collect();
     assert_eq!(named, [0, 7, 8]);
-    assert_eq!(opens(&config, &foreign.seal), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &foreign.seal), Err(Error::TokenNotRecognized));
     remove(&store, &second, 7, false).unwrap();
-    assert_eq!(opens(&config, &second), Ok(()));
+    assert_eq!(try_open(&config, &second), Ok(()));
 }
 
 #[test]
 fn reinitialised_token_has_one_seal() {
     let (directory, config, store) = new_store();
-    let second = other_key(&directory, "second");
+    let second = key_file_config(&directory, "second");
     add(&store, &second).unwrap();
     let again = Store::create(&config, |_| Ok(())).unwrap();
-    assert_eq!(states(&again, &config.seal), [(1, SealState::InUse)]);
-    assert_eq!(opens(&config, &second), Err(Error::TokenNotRecognized));
+    assert_eq!(seal_states(&again, &config.seal), [(1, SealState::InUse)]);
+    assert_eq!(try_open(&config, &second), Err(Error::TokenNotRecognized));
 }
 
 #[test]
 fn a_removed_seal_leaves_no_bytes() {
     let (directory, config, store) = new_store();
-    add(&store, &other_key(&directory, "second")).unwrap();
+    add(&store, &key_file_config(&directory, "second")).unwrap();
     let row = super::super::connection::read_meta(&raw_connection(&config), "seal-2").unwrap().unwrap();
     let traces = || {
         let files = std::fs::read_dir(directory.path()).unwrap();
@@ -171,12 +176,12 @@ fn a_removed_seal_leaves_no_bytes() {
 fn seal_count_is_limited() {
     let (directory, config, store) = new_store();
     for number in 2..=8 {
-        assert_eq!(add(&store, &other_key(&directory, &format!("key{number}"))), Ok(number));
+        assert_eq!(add(&store, &key_file_config(&directory, &format!("key{number}"))), Ok(number));
     }
-    assert_eq!(add(&store, &other_key(&directory, "one more")), Err(Error::ActionProhibited));
+    assert_eq!(add(&store, &key_file_config(&directory, "one more")), Err(Error::ActionProhibited));
     assert_eq!(rotate(&store, &config.seal), Ok((9, vec![1])), "an exchange adds none");
     remove(&store, &config.seal, 8, false).unwrap();
-    assert_eq!(add(&store, &other_key(&directory, "one more")), Ok(10));
+    assert_eq!(add(&store, &key_file_config(&directory, "one more")), Ok(10));
 }
 
 /// The old key opens a copy of the file made before the rotation, but not a copy made after it.
@@ -186,16 +191,16 @@ fn seal_count_is_limited() {
 fn rotated_key_opens_only_older_copies() {
     let (directory, config, store) = new_store();
     put(&store, 1, 1, "kept").unwrap();
-    let old = other_key(&directory, "old");
+    let old = key_file_config(&directory, "old");
     std::fs::copy(directory.path().join("token.seal"), directory.path().join("old")).unwrap();
     store.close_for_fork();
     let past = SlotConfig { path: directory.path().join("past.db"), ..config.clone() };
     std::fs::copy(&config.path, &past.path).unwrap();
     assert_eq!(rotate(&store, &config.seal), Ok((2, vec![1])));
-    assert_eq!(opens(&config, &config.seal), Ok(()));
-    assert_eq!(opens(&config, &old), Err(Error::TokenNotRecognized));
-    assert_eq!(opens(&past, &old), Ok(()));
-    assert_eq!(opens(&past, &config.seal), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &config.seal), Ok(()));
+    assert_eq!(try_open(&config, &old), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&past, &old), Ok(()));
+    assert_eq!(try_open(&past, &config.seal), Err(Error::TokenNotRecognized));
     assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("kept"), "who had it open goes on");
     let mode = std::os::unix::fs::MetadataExt::mode(
         &std::fs::metadata(directory.path().join("token.seal")).unwrap(),
@@ -207,22 +212,22 @@ fn rotated_key_opens_only_older_copies() {
 fn passphrase_can_be_rotated() {
     let (directory, mut config, _) = new_store();
     config.path = directory.path().join("other.db");
-    config.seal = passphrase_of(&directory, "correct horse\n");
+    config.seal = passphrase_config(&directory, "correct horse\n");
     let store = Store::create(&config, |_| Ok(())).unwrap();
-    let begin = |words: Option<&[u8]>| {
+    let begin = |passphrase: Option<&[u8]>| {
         let opened = store.opened_by(&config.seal).unwrap().unwrap();
-        SealRotation::begin(opened, &config.seal, words.map(Secret::from))
+        SealRotation::begin(opened, &config.seal, passphrase.map(Secret::from))
     };
     assert_eq!(begin(Some(b"correct horse")).err(), Some(Error::ActionProhibited), "the same");
     let salt = begin(None).unwrap();
     assert_eq!(store.write(|change| salt.finish(change, &config.seal, None)), Ok((2, vec![1])));
-    let words = begin(Some(b"battery staple")).unwrap();
-    let number = store.write(|change| words.add(change)).unwrap();
-    assert_eq!(store.write(|change| words.finish(change, &config.seal, Some(number))), Ok((3, vec![2])));
+    let passphrase = begin(Some(b"battery staple")).unwrap();
+    let number = store.write(|change| passphrase.add(change)).unwrap();
+    assert_eq!(store.write(|change| passphrase.finish(change, &config.seal, Some(number))), Ok((3, vec![2])));
     assert_eq!(std::fs::read(directory.path().join("words")).unwrap(), b"battery staple\n");
-    assert_eq!(opens(&config, &config.seal), Ok(()));
-    passphrase_of(&directory, "correct horse");
-    assert_eq!(opens(&config, &config.seal), Err(Error::TokenNotRecognized));
+    assert_eq!(try_open(&config, &config.seal), Ok(()));
+    passphrase_config(&directory, "correct horse");
+    assert_eq!(try_open(&config, &config.seal), Err(Error::TokenNotRecognized));
 }
 
 /// Covers rotations interrupted before and after the new key file was installed.
@@ -230,16 +235,16 @@ fn passphrase_can_be_rotated() {
 fn next_rotation_cleans_up_interrupted_one() {
     use SealState::*;
     let (directory, config, store) = new_store();
-    let rotation = begin(&store, &config.seal).unwrap();
+    let rotation = begin_rotation(&store, &config.seal).unwrap();
     assert_eq!(store.write(|change| rotation.add(change)), Ok(2));
-    assert_eq!(states(&store, &config.seal), [(1, InUse), (2, LeftOver)]);
+    assert_eq!(seal_states(&store, &config.seal), [(1, InUse), (2, LeftOver)]);
     assert_eq!(remove(&store, &config.seal, 1, true), Err(Error::ActionProhibited), "its key never came");
     drop(rotation);
-    assert_eq!(opens(&config, &config.seal), Ok(()));
+    assert_eq!(try_open(&config, &config.seal), Ok(()));
     assert_eq!(rotate(&store, &config.seal), Ok((3, vec![1, 2])));
-    assert_eq!(states(&store, &config.seal), [(3, InUse)]);
+    assert_eq!(seal_states(&store, &config.seal), [(3, InUse)]);
     // The new key file was installed, but the transaction was not committed.
-    let rotation = begin(&store, &config.seal).unwrap();
+    let rotation = begin_rotation(&store, &config.seal).unwrap();
     store.write(|change| rotation.add(change)).unwrap();
     let broken: Result<()> = store.write(|change| {
         rotation.finish(change, &config.seal, Some(4))?;
@@ -247,18 +252,18 @@ fn next_rotation_cleans_up_interrupted_one() {
     });
     assert_eq!(broken, Err(Error::FunctionCanceled));
     assert!(rotation.may_be_installed(&config.seal));
-    assert_eq!(states(&store, &config.seal), [(3, LeftOver), (4, InUse)]);
-    assert_eq!(opens(&config, &config.seal), Ok(()));
+    assert_eq!(seal_states(&store, &config.seal), [(3, LeftOver), (4, InUse)]);
+    assert_eq!(try_open(&config, &config.seal), Ok(()));
     assert_eq!(rotate(&store, &config.seal), Ok((5, vec![3, 4])));
-    let drafts = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
-    assert_eq!(drafts.filter(|name| name.to_string_lossy().contains("draft")).count(), 0);
+    let file_names = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(file_names.filter(|name| name.to_string_lossy().contains("draft")).count(), 0);
 }
 
 /// A rotation or removal aborts safely if the seals were changed concurrently.
 #[test]
 fn concurrent_seal_changes_are_safe() {
     let (directory, config, store) = new_store();
-    let late = begin(&store, &config.seal).unwrap();
+    let late = begin_rotation(&store, &config.seal).unwrap();
     let number = store.write(|change| late.add(change)).unwrap();
     let seen = store.opened_by(&config.seal).unwrap();
     rotate(&store, &config.seal).unwrap();
@@ -271,10 +276,10 @@ fn concurrent_seal_changes_are_safe() {
         Err(Error::FunctionFailed),
         "the wrapping under a key that never comes would look good"
     );
-    add(&store, &other_key(&directory, "second")).unwrap();
+    add(&store, &key_file_config(&directory, "second")).unwrap();
     let removed = store.write(|change| change.remove_seal(3, seen.as_ref(), &config.seal, false));
     assert_eq!(removed, Err(Error::FunctionFailed));
-    assert_eq!(opens(&config, &config.seal), Ok(()));
+    assert_eq!(try_open(&config, &config.seal), Ok(()));
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
@@ -288,9 +293,9 @@ fn concurrent_seal_changes_are_safe() {
             });
         }
     });
-    assert_eq!(opens(&config, &config.seal), Ok(()));
+    assert_eq!(try_open(&config, &config.seal), Ok(()));
     rotate(&store, &config.seal).unwrap();
-    let used = states(&store, &config.seal).into_iter().filter(|(_, state)| *state == SealState::InUse);
+    let used = seal_states(&store, &config.seal).into_iter().filter(|(_, state)| *state == SealState::InUse);
     assert_eq!(used.count(), 1);
 }
 
@@ -302,7 +307,7 @@ fn token_opens_throughout_repeated_rotations() {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    assert_eq!(opens(&config, &config.seal), Ok(()));
+                    assert_eq!(try_open(&config, &config.seal), Ok(()));
                     openings.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -322,20 +327,20 @@ fn token_opens_throughout_repeated_rotations() {
 fn leftover_seal_does_not_allow_removing_last_valid_seal() {
     use SealState::*;
     let (directory, config, store) = new_store();
-    let rotation = begin(&store, &config.seal).unwrap();
+    let rotation = begin_rotation(&store, &config.seal).unwrap();
     let number = store.write(|change| rotation.add(change)).unwrap();
     let broken: Result<()> = store.write(|change| {
         rotation.finish(change, &config.seal, Some(number))?;
         Err(Error::FunctionCanceled)
     });
     assert_eq!(broken, Err(Error::FunctionCanceled));
-    assert_eq!(states(&store, &config.seal), [(1, LeftOver), (2, InUse)]);
+    assert_eq!(seal_states(&store, &config.seal), [(1, LeftOver), (2, InUse)]);
     assert_eq!(remove(&store, &config.seal, 2, true), Err(Error::ActionProhibited), "the last good one");
-    let second = other_key(&directory, "second");
+    let second = key_file_config(&directory, "second");
     assert_eq!(add(&store, &second), Ok(3));
     assert_eq!(remove(&store, &config.seal, 2, true), Ok(()), "seal 3 is good");
-    assert_eq!((opens(&config, &second), remove(&store, &second, 1, false)), (Ok(()), Ok(())));
-    assert_eq!(states(&store, &second), [(3, InUse)]);
+    assert_eq!((try_open(&config, &second), remove(&store, &second, 1, false)), (Ok(()), Ok(())));
+    assert_eq!(seal_states(&store, &second), [(3, InUse)]);
 }
 
 /// Simulates another process rotating the seal key after this process has read the key, but before it gets the write

@@ -34,9 +34,9 @@ pub fn find_nonzero_unused_bytes(config: &SlotConfig, connection: &rusqlite::Con
         statement.query_map([], |row| row.get::<_, u32>(0)).unwrap().map(|root| root.unwrap() as usize);
     let file = std::fs::read(&config.path).unwrap();
     let mut walk = PageWalker { file, pages: Vec::new(), found: Vec::new() };
-    walk.tree(1);
-    roots.for_each(|root| walk.tree(root));
-    walk.free_list();
+    walk.visit_btree(1);
+    roots.for_each(|root| walk.visit_btree(root));
+    walk.visit_free_list();
     walk.pages.sort_unstable();
     assert_eq!(walk.pages, (1..=walk.file.len() / PAGE_SIZE).collect::<Vec<_>>(), "each page once");
     walk.found
@@ -62,14 +62,14 @@ impl PageWalker {
         unreachable!()
     }
 
-    fn check(&mut self, what: &str, from: usize, to: usize) {
+    fn check_zeroed(&mut self, what: &str, from: usize, to: usize) {
         if self.file[from..to] != ZERO_PAGE[..to - from] {
             let (page, at) = (from / PAGE_SIZE + 1, from % PAGE_SIZE);
             self.found.push(format!("{what} of page {page}, {} bytes from {at}", to - from));
         }
     }
 
-    fn tree(&mut self, page: usize) {
+    fn visit_btree(&mut self, page: usize) {
         self.pages.push(page);
         let start = (page - 1) * PAGE_SIZE;
         let head = if page == 1 { start + 100 } else { start };
@@ -77,11 +77,11 @@ impl PageWalker {
         assert!(matches!(kind, 2 | 5 | 10 | 13), "page {page} of kind {kind}");
         let leaf = kind & 8 != 0;
         let pointers = head + if leaf { 8 } else { 12 };
-        self.check("the gap", pointers + 2 * cells, start + content);
+        self.check_zeroed("the gap", pointers + 2 * cells, start + content);
         let mut used: Vec<(usize, usize)> = (0..cells)
             .map(|cell| {
                 let at = start + self.number(pointers + 2 * cell, 2);
-                (at, self.cell(kind, at))
+                (at, self.visit_cell(kind, at))
             })
             .collect();
         let mut block = self.number(head + 1, 2);
@@ -93,20 +93,20 @@ impl PageWalker {
         let mut end = start + content;
         for (from, to) in used {
             assert!(from >= end, "page {page} has things in each other");
-            self.check("a free block", end, from);
+            self.check_zeroed("a free block", end, from);
             end = to;
         }
-        self.check("the end", end, start + PAGE_SIZE);
+        self.check_zeroed("the end", end, start + PAGE_SIZE);
         if !leaf {
-            self.tree(self.number(head + 8, 4));
+            self.visit_btree(self.number(head + 8, 4));
         }
     }
 
     /// Returns a cell's end offset, and visits its child and overflow pages.
-    fn cell(&mut self, kind: u8, start: usize) -> usize {
+    fn visit_cell(&mut self, kind: u8, start: usize) -> usize {
         let mut at = start;
         if kind & 8 == 0 {
-            self.tree(self.number(at, 4));
+            self.visit_btree(self.number(at, 4));
             at += 4;
         }
         if kind == 5 {
@@ -126,14 +126,14 @@ impl PageWalker {
             self.pages.push(next);
             let page = (next - 1) * PAGE_SIZE;
             let part = rest.min(PAGE_SIZE - 4);
-            self.check("the end of a chain", page + 4 + part, page + PAGE_SIZE);
+            self.check_zeroed("the end of a chain", page + 4 + part, page + PAGE_SIZE);
             (next, rest) = (self.number(page, 4), rest - part);
         }
         assert_eq!(next, 0);
         at + local_length + 4
     }
 
-    fn free_list(&mut self) {
+    fn visit_free_list(&mut self) {
         let mut trunk = self.number(32, 4);
         while trunk != 0 {
             self.pages.push(trunk);
@@ -142,7 +142,7 @@ impl PageWalker {
             for leaf in 0..leaves {
                 let leaf = self.number(start + 8 + 4 * leaf, 4);
                 self.pages.push(leaf);
-                self.check("a free page", (leaf - 1) * PAGE_SIZE, leaf * PAGE_SIZE);
+                self.check_zeroed("a free page", (leaf - 1) * PAGE_SIZE, leaf * PAGE_SIZE);
             }
             // A free-list trunk page may have stale entries after the end of its list. Check that they hold nothing but
             // page numbers.

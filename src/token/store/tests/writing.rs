@@ -58,7 +58,7 @@ fn queued_writers_share_one_commit() {
 /// A process that writes continuously must not starve another. With SQLite's default backoff, it would commit thousands
 /// of times before the other got the lock.
 #[test]
-fn a_busy_writer_starves_nobody() {
+fn continuous_writer_does_not_starve_others() {
     let (_directory, config, store) = new_store();
     let (other, stop, commits) = (Store::open(&config).unwrap(), AtomicBool::new(false), AtomicU32::new(0));
     let mut meanwhile: Vec<u32> = std::thread::scope(|scope| {

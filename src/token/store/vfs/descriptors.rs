@@ -91,7 +91,7 @@ impl DescriptorTable {
     /// standard streams, and of revoked files that SQLite still refers to. Moving the new file to another number
     /// afterwards is not an option, because that needs a `close`, which would release the process's POSIX locks on the
     /// file.
-    fn reserve_numbers(&self) -> Vec<OwnedFd> {
+    fn reserve_descriptor_numbers(&self) -> Vec<OwnedFd> {
         let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let must_avoid = |fd| fd <= libc::STDERR_FILENO || self.find(fd).is_some();
         std::iter::from_fn(open).take_while(|free| must_avoid(free.as_raw_fd())).collect()
@@ -166,7 +166,7 @@ pub fn is_revoked(connection: &Connection) -> bool {
 pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
     let mut table = table_mut();
     table.revoke_if_lost();
-    let reserved = table.reserve_numbers();
+    let reserved = table.reserve_descriptor_numbers();
     let fd = open();
     let error = errno();
     drop(reserved);
@@ -215,7 +215,7 @@ fn fail<T: From<i8>>(error: c_int) -> T {
 }
 
 /// Runs a system call on one of SQLite's descriptors, or fails with `EBADF` if the descriptor is no longer valid.
-pub fn guarded<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
+pub fn call_if_descriptor_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
     guarded_in_generation(fd, |_| call())
 }
 
@@ -277,7 +277,7 @@ unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
 /// argument in the same way as a fixed one.
 unsafe extern "C" fn fcntl(fd: c_int, command: c_int, argument: *mut c_void) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged.
-    guarded(fd, || unsafe { libc::fcntl(fd, command, argument) })
+    call_if_descriptor_valid(fd, || unsafe { libc::fcntl(fd, command, argument) })
 }
 
 unsafe extern "C" fn mmap(
@@ -289,7 +289,7 @@ unsafe extern "C" fn mmap(
     offset: i64,
 ) -> *mut c_void {
     let mut mapped = libc::MAP_FAILED;
-    guarded(fd, || {
+    call_if_descriptor_valid(fd, || {
         // SAFETY: SQLite's arguments are forwarded unchanged.
         mapped = unsafe { libc::mmap(at, length, protection, flags, fd, offset) };
         0
@@ -302,7 +302,7 @@ macro_rules! guarded_calls {
     ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
         unsafe extern "C" fn $name(fd: c_int, $($argument: $type),*) -> $result {
             // SAFETY: SQLite's arguments are forwarded unchanged.
-            guarded(fd, || unsafe { libc::$name(fd, $($argument),*) })
+            call_if_descriptor_valid(fd, || unsafe { libc::$name(fd, $($argument),*) })
         }
     )*};
 }

@@ -8,11 +8,11 @@
 use std::os::fd::RawFd;
 
 /// Start of the marker range: far beyond SQLite's own locks (at 1 GiB) and the maximum file size (below 2^37).
-const RANGE_START: i64 = 1 << 40;
+const MARKER_RANGE_START: i64 = 1 << 40;
 /// The size of the byte range reserved for each pair of WAL and WAL index. A lock starts at the beginning of its pair's
 /// range, and its length encodes the path by which the token file was opened.
 const OFFSETS_PER_PAIR: i64 = 1 << 24;
-const RANGE_END: i64 = RANGE_START + (OFFSETS_PER_PAIR << 32);
+const MARKER_RANGE_END: i64 = MARKER_RANGE_START + (OFFSETS_PER_PAIR << 32);
 
 /// A byte-range lock that encodes a process's WAL pair, and the location from which it opened the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl MarkerLock {
     /// file name by which the token file was opened.
     pub fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
         let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
-        let start = RANGE_START + i64::from(hash(&pair)) * OFFSETS_PER_PAIR;
+        let start = MARKER_RANGE_START + i64::from(hash(&pair)) * OFFSETS_PER_PAIR;
         MarkerLock { start, length: 1 + i64::from(hash(location) % 0x00ff_fffe) }
     }
 
@@ -55,8 +55,8 @@ pub fn acquire(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
 /// `except` are ignored.
 pub fn find_other(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock, i32)> {
     let ranges = match except {
-        None => [(RANGE_START, RANGE_END), (RANGE_END, RANGE_END)],
-        Some(mark) => [(RANGE_START, mark.start), (mark.start + OFFSETS_PER_PAIR, RANGE_END)],
+        None => [(MARKER_RANGE_START, MARKER_RANGE_END), (MARKER_RANGE_END, MARKER_RANGE_END)],
+        Some(mark) => [(MARKER_RANGE_START, mark.start), (mark.start + OFFSETS_PER_PAIR, MARKER_RANGE_END)],
     };
     ranges.into_iter().filter(|(from, to)| from < to).find_map(|(from, to)| {
         // Ignore errors: if locks cannot be queried, SQLite's own locking will also fail and report the problem.
@@ -106,7 +106,7 @@ mod tests {
         assert!(mark.has_same_location(MarkerLock::new(&[4, 3, 2, 1], b"place")));
         assert!(!mark.has_same_pair(MarkerLock::new(&[4, 3, 2, 1], b"place")));
         assert!(!mark.has_same_location(MarkerLock::new(&[1, 2, 3, 4], b"other")));
-        assert!(mark.start >= RANGE_START && mark.start + mark.length < RANGE_END);
+        assert!(mark.start >= MARKER_RANGE_START && mark.start + mark.length < MARKER_RANGE_END);
         assert_eq!((hash(b""), hash(b"a")), (0x4fd0_bfc1, 0x2962_30c0));
     }
 }

@@ -29,7 +29,7 @@ type WalPaths = [PathBuf; 2];
 type PairLookup = (Option<WalPair>, Option<WalPaths>);
 
 /// The suffixes that SQLite appends to the database path to name the WAL and the WAL index.
-const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
+const WAL_FILE_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
 /// How long to wait for a non-dumpable process, such as the service, to close a deleted WAL and WAL index.
 /// `POLL_INTERVAL` is the time between checks.
@@ -87,8 +87,10 @@ impl WalConflict {
 /// Determines which pair to use, before a connection opens its WAL and index. The connection already holds SQLite's
 /// shared lock on the database, so an exiting process cannot delete the pair.
 pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
-    let Some(name) = log.as_os_str().as_bytes().strip_suffix(SUFFIXES[0].as_bytes()) else { return Ok(()) };
-    let Some(id) = wal_hooks::identity(file) else { return Ok(()) };
+    let Some(name) = log.as_os_str().as_bytes().strip_suffix(WAL_FILE_SUFFIXES[0].as_bytes()) else {
+        return Ok(());
+    };
+    let Some(id) = wal_hooks::device_and_inode(file) else { return Ok(()) };
     let token = Path::new(OsStr::from_bytes(name)).to_owned();
     let paths = wal_paths_of(&token);
     let mut connections = connections();
@@ -126,13 +128,14 @@ fn pair_of_this_process(entry: &OpenConnection, paths: &WalPaths) -> Result<Pair
 /// That process's descriptors cannot be opened through `/proc`, so this waits for it to close the deleted files.
 fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    let is_hidden = |process: i32| {
+    let is_non_dumpable = |process: i32| {
         fs::read_link(format!("/proc/{process}/cwd"))
             .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     };
     loop {
         match pair_of_others(file, token, paths) {
-            Err(WalConflict::WalUnlinked(process)) if is_hidden(process) && Instant::now() < deadline => {}
+            Err(WalConflict::WalUnlinked(process))
+                if is_non_dumpable(process) && Instant::now() < deadline => {}
             found => return found,
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -143,11 +146,11 @@ fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<P
 /// the caller uses the files at the normal paths.
 fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
     let Some(other) = marker_locks::find_other(file, None) else { return Ok((None, None)) };
-    let is_in_use_by_others = |pair: WalPair| mark_of(pair, paths).has_same_pair(other.0);
+    let is_in_use_by_others = |pair: WalPair| marker_lock_for(pair, paths).has_same_pair(other.0);
     if let Some(pair) = pair_of(paths).filter(|pair| is_in_use_by_others(*pair)) {
         return Ok((Some(pair), None));
     }
-    match WalConflict::of(mark_of(WalPair::default(), paths), other) {
+    match WalConflict::of(marker_lock_for(WalPair::default(), paths), other) {
         WalConflict::WalUnlinked(process) if process > 0 => {
             // The process that holds the marker lock may be non-dumpable, like the service, which makes its descriptors
             // inaccessible. So also try the other processes that have the token open.
@@ -168,7 +171,7 @@ pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict>
         return Ok(());
     };
     let pair = entry.pair.or_else(|| pair_of(&entry.paths)).ok_or(WalConflict::WalUnlinked(0))?;
-    let mark = mark_of(pair, &entry.paths);
+    let mark = marker_lock_for(pair, &entry.paths);
     if let Err(error) = marker_locks::acquire(file, mark) {
         log::warn!("{}: cannot be marked: {error}", entry.paths[0].display());
     }
@@ -240,7 +243,7 @@ pub fn holds_unlinked_wal_alone(wanted: impl Fn(FileId) -> bool) -> bool {
 }
 
 fn wal_paths_of(file: &Path) -> WalPaths {
-    SUFFIXES.map(|suffix| {
+    WAL_FILE_SUFFIXES.map(|suffix| {
         let mut name = file.as_os_str().to_owned();
         name.push(suffix);
         name.into()
@@ -253,7 +256,7 @@ fn pair_of(paths: &WalPaths) -> Option<WalPair> {
 
 /// Computes the marker lock for a pair. It also encodes the file's location: the directory's inode, which is
 /// independent of the path used, and the file name.
-fn mark_of(pair: WalPair, paths: &WalPaths) -> MarkerLock {
+fn marker_lock_for(pair: WalPair, paths: &WalPaths) -> MarkerLock {
     let directory = paths[0].parent().and_then(|directory| file_id(directory).ok()).unwrap_or_default();
     let name = paths[0].file_name().unwrap_or_default();
     let location = [&directory.0.to_le_bytes()[..], &directory.1.to_le_bytes(), name.as_bytes()].concat();
@@ -263,13 +266,13 @@ fn mark_of(pair: WalPair, paths: &WalPaths) -> MarkerLock {
 /// Finds a `wanted` pair among a process's open descriptors, and returns it with /proc paths that work even after
 /// unlinking.
 fn find_pair_open_in(process: &str, wanted: impl Fn(WalPair) -> bool) -> Option<PairLookup> {
-    let mut open = SUFFIXES.map(|_| Vec::new());
+    let mut open = WAL_FILE_SUFFIXES.map(|_| Vec::new());
     for entry in fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten() {
         let path = entry.path();
         let Ok(link) = fs::read_link(&path) else { continue };
         let link = link.as_os_str().as_bytes();
         let name = link.strip_suffix(b" (deleted)").unwrap_or(link);
-        let kind = SUFFIXES.iter().position(|suffix| name.ends_with(suffix.as_bytes()));
+        let kind = WAL_FILE_SUFFIXES.iter().position(|suffix| name.ends_with(suffix.as_bytes()));
         if let (Some(kind), Ok(id)) = (kind, file_id(&path)) {
             open[kind].push((id, path));
         }

@@ -39,7 +39,7 @@ pub fn with_wal_hooks(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_metho
     }
 }
 
-/// Returns whether a token's WAL may be opened under this name. If not, [`take_wal_conflict`] returns the reason.
+/// Returns whether a token's WAL may be opened under this name. If not, [`conflict`] returns the reason.
 ///
 /// # Safety
 /// `name` must be the name that SQLite passed to `xOpen` for a WAL.
@@ -150,7 +150,7 @@ pub(super) unsafe fn descriptor(file: *mut ffi::sqlite3_file) -> RawFd {
 }
 
 /// Returns the device and inode of an open descriptor.
-pub(super) fn identity(descriptor: RawFd) -> Option<FileId> {
+pub(super) fn device_and_inode(descriptor: RawFd) -> Option<FileId> {
     // SAFETY: SQLite keeps the descriptor open for the duration of this call.
     let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(descriptor) };
     rustix::fs::fstat(descriptor).ok().map(|file| (file.st_dev, file.st_ino))
@@ -168,13 +168,13 @@ fn record_outcome(outcome: std::result::Result<(), WalConflict>) -> bool {
 
 /// Takes the reason for this thread's last SQLite error, if it was that other processes use a different WAL or a
 /// different name for the file.
-pub fn take_wal_conflict() -> Option<Error> {
-    let take_wal_conflict = LAST_CONFLICT.take()?;
+pub fn conflict() -> Option<Error> {
+    let conflict = LAST_CONFLICT.take()?;
     let process = |number: i32| match number {
         0 => "a process in another container or on another host".to_owned(),
         number => format!("process {number}"),
     };
-    Some(match take_wal_conflict {
+    Some(match conflict {
         WalConflict::WalUnlinked(number) => location::setup_error(
             Error::DeviceRemoved,
             format!(
@@ -214,7 +214,7 @@ mod tests {
                 ffi::SQLITE_FCNTL_FILE_POINTER,
                 to,
             );
-            identity(descriptor(file))
+            device_and_inode(descriptor(file))
         };
         assert_eq!(found, location::file_id(&path).ok());
     }

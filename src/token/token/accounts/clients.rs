@@ -29,8 +29,8 @@ impl Token {
 
     /// Whether this application may log in as the user.
     pub fn is_user_allowed(&self, name: &str) -> bool {
-        let admitted = self.allowed_users.read();
-        admitted.is_empty() || admitted.iter().any(|one| one == name)
+        let allowed = self.allowed_users.read();
+        allowed.is_empty() || allowed.iter().any(|one| one == name)
     }
 
     /// Returns the caller to which failed logins for this user are charged, or `None` if they count against the user's
@@ -63,11 +63,11 @@ impl Token {
             Role::User => &self.config.default_user,
             _ => &self.config.default_officer,
         };
-        let admitted = self.allowed_users.read().clone();
-        if admitted.is_empty() || admitted.contains(default) {
+        let allowed = self.allowed_users.read().clone();
+        if allowed.is_empty() || allowed.contains(default) {
             return store.user_named(default);
         }
-        for name in &admitted {
+        for name in &allowed {
             if let Some(user) = store.user_named(name)?.filter(|user| user.role == role) {
                 return Ok(Some(user));
             }

@@ -33,15 +33,16 @@ impl Token {
                     Error::ActionProhibited.because("an officer can only be deleted by another officer")
                 );
             }
-            let gone = remove_user_objects(change, id)?;
-            let count = gone.len();
+            let destroyed_ids = remove_user_objects(change, id)?;
+            let count = destroyed_ids.len();
             if count > 0 && !destroy {
                 return Err(
                     Error::ActionProhibited.because(format_args!("{name} owns {count} private objects"))
                 );
             }
-            let note = PendingAuditEntry::of(Event::UserDeleted).user(user.person());
-            let note = gone.iter().fold(note, |note, id| note.object(id));
+            let audit_entry = PendingAuditEntry::of(Event::UserDeleted).user(user.audit_principal());
+            let audit_entry =
+                destroyed_ids.iter().fold(audit_entry, |audit_entry, id| audit_entry.object(id));
             if user.role == Role::Officer {
                 prepare_officer_deletion(change, officer, &user, policy)?;
             }
@@ -49,7 +50,7 @@ impl Token {
             // later restored.
             client::increment_logout_counter(change, id)?;
             change.remove(RecordKind::User, id)?;
-            change.audit(access.login, note)?;
+            change.audit(access.login, audit_entry)?;
             Ok(count)
         })?;
         // The deletion is committed even if this refresh fails; the next poll of the file picks it up.

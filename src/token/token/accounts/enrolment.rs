@@ -33,7 +33,7 @@ impl Client {
         [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= unix_time())
     }
 
-    fn note(&self, event: Event) -> PendingAuditEntry {
+    fn audit_entry(&self, event: Event) -> PendingAuditEntry {
         PendingAuditEntry::of(event).object(self.id).detail("client", &self.name)
     }
 }
@@ -88,7 +88,10 @@ impl Token {
                 change.remove(RecordKind::Object, earlier.id)?;
             }
             client.save(change)?;
-            change.audit(access.login, client.note(Event::ClientInvited).detail("users", users.join(" ")))
+            change.audit(
+                access.login,
+                client.audit_entry(Event::ClientInvited).detail("users", users.join(" ")),
+            )
         })
     }
 
@@ -116,7 +119,9 @@ impl Token {
             Client::find_by_credential(change, &proof)?.ok_or(Error::PinIncorrect)?;
             client.save(change)?;
             change.append_audit_entry(
-                client.note(Event::ClientEnrolled).detail("certificate", hex(&client.credential_digest)),
+                client
+                    .audit_entry(Event::ClientEnrolled)
+                    .detail("certificate", hex(&client.credential_digest)),
             )
         });
         match written {
@@ -136,7 +141,7 @@ impl Token {
             let clients = clients_named(change, name)?;
             for client in &clients {
                 change.remove(RecordKind::Object, client.id)?;
-                change.audit(access.login, client.note(Event::ClientRevoked))?;
+                change.audit(access.login, client.audit_entry(Event::ClientRevoked))?;
             }
             if clients.is_empty() { Err(Error::ArgumentsBad) } else { Ok(()) }
         })

@@ -14,7 +14,7 @@ use strongroom_model::Id;
 
 /// Limits the total number of guesses at an officer's password, across all callers, to this multiple of `max_failures`.
 /// A per-caller limit is not enough, because one attacker may control many accounts.
-const MAX_CALLERS: u32 = 20;
+const TOTAL_FAILURES_MULTIPLIER: u32 = 20;
 
 const SOURCE_LENGTH: usize = 8;
 const ENTRY_LENGTH: usize = SOURCE_LENGTH + size_of::<FailureTag>();
@@ -84,7 +84,7 @@ impl LocalFailures {
 
     /// Returns the failure count of one source, or `max_failures` if all sources combined have reached their limit.
     pub fn count(&self, source: FailureSource, max_failures: u32) -> u32 {
-        if self.0.len() >= (MAX_CALLERS * max_failures) as usize {
+        if self.0.len() >= (TOTAL_FAILURES_MULTIPLIER * max_failures) as usize {
             return max_failures;
         }
         self.0.iter().filter(|(from, _)| *from == source).count() as u32

@@ -28,17 +28,18 @@ impl Token {
             for mut client in Client::all(change)? {
                 if client.invited_until.is_some() {
                     change.remove(RecordKind::Object, client.id)?;
-                    let note = PendingAuditEntry::of(Event::ClientRevoked)
+                    let audit_entry = PendingAuditEntry::of(Event::ClientRevoked)
                         .object(client.id)
                         .detail("client", &client.name);
-                    change.audit(access.login, note)?;
+                    change.audit(access.login, audit_entry)?;
                 } else {
                     client.ticket_secret = Secret::random(32)?.to_vec();
                     client.save(change)?;
                 }
             }
-            let note = PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", new.fingerprint());
-            change.audit(access.login, note.detail("replaces", old.fingerprint()))
+            let audit_entry =
+                PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", new.fingerprint());
+            change.audit(access.login, audit_entry.detail("replaces", old.fingerprint()))
         })
     }
 }

@@ -122,8 +122,8 @@ pub struct ReencryptionCounts {
 
 impl ReencryptionCounts {
     /// Adds the key renewal and these counts to an audit entry.
-    pub fn add_to_note(&self, note: PendingAuditEntry) -> PendingAuditEntry {
-        note.detail("keys", "renewed").detail("objects", self.own).detail("shares", self.shared)
+    pub fn add_to_audit_entry(&self, audit_entry: PendingAuditEntry) -> PendingAuditEntry {
+        audit_entry.detail("keys", "renewed").detail("objects", self.own).detail("shares", self.shared)
     }
 }
 
@@ -156,24 +156,24 @@ pub fn reencrypt_object(
     id: Id,
     counts: &mut ReencryptionCounts,
 ) -> Result<()> {
-    let me = old.user;
-    let (Some(record), Some(wrapped)) = (change.load(RecordKind::Object, id)?, change.load_key(id, me)?)
+    let user_id = old.user;
+    let (Some(record), Some(wrapped)) = (change.load(RecordKind::Object, id)?, change.load_key(id, user_id)?)
     else {
         return Ok(());
     };
     let data_key = open_data_key(old, id, &wrapped)?;
-    if record.header.owner == me {
+    if record.header.owner == user_id {
         let object = Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)?;
         let object = trusted::apply_trust(change, &record.header, object)?;
         let next = RecordHeader { version: record.header.version + 1, ..record.header };
         sharing::write_with_new_data_key(change, new, next, &object)?;
         counts.own += 1;
     } else {
-        change.remove_key(id, me)?;
+        change.remove_key(id, user_id)?;
         // Another user owns this object. Wrap its data key with the public-key form used for grantees, so that the
         // object is still recognised as shared.
-        change.put_key(id, me, &encrypt_data_key_for(&new.keys.public, id, me, &data_key)?)?;
-        let terms = [rekey_required_term(), rewrapped_term(me, &new.keys.public)];
+        change.put_key(id, user_id, &encrypt_data_key_for(&new.keys.public, id, user_id, &data_key)?)?;
+        let terms = [rekey_required_term(), rewrapped_term(user_id, &new.keys.public)];
         change.add_terms(id, record.header.owner, &terms)?;
         counts.shared += 1;
     }

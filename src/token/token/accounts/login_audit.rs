@@ -42,7 +42,7 @@ pub(super) enum AuthenticationMethod {
 
 /// Identifies logins to the service that count as repeats of each other, so that only one per hour is audited.
 #[derive(PartialEq, Eq, Hash)]
-struct LoginKind {
+struct LoginDedupKey {
     user: Id,
     /// The user's credential version and logout counter. They are included so that the first login after a password
     /// change or a global logout is always audited.
@@ -54,7 +54,7 @@ struct LoginKind {
 }
 
 #[derive(Default)]
-struct Repetitions {
+struct RejectionCounter {
     total: u64,
     /// The number of events suppressed since the last audit entry.
     suppressed: u64,
@@ -63,12 +63,12 @@ struct Repetitions {
 
 /// The events that this process has recently audited. Timestamps come from [`now`].
 #[derive(Default)]
-pub struct RecentEntries {
-    logins: HashMap<LoginKind, u64>,
-    rejections: HashMap<Option<(Option<FailureSource>, String)>, Repetitions>,
+pub struct RecentAuditEvents {
+    logins: HashMap<LoginDedupKey, u64>,
+    rejections: HashMap<Option<(Option<FailureSource>, String)>, RejectionCounter>,
 }
 
-impl RecentEntries {
+impl RecentAuditEvents {
     /// Counts an event. If it should be logged, returns the number of events suppressed since the previous entry.
     fn admit(&mut self, caller: Option<FailureSource>, subject: String, now: u64) -> Option<u64> {
         let mut kind = Some((caller, subject));
@@ -89,16 +89,16 @@ impl RecentEntries {
     }
 }
 
-pub(super) fn login_failed_note(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
+pub(super) fn login_failed_audit_entry(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
     PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", error)
 }
 
 /// Returns whether the end of the audit log has a recent, identical entry from the same program.
-fn is_in_log(store: &Store, note: &PendingAuditEntry) -> Result<bool> {
+fn is_in_log(store: &Store, audit_entry: &PendingAuditEntry) -> Result<bool> {
     let content = |entry: AuditEntry| {
         (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
     };
-    let new = content(AuditEntry::new(note.clone(), AuditTip::default(), SystemTime::now()));
+    let new = content(AuditEntry::new(audit_entry.clone(), AuditTip::default(), SystemTime::now()));
     let lines = store.lines(
         (store.audit_log_end()?.tip.sequence + 1).saturating_sub(DUPLICATE_SEARCH_DEPTH),
         DUPLICATE_SEARCH_DEPTH as usize,
@@ -116,11 +116,11 @@ fn is_in_log(store: &Store, note: &PendingAuditEntry) -> Result<bool> {
 
 impl Token {
     /// Writes an audit entry in a separate transaction. Returns false if the file is temporarily not writable.
-    fn try_write_audit_entry(&self, store: &Store, note: PendingAuditEntry) -> Result<bool> {
+    fn try_write_audit_entry(&self, store: &Store, audit_entry: PendingAuditEntry) -> Result<bool> {
         if store.read_only() {
             return Ok(false);
         }
-        match self.write(store, WriteDurability::OnDisk, |change| change.append_audit_entry(note)) {
+        match self.write(store, WriteDurability::OnDisk, |change| change.append_audit_entry(audit_entry)) {
             Err(error) if is_transient_write_error(error) => Ok(false),
             entered => entered.map(|_| true),
         }
@@ -138,21 +138,21 @@ impl Token {
         method: AuthenticationMethod,
         is_first: bool,
     ) -> Result<()> {
-        let kind = self.login_kind(store, user, method)?;
+        let kind = self.login_dedup_key(store, user, method)?;
         let is_due = kind.as_ref().map_or(is_first, |kind| {
             let last = self.verifiers.read().recent.logins.get(kind).copied();
             last.is_none_or(|last| now() >= last + REPEAT_INTERVAL)
         });
-        let note = || {
-            let note = PendingAuditEntry::of(Event::Login).by(Some(user.person()));
+        let audit_entry = || {
+            let audit_entry = PendingAuditEntry::of(Event::Login).by(Some(user.audit_principal()));
             match method {
-                AuthenticationMethod::Password => note,
-                AuthenticationMethod::Ticket => note.detail("via", "ticket"),
-                AuthenticationMethod::ResumableLogin => note.detail("via", "kept-login"),
+                AuthenticationMethod::Password => audit_entry,
+                AuthenticationMethod::Ticket => audit_entry.detail("via", "ticket"),
+                AuthenticationMethod::ResumableLogin => audit_entry.detail("via", "kept-login"),
             }
         };
-        if !is_due || !with_short_timeout(|| self.try_write_audit_entry(store, note()))? {
-            self.repeats.write().count(user.header.id, user.person(), true);
+        if !is_due || !with_short_timeout(|| self.try_write_audit_entry(store, audit_entry()))? {
+            self.pending_login_counts.write().count(user.header.id, user.audit_principal(), true);
         } else if let Some(kind) = kind {
             let (now, logins) = (now(), &mut self.verifiers.write().recent.logins);
             logins.retain(|_, last| now < *last + REPEAT_INTERVAL);
@@ -162,19 +162,19 @@ impl Token {
     }
 
     /// Returns the deduplication key of a login, or `None` outside a service.
-    fn login_kind(
+    fn login_dedup_key(
         &self,
         store: &Store,
         user: &User,
         method: AuthenticationMethod,
-    ) -> Result<Option<LoginKind>> {
+    ) -> Result<Option<LoginDedupKey>> {
         let Some(caller) = FailureSource::of_caller() else { return Ok(None) };
         let address = AuditProcess::client().filter(|one| one.client.is_some()).map(|one| one.program);
         let generation = (
             user.credential_version,
             self.cached_logout_count(store, store.data_version()?, user.header.id)?,
         );
-        Ok(Some(LoginKind { user: user.header.id, generation, caller, address, method }))
+        Ok(Some(LoginDedupKey { user: user.header.id, generation, caller, address, method }))
     }
 
     /// Rate-limits the audit entries for an event that an unauthenticated caller can repeat at will. Returns the audit
@@ -183,7 +183,7 @@ impl Token {
     pub(in crate::token) fn throttle_audit_entry(
         &self,
         subject: String,
-        note: PendingAuditEntry,
+        audit_entry: PendingAuditEntry,
     ) -> Result<Option<PendingAuditEntry>> {
         let caller = FailureSource::of_caller();
         let admitted = self.verifiers.write().recent.admit(caller, subject, now());
@@ -191,9 +191,9 @@ impl Token {
             None => None,
             // Each worker process of a forking server has its own counters, so also check the audit log for a
             // duplicate.
-            Some(0) if caller.is_none() && is_in_log(&*self.store()?, &note)? => None,
-            Some(0) => Some(note),
-            Some(suppressed) => Some(note.detail("more", suppressed)),
+            Some(0) if caller.is_none() && is_in_log(&*self.store()?, &audit_entry)? => None,
+            Some(0) => Some(audit_entry),
+            Some(suppressed) => Some(audit_entry.detail("more", suppressed)),
         })
     }
 
@@ -205,7 +205,7 @@ impl Token {
         self.record_rejection(
             store,
             subject,
-            login_failed_note(user.person(), error).detail("counted", false),
+            login_failed_audit_entry(user.audit_principal(), error).detail("counted", false),
         )?;
         Err(error)
     }
@@ -213,13 +213,13 @@ impl Token {
     /// Audits an attempt with an unknown user name, and fails with `error`.
     pub(super) fn reject_unknown_user<T>(&self, store: &Store, name: &str, error: Error) -> Result<T> {
         let typed = AuditPrincipal { name: name.to_owned(), ..AuditPrincipal::default() };
-        self.record_rejection(store, "unknown name".into(), login_failed_note(typed, error))?;
+        self.record_rejection(store, "unknown name".into(), login_failed_audit_entry(typed, error))?;
         Err(error)
     }
 
-    fn record_rejection(&self, store: &Store, subject: String, note: PendingAuditEntry) -> Result<()> {
-        self.throttle_audit_entry(subject, note)?
-            .map_or(Ok(()), |note| self.try_write_audit_entry(store, note).map(drop))
+    fn record_rejection(&self, store: &Store, subject: String, audit_entry: PendingAuditEntry) -> Result<()> {
+        self.throttle_audit_entry(subject, audit_entry)?
+            .map_or(Ok(()), |audit_entry| self.try_write_audit_entry(store, audit_entry).map(drop))
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn flood_is_throttled_and_suppressed_events_are_counted() {
-        let mut recent = RecentEntries::default();
+        let mut recent = RecentAuditEvents::default();
         let entries: Vec<_> = (0..100_000).filter_map(|_| recent.admit(None, "same".into(), 0)).collect();
         assert_eq!(entries, [0, 0, 0, 6, 89, 899, 8_999, 89_999]);
         assert_eq!(recent.admit(None, "same".into(), REPEAT_INTERVAL - 1), None);
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn rejections_beyond_the_tracking_limit_share_one_counter() {
-        let mut recent = RecentEntries::default();
+        let mut recent = RecentAuditEvents::default();
         let entries = (0..3 * MAX_TRACKED_REJECTIONS)
             .filter_map(|kind| recent.admit(None, kind.to_string(), 0))
             .count();

@@ -26,7 +26,7 @@ impl Token {
             let Some(user) = change.user(user)? else { return Ok(()) };
             client::increment_logout_counter(change, user.header.id)?;
             change.append_audit_entry(
-                PendingAuditEntry::of(Event::Logout).user(user.person()).detail("logins", "all"),
+                PendingAuditEntry::of(Event::Logout).user(user.audit_principal()).detail("logins", "all"),
             )
         })?;
         self.refresh_cache(&store)

@@ -54,7 +54,7 @@ struct NewPassword {
 
 /// Options for resetting the password of an existing user.
 #[derive(Clone, Copy)]
-struct ExistingUser {
+struct PasswordResetOptions {
     end_logins: bool,
 }
 
@@ -93,7 +93,7 @@ impl NewPassword {
     ) -> Result<PendingAuditEntry> {
         let keys = UserKeys::random()?;
         let in_cluster = change.member_id().is_some();
-        let may_wait = in_cluster || !user.earlier_keys.unlinked.is_empty();
+        let skip_unreadable = in_cluster || !user.earlier_keys.unlinked.is_empty();
         if in_cluster {
             let earlier = user.earlier_keys.open(former.user, &former.keys);
             user.earlier_keys.renew(former.user, (&former.keys, &earlier), &keys.public)?;
@@ -102,15 +102,16 @@ impl NewPassword {
         self.set(change, &mut user, &keys)?;
         client::increment_logout_counter(change, former.user)?;
         user.save(change)?;
-        let note = PendingAuditEntry::of(Event::PasswordReset).user(user.person());
+        let audit_entry = PendingAuditEntry::of(Event::PasswordReset).user(user.audit_principal());
         let logouts = client::logout_count(change, former.user)?;
         let next = Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts));
-        Ok(key_renewal::reencrypt_objects(change, former, &next, may_wait)?.add_to_note(note))
+        Ok(key_renewal::reencrypt_objects(change, former, &next, skip_unreadable)?
+            .add_to_audit_entry(audit_entry))
     }
 
     /// Looks up the user whose password is being set. If that user is an officer and the reset policy is `quorum`, the
     /// officer's Shamir shares are withdrawn first.
-    fn target(&self, change: &mut WriteTransaction<'_>, name: &str) -> Result<Option<User>> {
+    fn load_target_user(&self, change: &mut WriteTransaction<'_>, name: &str) -> Result<Option<User>> {
         let user = change.user_named(name)?;
         let (Some(officer), ResetPolicy::Quorum { threshold }) =
             (user.as_ref().filter(|user| user.role == Role::Officer), self.policy)
@@ -166,14 +167,16 @@ impl Token {
     /// exists, that officer's PIN is verified (failing with `PinIncorrect` or `PinLocked`) and the token is erased. The
     /// new audit log's first entry records the last sequence number and hash of the old log.
     pub fn initialize_with(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
-        let mut note = PendingAuditEntry::of(Event::TokenInitialized);
+        let mut audit_entry = PendingAuditEntry::of(Event::TokenInitialized);
         if Store::exists(&self.config) {
             let officer = self.authenticate(Role::Officer, Some(&self.config.default_officer), pin, None)?;
             let former = self.store()?;
             let tip = former.audit_log_end()?.tip;
             former.close_read_only_reader();
-            note = note.by(Some(officer.person())).detail("former_token", former.token_id());
-            note = note.detail("former_sequence", tip.sequence).detail("former_hash", hex(&tip.hash));
+            audit_entry =
+                audit_entry.by(Some(officer.audit_principal())).detail("former_token", former.token_id());
+            audit_entry =
+                audit_entry.detail("former_sequence", tip.sequence).detail("former_hash", hex(&tip.hash));
         }
         self.check_password_length(pin)?;
         check_name(&self.config.default_officer)?;
@@ -206,8 +209,9 @@ impl Token {
                 (ShareholderStatus::Shareholder, false);
             officer.save(change)?;
             let host = host::generate_identity(change)?;
-            change.append_audit_entry(note.detail("appliance", host.fingerprint()))?;
-            change.append_audit_entry(PendingAuditEntry::of(Event::UserCreated).user(officer.person()))
+            change.append_audit_entry(audit_entry.detail("appliance", host.fingerprint()))?;
+            change
+                .append_audit_entry(PendingAuditEntry::of(Event::UserCreated).user(officer.audit_principal()))
         })?;
         self.replace_store(Some(Arc::new(store)));
         Ok(())
@@ -227,12 +231,12 @@ impl Token {
     pub fn rename(&self, access: Access<'_>, label: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
-        let note =
+        let audit_entry =
             PendingAuditEntry::of(Event::TokenRenamed).detail("from", store.label()?).detail("label", label);
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             change.set_label(label)?;
-            change.audit(Some(officer), note)
+            change.audit(Some(officer), audit_entry)
         })
     }
 
@@ -247,7 +251,7 @@ impl Token {
             None => store.user_named(&self.config.default_user)?,
         };
         let name = user.as_ref().map_or_else(|| self.config.default_user.clone(), |user| user.name.clone());
-        let existing = user.is_some().then_some(ExistingUser { end_logins: false });
+        let existing = user.is_some().then_some(PasswordResetOptions { end_logins: false });
         self.create_or_reset_user(&store, officer, &name, Role::User, existing, password).map(drop)
     }
 
@@ -277,7 +281,7 @@ impl Token {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
         let before = store.user_named(name)?.ok_or_else(|| no_such_user(name))?;
-        let existing = ExistingUser { end_logins };
+        let existing = PasswordResetOptions { end_logins };
         let id = self.create_or_reset_user(&store, officer, name, before.role, Some(existing), password)?;
         Ok(before.is_locked_by_officer() || store.user(id)?.is_none_or(|user| user.public != before.public))
     }
@@ -289,7 +293,7 @@ impl Token {
         officer: &Arc<Login>,
         name: &str,
         role: Role,
-        existing: Option<ExistingUser>,
+        existing: Option<PasswordResetOptions>,
         password: &[u8],
     ) -> Result<Id> {
         if existing.is_none() {
@@ -309,19 +313,21 @@ impl Token {
                 _ => None,
             };
             let new = NewPassword { kdf_params, kek, policy, reset };
-            let (mut user, (keys, destroyed)) = match (new.target(change, name)?, existing.is_some()) {
-                (Some(user), true) if user.role == role => {
-                    let keys = new.keys_after_reset(change, officer, &user)?;
-                    (user, keys)
-                }
-                (None, false) => {
-                    (User::new(name, role, change.token_id(), kdf_params)?, (UserKeys::random()?, Vec::new()))
-                }
-                (None, true) => return Err(no_such_user(name)),
-                (Some(_), _) => {
-                    return Err(name_taken_error(name));
-                }
-            };
+            let (mut user, (keys, destroyed)) =
+                match (new.load_target_user(change, name)?, existing.is_some()) {
+                    (Some(user), true) if user.role == role => {
+                        let keys = new.keys_after_reset(change, officer, &user)?;
+                        (user, keys)
+                    }
+                    (None, false) => (
+                        User::new(name, role, change.token_id(), kdf_params)?,
+                        (UserKeys::random()?, Vec::new()),
+                    ),
+                    (None, true) => return Err(no_such_user(name)),
+                    (Some(_), _) => {
+                        return Err(name_taken_error(name));
+                    }
+                };
             let keeps_keys = existing.is_some() && keys.public == user.public;
             // The user's unlinked keys will later be linked to the current keys. If nothing proves that the current
             // keys really belong to the user, replace them with new ones.
@@ -329,8 +335,8 @@ impl Token {
                 !user.earlier_keys.unlinked.is_empty() && !user.is_authenticated_by(new.reset.as_slice());
             if keeps_keys && (in_doubt || existing.is_some_and(|existing| existing.end_logins)) {
                 let former = Login::new(change.token_id(), user.clone(), keys);
-                let note = new.renew(change, user, &former)?;
-                change.audit(Some(officer), note)?;
+                let audit_entry = new.renew(change, user, &former)?;
+                change.audit(Some(officer), audit_entry)?;
                 return Ok(former.user);
             }
             if existing.is_some() && !keeps_keys {
@@ -345,8 +351,11 @@ impl Token {
             }
             new.set(change, &mut user, &keys)?;
             user.save(change)?;
-            let note = PendingAuditEntry::of(event).user(user.person());
-            change.audit(Some(officer), destroyed.iter().fold(note, |note, id| note.object(id)))?;
+            let audit_entry = PendingAuditEntry::of(event).user(user.audit_principal());
+            change.audit(
+                Some(officer),
+                destroyed.iter().fold(audit_entry, |audit_entry, id| audit_entry.object(id)),
+            )?;
             Ok(user.header.id)
         })
     }
@@ -364,8 +373,8 @@ impl Token {
             }
             let former = std::mem::replace(&mut user.name, name.to_owned());
             user.save(change)?;
-            let note = PendingAuditEntry::of(Event::UserRenamed).user(user.person());
-            change.audit(Some(officer), note.detail("former", former))
+            let audit_entry = PendingAuditEntry::of(Event::UserRenamed).user(user.audit_principal());
+            change.audit(Some(officer), audit_entry.detail("former", former))
         })
     }
 
@@ -385,7 +394,7 @@ impl Token {
             client::increment_logout_counter(change, user.header.id)?;
             user.lock_by_officer();
             user.save(change)?;
-            change.audit(Some(officer), PendingAuditEntry::of(Event::Locked).user(user.person()))?;
+            change.audit(Some(officer), PendingAuditEntry::of(Event::Locked).user(user.audit_principal()))?;
             Ok(user.header.id)
         })?;
         self.prune_resumable_logins(Some(id));
@@ -404,7 +413,7 @@ impl Token {
             user.unlock();
             user.save(change)?;
             LocalFailures::clear(change, user.header.id)?;
-            change.audit(Some(officer), PendingAuditEntry::of(Event::Unlocked).user(user.person()))
+            change.audit(Some(officer), PendingAuditEntry::of(Event::Unlocked).user(user.audit_principal()))
         })
     }
 }

@@ -4,8 +4,8 @@
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::store::{ReadRecords, Store, WriteTransaction, expecting_full_disk, sync_lock};
 use crate::token::accounts::failures::{self, FailureCounter};
-use crate::token::accounts::login_audit::{AuthenticationMethod, login_failed_note};
-use crate::token::records::login::{check_login_valid, person};
+use crate::token::accounts::login_audit::{AuthenticationMethod, login_failed_audit_entry};
+use crate::token::records::login::{audit_principal, check_login_valid};
 use crate::token::records::user::{FailureTag, ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::transaction::WriteDurability;
@@ -288,7 +288,7 @@ impl Token {
         user: &User,
         password: &[u8],
     ) -> Result<PasswordAttempt> {
-        let opens = |kek: &Secret| UserKeys::can_unwrap(kek, &user.keys);
+        let opens = |kek: &Secret| UserKeys::can_unwrap(kek, &user.wrapped_keys);
         let known = self.verifiers.read().cached_kek(user, password);
         // Use the cached KEK only if it still unwraps the user's keys. If another host set the same password with a
         // different salt, the password is still correct but derives a different KEK.
@@ -364,34 +364,37 @@ impl Token {
             for tag in &unwritten {
                 now.add(*tag);
             }
-            let verdict =
-                if now.is_exhausted() { PasswordVerdict::Changed } else { compare(&mut now, attempt)? };
+            let verdict = if now.is_exhausted() {
+                PasswordVerdict::Changed
+            } else {
+                compare_password(&mut now, attempt)?
+            };
             if now.is_user_locked() {
                 now.user.lock();
             }
             now.user.save(change)?;
             now.save_local(change)?;
-            let person = now.user.person();
-            let note = match verdict {
+            let person = now.user.audit_principal();
+            let audit_entry = match verdict {
                 // This process has already audited an attempt with this password. Logins with a stale PIN and a correct
                 // PIN may alternate indefinitely, so leave their audit entries to the caller, which rate-limits them.
                 _ if attempt.from_cache => None,
                 PasswordVerdict::Correct(_) => {
                     event.map(|event| PendingAuditEntry::of(event).by(Some(person.clone())))
                 }
-                PasswordVerdict::Wrong => Some(login_failed_note(person.clone(), Error::PinIncorrect)),
+                PasswordVerdict::Wrong => Some(login_failed_audit_entry(person.clone(), Error::PinIncorrect)),
                 PasswordVerdict::Repeated | PasswordVerdict::Former | PasswordVerdict::Changed => None,
             };
-            note.map_or(Ok(()), |note| change.append_audit_entry(note))?;
+            audit_entry.map_or(Ok(()), |audit_entry| change.append_audit_entry(audit_entry))?;
             if matches!(&verdict, PasswordVerdict::Correct(keys) if keys.public != before.user.public) {
                 change.append_audit_entry(PendingAuditEntry::of(Event::KeysAltered).user(person.clone()))?;
             }
             if now.is_exhausted() {
-                let note = PendingAuditEntry::of(Event::Locked).user(person);
+                let audit_entry = PendingAuditEntry::of(Event::Locked).user(person);
                 change.append_audit_entry(if now.is_user_locked() {
-                    note
+                    audit_entry
                 } else {
-                    note.detail("only", "caller")
+                    audit_entry.detail("only", "caller")
                 })?;
             }
             Ok(verdict)
@@ -448,11 +451,12 @@ impl Token {
         let user = &counter.user;
         let can_count_later = is_transient_write_error(error) && error != Error::DeviceMemory;
         let is_below_limit = counter.count() as usize + unwritten.len() < self.config.max_failures as usize;
-        match UserKeys::unwrap(&attempt.kek, &user.keys).and_then(|keys| keys.check_public_key(&user.public))
+        match UserKeys::unwrap(&attempt.kek, &user.wrapped_keys)
+            .and_then(|keys| keys.check_public_key(&user.public))
         {
             Ok(keys) if can_count_later && is_below_limit => {
                 if event.is_some() && !attempt.from_cache {
-                    self.repeats.write().count(user.header.id, user.person(), true);
+                    self.pending_login_counts.write().count(user.header.id, user.audit_principal(), true);
                 }
                 Ok(PasswordVerdict::Correct(keys))
             }
@@ -487,8 +491,8 @@ pub(super) fn is_transient_write_error(error: Error) -> bool {
 }
 
 impl User {
-    pub(in crate::token) fn person(&self) -> AuditPrincipal {
-        person(self.header.id, &self.name, self.role)
+    pub(in crate::token) fn audit_principal(&self) -> AuditPrincipal {
+        audit_principal(self.header.id, &self.name, self.role)
     }
 }
 
@@ -497,8 +501,8 @@ impl User {
 /// A correct password authenticates the user's keys. In that case this function also repairs the stored public key if
 /// it was altered, and links any unlinked keys that the password decrypts. Neither is done for a former password, which
 /// proves nothing about the current keys.
-fn compare(counter: &mut FailureCounter, attempt: &PasswordAttempt) -> Result<PasswordVerdict> {
-    Ok(match UserKeys::unwrap(&attempt.kek, &counter.user.keys) {
+fn compare_password(counter: &mut FailureCounter, attempt: &PasswordAttempt) -> Result<PasswordVerdict> {
+    Ok(match UserKeys::unwrap(&attempt.kek, &counter.user.wrapped_keys) {
         Ok(keys) => {
             counter.reset();
             let user = &mut counter.user;

@@ -27,7 +27,7 @@ use strongroom_model::Id;
 /// The length of the user's keys at the end of a login file, encrypted as in the user record. They follow a plaintext
 /// header: the boot id, the user id, then the login time (seconds since boot) and the user's logout counter, both u64
 /// big-endian. Files written by build 02bb76b have no counter.
-const KEYS_LENGTH: usize = 12 + 64 + 16;
+const ENCRYPTED_KEYS_LENGTH: usize = 12 + 64 + 16;
 
 /// Returns the kernel's boot id, which changes at every reboot.
 pub fn boot_id() -> io::Result<[u8; 16]> {
@@ -63,7 +63,7 @@ impl Token {
         let secret = Secret::random(32)?;
         let store = self.store()?;
         let write_file = || {
-            let numbers = [login.since.to_be_bytes(), login.logouts.to_be_bytes()];
+            let numbers = [login.authenticated_at.to_be_bytes(), login.logouts.to_be_bytes()];
             let header = [&boot_id()?[..], &login.user.0, numbers.as_flattened()].concat();
             let keys = login
                 .keys
@@ -118,7 +118,8 @@ impl Token {
             // Other errors may be temporary, for example too many open files when all clients reconnect at once.
             _ => Error::FunctionFailed.because(error),
         })?;
-        let (header, keys) = file.split_last_chunk::<KEYS_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
+        let (header, keys) =
+            file.split_last_chunk::<ENCRYPTED_KEYS_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
         let mut numbers = header.as_chunks().0.iter().skip(4).copied().map(u64::from_be_bytes);
         let (since, logouts) = (numbers.next().ok_or(Error::UserNotLoggedIn)?, numbers.next());
         let boot = boot_id().map_err(|_| Error::UserNotLoggedIn)?;
@@ -150,7 +151,7 @@ impl Token {
             None => return Err(Error::UserNotLoggedIn),
         };
         let mut login = Login::new(store.token_id(), user.clone(), keys).with_logout_count(logouts);
-        login.since = now().wrapping_sub(age.as_secs());
+        login.authenticated_at = now().wrapping_sub(age.as_secs());
         let login = self.register_login(store, Arc::new(login)).map_err(|error| match error {
             Error::PinIncorrect => Error::UserNotLoggedIn,
             other => other,

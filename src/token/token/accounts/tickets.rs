@@ -56,8 +56,9 @@ impl Token {
         let (header, keys) = ticket.split_first_chunk::<HEADER_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
         let keys = UserKeys::unwrap(&derive_ticket_key(&store, client, header), keys)
             .map_err(|_| Error::UserNotLoggedIn)?;
-        let (mark, numbers) = header.split_at(WRITE_TOKEN_LENGTH);
-        let (Some(user), [since, logouts]) = (mark.first_chunk().copied().map(Id), numbers.as_chunks().0)
+        let (user_write_token, time_and_counter) = header.split_at(WRITE_TOKEN_LENGTH);
+        let (Some(user), [since, logouts]) =
+            (user_write_token.first_chunk().copied().map(Id), time_and_counter.as_chunks().0)
         else {
             return Err(Error::UserNotLoggedIn);
         };
@@ -75,7 +76,7 @@ impl Token {
             )
         };
         match restore() {
-            Err(Error::UserNotLoggedIn) => self.catch_up(mark).and_then(|()| restore()),
+            Err(Error::UserNotLoggedIn) => self.catch_up(user_write_token).and_then(|()| restore()),
             login => login,
         }
     }

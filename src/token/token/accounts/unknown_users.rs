@@ -4,7 +4,7 @@
 use crate::store::Store;
 use crate::token::Token;
 use crate::token::accounts::failures::{self, FailureCounter, FailureSource};
-use crate::token::accounts::login_audit::login_failed_note;
+use crate::token::accounts::login_audit::login_failed_audit_entry;
 use crate::token::accounts::officers::check_name;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
@@ -25,7 +25,7 @@ impl Token {
         let mut new_failure = None;
         if counter.count_of_source() < max_failures {
             let kek = self.derive_attempt(store, user, pin)?.kek;
-            if UserKeys::can_unwrap(&kek, &user.keys) {
+            if UserKeys::can_unwrap(&kek, &user.wrapped_keys) {
                 if counter.count_of_source() > 0 && !store.read_only() {
                     // Failure to reset the count must not block the login.
                     let _ = self.write(store, WriteDurability::OnDisk, |change| {
@@ -54,7 +54,8 @@ impl Token {
             counter.add(tag);
             counter.save_local(change)?;
             change.append_audit_entry(
-                login_failed_note(target.person(), Error::PinIncorrect).detail("counted", false),
+                login_failed_audit_entry(target.audit_principal(), Error::PinIncorrect)
+                    .detail("counted", false),
             )
         })?;
         Err(error)

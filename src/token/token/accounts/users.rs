@@ -49,7 +49,7 @@ impl Token {
         let role = access.login.map_or(Role::User, |login| login.role);
         let store = self.store()?;
         let (named, old_password) = self.split_pin_for_login(&store, old)?;
-        let (name, who) = match (access.login, named) {
+        let (name, user_id) = match (access.login, named) {
             (Some(login), Some(user)) if user.header.id != login.user => return Err(Error::PinIncorrect),
             (Some(login), _) => (login.name.clone(), Some(login.user.to_string())),
             (None, Some(user)) => (user.name, Some(user.header.id.to_string())),
@@ -57,7 +57,7 @@ impl Token {
         };
         let prefix = [name.as_bytes(), b":"].concat();
         let new = new.strip_prefix(&prefix[..]).unwrap_or(new);
-        Ok((self.authenticate(role, who.as_deref(), old_password, None)?, new))
+        Ok((self.authenticate(role, user_id.as_deref(), old_password, None)?, new))
     }
 
     /// Changes the user's own password. Fails with `PinIncorrect` if an officer reset the password or deleted the user
@@ -78,7 +78,8 @@ impl Token {
                 Error::UserNotLoggedIn => Error::PinIncorrect,
                 other => other,
             })?;
-            let user = change.user(login.user)?.filter(|user| user.credential_version == login.credential);
+            let user =
+                change.user(login.user)?.filter(|user| user.credential_version == login.credential_version);
             let mut user = user.ok_or(Error::PinIncorrect)?;
             login.earlier.update(user.earlier_keys.clone());
             // In a cluster, the user may have different keys on another host. Objects encrypted for those keys can be
@@ -92,21 +93,21 @@ impl Token {
             }
             let logouts = client::logout_count(change, login.user)?;
             user.save(change)?;
-            let mut note = PendingAuditEntry::of(Event::PasswordChanged).user(user.person());
+            let mut note = PendingAuditEntry::of(Event::PasswordChanged).user(user.audit_principal());
             let renewed = renewed
                 .map(|keys| Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts)));
-            if let Some(next) = &renewed {
-                note =
-                    key_renewal::reencrypt_objects(change, login, next, skip_unreadable)?.add_to_note(note);
+            if let Some(renewed_login) = &renewed {
+                note = key_renewal::reencrypt_objects(change, login, renewed_login, skip_unreadable)?
+                    .add_to_audit_entry(note);
             }
             change.audit(Some(login), note)?;
             Ok(renewed)
         })?;
-        let Some(next) = renewed else { return Ok(None) };
-        self.index_for_change().evict_all(true);
+        let Some(renewed_login) = renewed else { return Ok(None) };
+        self.lock_handles_for_change().evict_all(true);
         // The password change stands even if the new login is already invalid because of a concurrent change to the
         // user.
-        Ok(self.register_login(&store, next).ok())
+        Ok(self.register_login(&store, renewed_login).ok())
     }
 
     pub fn users(&self) -> Result<Vec<UserInfo>> {

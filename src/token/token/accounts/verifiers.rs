@@ -1,7 +1,7 @@
 //! The per-process password cache, which lets all but a user's first login skip Argon2id.
 
 use crate::token::accounts::failures::{FailureCounter, FailureSource};
-use crate::token::accounts::login_audit::RecentEntries;
+use crate::token::accounts::login_audit::RecentAuditEvents;
 use crate::token::records::login::Login;
 use crate::token::records::user::{FailureTag, User};
 use crate::token::records::user_keys::{self, KdfParams, UserKeys};
@@ -20,26 +20,26 @@ const MAX_WRONG_PASSWORDS: usize = 8;
 #[derive(Default)]
 pub struct PasswordCache {
     process_key: Option<Secret>,
-    known: HashMap<Id, (u64, Vec<u8>)>,
+    correct_passwords: HashMap<Id, (u64, Vec<u8>)>,
     /// The KEKs of the most recent wrong passwords, so that a retry loop with a stale PIN does not run Argon2id each
     /// time.
-    wrong: HashMap<Id, VecDeque<(KdfParams, Vec<u8>)>>,
+    wrong_passwords: HashMap<Id, VecDeque<(KdfParams, Vec<u8>)>>,
     /// Each user's encrypted keys and public key, once verified to match.
     verified_keys: HashMap<Id, (Vec<u8>, [u8; 32])>,
     logins: Vec<Weak<Login>>,
     /// Wrong passwords that could not be counted in the file yet.
-    unwritten: HashMap<UnwrittenKey, Vec<FailureTag>>,
+    unwritten: HashMap<UnwrittenFailuresKey, Vec<FailureTag>>,
     /// Each user's logout counter, with the version of the file in which it was read.
     pub(super) logouts: HashMap<Id, (i64, u64)>,
-    pub(super) recent: RecentEntries,
+    pub(super) recent: RecentAuditEvents,
 }
 
 /// Identifies a group of failed logins that are not stored yet: the user id, the `strictness` value in the user's
 /// record header, and the source of the attempts. An unlock or a new password changes `strictness`, so earlier failures
 /// no longer count.
-type UnwrittenKey = (Id, u32, Option<FailureSource>);
+type UnwrittenFailuresKey = (Id, u32, Option<FailureSource>);
 
-fn unwritten_key(counter: &FailureCounter) -> UnwrittenKey {
+fn unwritten_key(counter: &FailureCounter) -> UnwrittenFailuresKey {
     (counter.user.header.id, counter.user.header.strictness(), counter.source())
 }
 
@@ -55,7 +55,7 @@ impl PasswordCache {
 
     /// Returns the cached KEK, if this password was verified before and has not been changed since.
     pub(in crate::token) fn cached_kek(&self, user: &User, password: &[u8]) -> Option<Secret> {
-        let (credential, sealed) = self.known.get(&user.header.id)?;
+        let (credential, sealed) = self.correct_passwords.get(&user.header.id)?;
         if *credential != user.credential_version {
             return None;
         }
@@ -66,14 +66,15 @@ impl PasswordCache {
     /// Returns the cached KEK of a wrong password, for the user's current salt and KDF cost.
     pub(in crate::token) fn cached_wrong_kek(&self, user: &User, password: &[u8]) -> Option<Secret> {
         let key = Self::key(self.process_key.as_ref()?, user.header.id, password);
-        let mut current = self.wrong.get(&user.header.id)?.iter().filter(|one| one.0 == user.kdf_params);
+        let mut current =
+            self.wrong_passwords.get(&user.header.id)?.iter().filter(|one| one.0 == user.kdf_params);
         current.find_map(|(_, sealed)| user_keys::unwrap(&key, b"verifier", sealed).ok())
     }
 
     /// Caches a correct password. Returns whether it is the first for this credential version.
     pub(in crate::token) fn remember(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<bool> {
         let sealed = self.seal(user, password, kek)?;
-        let before = self.known.insert(user.header.id, (user.credential_version, sealed));
+        let before = self.correct_passwords.insert(user.header.id, (user.credential_version, sealed));
         Ok(before.is_none_or(|(credential, _)| credential != user.credential_version))
     }
 
@@ -84,7 +85,7 @@ impl PasswordCache {
         kek: &Secret,
     ) -> Result<()> {
         let sealed = self.seal(user, password, kek)?;
-        let wrong = self.wrong.entry(user.header.id).or_default();
+        let wrong = self.wrong_passwords.entry(user.header.id).or_default();
         wrong.push_front((user.kdf_params, sealed));
         wrong.truncate(MAX_WRONG_PASSWORDS);
         Ok(())
@@ -101,16 +102,18 @@ impl PasswordCache {
     /// Decrypts the user's keys with the KEK of the correct password.
     pub(in crate::token) fn open(&self, user: &User, kek: &Secret) -> Result<UserKeys> {
         match self.verified_keys.get(&user.header.id) {
-            Some((wrapped, public)) if *wrapped == user.keys && *public == user.public => {
+            Some((wrapped, public)) if *wrapped == user.wrapped_keys && *public == user.public => {
                 UserKeys::unwrap_with_public_key(kek, wrapped, *public)
             }
-            _ => UserKeys::unwrap(kek, &user.keys).and_then(|keys| keys.check_public_key(&user.public)),
+            _ => {
+                UserKeys::unwrap(kek, &user.wrapped_keys).and_then(|keys| keys.check_public_key(&user.public))
+            }
         }
     }
 
     /// Records that a user's encrypted keys match the public key in their record.
     pub(in crate::token) fn mark_keys_verified(&mut self, user: &User) {
-        self.verified_keys.insert(user.header.id, (user.keys.clone(), user.public));
+        self.verified_keys.insert(user.header.id, (user.wrapped_keys.clone(), user.public));
     }
 
     /// The logins that are still in use.

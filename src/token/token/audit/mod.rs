@@ -37,17 +37,17 @@ impl WriteTransaction<'_> {
     pub(in crate::token) fn audit(
         &mut self,
         actor: Option<&Arc<Login>>,
-        note: PendingAuditEntry,
+        entry: PendingAuditEntry,
     ) -> Result<()> {
-        self.append_audit_entry(note.by(actor.map(|login| login.person())))
+        self.append_audit_entry(entry.by(actor.map(|login| login.audit_principal())))
     }
 
     /// Appends an audit entry whose actor is already set.
-    pub fn append_audit_entry(&mut self, note: PendingAuditEntry) -> Result<()> {
+    pub fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()> {
         if self.is_using_reserve() {
             return Ok(());
         }
-        self.append_note(note)?;
+        self.append_without_checkpoint(entry)?;
         if (self.tip().sequence + 1).is_multiple_of(CHECKPOINT_INTERVAL) {
             self.checkpoint(None)
         } else {
@@ -55,16 +55,16 @@ impl WriteTransaction<'_> {
         }
     }
 
-    fn append_note(&mut self, note: PendingAuditEntry) -> Result<()> {
-        let line = AuditEntry::new(note, self.tip(), SystemTime::now()).line()?;
+    fn append_without_checkpoint(&mut self, entry: PendingAuditEntry) -> Result<()> {
+        let line = AuditEntry::new(entry, self.tip(), SystemTime::now()).line()?;
         self.append(line)
     }
 
     /// Appends a checkpoint, which signs all entries so far.
     pub(in crate::token) fn checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
         let seed = audit_key_seed(&self.token_record()?.1)?;
-        let note = chain::checkpoint(&seed, &self.token_id().to_string(), &self.tip())?;
-        self.append_note(note.by(actor.map(|login| login.person())))
+        let entry = chain::checkpoint(&seed, &self.token_id().to_string(), &self.tip())?;
+        self.append_without_checkpoint(entry.by(actor.map(|login| login.audit_principal())))
     }
 }
 
@@ -90,7 +90,7 @@ impl PendingAuditEntry {
 
 /// Returns the rate-limit bucket for an event. Each token key has its own. Session keys share one, because a caller can
 /// create any number of them.
-fn limit_subject(event: Event, key: &Key) -> String {
+fn rate_limit_bucket(event: Event, key: &Key) -> String {
     if key.is_token() { format!("{} {}", event.name(), key.id()) } else { event.name().to_owned() }
 }
 
@@ -103,23 +103,23 @@ pub(in crate::token) fn audit_key_seed(fields: &Object) -> Result<Secret> {
 impl Token {
     /// Writes an audit entry for an action that changes nothing else. Does nothing if the token file is read-only. This
     /// does not weaken auditing: anyone who can write-protect the file could also use a copy of it.
-    pub fn record(&self, access: Access<'_>, note: PendingAuditEntry) -> Result<()> {
-        self.record_entry(note.by(access.login.map(|login| login.person())))
+    pub fn record(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
+        self.record_entry(entry.by(access.login.map(|login| login.audit_principal())))
     }
 
     /// Like [`Token::record`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
     /// counted instead of being written.
-    pub fn record_entry(&self, mut note: PendingAuditEntry) -> Result<()> {
+    pub fn record_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
         }
-        let admitted = match note.limit_subject.take() {
-            Some(subject) => self.throttle_audit_entry(subject, note)?,
-            None => Some(note),
+        let admitted = match entry.limit_subject.take() {
+            Some(subject) => self.throttle_audit_entry(subject, entry)?,
+            None => Some(entry),
         };
-        admitted.map_or(Ok(()), |note| {
-            self.write(&store, WriteDurability::OnDisk, |change| change.append_audit_entry(note))
+        admitted.map_or(Ok(()), |entry| {
+            self.write(&store, WriteDurability::OnDisk, |change| change.append_audit_entry(entry))
         })
     }
 
@@ -127,12 +127,13 @@ impl Token {
     /// public keys and create session keys, and so could flood the log. Secret and private token keys are exempt from
     /// the limit: their owner asked to audit every use, and chose not to require a login.
     pub(in crate::token) fn key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
-        let mut note =
-            PendingAuditEntry::of(Event::Use).by(access.login.map(|login| login.person())).object(key.id());
+        let mut entry = PendingAuditEntry::of(Event::Use)
+            .by(access.login.map(|login| login.audit_principal()))
+            .object(key.id());
         if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_stored_or_copy(key)) {
-            note.limit_subject = Some(limit_subject(Event::Use, key));
+            entry.limit_subject = Some(rate_limit_bucket(Event::Use, key));
         }
-        note
+        entry
     }
 
     /// Records that a key was wrapped. For a session key, does so only if its use is audited.
@@ -140,9 +141,9 @@ impl Token {
         if !key.is_token() && !key.audits_use() {
             return Ok(());
         }
-        let mut note = PendingAuditEntry::of(Event::Wrap).object(key.id());
-        note.limit_subject = access.login.is_none().then(|| limit_subject(Event::Wrap, key));
-        self.record(access, note.detail("under", wrapping.id()).detail("mechanism", mechanism))
+        let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.id());
+        entry.limit_subject = access.login.is_none().then(|| rate_limit_bucket(Event::Wrap, key));
+        self.record(access, entry.detail("under", wrapping.id()).detail("mechanism", mechanism))
     }
 
     fn is_stored_or_copy(&self, key: &Key) -> bool {
@@ -154,14 +155,14 @@ impl Token {
         let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
         // A forked child may end its copy of a login that its parent still has.
         if same && login.process == std::process::id() {
-            self.repeats.write().count(login.user, login.person(), false);
+            self.pending_login_counts.write().count(login.user, login.audit_principal(), false);
         }
     }
 
     /// Writes the aggregated logins and logouts when the library is finalised. Errors are ignored.
     pub(in crate::token) fn flush_login_counts(&self) {
         let store = self.store.read().clone();
-        let has_counts = !self.repeats.read().audit_entries().is_empty();
+        let has_counts = !self.pending_login_counts.read().audit_entries().is_empty();
         if let Some(store) = store.filter(|store| has_counts && !store.read_only()) {
             let _ = self.write(&store, WriteDurability::OnDisk, |_| Ok(()));
         }

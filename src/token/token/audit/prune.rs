@@ -86,9 +86,9 @@ impl Token {
                 return Err(Error::FunctionFailed.because(reason));
             }
             let removed = change.remove_audit_lines(upto)?;
-            let note =
+            let audit_entry =
                 PendingAuditEntry::of(Event::AuditPruned).detail("upto", upto).detail("before", before);
-            change.audit(access.login, note.detail("exported", exported.sequence))?;
+            change.audit(access.login, audit_entry.detail("exported", exported.sequence))?;
             Ok(AuditPruneResult { removed, first: first.sequence })
         })
     }

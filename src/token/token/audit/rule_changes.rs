@@ -58,8 +58,8 @@ impl Token {
                 META_ROW_NAME,
                 &user_keys::wrap(&secret, &token.0, &Secret::from(now.as_bytes()))?,
             )?;
-            let note = PendingAuditEntry::of(Event::RulesChanged).detail("allowed", &now);
-            change.audit(Some(login), note.detail("before", String::from_utf8_lossy(&before)))
+            let audit_entry = PendingAuditEntry::of(Event::RulesChanged).detail("allowed", &now);
+            change.audit(Some(login), audit_entry.detail("before", String::from_utf8_lossy(&before)))
         });
         ignore_disk_full(written.map(drop))
     }

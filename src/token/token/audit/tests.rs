@@ -16,7 +16,7 @@ impl TokenFixture {
     }
 
     /// Reads the whole audit log as an officer in another process.
-    fn entries(&self) -> Vec<AuditEntry> {
+    fn audit_entries(&self) -> Vec<AuditEntry> {
         let token = self.open_token();
         let (officer, mut all) = (self.officer(&token), Vec::new());
         token
@@ -35,7 +35,7 @@ impl TokenFixture {
             let person = entry.actor.as_ref().or(entry.user.as_ref());
             person.map_or("-".to_owned(), |person| person.name.clone())
         };
-        self.entries()[from..].iter().map(|entry| format!("{} {}", entry.event, name(entry))).collect()
+        self.audit_entries()[from..].iter().map(|entry| format!("{} {}", entry.event, name(entry))).collect()
     }
 
     fn sql(&self, statements: &str) {
@@ -47,8 +47,8 @@ impl TokenFixture {
     }
 }
 
-fn record_wrap_events(token: &Token, login: &Arc<Login>, how_many: usize) {
-    for number in 0..how_many {
+fn record_wrap_events(token: &Token, login: &Arc<Login>, count: usize) {
+    for number in 0..count {
         token.record(access(login), PendingAuditEntry::of(Event::Wrap).object(number)).unwrap();
     }
 }
@@ -59,10 +59,10 @@ fn new_token_logs_its_initialisation() {
     let events = fixture.audit_events(0);
     let begun = ["token-initialized -", "user-created so", "login so", "user-created so"];
     assert_eq!((&events[..4], events.len()), (&begun.map(str::to_owned)[..], 7));
-    let entries = fixture.entries();
-    assert_eq!(entries[3].user.as_ref().unwrap().name, "user");
-    assert!(entries.iter().zip(1..).all(|(entry, sequence)| entry.sequence == sequence));
-    assert_eq!(entries[6].event, "login", "the officer who reads is in the log himself");
+    let audit_entries = fixture.audit_entries();
+    assert_eq!(audit_entries[3].user.as_ref().unwrap().name, "user");
+    assert!(audit_entries.iter().zip(1..).all(|(entry, sequence)| entry.sequence == sequence));
+    assert_eq!(audit_entries[6].event, "login", "the officer who reads is in the log himself");
     assert!(fixture.faults().is_empty());
 }
 
@@ -82,13 +82,16 @@ fn key_life_cycle_is_logged_with_ids_but_no_labels() {
     let events =
         ["login alice", "generate alice", "modify alice", "copy alice", "wrap alice", "destroy alice"];
     assert_eq!(fixture.audit_events(6)[..6], events);
-    let entries = fixture.entries();
+    let audit_entries = fixture.audit_entries();
     for (position, about) in [(7, true), (8, true), (9, false), (10, true), (11, true)] {
-        assert_eq!(entries[position].objects == [id.as_str()], about, "{:?}", entries[position]);
+        assert_eq!(audit_entries[position].objects == [id.as_str()], about, "{:?}", audit_entries[position]);
     }
-    assert_eq!((&*entries[8].details["attributes"], &entries[9].details["from"]), ("CKA_LABEL", &id));
-    assert_eq!(entries[10].details["mechanism"], "CKM_AES_KEY_WRAP");
-    let text = format!("{entries:?}");
+    assert_eq!(
+        (&*audit_entries[8].details["attributes"], &audit_entries[9].details["from"]),
+        ("CKA_LABEL", &id)
+    );
+    assert_eq!(audit_entries[10].details["mechanism"], "CKM_AES_KEY_WRAP");
+    let text = format!("{audit_entries:?}");
     assert!(!text.contains("a secret label") && !text.contains("renamed"));
     let file = std::fs::read(&fixture.config.path).unwrap();
     let log = std::fs::read(fixture.config.path.with_extension("db-wal")).unwrap_or_default();
@@ -121,9 +124,9 @@ fn passwords_wrong_and_right_are_recorded() {
         ["locked bob", "login-failed bob", "login-failed user", "login so", "password-reset so", "login bob"];
     assert_eq!(events[7..13], rest);
     assert_eq!(events[13], "password-changed bob");
-    let entries = fixture.entries();
-    assert_eq!(entries[6 + 8].details["answer"], "CKR_PIN_LOCKED");
-    let text = format!("{entries:?}");
+    let audit_entries = fixture.audit_entries();
+    assert_eq!(audit_entries[6 + 8].details["answer"], "CKR_PIN_LOCKED");
+    let text = format!("{audit_entries:?}");
     assert!(["hunter", "guess", "new-password", "his-own"].iter().all(|secret| !text.contains(secret)));
 }
 
@@ -140,8 +143,8 @@ fn repeated_logins_are_aggregated_into_the_next_write() {
     println!("a login and a logout that are counted: {:?}", began.elapsed() / 3);
     assert_eq!(fixture.audit_events(6), ["login user", "login so"]);
     insert(&token, access(&first), key("k", true)).unwrap();
-    let entries = fixture.entries();
-    let (repeats, made) = (&entries[8], &entries[9]);
+    let audit_entries = fixture.audit_entries();
+    let (repeats, made) = (&audit_entries[8], &audit_entries[9]);
     assert_eq!((&*repeats.event, &*made.event), ("logins-repeated", "generate"));
     assert_eq!((&*repeats.details["logins"], &*repeats.details["logouts"]), ("3", "3"));
     token.log_out(Some(first));
@@ -157,7 +160,7 @@ fn forked_child_does_not_log_parent_logout() {
     let token = fixture.open_token();
     let login = token.log_in(Role::User, None, b"pw-user").unwrap();
     let parents = Login {
-        since: login.since,
+        authenticated_at: login.authenticated_at,
         logouts: 0,
         last_lock: 0,
         earlier: Default::default(),
@@ -166,7 +169,7 @@ fn forked_child_does_not_log_parent_logout() {
         role: login.role,
         token: login.token,
         process: std::process::id() + 1,
-        credential: login.credential,
+        credential_version: login.credential_version,
         keys: login.keys.clone(),
         ended: Default::default(),
         end_reason_logged: Default::default(),
@@ -200,16 +203,17 @@ fn only_officers_can_read_the_audit_log() {
     let token = fixture.open_token();
     let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     let nobody = Access { login: None, write: true, session: 0 };
-    for asker in [access(&alice), nobody] {
-        assert_eq!(token.audit_lines(asker, 1, |_, _| true), Err(Error::UserNotLoggedIn));
-        assert_eq!(token.audit_checkpoint(asker), Err(Error::UserNotLoggedIn));
+    for caller in [access(&alice), nobody] {
+        assert_eq!(token.audit_lines(caller, 1, |_, _| true), Err(Error::UserNotLoggedIn));
+        assert_eq!(token.audit_checkpoint(caller), Err(Error::UserNotLoggedIn));
     }
 }
 
 #[test]
 fn filters_select_matching_entries() {
     let fixture = TokenFixture::new();
-    let count = |filter: AuditFilter| fixture.entries().iter().filter(|entry| filter.matches(entry)).count();
+    let count =
+        |filter: AuditFilter| fixture.audit_entries().iter().filter(|entry| filter.matches(entry)).count();
     let all = AuditFilter::default();
     assert_eq!(count(AuditFilter { event: Some("user-created".into()), ..all.clone() }), 4);
     let token = fixture.open_token();
@@ -230,11 +234,11 @@ fn user_filter_follows_renames() {
     token.rename_user(access(&officer), "bob", "robert").unwrap();
     token.create_user(access(&officer), "bob", Role::User, b"pw-bob").unwrap();
     let second = bob();
-    let entries = fixture.entries();
+    let audit_entries = fixture.audit_entries();
     let about = |name: &str| {
         let user = Some(token.resolve_audit_user(access(&officer), name).unwrap());
         let filter = AuditFilter { user, ..AuditFilter::default() };
-        let found = entries.iter().filter(|entry| filter.matches(entry));
+        let found = audit_entries.iter().filter(|entry| filter.matches(entry));
         found.map(|entry| entry.event.as_str()).collect::<Vec<_>>()
     };
     assert_eq!(about("robert"), ["user-created", "login", "user-renamed"]);
@@ -336,7 +340,7 @@ fn reinitialised_token_records_the_old_log_tip() {
     let before = token.store().unwrap().audit_log_end().unwrap().tip;
     let id = token.store().unwrap().token_id();
     token.initialize(OFFICER_PIN, "anew").unwrap();
-    let first = &fixture.entries()[0];
+    let first = &fixture.audit_entries()[0];
     assert_eq!((&*first.event, &first.details["former_token"]), ("token-initialized", &id.to_string()));
     let tip = (&first.details["former_sequence"], &first.details["former_hash"]);
     // The password check in `initialize` writes no audit entry, so the old log still ends at `before`.
@@ -382,7 +386,7 @@ fn measure_a_long_log() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let (store, officer) = (token.store().unwrap(), fixture.officer(&token));
-    let mut entries = 0;
+    let mut audit_entries = 0;
     for _ in 0..100 {
         let began = std::time::Instant::now();
         token
@@ -392,9 +396,9 @@ fn measure_a_long_log() {
                 })
             })
             .unwrap();
-        entries += 1000;
-        if entries % 50_000 == 0 {
-            println!("{entries}: {:?} an entry", began.elapsed() / 1000);
+        audit_entries += 1000;
+        if audit_entries % 50_000 == 0 {
+            println!("{audit_entries}: {:?} an entry", began.elapsed() / 1000);
         }
     }
     let began = std::time::Instant::now();

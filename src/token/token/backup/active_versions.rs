@@ -65,7 +65,7 @@ struct KeyState {
 }
 
 impl KeyState {
-    fn unretired(&self) -> impl Iterator<Item = Id> {
+    fn unretired_versions(&self) -> impl Iterator<Item = Id> {
         self.versions.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id)
     }
 
@@ -98,7 +98,7 @@ impl<'a> KeyComparison<'a> {
 
     /// Infers the backup's active version when its restrictions record names none. Returns `None` if that is ambiguous.
     fn oldest_unretired(&self) -> Option<ActiveVersion> {
-        let all: Vec<_> = self.backup.unretired().map(|id| (self.number(id), id)).collect();
+        let all: Vec<_> = self.backup.unretired_versions().map(|id| (self.number(id), id)).collect();
         let (number, id) = match all[..] {
             _ if all.contains(&(Some(1), self.series)) => (1, self.series),
             // The version number is unknown, so assume the lowest possible one. A number that is too low is safe,
@@ -179,7 +179,7 @@ impl<'a> ActiveVersions<'a> {
                 KeyState { restrictions, versions: versions(change, &scopes, series)?, active: None };
             // Older Strongroom versions wrote no restrictions records. For keys that they rotated, only the audit log
             // distinguishes an active version from a pending one.
-            let activated = key.unretired().filter(|id| log.activated.contains(id));
+            let activated = key.unretired_versions().filter(|id| log.activated.contains(id));
             let (number, id) = activated
                 .filter_map(|id| Some((*log.version_numbers.get(&id)?, id)))
                 .max()
@@ -213,7 +213,11 @@ impl<'a> ActiveVersions<'a> {
             return Vec::new();
         }
         let is_needed = |id: &Id| before.versions.contains_key(id) && !restored.contains(id);
-        key.backup.unretired().filter(|id| key.is_current(&key.backup, *id)).filter(is_needed).collect()
+        key.backup
+            .unretired_versions()
+            .filter(|id| key.is_current(&key.backup, *id))
+            .filter(is_needed)
+            .collect()
     }
 
     fn compare<'s>(
@@ -295,14 +299,15 @@ impl KeyComparison<'_> {
         let (before, backup) = (self.before, &self.backup);
         let should_revert = self.should_revert(restored, |id| after.contains_key(&id));
         let active = if should_revert { backup.active } else { before.active };
-        let unretired: Vec<Id> = after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
+        let unretired_versions: Vec<Id> =
+            after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
         let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);
         let is_pending = |id: Id| {
             let state = if restored.contains(&id) { backup } else { before };
             self.is_current(state, id) && !state.is_active(id) && self.is_newer(id, active)
         };
         let mut current: Vec<Id> =
-            unretired.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
+            unretired_versions.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
         current.sort_by_key(|id| (!is_active(*id), self.number(*id)));
 
         let compromised_below =
@@ -331,7 +336,7 @@ impl KeyComparison<'_> {
                 None if !current.is_empty() => key_restrictions.clear_active_version(),
                 _ => {}
             }
-            for id in &unretired {
+            for id in &unretired_versions {
                 key_restrictions.mark_retired(
                     author,
                     id.0,

@@ -92,7 +92,7 @@ impl<'a> LogComparator<'a> {
             if self.read_ahead.is_empty() {
                 self.read_ahead = self.store.lines(*sequence, LOG_BATCH_SIZE)?.into();
             }
-            if self.read_ahead.front().is_some_and(|(there, _)| there == sequence)
+            if self.read_ahead.front().is_some_and(|(current_sequence, _)| current_sequence == sequence)
                 && let Some((_, Some(line))) = self.read_ahead.pop_front()
                 && hash(&line) == reading.check.verified_tip().hash
             {

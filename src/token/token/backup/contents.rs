@@ -180,7 +180,7 @@ impl ReadState {
     fn record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
         match row.record.header.kind {
             RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {}
-            RecordKind::Object if client::is_record(&row.record.header) => {
+            RecordKind::Object if client::is_client_record(&row.record.header) => {
                 self.logout_counters.extend(client::logout_counter(&row.record.header));
             }
             RecordKind::Object => self.counts.count_object(&self.check, row),

@@ -177,7 +177,7 @@ impl Token {
     /// Rechecks the officer against the token file, since another process may have deleted the account. Fails with
     /// `UserNotLoggedIn`.
     fn recheck_officer(&self, store: &Store, access: Access<'_>) -> Result<()> {
-        let Some(officer) = officer_of(access) else { return Ok(()) };
+        let Some(officer) = logged_in_officer(access) else { return Ok(()) };
         let now = store.user(officer.user)?;
         let same = officer.token == store.token_id()
             && now.is_some_and(|user| user.role == Role::Officer && user.public == officer.keys.public);
@@ -189,14 +189,14 @@ impl Token {
         &self,
         store: &Store,
         access: Access<'_>,
-        note: PendingAuditEntry,
+        audit_entry: PendingAuditEntry,
     ) -> Result<()> {
         if store.read_only() {
             return self.recheck_officer(store, access);
         }
         self.write(store, WriteDurability::OnDisk, |change| {
-            officer_of(access).map_or(Ok(()), |officer| check_login_valid(change, officer))?;
-            change.audit(access.login, note)
+            logged_in_officer(access).map_or(Ok(()), |officer| check_login_valid(change, officer))?;
+            change.audit(access.login, audit_entry)
         })
     }
 
@@ -254,20 +254,24 @@ impl Token {
         store.purge_wal();
         let (header, stream, records) = written?;
         let bytes = stream.finish()?;
-        let note = PendingAuditEntry::of(Event::Backup)
+        let audit_entry = PendingAuditEntry::of(Event::Backup)
             .detail("file", path.display())
             .detail("sequence", header.sequence);
         let recipient_names: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
-        let note = note.detail("hash", &header.hash).detail("records", records);
+        let audit_entry = audit_entry.detail("hash", &header.hash).detail("records", records);
         // Write the audit entry before the rename, so that no backup exists without one.
-        self.audit_backup_event(&store, access, note.detail("recipients", recipient_names.join(", ")))?;
+        self.audit_backup_event(
+            &store,
+            access,
+            audit_entry.detail("recipients", recipient_names.join(", ")),
+        )?;
         temp_file.persist(&path)?;
         Ok(CreatedBackup { path, header, bytes, records })
     }
 }
 
 /// Returns the logged-in officer, or `None` for a scheduled backup, which runs as the host.
-fn officer_of(access: Access<'_>) -> Option<&Arc<Login>> {
+fn logged_in_officer(access: Access<'_>) -> Option<&Arc<Login>> {
     access.login.filter(|login| login.role != Role::Appliance)
 }
 

@@ -104,11 +104,11 @@ impl BackupFile {
         let mut file = File::open(path).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
         let mut start = [0; MAGIC.len() + FORMAT_VERSION.len() + 4];
-        let got = read_up_to(&mut file, &mut start).map_err(failed)?;
-        if !start[..got].starts_with(MAGIC) {
+        let bytes_read = read_up_to(&mut file, &mut start).map_err(failed)?;
+        if !start[..bytes_read].starts_with(MAGIC) {
             return Err(unsupported_file_error(path, "not a Strongroom backup"));
         }
-        if got < start.len() {
+        if bytes_read < start.len() {
             return Err(damaged_file_error(path, "the backup is truncated"));
         }
         if !start[MAGIC.len()..].starts_with(FORMAT_VERSION) {
@@ -174,14 +174,14 @@ impl BackupFile {
 }
 
 fn read_up_to(file: &mut File, out: &mut [u8]) -> std::io::Result<usize> {
-    let mut got = 0;
-    while got < out.len() {
-        match file.read(&mut out[got..])? {
+    let mut bytes_read = 0;
+    while bytes_read < out.len() {
+        match file.read(&mut out[bytes_read..])? {
             0 => break,
-            more => got += more,
+            more => bytes_read += more,
         }
     }
-    Ok(got)
+    Ok(bytes_read)
 }
 
 /// Parses an id from its display form.

@@ -11,7 +11,7 @@
 use super::contents::{BackupContents, ReadState, read};
 use super::partial::is_pending;
 use super::recipients::BackupSecret;
-use super::restore::{MergeCounts, RestoreOutcome, restore_note};
+use super::restore::{MergeCounts, RestoreOutcome, restore_audit_entry};
 use super::revocations::raise_logout_counters;
 use crate::audit::hash;
 use crate::store::{ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
@@ -72,7 +72,8 @@ impl<'a> MergePlan<'a> {
         let header = row.record.header;
         // Membership, epochs and clients are never restored: the running cluster is authoritative for them.
         let is_or_was = |kind: &RecordKind| header.kind == *kind || header.is_tombstone_of(*kind);
-        if [RecordKind::Member, RecordKind::Epoch].iter().any(is_or_was) || client::is_record(&header) {
+        if [RecordKind::Member, RecordKind::Epoch].iter().any(is_or_was) || client::is_client_record(&header)
+        {
             return Ok(());
         }
         let resealed = self.store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record))?;
@@ -200,25 +201,25 @@ impl MergeWriter<'_> {
             if change.member_id().is_none() {
                 return Err(Error::ActionProhibited.because("this token left its cluster meanwhile"));
             }
-            let mut note = restore_note("merge", self.path, &self.contents.header, false);
+            let mut audit_entry = restore_audit_entry("merge", self.path, &self.contents.header, false);
             let origin = ImportSource::Backup(&self.contents.accounts);
-            let mut foreign = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
+            let mut importer = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
             for row in &batch {
-                if Self::write_record(change, &mut foreign, row, &mut restored)? {
-                    note = note.object(row.record.header.id);
+                if Self::write_record(change, &mut importer, row, &mut restored)? {
+                    audit_entry = audit_entry.object(row.record.header.id);
                 }
             }
-            note = note.detail("users", restored.users - before.users);
-            note = note.detail("objects", restored.objects - before.objects);
-            note = note.detail("updated", restored.merged.updated - before.merged.updated);
-            note = note.detail("removed", restored.merged.removed - before.merged.removed);
+            audit_entry = audit_entry.detail("users", restored.users - before.users);
+            audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
+            audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
+            audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
             if last {
                 raise_logout_counters(change, &self.contents.logout_counters)?;
                 let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
-                note = note.detail("newer_here", newer).detail("destroyed_here", destroyed);
-                note = note.detail("unknown", unknown).detail("left_out", restored.skipped);
+                audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
+                audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
             }
-            change.audit(Some(self.officer), note)
+            change.audit(Some(self.officer), audit_entry)
         });
         let pending = is_pending(written)?;
         self.restored = restored;
@@ -230,7 +231,7 @@ impl MergeWriter<'_> {
     /// pass.
     fn write_record(
         change: &mut WriteTransaction<'_>,
-        foreign: &mut RecordImporter<'_>,
+        importer: &mut RecordImporter<'_>,
         row: &RecordRow,
         restored: &mut RestoreOutcome,
     ) -> Result<bool> {
@@ -239,7 +240,7 @@ impl MergeWriter<'_> {
             return restrictions::merge(change, row);
         }
         let existed = change.full_record(id)?.is_some();
-        let count = match (foreign.import(change, row, false)?, existed, kind) {
+        let count = match (importer.import(change, row, false)?, existed, kind) {
             (ImportOutcome::Imported, true, RecordKind::Gone) => &mut restored.merged.removed,
             (ImportOutcome::Imported, true, _) => &mut restored.merged.updated,
             (ImportOutcome::Imported, false, RecordKind::User) => &mut restored.users,

@@ -40,7 +40,9 @@ pub struct RestoredKey {
 /// The ids of all objects in the file, private ones first.
 pub(super) fn all_objects(records: &impl ReadRecords) -> Result<Vec<Id>> {
     let mut headers = records.list(RecordKind::Object)?;
-    headers.retain(|header| !restrictions::is_restrictions_record(header.id) && !client::is_record(header));
+    headers.retain(|header| {
+        !restrictions::is_restrictions_record(header.id) && !client::is_client_record(header)
+    });
     headers.sort_by_key(|header| header.owner == Id::NONE);
     Ok(headers.into_iter().map(|header| header.id).collect())
 }

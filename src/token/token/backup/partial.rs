@@ -5,7 +5,7 @@ use super::contents::{self, BackupContents};
 use super::recipients::BackupSecret;
 use super::restore::{
     RestoreOptions, RestoreOutcome, RestoreScope, audit_key_mismatch_error, check_cluster_mode,
-    drop_pending_requests, restore_all_records, restore_note,
+    drop_pending_requests, restore_all_records, restore_audit_entry,
 };
 use super::revocations::{
     DistrustedObjects, LockedSinceBackup, keep_locked, locked_users, raise_logout_counters,
@@ -134,13 +134,13 @@ impl Token {
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             restrictions::merge_for_keys(change, &user_records.restriction_rows, user_records.objects.iter())?;
             let origin = ImportSource::Backup(&user_records.contents.accounts);
-            let mut foreign = RecordImporter::new(change, officer, origin, &user_records.distrusted.0)?;
-            if let ImportOutcome::Rejected(_) = foreign.import(change, row, true)? {
+            let mut importer = RecordImporter::new(change, officer, origin, &user_records.distrusted.0)?;
+            if let ImportOutcome::Rejected(_) = importer.import(change, row, true)? {
                 return Err(Error::ActionProhibited
                     .because(format_args!("another user named {name} now exists: delete that one first")));
             }
             let own;
-            (restored, own) = user_records.restore_objects(change, &mut foreign, user, force)?;
+            (restored, own) = user_records.restore_objects(change, &mut importer, user, force)?;
             let changed = keys.record(change, |id| own.contains(&id), &mut restored)?;
             public_objects::update_for_restored_keys(change, from, &user_records.contents, &changed)?;
             public_objects::add_labels(change, &changed, &mut restored.notices)?;
@@ -151,10 +151,10 @@ impl Token {
             restored.notices.locked.extend(change.user(id)?.filter(User::is_locked_by_officer).map(|user| user.name));
             raise_logout_counters(change, &user_records.contents.logout_counters)?;
             restored.details.add_user(change, id, policy)?;
-            let note = restore_note("user", from.0, &user_records.contents.header, present).user(user.person());
-            let note = user_records.objects.iter().fold(note, |note, row| note.object(row.record.header.id));
-            let note = if removed.is_empty() { note } else { note.detail("replaced", removed.len()) };
-            change.audit(Some(officer), note)
+            let audit_entry = restore_audit_entry("user", from.0, &user_records.contents.header, present).user(user.audit_principal());
+            let audit_entry = user_records.objects.iter().fold(audit_entry, |audit_entry, row| audit_entry.object(row.record.header.id));
+            let audit_entry = if removed.is_empty() { audit_entry } else { audit_entry.detail("replaced", removed.len()) };
+            change.audit(Some(officer), audit_entry)
         });
         restored.merged.pending = is_pending(written)?;
         self.clear_password_cache();
@@ -168,17 +168,17 @@ impl Token {
     pub(super) fn restore_to_new_token(
         &self,
         (path, secrets): (&Path, &BackupSecret),
-        what: RestoreScope<'_>,
+        scope: RestoreScope<'_>,
         RestoreOptions { audit_key, cluster, .. }: RestoreOptions,
         name: Option<&str>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
-        let mut sought = match what {
+        let mut lookup = match scope {
             RestoreScope::Key(id) | RestoreScope::Version(id) => Some(ObjectLookup::new(id)),
             RestoreScope::Whole | RestoreScope::User(_) => None,
         };
         let contents = contents::read(path, secrets, progress, &mut |_, row| {
-            sought.iter_mut().for_each(|sought| sought.process_row(row));
+            lookup.iter_mut().for_each(|lookup| lookup.process_row(row));
             Ok(())
         })?;
         check_cluster_mode(cluster, false, contents.counts.members > 0)?;
@@ -189,18 +189,18 @@ impl Token {
         }
         let part =
             |owner, objects| Selection { accounts: selected_accounts(&contents, owner), owner, objects };
-        let (scope_name, part) = match (what, sought) {
+        let (scope_name, part) = match (scope, lookup) {
             (RestoreScope::User(name), _) => {
                 let owner = contents.user_by_name(name).ok_or_else(|| no_such_user_error(name))?.header.id;
                 ("user", Some(part(owner, None)))
             }
-            (_, Some(sought)) => {
+            (_, Some(lookup)) => {
                 // The new token has no audit log yet, so a key's first version cannot be looked up there if it is
                 // missing from the backup.
-                let (series, row) = sought.series(&contents, || Ok(BTreeSet::new()))?;
+                let (series, row) = lookup.series(&contents, || Ok(BTreeSet::new()))?;
                 let check = ExportVerifier::new(&contents.identity)?;
                 let owner = record_owner(&row.record, |record| check.open(record))?;
-                let objects = if let RestoreScope::Version(id) = what {
+                let objects = if let RestoreScope::Version(id) = scope {
                     ObjectSelector::One(id)
                 } else {
                     ObjectSelector::Versions(series)
@@ -210,7 +210,7 @@ impl Token {
             (_, None) => ("whole", None),
         };
         let mut restored = RestoreOutcome::default();
-        let note = restore_note(scope_name, path, &contents.header, false);
+        let audit_entry = restore_audit_entry(scope_name, path, &contents.header, false);
         let store = Store::restore(&self.config, &contents.identity, |change| {
             restored = match &part {
                 None => restore_all_records(change, (path, secrets), &contents, true, progress)?,
@@ -221,7 +221,7 @@ impl Token {
                     put
                 }
             };
-            change.append_audit_entry(note)?;
+            change.append_audit_entry(audit_entry)?;
             clone::leave_cluster(change)?;
             raise_logout_counters(change, &contents.logout_counters)?;
             // On a new token no active version can change. This step is needed to report keys that have no active
@@ -312,7 +312,7 @@ impl UserRecords {
     fn restore_objects(
         &self,
         change: &mut WriteTransaction<'_>,
-        foreign: &mut RecordImporter<'_>,
+        importer: &mut RecordImporter<'_>,
         user: &User,
         force: bool,
     ) -> Result<(RestoreOutcome, BTreeSet<Id>)> {
@@ -331,13 +331,13 @@ impl UserRecords {
                     continue;
                 }
             }
-            foreign.import(change, row, true)?;
+            importer.import(change, row, true)?;
             own.insert(id);
-            let key_restrictions = foreign.restrictions_of(change, row);
+            let key_restrictions = importer.restrictions_of(change, row);
             restored.details.add(change, (id, key_restrictions), None)?;
             restored.objects += 1;
         }
-        let me = user.header.id;
+        let user_id = user.header.id;
         for row in &self.shared {
             let (id, owner) = (row.record.header.id, row.record.header.owner);
             let now = change.load(RecordKind::Object, id)?;
@@ -345,21 +345,21 @@ impl UserRecords {
             let wrapped =
                 |grantee: Id| row.keys.iter().find(|(of, _)| *of == grantee).map(|(_, key)| key.clone());
             let same_key = same_owner && change.load_key(id, owner)? == wrapped(owner);
-            match wrapped(me).filter(|_| same_key && !foreign.is_access_revoked(change, row, me)) {
+            match wrapped(user_id).filter(|_| same_key && !importer.is_access_revoked(change, row, user_id)) {
                 Some(key) => {
-                    change.put_key(id, me, &key)?;
+                    change.put_key(id, user_id, &key)?;
                     // The backup's index terms would be stale if the owner has changed the object since. Until the
                     // owner next writes it, the grantee can find it by listing shared objects, but not by attribute.
                     if now.as_ref() == Some(&row.record) {
                         change.restore_terms(id, &row.terms)?;
                     } else {
-                        change.add_terms(id, me, &[shared_term()])?;
+                        change.add_terms(id, user_id, &[shared_term()])?;
                     }
                     if change.member_id().is_some() {
                         change.bump_version(id)?;
                     }
-                    let key_restrictions = foreign.restrictions_of(change, row);
-                    restored.details.add(change, (id, key_restrictions), Some(&[me]))?;
+                    let key_restrictions = importer.restrictions_of(change, row);
+                    restored.details.add(change, (id, key_restrictions), Some(&[user_id]))?;
                     restored.objects += 1;
                 }
                 None => restored.skipped += 1,

@@ -109,18 +109,18 @@ impl PairVersion {
     /// Returns `object` with the attributes that it had before it was retired. `clashes` means that the object has the
     /// same label or `CKA_ID` as the active version, although it belongs to a different version.
     fn reinstate(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
-        let mut next = self.without_suffix(object);
+        let mut updated = self.without_suffix(object);
         if version::is_retired(object) {
-            next.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
+            updated.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
         }
-        let then = self.in_backup.get(&id);
-        if let Some(named) = then.or(self.reference_object().filter(|_| clashes)) {
-            copy_attributes(named, &mut next, &version::NAME_ATTRIBUTES);
+        let backed_up = self.in_backup.get(&id);
+        if let Some(named) = backed_up.or(self.reference_object().filter(|_| clashes)) {
+            copy_attributes(named, &mut updated, &version::NAME_ATTRIBUTES);
         }
-        if let Some(then) = then.filter(|_| version::is_retired(object)) {
-            copy_attributes(then, &mut next, &RETIREMENT_ATTRIBUTES);
+        if let Some(backed_up) = backed_up.filter(|_| version::is_retired(object)) {
+            copy_attributes(backed_up, &mut updated, &RETIREMENT_ATTRIBUTES);
         }
-        next
+        updated
     }
 }
 
@@ -180,21 +180,21 @@ impl ChangedPair {
         let mut superseded: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (header, object) in objects {
             let has_active_id = self.active.has_same_value(change, object, CKA_ID)?;
-            let mut next = None;
+            let mut updated = None;
             for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
-                if next.is_none() && one.owns(change, (header.id, object), position == 0)? {
+                if updated.is_none() && one.owns(change, (header.id, object), position == 0)? {
                     // A version that went from active back to pending still has the label and `CKA_ID` of the active
                     // version, so check for a name clash.
                     let renamed = one.without_suffix(object);
                     let clashes = position > 0
                         && (self.active.has_same_value(change, &renamed, CKA_ID)?
                             || self.active.has_same_value(change, &renamed, CKA_LABEL)?);
-                    next = Some(one.reinstate((header.id, object), clashes));
+                    updated = Some(one.reinstate((header.id, object), clashes));
                 }
             }
             let info = object.bytes(CKA_PUBLIC_KEY_INFO);
-            let next = match next {
-                Some(next) => next,
+            let updated = match updated {
+                Some(updated) => updated,
                 None if object.class() == CKO_CERTIFICATE => {
                     let number =
                         superseded.get(info).copied().or(has_active_id.then_some(self.previous_number));
@@ -208,9 +208,9 @@ impl ChangedPair {
                 }
                 None => continue,
             };
-            if next != *object {
-                sharing::rewrite_public(change, header.id, &next)?;
-                *object = next;
+            if updated != *object {
+                sharing::rewrite_public(change, header.id, &updated)?;
+                *object = updated;
             }
         }
         Ok(())

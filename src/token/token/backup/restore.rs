@@ -105,17 +105,17 @@ pub struct MergeCounts {
     pub pending: bool,
 }
 
-pub(super) fn restore_note(
+pub(super) fn restore_audit_entry(
     what: &str,
     path: &Path,
     header: &BackupHeader,
     forced: bool,
 ) -> PendingAuditEntry {
-    let restore_note =
+    let restore_audit_entry =
         PendingAuditEntry::of(Event::Restore).detail("what", what).detail("file", path.display());
-    let restore_note =
-        restore_note.detail("backup_sequence", header.sequence).detail("backup_hash", &header.hash);
-    if forced { restore_note.detail("forced", true) } else { restore_note }
+    let restore_audit_entry =
+        restore_audit_entry.detail("backup_sequence", header.sequence).detail("backup_hash", &header.hash);
+    if forced { restore_audit_entry.detail("forced", true) } else { restore_audit_entry }
 }
 
 impl Token {
@@ -212,7 +212,8 @@ impl Token {
             return Err(Error::ActionProhibited.because(reason));
         }
         let with_log = comparison.should_use_backup_log();
-        let note = restore_note("whole", path, &contents.header, forced).by(Some(officer.person()));
+        let audit_entry =
+            restore_audit_entry("whole", path, &contents.header, forced).by(Some(officer.audit_principal()));
         let locked_since = LockedSinceBackup::read(&store, contents.header.sequence)?;
         let restored = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
@@ -222,7 +223,8 @@ impl Token {
             if !comparison.is_valid_in(change)? {
                 return Ok(None);
             }
-            let note = note.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
+            let audit_entry =
+                audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
             let before = PreRestoreState::read(change, &log)?;
             // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.leave_cluster()?;
@@ -235,7 +237,7 @@ impl Token {
             locked_since.apply(change, |_| true)?;
             before.reapply(change, cluster, &mut restored)?;
             raise_logout_counters(change, &contents.logout_counters)?;
-            change.append_audit_entry(note)?;
+            change.append_audit_entry(audit_entry)?;
             Ok(Some(restored))
         })?;
         self.clear_password_cache();

@@ -127,7 +127,7 @@ impl Token {
             }
             None => None,
         };
-        let note = match schedule {
+        let audit_entry = match schedule {
             Some(schedule) => {
                 let keys = schedule.recovery_keys()?;
                 let keys: Vec<_> = keys.iter().map(RecoveryKey::fingerprint).collect();
@@ -142,7 +142,7 @@ impl Token {
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             change.set_token_field(SCHEDULE_FIELD, value.map(Value::Bytes))?;
-            change.audit(Some(officer), note)
+            change.audit(Some(officer), audit_entry)
         })
     }
 
@@ -204,7 +204,7 @@ impl Token {
         now: SystemTime,
     ) -> Result<Vec<PathBuf>> {
         policy::may_manage(access, Operation::Backup)?;
-        self.remove_old(access, directory, (keep_days, None), now)
+        self.remove_expired_backups(access, directory, (keep_days, None), now)
     }
 
     /// Removes backups older than the schedule's retention period from its directory, provided that newer backups cover
@@ -213,10 +213,15 @@ impl Token {
         let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("nothing is scheduled"))?;
         let host = Login::for_appliance_user(&*self.store()?)?;
         let access = Access { login: Some(&host), ..access };
-        self.remove_old(access, &schedule.folder, (schedule.keep_days, Some(schedule.interval())), now)
+        self.remove_expired_backups(
+            access,
+            &schedule.folder,
+            (schedule.keep_days, Some(schedule.interval())),
+            now,
+        )
     }
 
-    fn remove_old(
+    fn remove_expired_backups(
         &self,
         access: Access<'_>,
         directory: &Path,
@@ -225,9 +230,9 @@ impl Token {
     ) -> Result<Vec<PathBuf>> {
         check_keep_days(keep_days)?;
         let keep = Duration::from_secs(u64::from(keep_days) * 24 * 60 * 60);
-        let mut ours = self.list_backups(directory, &mut |_, _| {})?;
-        ours.retain(|listed| listed.origin == Some(BackupOrigin::Own) && !listed.is_future_dated(now));
-        let expired = expired_backups(&ours, keep, interval, now);
+        let mut own_backups = self.list_backups(directory, &mut |_, _| {})?;
+        own_backups.retain(|listed| listed.origin == Some(BackupOrigin::Own) && !listed.is_future_dated(now));
+        let expired = expired_backups(&own_backups, keep, interval, now);
         if expired.is_empty() {
             return Ok(expired);
         }
@@ -236,11 +241,11 @@ impl Token {
         if expired.len() > MAX_AUDITED_FILE_NAMES {
             names.push("…".into());
         }
-        let note = PendingAuditEntry::of(Event::BackupPruned)
+        let audit_entry = PendingAuditEntry::of(Event::BackupPruned)
             .detail("removed", expired.len())
             .detail("keep_days", keep_days);
-        let note = note.detail("folder", directory.display()).detail("files", names.join(" "));
-        self.audit_backup_event(&*self.store()?, access, note)?;
+        let audit_entry = audit_entry.detail("folder", directory.display()).detail("files", names.join(" "));
+        self.audit_backup_event(&*self.store()?, access, audit_entry)?;
         for path in &expired {
             fs::remove_file(path).map_err(|e| file_error(path, &e))?;
         }

@@ -177,7 +177,7 @@ impl StreamDecryptor {
         })
     }
 
-    fn damaged(&self, reason: impl std::fmt::Display) -> Error {
+    fn damaged_error(&self, reason: impl std::fmt::Display) -> Error {
         Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", self.path.display()))
     }
 
@@ -185,18 +185,18 @@ impl StreamDecryptor {
     fn decrypt_next_chunk(&mut self) -> Result<bool> {
         if self.remaining == 0 {
             return if self.chunk_index == 0 {
-                Err(self.damaged("the backup is truncated"))
+                Err(self.damaged_error("the backup is truncated"))
             } else {
                 Ok(false)
             };
         }
         let length = (CHUNK_SIZE + TAG_LENGTH).min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         if length < TAG_LENGTH {
-            return Err(self.damaged("the backup is truncated"));
+            return Err(self.damaged_error("the backup is truncated"));
         }
         self.remaining -= length as u64;
         let last = self.remaining == 0;
-        self.file.read_exact(&mut self.ciphertext[..length]).map_err(|e| self.damaged(e))?;
+        self.file.read_exact(&mut self.ciphertext[..length]).map_err(|e| self.damaged_error(e))?;
         self.hash.update(&self.ciphertext[..length]);
         let (ciphertext, plain) = (&self.ciphertext[..length], length - TAG_LENGTH);
         let mut open = |last| {
@@ -215,7 +215,7 @@ impl StreamDecryptor {
                 Err(_) if last => "the backup is damaged at its end, or truncated".to_owned(),
                 Err(_) => format!("the backup is damaged in chunk {}", self.chunk_index),
             };
-            return Err(self.damaged(reason));
+            return Err(self.damaged_error(reason));
         }
         self.chunk_index += 1;
         self.ready = 0..plain;
@@ -229,14 +229,18 @@ impl StreamDecryptor {
         }
         let (mut computed, mut stored) = ([0; 32], [0; 32]);
         self.hash.clone().finish(&mut computed);
-        self.file.read_exact(&mut stored).map_err(|e| self.damaged(e))?;
-        if computed == stored { Ok(true) } else { Err(self.damaged("the checksum at its end is damaged")) }
+        self.file.read_exact(&mut stored).map_err(|e| self.damaged_error(e))?;
+        if computed == stored {
+            Ok(true)
+        } else {
+            Err(self.damaged_error("the checksum at its end is damaged"))
+        }
     }
 
     pub fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
         while !out.is_empty() {
             if self.ready.is_empty() && !self.decrypt_next_chunk()? {
-                return Err(self.damaged("it ends within a row"));
+                return Err(self.damaged_error("it ends within a row"));
             }
             let part = out.len().min(self.ready.len());
             out[..part].copy_from_slice(&self.chunk[self.ready.start..self.ready.start + part]);

@@ -76,10 +76,10 @@ impl BackupFixture {
         &self,
         token: &Token,
         file: &Path,
-        what: RestoreScope<'_>,
+        scope: RestoreScope<'_>,
         force: bool,
     ) -> Result<RestoreOutcome> {
-        let restored = self.restore_with_details(token, file, what, force)?;
+        let restored = self.restore_with_details(token, file, scope, force)?;
         Ok(RestoreOutcome { details: RestoreDetails::default(), ..restored })
     }
 
@@ -87,7 +87,7 @@ impl BackupFixture {
         &self,
         token: &Token,
         file: &Path,
-        what: RestoreScope<'_>,
+        scope: RestoreScope<'_>,
         force: bool,
     ) -> Result<RestoreOutcome> {
         let officer = token.path().exists().then(|| officer(token));
@@ -96,7 +96,7 @@ impl BackupFixture {
             access,
             file,
             &self.secrets,
-            what,
+            scope,
             RestoreOptions { force, ..RestoreOptions::default() },
             &mut no_progress(),
         )
@@ -141,9 +141,9 @@ fn full_restore_on_new_host_uses_new_seal() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
     insert(&token, access(&alice), key("open", false)).unwrap();
-    token.share(access(&alice), hers, &["bob"]).unwrap();
+    token.share(access(&alice), alice_key, &["bob"]).unwrap();
     assert_eq!(count_by_label(&token, &bob, "hers"), 1);
     let file = fixture.back_up(&token);
     let contents = fixture.read(&file).unwrap();
@@ -196,23 +196,23 @@ fn private_objects_stay_encrypted_inside_backup() {
     insert(&token, access(&alice), key("public name", false)).unwrap();
     let file = fixture.back_up(&token);
     let mut plain = Vec::new();
-    let mut opened_with_s = Vec::new();
+    let mut decrypted_with_seal = Vec::new();
     contents::read(&file, &fixture.secrets, &mut no_progress(), &mut |read_state, row| {
         if let ExportedRow::Record(row) = row {
             plain.extend_from_slice(&row.record.body);
             row.keys.iter().for_each(|(_, wrapped)| plain.extend_from_slice(wrapped));
-            opened_with_s.extend(read_state.check.open(&row.record).map(|body| body.to_vec()));
+            decrypted_with_seal.extend(read_state.check.open(&row.record).map(|body| body.to_vec()));
         }
         Ok(())
     })
     .unwrap();
-    let holds = |bytes: &[u8], text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
+    let contains = |bytes: &[u8], text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
     for text in [&KEY_VALUE[..], b"private name", b"public name", b"alice"] {
-        assert!(!holds(&plain, text));
+        assert!(!contains(&plain, text));
     }
-    let opened = opened_with_s.concat();
-    assert!(holds(&opened, b"public name") && holds(&opened, b"alice"), "S opens what S seals");
-    assert!(!holds(&opened, b"private name"), "and no private object");
+    let opened = decrypted_with_seal.concat();
+    assert!(contains(&opened, b"public name") && contains(&opened, b"alice"), "S opens what S seals");
+    assert!(!contains(&opened, b"private name"), "and no private object");
 }
 
 /// Threat model, "A backup": also an officer's password, with reset policy `keeps`, and a program of their own
@@ -235,7 +235,7 @@ fn destroyed_object_is_absent_from_later_backups() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
     let id = id_of_object(&token, &alice, "hers");
     let traces = |file: &Path| {
         let (mut rows, mut wrapped) = (0, Vec::new());
@@ -251,7 +251,7 @@ fn destroyed_object_is_absent_from_later_backups() {
     };
     let before = traces(&fixture.back_up(&token));
     assert_eq!((before.0, before.1.len()), (1, 1));
-    token.destroy(access(&alice), hers).unwrap();
+    token.destroy(access(&alice), alice_key).unwrap();
     assert_eq!(traces(&fixture.back_up(&token)), (0, Vec::new()));
 }
 

@@ -7,7 +7,7 @@ use super::details::RestoreDetails;
 use super::partial::is_pending;
 use super::public_objects;
 use super::recipients::BackupSecret;
-use super::restore::{RestoreOutcome, RestoreScope, restore_note};
+use super::restore::{RestoreOutcome, RestoreScope, restore_audit_entry};
 use super::revocations::{DistrustedObjects, raise_logout_counters};
 use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
@@ -102,13 +102,13 @@ impl Token {
         &self,
         access: Access<'_>,
         (path, secrets): (&Path, &BackupSecret),
-        what: RestoreScope<'_>,
+        scope: RestoreScope<'_>,
         force: bool,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let store = self.store()?;
-        let (RestoreScope::Key(id) | RestoreScope::Version(id)) = what else {
+        let (RestoreScope::Key(id) | RestoreScope::Version(id)) = scope else {
             return Err(Error::GeneralError);
         };
         let mut lookup = ObjectLookup::new(id);
@@ -117,7 +117,7 @@ impl Token {
             Ok(())
         })?;
         let series = lookup.series(&contents, || rotated_keys(&store))?.0;
-        let wanted = if let RestoreScope::Version(id) = what {
+        let wanted = if let RestoreScope::Version(id) = scope {
             ObjectSelector::One(id)
         } else {
             ObjectSelector::Versions(series)
@@ -139,7 +139,7 @@ impl Token {
         })?;
         let log = RotationLog::read(&store)?;
         let versions =
-            Versions { contents: &contents, rows, restriction_rows, wanted, series, id, distrusted, log };
+            KeyRestore { contents: &contents, rows, restriction_rows, wanted, series, id, distrusted, log };
         let mut restored = RestoreOutcome::default();
         let written = self.write(&store, WriteDurability::AsConfigured, |change| {
             restored = versions.restore(change, officer, (path, secrets), force)?;
@@ -152,7 +152,7 @@ impl Token {
 }
 
 /// The state of a single-key restore, including all of the key's versions from the backup.
-struct Versions<'a> {
+struct KeyRestore<'a> {
     contents: &'a BackupContents,
     rows: Vec<RecordRow>,
     /// All restrictions records in the backup.
@@ -166,7 +166,7 @@ struct Versions<'a> {
     log: RotationLog,
 }
 
-impl Versions<'_> {
+impl KeyRestore<'_> {
     fn restore(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -188,30 +188,36 @@ impl Versions<'_> {
         }
         restrictions::merge_for_keys(change, &self.restriction_rows, self.rows.iter())?;
         let origin = ImportSource::Backup(&self.contents.accounts);
-        let mut foreign = RecordImporter::new(change, officer, origin, &self.distrusted.0)?;
-        let opens = match owner {
+        let mut importer = RecordImporter::new(change, officer, origin, &self.distrusted.0)?;
+        let decryptability = match owner {
             Id::NONE => Decryptability::Yes,
-            owner => foreign.owner_can_decrypt(change, owner)?,
+            owner => importer.owner_can_decrypt(change, owner)?,
         };
         let then = self.contents.accounts.get(&owner);
-        if opens == Decryptability::No {
+        if decryptability == Decryptability::No {
             return Err(self.owner_keys_lost_error(change, owner)?);
         }
-        let mut returned = RestoreDetails {
-            needs_former_password: opens == Decryptability::WithFormerPassword,
+        let mut restore_details = RestoreDetails {
+            needs_former_password: decryptability == Decryptability::WithFormerPassword,
             ..RestoreDetails::default()
         };
-        let mut note = restore_note("key", from.0, &self.contents.header, replaced);
+        let mut audit_entry = restore_audit_entry("key", from.0, &self.contents.header, replaced);
         for row in self.rows.iter().filter(|row| ids.contains(&row.record.header.id)) {
             let id = row.record.header.id;
-            foreign.import(change, row, true)?;
-            let key_restrictions = foreign.restrictions_of(change, row);
-            returned.add(change, (id, key_restrictions), None)?;
-            note = note.object(id);
+            importer.import(change, row, true)?;
+            let key_restrictions = importer.restrictions_of(change, row);
+            restore_details.add(change, (id, key_restrictions), None)?;
+            audit_entry = audit_entry.object(id);
         }
-        change.audit(Some(officer), then.map_or(note.clone(), |then| note.user(then.person())))?;
-        let mut restored =
-            RestoreOutcome { objects: ids.len() as u64, details: returned, ..RestoreOutcome::default() };
+        change.audit(
+            Some(officer),
+            then.map_or(audit_entry.clone(), |then| audit_entry.user(then.audit_principal())),
+        )?;
+        let mut restored = RestoreOutcome {
+            objects: ids.len() as u64,
+            details: restore_details,
+            ..RestoreOutcome::default()
+        };
         let changed = keys.record(change, |id| ids.contains(&id), &mut restored)?;
         public_objects::update_for_restored_keys(change, from, self.contents, &changed)?;
         public_objects::add_labels(change, &changed, &mut restored.notices)?;

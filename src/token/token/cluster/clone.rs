@@ -41,11 +41,11 @@ impl Token {
         if self.file_exists() {
             return Err(Error::ActionProhibited.because("there is a token already"));
         }
-        let made = Store::copy(&self.config, &*other.store()?, |change| {
+        let new_store = Store::copy(&self.config, &*other.store()?, |change| {
             leave_cluster(change)?;
             found_cloned_cluster(change, name)
         })?;
-        self.replace_store(Some(Arc::new(made)));
+        self.replace_store(Some(Arc::new(new_store)));
         Ok(())
     }
 }

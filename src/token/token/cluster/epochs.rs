@@ -90,7 +90,7 @@ pub struct EpochScan {
 
 /// Decrypts and stores the epoch secrets that this host does not have yet.
 pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochScan> {
-    let (mut learned, mut found) = (EpochScan::default(), BTreeMap::new());
+    let (mut scan, mut found) = (EpochScan::default(), BTreeMap::new());
     let (token, present) = (change.token_id(), change.current_epoch());
     for header in change.list(RecordKind::Epoch)? {
         let Some(record) = change.load(RecordKind::Epoch, header.id)? else { continue };
@@ -102,25 +102,25 @@ pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochSc
         else {
             continue;
         };
-        let (private, me) = host::decryption_key(change)?;
-        let secret = secrets.get(&me).and_then(|sealed| {
-            hpke::open(&private, HPKE_INFO, &associated_data(token, number, me), sealed).ok()
+        let (private, host_id) = host::decryption_key(change)?;
+        let secret = secrets.get(&host_id).and_then(|sealed| {
+            hpke::open(&private, HPKE_INFO, &associated_data(token, number, host_id), sealed).ok()
         });
         match secret {
             Some(secret) => drop(found.insert(number, (secret, header.author))),
-            None => learned.missing = learned.missing.max(Some(number)),
+            None => scan.missing = scan.missing.max(Some(number)),
         }
     }
-    learned.new = found.keys().next_back().copied();
+    scan.new = found.keys().next_back().copied();
     // A missing secret only matters if its epoch is later than the newest one that this host obtained.
-    learned.missing = learned.missing.filter(|missing| Some(*missing) > learned.new);
+    scan.missing = scan.missing.filter(|missing| Some(*missing) > scan.new);
     for (number, (secret, by)) in found {
         change.add_epochs([(number, secret)])?;
         change.append_audit_entry(
             PendingAuditEntry::of(Event::EpochBegun).detail("epoch", number).detail("by", by),
         )?;
     }
-    Ok(learned)
+    Ok(scan)
 }
 
 /// Returns the member that started the current epoch, or `None` in the first epoch.
@@ -207,8 +207,8 @@ impl Token {
         let (token, number) = (store.token_id(), store.ring().current_epoch() + 1);
         let secret = Secret::random(32)?;
         let mut secrets = BTreeMap::new();
-        for Member { id, encryption_key: receives, .. } in self.members()? {
-            let sealed = hpke::seal(&receives, HPKE_INFO, &associated_data(token, number, id), &secret)?;
+        for Member { id, encryption_key: member_key, .. } in self.members()? {
+            let sealed = hpke::seal(&member_key, HPKE_INFO, &associated_data(token, number, id), &secret)?;
             secrets.insert(id, sealed.try_into().map_err(|_| Error::GeneralError)?);
         }
         let id = epoch_record_id(token, number);

@@ -143,8 +143,9 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 pub(in crate::token) fn check_name(name: &str) -> Result<()> {
-    let wrong = || Error::ArgumentsBad.because("a host's name must be 1 to 64 visible ASCII characters");
-    is_valid_name(name).then_some(()).ok_or_else(wrong)
+    let format_error =
+        || Error::ArgumentsBad.because("a host's name must be 1 to 64 visible ASCII characters");
+    is_valid_name(name).then_some(()).ok_or_else(format_error)
 }
 
 /// An officer's approval of a join request. `sealed` is the encrypted response for the new host. The operators of both
@@ -174,16 +175,16 @@ impl PendingJoin {
     pub fn open(&self, sealed: &[u8]) -> Result<ApprovedJoin<'_>> {
         let fingerprint = self.request.fingerprint();
         let plain = hpke::open(&self.private, APPROVAL_INFO, fingerprint.as_bytes(), sealed)?;
-        let wrong = || {
+        let format_error = || {
             Error::EncryptedDataInvalid
                 .because("the response has a format that this version does not support")
         };
-        let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(wrong)?;
-        let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(wrong)?;
-        let length = length.try_into().map(u32::from_le_bytes).map_err(|_| wrong())?;
-        let (ring, rest) = rest.split_at_checked(length as usize).ok_or_else(wrong)?;
-        let ring = KeyRing::decode(ring).ok_or_else(wrong)?;
-        let members = RecordRow::decode_all(rest).ok_or_else(wrong)?;
+        let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(format_error)?;
+        let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(format_error)?;
+        let length = length.try_into().map(u32::from_le_bytes).map_err(|_| format_error())?;
+        let (ring, rest) = rest.split_at_checked(length as usize).ok_or_else(format_error)?;
+        let ring = KeyRing::decode(ring).ok_or_else(format_error)?;
+        let members = RecordRow::decode_all(rest).ok_or_else(format_error)?;
         Ok(ApprovedJoin { joining: self, token: Id(*token), ring, members })
     }
 }
@@ -283,8 +284,8 @@ impl Token {
             }
             if change.load(RecordKind::Member, request.member.id)?.is_none() {
                 let event = if clone { Event::CloneApproved } else { Event::MemberApproved };
-                let note = PendingAuditEntry::of(event).object(request.member.id);
-                change.audit(access.login, note.detail("fingerprint", request.fingerprint()))?;
+                let audit_entry = PendingAuditEntry::of(event).object(request.member.id);
+                change.audit(access.login, audit_entry.detail("fingerprint", request.fingerprint()))?;
                 if !clone {
                     request.member.write(change, 1)?;
                 }

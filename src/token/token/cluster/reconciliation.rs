@@ -52,7 +52,7 @@ impl User {
         (self.role == Role::User).then(|| UnlinkedKeys {
             public: self.public,
             kdf_params: self.kdf_params,
-            keys: self.keys.clone(),
+            keys: self.wrapped_keys.clone(),
             escrowed_keys: self.escrowed_keys.clone(),
         })
     }
@@ -85,13 +85,13 @@ impl User {
         let present = (other.reset_key_id, &other.reset_key);
         if present.0 > self.reset_key_id && !present.1.is_empty() {
             let former = std::mem::replace(&mut self.reset_key, present.1.clone());
-            let which = std::mem::replace(&mut self.reset_key_id, present.0);
-            self.keep_former_reset_key(which, former);
+            let key_id = std::mem::replace(&mut self.reset_key_id, present.0);
+            self.keep_former_reset_key(key_id, former);
         } else {
             self.keep_former_reset_key(present.0, present.1.clone());
         }
-        for (which, sealed) in &other.former_reset_keys {
-            self.keep_former_reset_key(*which, sealed.clone());
+        for (key_id, sealed) in &other.former_reset_keys {
+            self.keep_former_reset_key(*key_id, sealed.clone());
         }
     }
 }
@@ -122,11 +122,11 @@ pub fn inherit(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Resu
     };
     if other.kind == RecordKind::Token {
         let (header, mut fields) = change.token_record()?;
-        let which = ResetKeyId::of(&Object::decode(&body)?);
-        if which <= ResetKeyId::of(&fields) {
+        let key_id = ResetKeyId::of(&Object::decode(&body)?);
+        if key_id <= ResetKeyId::of(&fields) {
             return Ok(());
         }
-        which.write_to(&mut fields);
+        key_id.write_to(&mut fields);
         change.put_token_record(header, &fields)?;
     } else {
         let other = User::decode(other, &body)?;
@@ -163,7 +163,7 @@ impl Token {
         if record.reset_key.is_empty() {
             return Ok(());
         }
-        let earlier = record.former_reset_keys.iter().map(|(which, _)| which.term());
+        let earlier = record.former_reset_keys.iter().map(|(key_id, _)| key_id.term());
         let mut needs_repair = false;
         for term in earlier.chain([unlinked_keys_term()]) {
             needs_repair |= !store.find(RecordKind::User, &[Id::NONE], &[term])?.is_empty();
@@ -235,8 +235,8 @@ impl Token {
             if moved.own + moved.shared == 0 {
                 return Ok(());
             }
-            let note = PendingAuditEntry::of(Event::KeysGathered).user(login.person());
-            change.audit(Some(login), note.detail("objects", moved.own).detail("shares", moved.shared))
+            let audit_entry = PendingAuditEntry::of(Event::KeysGathered).user(login.audit_principal());
+            change.audit(Some(login), audit_entry.detail("objects", moved.own).detail("shares", moved.shared))
         });
         moved.map(drop)
     }

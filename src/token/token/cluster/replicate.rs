@@ -41,9 +41,9 @@ impl ImportOutcome {
     fn refusal(self) -> Option<Error> {
         match self {
             ImportOutcome::LocalIsNewer => {
-                Some(prohibited("the destination has a newer version, which is kept"))
+                Some(prohibited_error("the destination has a newer version, which is kept"))
             }
-            ImportOutcome::Destroyed => Some(prohibited(
+            ImportOutcome::Destroyed => Some(prohibited_error(
                 "it was destroyed there, and stays destroyed: run `strongroom backup restore --merge` there to \
                  restore it by name",
             )),
@@ -52,11 +52,11 @@ impl ImportOutcome {
     }
 }
 
-fn prohibited(reason: impl std::fmt::Display) -> Error {
+fn prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)
 }
 
-fn no_such_object(id: Id) -> Error {
+fn no_such_object_error(id: Id) -> Error {
     Error::ArgumentsBad.because(format_args!("there is no object {id}"))
 }
 
@@ -90,7 +90,8 @@ impl Token {
     ) -> Result<Vec<ImportOutcome>> {
         let id = |handle: &Handle| {
             let (found, _) = self.resolve_for(access, Operation::Replicate, *handle)?;
-            let found = found.ok_or_else(|| prohibited("a session object exists only in its session"))?;
+            let found =
+                found.ok_or_else(|| prohibited_error("a session object exists only in its session"))?;
             Ok(found.header.id)
         };
         let ids = handles.iter().map(id).collect::<Result<Vec<_>>>()?;
@@ -103,7 +104,7 @@ impl Token {
         policy::may_access_record(access, Operation::Replicate, Id::NONE, true)?;
         let store = self.store()?;
         let row = store.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
-        let row = row.ok_or_else(|| no_such_object(id))?;
+        let row = row.ok_or_else(|| no_such_object_error(id))?;
         let owner = row.record.header.owner;
         let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
         let first = match series_of(&store, &row)? {
@@ -132,10 +133,10 @@ impl Token {
         to: &Token,
         destination: Access<'_>,
     ) -> Result<Vec<ImportOutcome>> {
-        let endpoints = self.begin_transfer(access, to, destination)?;
+        let transfer = self.begin_transfer(access, to, destination)?;
         let copies = ids
             .iter()
-            .map(|id| self.prepare_copy(&endpoints, access, destination, *id))
+            .map(|id| self.prepare_copy(&transfer, access, destination, *id))
             .collect::<Result<Vec<_>>>()?;
         let new: Vec<_> = copies.iter().filter(|copied| copied.result == ImportOutcome::Imported).collect();
         if new.is_empty()
@@ -147,26 +148,26 @@ impl Token {
             let note = |event, copied: &PreparedCopy| {
                 PendingAuditEntry::of(event).object(copied.row.record.header.id)
             };
-            let origin = self.origin_of(&endpoints.from.0)?;
+            let origin = self.audit_origin_name(&transfer.from.0)?;
             let (distrusted, restriction_rows) =
-                (distrusted_keys(&endpoints.destination.0)?, restrictions::rows(&*endpoints.from.0)?);
+                (distrusted_keys(&transfer.destination.0)?, restrictions::rows(&*transfer.from.0)?);
             let users = new.iter().flat_map(|copied| &copied.grantees);
             let users = users.map(|user| (user.header.id, user.clone())).collect();
-            self.audit_export(&endpoints, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
-            to.write(&endpoints.destination.0, WriteDurability::AsConfigured, |change| {
-                check_login_valid(change, endpoints.destination.1)?;
+            self.audit_export(&transfer, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
+            to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
+                check_login_valid(change, transfer.destination.1)?;
                 restrictions::merge_for_keys(change, &restriction_rows, copies.iter().map(|copied| &copied.row))?;
-                let mut foreign =
-                    RecordImporter::new(change, endpoints.destination.1, ImportSource::Clone(&users, None), &distrusted)?;
+                let mut importer =
+                    RecordImporter::new(change, transfer.destination.1, ImportSource::Clone(&users, None), &distrusted)?;
                 for copied in &new {
-                    if let ImportOutcome::Rejected(_) = foreign.import(change, &copied.row, false)? {
-                        return Err(prohibited(
+                    if let ImportOutcome::Rejected(_) = importer.import(change, &copied.row, false)? {
+                        return Err(prohibited_error(
                             "a user with access to the key was changed at the destination in the meantime: try \
                              again",
                         ));
                     }
                     let import_note = note(Event::ReplicatedIn, copied).detail("from", &origin);
-                    change.audit(Some(endpoints.destination.1), import_note)?;
+                    change.audit(Some(transfer.destination.1), import_note)?;
                 }
                 Ok(())
             })?;
@@ -177,32 +178,31 @@ impl Token {
     /// Checks that the caller may copy an object, and converts it to the form stored at the destination.
     fn prepare_copy(
         &self,
-        endpoints: &Transfer<'_>,
+        transfer: &Transfer<'_>,
         access: Access<'_>,
         destination: Access<'_>,
         id: Id,
     ) -> Result<PreparedCopy> {
-        let row =
-            endpoints.from.0.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
-        let row = row.ok_or_else(|| no_such_object(id))?;
-        let owner = record_owner(&row.record, |record| endpoints.from.0.decrypt_body(record, BodyKey::Seal))?;
-        let mut row = endpoints.reencrypt_for_destination(&row)?;
+        let row = transfer.from.0.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
+        let row = row.ok_or_else(|| no_such_object_error(id))?;
+        let owner = record_owner(&row.record, |record| transfer.from.0.decrypt_body(record, BodyKey::Seal))?;
+        let mut row = transfer.reencrypt_for_destination(&row)?;
         let private = row.record.header.owner != Id::NONE;
         for access in [access, destination] {
             policy::may_access_record(access, Operation::Replicate, owner, private)?;
         }
-        let present = endpoints.destination.0.full_record(id)?;
+        let present = transfer.destination.0.full_record(id)?;
         if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == RecordKind::Object) {
             // The object may have a different owner at the destination by now.
             let owner = record_owner(&present.record, |record| {
-                endpoints.destination.0.decrypt_body(record, BodyKey::Seal)
+                transfer.destination.0.decrypt_body(record, BodyKey::Seal)
             })?;
             let private = present.record.header.owner != Id::NONE;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
         }
-        let grantees = self.grantees_at_destination(endpoints, &mut row, owner)?;
-        endpoints.check_integrity(&row)?;
-        let result = endpoints.verdict(present.as_ref(), &row)?;
+        let grantees = self.grantees_at_destination(transfer, &mut row, owner)?;
+        transfer.check_integrity(&row)?;
+        let result = transfer.import_outcome(present.as_ref(), &row)?;
         Ok(PreparedCopy { row, grantees, result })
     }
 
@@ -220,44 +220,45 @@ impl Token {
     ) -> Result<ImportOutcome> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         Self::require_officer(destination, Operation::ManageUsers)?;
-        let endpoints = self.begin_transfer(access, to, destination)?;
-        let user = endpoints.from.0.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+        let transfer = self.begin_transfer(access, to, destination)?;
+        let user = transfer.from.0.user_named(name)?.ok_or_else(|| no_such_user(name))?;
         let id = user.header.id;
-        let row = endpoints.reencrypt_for_destination(
-            &endpoints.from.0.full_record(id)?.ok_or_else(|| no_such_user(name))?,
+        let row = transfer.reencrypt_for_destination(
+            &transfer.from.0.full_record(id)?.ok_or_else(|| no_such_user(name))?,
         )?;
-        let present = endpoints.destination.0.full_record(id)?;
+        let present = transfer.destination.0.full_record(id)?;
         // The destination's user record may differ from the source's, because the record was adapted to the destination
         // when it was first copied.
-        let verdict = endpoints.verdict(present.as_ref(), &row)?;
-        if let Some(refusal) = verdict.refusal() {
+        let import_outcome = transfer.import_outcome(present.as_ref(), &row)?;
+        if let Some(refusal) = import_outcome.refusal() {
             return Err(refusal);
         }
-        if verdict == ImportOutcome::Unchanged {
+        if import_outcome == ImportOutcome::Unchanged {
             return Ok(ImportOutcome::Unchanged);
         }
-        let policy = endpoints.from.0.reset_policy()?;
-        if endpoints.destination.0.reset_policy()? != policy {
-            return Err(prohibited("the tokens have different reset policies"));
+        let policy = transfer.from.0.reset_policy()?;
+        if transfer.destination.0.reset_policy()? != policy {
+            return Err(prohibited_error("the tokens have different reset policies"));
         }
-        let note = |event| PendingAuditEntry::of(event).user(user.person());
-        let import_note = note(Event::ReplicatedIn).detail("from", self.origin_of(&endpoints.from.0)?);
-        let reset = self.audit_user_export(&endpoints, officer, policy, note(Event::ReplicatedOut))?;
-        to.write(&endpoints.destination.0, WriteDurability::AsConfigured, |change| {
-            check_login_valid(change, endpoints.destination.1)?;
+        let note = |event| PendingAuditEntry::of(event).user(user.audit_principal());
+        let import_note = note(Event::ReplicatedIn).detail("from", self.audit_origin_name(&transfer.from.0)?);
+        let reset = self.audit_user_export(&transfer, officer, policy, note(Event::ReplicatedOut))?;
+        to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, transfer.destination.1)?;
             let before = change.user(id)?;
             let (users, distrusted) = (BTreeMap::new(), BTreeSet::new());
             let origin = ImportSource::Clone(&users, reset);
-            match RecordImporter::new(change, endpoints.destination.1, origin, &distrusted)?
+            match RecordImporter::new(change, transfer.destination.1, origin, &distrusted)?
                 .import(change, &row, false)?
             {
                 ImportOutcome::Imported => {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
-                    change.audit(Some(endpoints.destination.1), import_note)
+                    change.audit(Some(transfer.destination.1), import_note)
                 }
-                ImportOutcome::Rejected(_) => {
-                    Err(prohibited(format_args!("the destination has another user named {}", user.name)))
-                }
+                ImportOutcome::Rejected(_) => Err(prohibited_error(format_args!(
+                    "the destination has another user named {}",
+                    user.name
+                ))),
                 ImportOutcome::Unchanged | ImportOutcome::LocalIsNewer | ImportOutcome::Destroyed => Ok(()),
             }
         })?;
@@ -275,10 +276,10 @@ impl Token {
         let (source_store, destination_store) = (self.store()?, to.store()?);
         let path = |token: &Token| real_path(token.path()).unwrap_or_else(|_| token.path().to_owned());
         if path(self) == path(to) {
-            return Err(prohibited("a token cannot replicate to itself"));
+            return Err(prohibited_error("a token cannot replicate to itself"));
         }
         if !destination_store.is_clone_of(&source_store) {
-            return Err(prohibited(
+            return Err(prohibited_error(
                 "the tokens have different root secrets: neither can decrypt what the other encrypted. Only \
                  clones of one token can replicate (`strongroom cluster clone`)",
             ));
@@ -294,7 +295,7 @@ impl Token {
     /// exist there. Rewraps the data key for those whose keys differ at the destination.
     fn grantees_at_destination(
         &self,
-        endpoints: &Transfer<'_>,
+        transfer: &Transfer<'_>,
         row: &mut RecordRow,
         owner: Id,
     ) -> Result<Vec<User>> {
@@ -304,24 +305,24 @@ impl Token {
         let (mut destination, mut missing, mut data_key) = (Vec::new(), Vec::new(), None);
         for grantee in grantees {
             // A user deleted at the source cannot decrypt the object at either token.
-            let Some(here) = endpoints.from.0.user(grantee)? else { continue };
-            let Some(now) = endpoints.destination.0.user(grantee)? else {
-                missing.push(here.name);
+            let Some(source_user) = transfer.from.0.user(grantee)? else { continue };
+            let Some(destination_user) = transfer.destination.0.user(grantee)? else {
+                missing.push(source_user.name);
                 continue;
             };
-            let public = now.public;
-            destination.push(now);
-            if !private || public == here.public {
+            let public = destination_user.public;
+            destination.push(destination_user);
+            if !private || public == source_user.public {
                 continue;
             }
             if data_key.is_none() {
-                data_key = self.data_key(endpoints, row, owner)?;
+                data_key = self.data_key(transfer, row, owner)?;
             }
             let Some(data_key) = &data_key else {
-                return Err(prohibited(format_args!(
+                return Err(prohibited_error(format_args!(
                     "{} has different keys at the destination after a password change, and this officer cannot \
                      decrypt the object for them: its owner can replicate it",
-                    here.name
+                    source_user.name
                 )));
             };
             let rewrapped = user_keys::encrypt_data_key_for(&public, id, grantee, data_key)?;
@@ -332,7 +333,7 @@ impl Token {
         }
         match &missing[..] {
             [] => Ok(destination),
-            [first, ..] => Err(prohibited(format_args!(
+            [first, ..] => Err(prohibited_error(format_args!(
                 "the destination first needs {}, who own or use it: `strongroom user replicate {first} --to-slot \
                  NUMBER`",
                 missing.join(", ")
@@ -342,14 +343,14 @@ impl Token {
 
     /// Returns the data key of a private object, if the user logged in at the source can unwrap it. With reset policy
     /// `keeps`, an officer unwraps it with the owner's escrowed keys.
-    fn data_key(&self, endpoints: &Transfer<'_>, row: &RecordRow, owner: Id) -> Result<Option<Secret>> {
-        let (id, login) = (row.record.header.id, endpoints.from.1);
+    fn data_key(&self, transfer: &Transfer<'_>, row: &RecordRow, owner: Id) -> Result<Option<Secret>> {
+        let (id, login) = (row.record.header.id, transfer.from.1);
         let of = |grantee: Id| row.keys.iter().find(|(of, _)| *of == grantee).map(|(_, wrapped)| wrapped);
         if let Some(wrapped) = of(login.user) {
             return open_data_key(login, id, wrapped).map(Some);
         }
-        let officer = endpoints.from.0.user(login.user)?.filter(|user| !user.reset_key.is_empty());
-        let (Some(officer), Some(owner), Some(wrapped)) = (officer, endpoints.from.0.user(owner)?, of(owner))
+        let officer = transfer.from.0.user(login.user)?.filter(|user| !user.reset_key.is_empty());
+        let (Some(officer), Some(owner), Some(wrapped)) = (officer, transfer.from.0.user(owner)?, of(owner))
         else {
             return Ok(None);
         };
@@ -363,15 +364,13 @@ impl Token {
     /// Writes the source's audit entries, before the records are stored at the destination.
     fn audit_export(
         &self,
-        endpoints: &Transfer<'_>,
+        transfer: &Transfer<'_>,
         notes: impl Iterator<Item = PendingAuditEntry>,
     ) -> Result<()> {
-        let to = endpoints.to.origin_of(&endpoints.destination.0)?;
-        self.write(&endpoints.from.0, WriteDurability::AsConfigured, |change| {
-            check_login_valid(change, endpoints.from.1)?;
-            notes
-                .into_iter()
-                .try_for_each(|note| change.audit(Some(endpoints.from.1), note.detail("to", &to)))
+        let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
+        self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, transfer.from.1)?;
+            notes.into_iter().try_for_each(|note| change.audit(Some(transfer.from.1), note.detail("to", &to)))
         })
     }
 
@@ -379,13 +378,13 @@ impl Token {
     /// under which the user's keys are escrowed.
     fn audit_user_export(
         &self,
-        endpoints: &Transfer<'_>,
+        transfer: &Transfer<'_>,
         officer: &Arc<Login>,
         policy: ResetPolicy,
         note: PendingAuditEntry,
     ) -> Result<Option<ResetKey>> {
-        let note = note.detail("to", endpoints.to.origin_of(&endpoints.destination.0)?);
-        self.write(&endpoints.from.0, WriteDurability::AsConfigured, |change| {
+        let note = note.detail("to", transfer.to.audit_origin_name(&transfer.destination.0)?);
+        self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             change.audit(Some(officer), note)?;
             match policy {
@@ -397,7 +396,7 @@ impl Token {
 
     /// Returns the name under which this token appears in the other token's audit log. The name is the id of this
     /// host's identity, which differs between clones.
-    fn origin_of(&self, store: &Store) -> Result<String> {
+    fn audit_origin_name(&self, store: &Store) -> Result<String> {
         let host = host::load(store)?;
         Ok(host.map_or_else(|| self.path().display().to_string(), |host| host.id.to_string()))
     }
@@ -406,7 +405,7 @@ impl Token {
 impl Transfer<'_> {
     /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication
     /// between hosts.
-    fn verdict(&self, destination: Option<&RecordRow>, row: &RecordRow) -> Result<ImportOutcome> {
+    fn import_outcome(&self, destination: Option<&RecordRow>, row: &RecordRow) -> Result<ImportOutcome> {
         // Compare only the records and the grantee ids. The wrapped data keys may differ, because the same users can
         // have different keys at the destination.
         if destination.is_some_and(|destination| {
@@ -416,7 +415,7 @@ impl Transfer<'_> {
         }
         match reason_to_skip(destination, row).unwrap_or(ImportOutcome::Imported) {
             ImportOutcome::Rejected(_) => {
-                Err(prohibited("the destination has a different kind of record with this id"))
+                Err(prohibited_error("the destination has a different kind of record with this id"))
             }
             known => Ok(known),
         }
@@ -451,7 +450,7 @@ fn check_objects_stay_readable(change: &WriteTransaction<'_>, before: &User) -> 
     {
         return Ok(());
     }
-    Err(prohibited(format_args!(
+    Err(prohibited_error(format_args!(
         "{0} has different keys at the destination, and objects that only those keys decrypt: both are kept. {0} \
          can still copy more keys there with `strongroom key replicate`",
         user.name

@@ -51,9 +51,9 @@ impl Token {
 
     /// Like `refresh_cache`, for a caller that has already read the file's data `version`.
     pub(in crate::token) fn refresh_cache_at(&self, store: &Store, version: i64) -> Result<()> {
-        let first = !self.is_cache_fresh();
+        let was_stale = !self.is_cache_fresh();
         self.invalidate_changed(store, version)?;
-        if first {
+        if was_stale {
             // Purging may block while other processes use the file. The next refresh picks up any changes that they
             // make in the meantime.
             store.purge_deleted_data(Duration::ZERO);
@@ -68,7 +68,7 @@ impl Token {
         }
         if self.index.read().file != Some(store.instance_id()) {
             // Another application in this process may have opened a different token file at the same path.
-            let mut index = self.index_for_change();
+            let mut index = self.lock_handles_for_change();
             if index.file.replace(store.instance_id()).is_some() {
                 index.clear_token_objects();
             }
@@ -93,7 +93,7 @@ impl Token {
             *kind == RecordKind::Object && restrictions::is_restrictions_record(*id)
         };
         let restrictions = changes.records.iter().any(is_of_restrictions);
-        let mut index = self.index_for_change();
+        let mut index = self.lock_handles_for_change();
         if all || restrictions {
             index.invalidate_restrictions();
         }
@@ -126,13 +126,15 @@ impl Token {
         login: Option<&Arc<Login>>,
         id: Id,
     ) -> Result<Option<CachedRecord>> {
-        let (before, known) = {
+        let (before, cached_record) = {
             let index = self.index.read();
             ((index.version, self.generation()), index.opened(id).cloned())
         };
         // A record cached by another login is decrypted again, since that login may have different keys.
-        if let Some(known) = known.filter(|known| known.opened.is_visible_to(login)) {
-            return Ok(Some(known));
+        if let Some(cached_record) =
+            cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login))
+        {
+            return Ok(Some(cached_record));
         }
         let grantee = login.map_or(Id::NONE, |login| login.user);
         let Some((record, row, wrapped)) = store.load_with_key(RecordKind::Object, id, grantee)? else {
@@ -278,7 +280,7 @@ impl Token {
             _ => return Err(Error::KeyHandleInvalid),
         };
         if !is_up_to_date {
-            self.index_for_change().restrict_copy(copy, Arc::new(as_created.with_attributes(object)));
+            self.lock_handles_for_change().restrict_copy(copy, Arc::new(as_created.with_attributes(object)));
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, 
 
 /// Returns whether a certificate is currently valid, expired or not yet valid. Other objects, and certificates whose
 /// dates cannot be parsed, count as valid.
-fn validity_period(object: &Object) -> CertificateStatus {
+fn certificate_status(object: &Object) -> CertificateStatus {
     let der = (object.class() == CKO_CERTIFICATE).then(|| object.bytes(CKA_VALUE));
     der.and_then(|der| CertificateStatus::of(der, SystemTime::now())).unwrap_or(CertificateStatus::Valid)
 }
@@ -105,7 +105,7 @@ impl KeyPairObjects {
     fn has_valid_certificate(&self) -> bool {
         self.all().any(|one| {
             one.key.class() == CKO_CERTIFICATE
-                && validity_period(one.key.object()) == CertificateStatus::Valid
+                && certificate_status(one.key.object()) == CertificateStatus::Valid
         })
     }
 }
@@ -133,22 +133,23 @@ impl Token {
     fn try_finish_rotation(&self, access: Access<'_>, handle: Handle) -> Result<RotatedKey> {
         let (found, key) = self.resolve_for(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let next = self.later(access, key.object())?.pop().ok_or(Error::ActionProhibited)?;
+        let next = self.pending_versions_of(access, key.object())?.pop().ok_or(Error::ActionProhibited)?;
         let old = self.key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
         let new = self.key_pair_objects(access, next)?;
         let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
-        let relieved = version::retire_with_grace_period(key.object(), utc_date(1));
-        attacks::check_attribute_change(self.allowed(), key.object(), &relieved)?;
+        let retired = version::retire_with_grace_period(key.object(), utc_date(1));
+        attacks::check_attribute_change(self.allowed(), key.object(), &retired)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
-            let note = PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
-            change.audit(access.login, note.object(new.key.header.id))?;
+            let audit_entry =
+                PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
+            change.audit(access.login, audit_entry.object(new.key.header.id))?;
             let users = SharingChange::ShareWith(shared_users(change, &old.key.header)?);
-            rewrite_object(change, login, &old.key, &relieved, &[])?;
+            rewrite_object(change, login, &old.key, &retired, &[])?;
             for other in &old.others {
                 match other.key.class() {
                     CKO_PUBLIC_KEY => {
-                        let relieved = version::retire_with_grace_period(other.key.object(), utc_date(1));
-                        rewrite_object(change, login, other, &relieved, &[])?;
+                        let retired = version::retire_with_grace_period(other.key.object(), utc_date(1));
+                        rewrite_object(change, login, other, &retired, &[])?;
                     }
                     _ => retire_object(change, login, other, from)?,
                 }
@@ -158,7 +159,7 @@ impl Token {
                 let mut object = version::without_past_end(one.key.object(), utc_date(0));
                 if let Some(mut label) = old.inherited_label(&object, new.label()) {
                     if new.has_valid_certificate() && !label.is_empty() {
-                        label.extend(validity_period(&object).label_suffix().as_bytes());
+                        label.extend(certificate_status(&object).label_suffix().as_bytes());
                     }
                     object.set(CKA_LABEL, Value::Bytes(label));
                 }
@@ -178,7 +179,7 @@ impl Token {
             Ok(())
         })?;
         {
-            let mut index = self.index_for_change();
+            let mut index = self.lock_handles_for_change();
             index.invalidate_restrictions();
             old.all().chain(new.all()).for_each(|one| index.evict(one.header.id));
         }
@@ -238,7 +239,7 @@ impl Token {
         let Some(term) = private_key_search_attribute(certificate) else { return Ok(()) };
         for key in self.find(access, &vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), term])? {
             if let Some(before) = self.predecessor(access, key)? {
-                if validity_period(certificate) == CertificateStatus::Valid {
+                if certificate_status(certificate) == CertificateStatus::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
                     // Log at info level: the CLI prints warnings and already reports this case, so a warning would

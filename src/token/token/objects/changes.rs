@@ -29,36 +29,37 @@ use strongroom_model::token::Handle;
 
 /// Adds the new value of each changed boolean or date attribute to an audit entry, under the attribute's name. Values
 /// of other types are omitted, because they may be secret.
-pub(super) fn with_attribute_values(note: PendingAuditEntry, changes: &Template) -> PendingAuditEntry {
-    changes.iter().fold(note, |note, (kind, value)| {
+pub(super) fn with_attribute_values(audit_entry: PendingAuditEntry, changes: &Template) -> PendingAuditEntry {
+    changes.iter().fold(audit_entry, |audit_entry, (kind, value)| {
         let text = match value {
             Value::Bool(flag) => flag.to_string(),
             Value::Date(Some(date)) => String::from_utf8_lossy(date).into_owned(),
             Value::Date(None) => "-".to_owned(),
-            _ => return note,
+            _ => return audit_entry,
         };
         // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`cluster/history.rs`).
-        let note = if *kind == CKA_TRUSTED { note.detail("trusted", &text) } else { note };
-        note.detail(&attribute_names(&vec![(*kind, value.clone())]), text)
+        let audit_entry =
+            if *kind == CKA_TRUSTED { audit_entry.detail("trusted", &text) } else { audit_entry };
+        audit_entry.detail(&attribute_names(&vec![(*kind, value.clone())]), text)
     })
 }
 
 /// Builds the audit entries for changed attributes. Changes to a key's start or end date get a separate entry.
-fn change_notes(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
+fn audit_entries_for_changes(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
     let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
     let (dates, rest): (Template, Template) =
         changes.iter().cloned().partition(|(kind, _)| is_date(*kind) && object.key_type().is_some());
-    let mut notes = Vec::new();
+    let mut audit_entries = Vec::new();
     if !rest.is_empty() || dates.is_empty() {
-        notes.push(with_attribute_values(
+        audit_entries.push(with_attribute_values(
             PendingAuditEntry::of(Event::Modify).detail("attributes", attribute_names(&rest)),
             &rest,
         ));
     }
     if !dates.is_empty() {
-        notes.push(rotation::validity_note(object));
+        audit_entries.push(rotation::validity_audit_entry(object));
     }
-    notes
+    audit_entries
 }
 
 /// A requested change to an object.
@@ -102,20 +103,20 @@ fn access_changes(
     id: Id,
     sharing_changes: &[SharingChange],
 ) -> Result<Vec<(Id, bool)>> {
-    let mut access_changes = Vec::new();
+    let mut shares = Vec::new();
     for sharing_change in sharing_changes {
         match sharing_change {
-            SharingChange::Share(user) => access_changes.push((*user, true)),
-            SharingChange::Unshare(user) => access_changes.push((*user, false)),
+            SharingChange::Share(user) => shares.push((*user, true)),
+            SharingChange::Unshare(user) => shares.push((*user, false)),
             SharingChange::ShareWith(users) => {
                 let before = change.grantees(id)?.into_iter().filter(|grantee| !users.contains(grantee));
-                access_changes.extend(before.map(|grantee| (grantee, false)));
-                access_changes.extend(users.iter().map(|user| (*user, true)));
+                shares.extend(before.map(|grantee| (grantee, false)));
+                shares.extend(users.iter().map(|user| (*user, true)));
             }
             SharingChange::TransferTo(_) => {}
         }
     }
-    Ok(access_changes)
+    Ok(shares)
 }
 
 /// Writes the next revision of a record. A public object stores its owner as an attribute.
@@ -139,7 +140,7 @@ fn is_retired_version(object: &Object) -> bool {
 }
 
 /// Returns the object as stored in its record, without applying the restrictions record.
-fn stored(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject) -> Result<Object> {
+fn stored_object(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject) -> Result<Object> {
     let changed = || Error::FunctionFailed.because("the key was changed meanwhile");
     let id = found.header.id;
     let record =
@@ -154,8 +155,8 @@ fn stored(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject)
 
 /// Copies the stored end date into `object`. A retired version's end date must never be extended, so a retired version
 /// does not take on an end date that was set for the whole key.
-fn keep_end_date(stored: &Object, object: &mut Object) {
-    match stored.get(CKA_END_DATE) {
+fn keep_end_date(stored_object: &Object, object: &mut Object) {
+    match stored_object.get(CKA_END_DATE) {
         Some(date) => object.set(CKA_END_DATE, date.clone()),
         None => drop(object.take(CKA_END_DATE)),
     }
@@ -170,16 +171,17 @@ fn write_related_object(
 ) -> Result<()> {
     let mut object = other.key.object().clone();
     if version::is_versioned(&object) {
-        let stored = stored(change, login, other)?;
+        let stored_object = stored_object(change, login, other)?;
         apply_changes(&request.restrictions(), &mut object);
         let is_pending = !version::is_retired(&object);
         if !is_pending {
-            keep_end_date(&stored, &mut object);
+            keep_end_date(&stored_object, &mut object);
         }
         // Avoid rewriting a pending version in a cluster, because another host may be activating it at the same time.
         // If this write won the conflict, the activation would be lost and no version would have the key's label.
-        let may_conflict = is_pending && change.member_id().is_some() && !has_liftable_restriction(&stored);
-        if request.sharing_changes.is_empty() && (object == stored || may_conflict) {
+        let may_conflict =
+            is_pending && change.member_id().is_some() && !has_liftable_restriction(&stored_object);
+        if request.sharing_changes.is_empty() && (object == stored_object || may_conflict) {
             return Ok(());
         }
     }
@@ -214,9 +216,10 @@ impl Token {
         let mut applies_to_all = None;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (found, key) = self.resolve(access, handle)?;
-            let (object, notes) = self.changed(access, (found.as_ref(), &key), &request)?;
+            let (object, audit_entries) = self.changed(access, (found.as_ref(), &key), &request)?;
             let Some(found) = found else {
-                self.index_for_change().replace_session_object(handle, Arc::new(key.with_attributes(object)));
+                self.lock_handles_for_change()
+                    .replace_session_object(handle, Arc::new(key.with_attributes(object)));
                 return Ok(());
             };
             // Decide only on the first attempt whether the change applies to all versions. If a concurrent rotation
@@ -226,7 +229,7 @@ impl Token {
                 None if !request.affects_all_versions() => false,
                 None => *applies_to_all.insert(self.change_affects_all_versions(access, &found)?),
             };
-            match self.write_changes(access, found, (object, notes), (&request, applies_to_all)) {
+            match self.write_changes(access, found, (object, audit_entries), (&request, applies_to_all)) {
                 Err(Error::FunctionFailed) => {}
                 result => return result,
             }
@@ -242,21 +245,22 @@ impl Token {
         request: &ChangeRequest<'_>,
     ) -> Result<(Object, Vec<PendingAuditEntry>)> {
         request.authorize_sharing_changes(access, key, found)?;
-        let (mut object, mut notes) = (key.object().clone(), Vec::new());
+        let (mut object, mut audit_entries) = (key.object().clone(), Vec::new());
         // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
         if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
             policy::may(access, Operation::Change, key, found)?;
-            let after = template::modify(&object, request.changes.clone(), policy::asker(access.login))?;
+            let after =
+                template::modify(&object, request.changes.clone(), policy::caller_role(access.login))?;
             attacks::check_attribute_change(self.allowed(), &object, &after)?;
             object = after;
-            notes.extend(change_notes(&object, &request.changes));
+            audit_entries.extend(audit_entries_for_changes(&object, &request.changes));
         }
         if let Some(value) = &request.suspended {
             rules::read(&object, CKA_STRONGROOM_SUSPENDED)?;
             policy::may(access, Operation::Suspend, key, found)?;
-            notes.extend(rotation::suspend(&mut object, value)?);
+            audit_entries.extend(rotation::suspend(&mut object, value)?);
         }
-        Ok((object, notes))
+        Ok((object, audit_entries))
     }
 
     /// Writes the change to the object and, if applicable, to the key's other versions, in one transaction.
@@ -264,7 +268,7 @@ impl Token {
         &self,
         access: Access<'_>,
         found: DecryptedObject,
-        (object, notes): (Object, Vec<PendingAuditEntry>),
+        (object, audit_entries): (Object, Vec<PendingAuditEntry>),
         (request, applies_to_all): (&ChangeRequest<'_>, bool),
     ) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
@@ -295,11 +299,13 @@ impl Token {
                     }
                 })?;
             }
-            for note in notes {
+            for audit_entry in audit_entries {
                 let all =
                     if applies_to_all && !restriction_changes.is_empty() { &other_ids[..] } else { &[] };
-                let note = all.iter().fold(note.object(id), |note, other| note.object(Id(*other)));
-                change.audit(access.login, note)?;
+                let audit_entry = all
+                    .iter()
+                    .fold(audit_entry.object(id), |audit_entry, other| audit_entry.object(Id(*other)));
+                change.audit(access.login, audit_entry)?;
             }
             // Rewrite a key's record even if nothing seems to change: an older Strongroom version may have resumed the
             // key in its attributes only, and not in the restrictions record.
@@ -309,13 +315,13 @@ impl Token {
                 if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE)
                     && is_retired_version(&object)
                 {
-                    keep_end_date(&stored(change, login, &found)?, &mut object);
+                    keep_end_date(&stored_object(change, login, &found)?, &mut object);
                 }
                 write_next_revision(change, login, (&found, object), request.sharing_changes)?;
             }
             others.iter().try_for_each(|other| write_related_object(change, login, other, request))
         })?;
-        let mut index = self.index_for_change();
+        let mut index = self.lock_handles_for_change();
         if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() {
             index.invalidate_restrictions();
         }

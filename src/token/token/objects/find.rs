@@ -74,9 +74,9 @@ enum SortKey {
 #[derive(Clone)]
 struct Match {
     id: Id,
-    origin: ResultGroup,
+    group: ResultGroup,
     row: RowId,
-    rank: SortKey,
+    sort_key: SortKey,
 }
 
 impl Token {
@@ -176,9 +176,9 @@ impl Token {
                 .filter(|cached| self.matches(access, &cached.opened, template, sharing_attributes))
             {
                 Some(cached) => {
-                    let rank = SortKey::of(cached.opened.key.object(), || &now[..]);
-                    let origin = ResultGroup::of(cached, access);
-                    try_push(&mut found, Match { id, origin, row: cached.row, rank })
+                    let sort_key = SortKey::of(cached.opened.key.object(), || &now[..]);
+                    let group = ResultGroup::of(cached, access);
+                    try_push(&mut found, Match { id, group, row: cached.row, sort_key })
                 }
                 None => try_push(&mut missed, id),
             })?;
@@ -301,28 +301,32 @@ impl SortKey {
 
 fn sort_matches(mut matches: Vec<Match>) -> Result<SearchResults> {
     if matches.len() > 1 {
-        matches.sort_unstable_by_key(|one| (one.origin, one.row));
-        sort_subset_in_place(&mut matches, |rank| matches!(rank, SortKey::Key { .. }))?;
-        sort_subset_in_place(&mut matches, |rank| matches!(rank, SortKey::Certificate { .. }))?;
+        matches.sort_unstable_by_key(|one| (one.group, one.row));
+        sort_subset_in_place(&mut matches, |sort_key| matches!(sort_key, SortKey::Key { .. }))?;
+        sort_subset_in_place(&mut matches, |sort_key| matches!(sort_key, SortKey::Certificate { .. }))?;
     }
     let mut ids = with_capacity(matches.len())?;
     ids.extend(matches.iter().map(|one| one.id));
-    Ok(SearchResults { ids, own_count: matches.partition_point(|one| one.origin == ResultGroup::Own) })
+    Ok(SearchResults { ids, own_count: matches.partition_point(|one| one.group == ResultGroup::Own) })
 }
 
 /// Sorts the selected objects by rank, within the positions that they occupy. All other objects keep their positions.
 fn sort_subset_in_place(matches: &mut [Match], is_selected: impl Fn(&SortKey) -> bool) -> Result<()> {
     fn key(one: &Match) -> (ResultGroup, &SortKey, RowId) {
-        (one.origin, &one.rank, one.row)
+        (one.group, &one.sort_key, one.row)
     }
-    let selected = || matches.iter().filter(|one| is_selected(&one.rank));
+    let selected = || matches.iter().filter(|one| is_selected(&one.sort_key));
     if selected().is_sorted_by_key(key) {
         return Ok(());
     }
     let mut sorted = with_capacity(selected().count())?;
     sorted.extend(selected().cloned());
     sorted.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
-    matches.iter_mut().filter(|one| is_selected(&one.rank)).zip(sorted).for_each(|(slot, one)| *slot = one);
+    matches
+        .iter_mut()
+        .filter(|one| is_selected(&one.sort_key))
+        .zip(sorted)
+        .for_each(|(slot, one)| *slot = one);
     Ok(())
 }
 

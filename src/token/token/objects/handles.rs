@@ -101,7 +101,7 @@ pub struct HandleTable {
     /// The instance id of the token file that this table belongs to. See [`crate::store::Store::instance_id`].
     pub file: Option<u32>,
     /// The file version and user for which all visible records already have handles.
-    discovered: Option<(i64, Id)>,
+    handles_assigned_for: Option<(i64, Id)>,
 }
 
 impl HandleTable {
@@ -121,7 +121,7 @@ impl HandleTable {
             change_log_position: u64::MAX,
             version: None,
             file: None,
-            discovered: None,
+            handles_assigned_for: None,
         }
     }
 
@@ -132,7 +132,7 @@ impl HandleTable {
 
     /// Creates a table with stable handles. Handles of in-memory objects start after `last`, so that a handle from a
     /// finished application is invalid in the next one. Built-in objects have the same handles in every table.
-    pub fn lasting(last: Handle) -> HandleTable {
+    pub fn with_stable_handles(last: Handle) -> HandleTable {
         let index = HandleTable::new();
         HandleTable { last: last.max(index.last), scheme: HandleScheme::Stable(None), ..index }
     }
@@ -155,7 +155,8 @@ impl HandleTable {
     pub fn may_be_undiscovered_record(&self, handle: Handle, user: Id) -> bool {
         let is_stable = matches!(self.scheme, HandleScheme::Stable(_)) && handle & STABLE_HANDLE_BIT != 0;
         is_stable
-            && (self.version.is_none() || self.discovered != self.version.map(|version| (version, user)))
+            && (self.version.is_none()
+                || self.handles_assigned_for != self.version.map(|version| (version, user)))
     }
 
     /// Assigns handles to `records`, which must list every record that `user` can see in this `version` of the file.
@@ -164,7 +165,7 @@ impl HandleTable {
         for id in records {
             self.handle(id);
         }
-        self.discovered = version.map(|version| (version, user));
+        self.handles_assigned_for = version.map(|version| (version, user));
         Ok(())
     }
 
@@ -185,10 +186,10 @@ impl HandleTable {
         }
     }
 
-    /// Reserves capacity for `more` handles. Fails with `HostMemory`.
-    pub fn reserve(&mut self, more: usize) -> Result<()> {
-        let entries = self.entries.try_reserve(more);
-        entries.and_then(|()| self.by_id.try_reserve(more)).map_err(|_| Error::HostMemory)
+    /// Reserves capacity for `additional` handles. Fails with `HostMemory`.
+    pub fn reserve(&mut self, additional: usize) -> Result<()> {
+        let entries = self.entries.try_reserve(additional);
+        entries.and_then(|()| self.by_id.try_reserve(additional)).map_err(|_| Error::HostMemory)
     }
 
     /// Reserves capacity for those of `records` that have no handle yet.
@@ -199,7 +200,7 @@ impl HandleTable {
         self.reserve(records.iter().filter(|id| !self.by_id.contains_key(id)).count())
     }
 
-    fn next(&mut self) -> Handle {
+    fn next_sequential_handle(&mut self) -> Handle {
         self.last += 1;
         self.last
     }
@@ -209,7 +210,7 @@ impl HandleTable {
         let preferred =
             preferred.map(|preferred| (preferred % IDEMPOTENT_HANDLE_BIT) | IDEMPOTENT_HANDLE_BIT);
         let free = preferred.filter(|preferred| !self.entries.contains_key(preferred));
-        let handle = free.unwrap_or_else(|| self.next());
+        let handle = free.unwrap_or_else(|| self.next_sequential_handle());
         self.entries.insert(handle, HandleTarget::Session { session, key });
         self.in_memory.insert((session, handle));
         handle
@@ -228,7 +229,7 @@ impl HandleTable {
             }
             _ => None,
         };
-        let handle = stable.unwrap_or_else(|| self.next());
+        let handle = stable.unwrap_or_else(|| self.next_sequential_handle());
         self.by_id.insert(id, handle);
         self.entries.insert(handle, HandleTarget::Token { id, open: None });
         handle
@@ -428,7 +429,7 @@ impl HandleTable {
         self.restriction_ids = None;
         self.change_log_position = u64::MAX;
         self.version = None;
-        self.discovered = None;
+        self.handles_assigned_for = None;
         if let HandleScheme::Stable(key) = &mut self.scheme {
             *key = None;
         }
@@ -443,12 +444,12 @@ mod tests {
     /// Scans all records three times, and returns the number of cache misses in the last scan.
     fn cache_misses(index: &mut HandleTable, records: u128) -> usize {
         let key = Arc::new(Key::new(profile::objects().next().unwrap()));
-        let mut cache_misses = 0;
+        let mut missed = 0;
         for _ in 0..3 {
-            cache_misses = 0;
+            missed = 0;
             for id in (0..records).map(|number| Id(number.to_le_bytes())) {
                 if index.opened(id).is_none() {
-                    cache_misses += 1;
+                    missed += 1;
                     let header = RecordHeader {
                         kind: RecordKind::Object,
                         id,
@@ -466,7 +467,7 @@ mod tests {
                 }
             }
         }
-        cache_misses
+        missed
     }
 
     #[test]

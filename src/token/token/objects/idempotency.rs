@@ -25,13 +25,13 @@ thread_local! {
 /// Runs `f` with the request's idempotency key, if any, set for this thread. Returns the result of `f`, and the handles
 /// derived for the objects that it created. Those handles are meaningful only for session objects.
 pub fn with_request<T>(request: &Request<'_>, f: impl FnOnce() -> T) -> (T, Vec<Handle>) {
-    REQUEST.set(request.idempotency_key.map(|number| (number, 0)));
+    REQUEST.set(request.idempotency_key.map(|request_key| (request_key, 0)));
     WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
     let result = f();
     let handles = REQUEST
         .take()
         .into_iter()
-        .flat_map(|(number, count)| (0..count).map(move |index| derive_handle(number, index)));
+        .flat_map(|(request_key, count)| (0..count).map(move |index| derive_handle(request_key, index)));
     (result, handles.collect())
 }
 
@@ -48,19 +48,19 @@ pub fn was_sent_elsewhere() -> bool {
 
 /// Returns the idempotency key, and the index of the request's next object.
 fn next_object_index() -> Option<(IdempotencyKey, u32)> {
-    let (number, count) = REQUEST.get()?;
-    REQUEST.set(Some((number, count + 1)));
-    Some((number, count))
+    let (request_key, count) = REQUEST.get()?;
+    REQUEST.set(Some((request_key, count + 1)));
+    Some((request_key, count))
 }
 
 /// Derives the id of the next record that the request creates for `user`.
 pub fn next_id(user: Id) -> Option<Id> {
-    let (number, index) = next_object_index()?;
-    let name = [&b"strongroom request"[..], &user.0, &number, &index.to_be_bytes()].concat();
+    let (request_key, index) = next_object_index()?;
+    let name = [&b"strongroom request"[..], &user.0, &request_key, &index.to_be_bytes()].concat();
     let mut id = [0; 16];
     id.copy_from_slice(&Hash::Sha256.digest(&name)[..16]);
     // Keep consecutively created records adjacent in the file: see `Id::random_clustered`.
-    id[..2].copy_from_slice(&number[..2]);
+    id[..2].copy_from_slice(&request_key[..2]);
     Some(Id(id))
 }
 
@@ -88,10 +88,10 @@ pub fn finalize_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object
 
 /// Derives the handle of the next session object that the request creates.
 pub fn next_handle() -> Option<Handle> {
-    next_object_index().map(|(number, index)| derive_handle(number, index))
+    next_object_index().map(|(request_key, index)| derive_handle(request_key, index))
 }
 
-fn derive_handle(number: IdempotencyKey, index: u32) -> Handle {
-    let counter = u128::from_be_bytes(number) as u64;
+fn derive_handle(request_key: IdempotencyKey, index: u32) -> Handle {
+    let counter = u128::from_be_bytes(request_key) as u64;
     (counter.wrapping_add(index.into()) % IDEMPOTENT_HANDLE_BIT) | IDEMPOTENT_HANDLE_BIT
 }

@@ -86,14 +86,14 @@ impl UsableKey<'_> {
     /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
     pub fn record_use(&self) -> Result<&Arc<Key>> {
         if self.key.audits_use() {
-            self.token.record_entry(self.note())?;
+            self.token.record_entry(self.audit_entry())?;
         }
         Ok(&self.key)
     }
 
     /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_entry`].
     #[cold]
-    pub fn note(&self) -> PendingAuditEntry {
+    pub fn audit_entry(&self) -> PendingAuditEntry {
         let (purpose, mechanism) = self.audit_names;
         self.token
             .key_use_entry(self.access, &self.key)

@@ -89,8 +89,9 @@ impl Token {
                 return Ok(());
             };
             let grantees = |_| Ok(row.keys.iter().map(|(grantee, _)| *grantee).collect());
-            let people = UserLookup { grantees: &grantees, name: &name };
-            let read = |kind| self.attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &people);
+            let user_lookup = UserLookup { grantees: &grantees, name: &name };
+            let read =
+                |kind| self.attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &user_lookup);
             let same = |(kind, wanted): &(AttributeType, Value)| {
                 read(*kind).is_ok_and(|value| value.has_same_value(wanted))
             };
@@ -116,9 +117,9 @@ impl Token {
         let mut uncached = Vec::new();
         for id in ids {
             // Release the lock before calling `on_record`, which may need it.
-            let known = self.index.read().opened(id).cloned();
-            match known.filter(|known| known.opened.is_visible_to(login)) {
-                Some(known) => on_record(id, Some(&known))?,
+            let cached_record = self.index.read().opened(id).cloned();
+            match cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login)) {
+                Some(cached_record) => on_record(id, Some(&cached_record))?,
                 None => {
                     uncached.try_reserve(1).map_err(|_| Error::HostMemory)?;
                     uncached.push(id);

@@ -53,7 +53,7 @@ impl Token {
     ) -> Result<Vec<Handle>> {
         objects.iter().try_for_each(|object| attacks::check_new_object(self.allowed(), object))?;
         self.index.write().reserve(objects.len())?;
-        let mut named = Vec::new();
+        let mut new_objects = Vec::new();
         for mut object in objects {
             if object.is_token() && object.class() == CKO_CERTIFICATE {
                 self.assign_certificate_id(access, &mut object)?;
@@ -62,21 +62,21 @@ impl Token {
             if object.is_token() && object.key_type().is_some() {
                 object.set(CKA_STRONGROOM_MADE_AT, rotation::creation_timestamp());
             }
-            named.push((id, object, sharing_changes));
+            new_objects.push((id, object, sharing_changes));
         }
-        if named.iter().any(|(_, object, _)| object.is_token()) {
+        if new_objects.iter().any(|(_, object, _)| object.is_token()) {
             let store = self.store()?;
             self.index.write().init_handle_key(&store);
             if idempotency::was_sent_elsewhere() {
-                self.wait_for(&named, |store, (id, object, _)| {
+                self.wait_for(&new_objects, |store, (id, object, _)| {
                     Ok(!object.is_token() || store.contains(*id)?)
                 })?;
             }
             self.write(&store, WriteDurability::ForSession(access.session), |change| {
                 let (kind, epoch, author) = (RecordKind::Object, 1, change.token_id());
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-                idempotency::finalize_ids(change, &mut named)?;
-                let stored = named.iter().filter(|(_, object, _)| object.is_token());
+                idempotency::finalize_ids(change, &mut new_objects)?;
+                let stored = new_objects.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_already_applied = Self::is_already_applied(change, ids)?;
                 // On a retried request, the newly generated key material is discarded, so its public key hash must not
@@ -86,12 +86,12 @@ impl Token {
                 // Audit a retried request too: this write ensures that what the first attempt created is on disk.
                 change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
                 if is_already_applied {
-                    return match records == named.len() {
+                    return match records == new_objects.len() {
                         true => Ok(()),
                         false => Err(Error::DeviceError.because("the session's part of a request was lost")),
                     };
                 }
-                named.iter().filter(|(_, object, _)| object.is_token()).try_for_each(
+                new_objects.iter().filter(|(_, object, _)| object.is_token()).try_for_each(
                     |(id, object, sharing_changes)| {
                         let owner = Id::NONE;
                         let header =
@@ -103,10 +103,10 @@ impl Token {
         }
         let is_certificate = |object: &&Object| object.is_token() && object.class() == CKO_CERTIFICATE;
         let certificates: Vec<_> =
-            named.iter().map(|(_, object, _)| object).filter(is_certificate).cloned().collect();
+            new_objects.iter().map(|(_, object, _)| object).filter(is_certificate).cloned().collect();
         let handles = {
             let mut index = self.index.write();
-            let handles = named.into_iter().map(|(id, object, _)| {
+            let handles = new_objects.into_iter().map(|(id, object, _)| {
                 if object.is_token() {
                     index.handle(id)
                 } else {
@@ -153,8 +153,8 @@ impl Token {
         let id = match (object.is_token(), access.login) {
             (false, _) => Id::in_memory()?,
             (true, login) => {
-                let numbered = login.and_then(|login| idempotency::next_id(login.user));
-                numbered.map_or_else(Id::random_clustered, Ok)?
+                let derived_id = login.and_then(|login| idempotency::next_id(login.user));
+                derived_id.map_or_else(Id::random_clustered, Ok)?
             }
         };
         object.set_unique_id(id.0);
@@ -214,7 +214,7 @@ impl Token {
         let note = PendingAuditEntry::of(Event::Copy).detail("from", key.id());
         let note =
             changes::with_attribute_values(note.detail("attributes", attribute_names(&changes)), &changes);
-        let copy = template::copy(key.object(), changes, policy::asker(access.login))?;
+        let copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
         attacks::check_attribute_change(self.allowed(), key.object(), &copy)?;
         Ok((copy, note))
     }
@@ -239,7 +239,7 @@ impl Token {
             let destroyed = if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) };
             if destroyed != Err(Error::FunctionFailed) {
                 destroyed?;
-                let mut index = self.index_for_change();
+                let mut index = self.lock_handles_for_change();
                 handles.iter().for_each(|handle| index.remove(*handle));
                 return Ok(());
             }
@@ -278,13 +278,13 @@ impl Token {
     pub fn close_session(&self, session: u64) {
         // Most sessions have no objects. Skipping the write lock keeps other sessions' cached keys valid.
         if self.index.read().has_session(session) {
-            self.index_for_change().drop_session(session);
+            self.lock_handles_for_change().drop_session(session);
         }
     }
 
     /// Invalidates cached key lookups after a login, because the login changes which keys may be used.
     pub fn on_login_changed(&self) {
-        drop(self.index_for_change());
+        drop(self.lock_handles_for_change());
     }
 
     /// Ends a login whose password was correct, but that completed too late to be used. The logout is audited.
@@ -298,7 +298,7 @@ impl Token {
         if let Some(login) = login {
             self.record_logout(&login);
         }
-        let mut index = self.index_for_change();
+        let mut index = self.lock_handles_for_change();
         index.drop_session_objects_if(|key| key.object().is_private());
         index.evict_all(true);
     }

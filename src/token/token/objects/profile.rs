@@ -21,14 +21,14 @@ pub const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.
 fn built_in_object(class: u64, id: String, label: &str, extra: Template) -> Object {
-    let no = [CKA_PRIVATE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE];
+    let false_attributes = [CKA_PRIVATE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE];
     let mut attributes = vec![
         (CKA_CLASS, Value::Ulong(class)),
         (CKA_LABEL, Value::Bytes(label.as_bytes().to_vec())),
         (CKA_UNIQUE_ID, Value::Bytes(id.into_bytes())),
         (CKA_TOKEN, Value::Bool(true)),
     ];
-    attributes.extend(no.map(|kind| (kind, Value::Bool(false))));
+    attributes.extend(false_attributes.map(|kind| (kind, Value::Bool(false))));
     attributes.extend(extra);
     Object::new(attributes)
 }

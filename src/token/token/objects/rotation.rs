@@ -48,7 +48,7 @@ pub(in crate::token) enum Activation {
 }
 
 /// The old and new version of one object in a rotation. A new public key may have no predecessor.
-struct RotationStep {
+struct ObjectRotation {
     old: Option<DecryptedObject>,
     id: Id,
     new: Object,
@@ -57,9 +57,9 @@ struct RotationStep {
 /// Returns the UTC date `days` days from now, as YYYYMMDD.
 pub(super) fn utc_date(days: u64) -> [u8; 8] {
     let at = time(SystemTime::now() + Duration::from_secs(days * 86_400));
-    let mut utc_date = *b"00000000";
-    utc_date.iter_mut().zip(at.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
-    utc_date
+    let mut day = *b"00000000";
+    day.iter_mut().zip(at.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
+    day
 }
 
 /// Returns the current time as a value for CKA_STRONGROOM_MADE_AT.
@@ -88,7 +88,7 @@ pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Op
 }
 
 /// Builds the audit entry for a change to a key's start or end date.
-pub(in crate::token) fn validity_note(object: &Object) -> PendingAuditEntry {
+pub(in crate::token) fn validity_audit_entry(object: &Object) -> PendingAuditEntry {
     let day = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => String::from_utf8_lossy(date).into_owned(),
         _ => "-".to_owned(),
@@ -112,30 +112,30 @@ fn generation_mechanism(
 
 /// Builds the new version's object from generated material. The caller adds the version attributes.
 fn build_generated_object(
-    draft: ObjectBuilder,
+    new_builder: ObjectBuilder,
     mut material: KeyMaterial,
     mechanism: &Mechanism,
 ) -> Result<Object> {
     material.push((CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id)));
-    draft.complete(material)
+    new_builder.complete(material)
 }
 
-fn draft(template: Template, login: &Arc<Login>) -> Result<ObjectBuilder> {
-    ObjectBuilder::new(Origin::Generated, None, None, template, policy::asker(Some(login)))
+fn new_builder(template: Template, login: &Arc<Login>) -> Result<ObjectBuilder> {
+    ObjectBuilder::new(Origin::Generated, None, None, template, policy::caller_role(Some(login)))
 }
 
 /// Generates the next version of a secret key.
-fn next_secret(allowed: AllowedSwitches, old: &Object, login: &Arc<Login>) -> Result<Object> {
+fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<Login>) -> Result<Object> {
     let mechanism =
         generation_mechanism(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
     let mut template = version::next_template(old, utc_date(0))?;
     template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
     template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
-    let draft = draft(template, login)?;
-    let secret = generate(Params::None, draft.attributes())?;
+    let new_builder = new_builder(template, login)?;
+    let secret = generate(Params::None, new_builder.attributes())?;
     let material = import::secret(old.key_type().unwrap_or_default(), secret)?;
-    let mut new = build_generated_object(draft, material.into(), mechanism)?;
+    let mut new = build_generated_object(new_builder, material.into(), mechanism)?;
     let mut id = [0; 20];
     random::fill(&mut id)?;
     version::make_successor(old, &mut new, &id);
@@ -144,7 +144,7 @@ fn next_secret(allowed: AllowedSwitches, old: &Object, login: &Arc<Login>) -> Re
 
 /// Generates the next version of a key pair, as (public, private). By convention both get the SHA-1 of the public value
 /// as their CKA_ID.
-fn next_pair(
+fn generate_next_key_pair(
     allowed: AllowedSwitches,
     (public, private): (Option<&Object>, &Object),
     login: &Arc<Login>,
@@ -164,8 +164,8 @@ fn next_pair(
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
     }
-    let public_draft = draft(template, login)?;
-    let private_draft = draft(version::next_template(private, utc_date(0))?, login)?;
+    let public_draft = new_builder(template, login)?;
+    let private_draft = new_builder(version::next_template(private, utc_date(0))?, login)?;
     let (first, second) = generate(Params::None, public_draft.attributes(), private_draft.attributes())?;
     let mut new_public = build_generated_object(public_draft, first, mechanism)?;
     let mut new_private = build_generated_object(private_draft, second, mechanism)?;
@@ -264,7 +264,7 @@ impl Token {
             .map_or(1, |key_restrictions| key_restrictions.highest_number());
         let number =
             1 + family.iter().map(|one| version::number(one.key.object())).fold(recorded.max(1), u64::max);
-        let (mut steps, mut replaced) = self.steps(access, login, found, &key)?;
+        let (mut rotations, mut replaced) = self.rotations(access, login, found, &key)?;
         if activation != Activation::Pending {
             replaced.extend(self.certificates(access, &key)?);
             // Also retire pending versions and versions in their grace period, because anyone who could use the current
@@ -277,16 +277,16 @@ impl Token {
                 replaced.push(one);
             }
         }
-        for step in &mut steps {
-            step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
+        for rotation in &mut rotations {
+            rotation.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
             match activation {
                 // For a secret key, the new version does not inherit `CKA_ID`, because the old version keeps it. See
                 // `version::retire_immediately`.
                 Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
-                Activation::Immediate { .. } => version::inherit_id(&mut step.new, key.object()),
+                Activation::Immediate { .. } => version::inherit_id(&mut rotation.new, key.object()),
                 Activation::Pending => {
                     replaced.clear();
-                    let mut label = step.new.bytes(CKA_LABEL).to_vec();
+                    let mut label = rotation.new.bytes(CKA_LABEL).to_vec();
                     if label.is_empty() {
                         // Java puts the label on the certificate and not on the key, so fall back to the certificate's
                         // label.
@@ -295,15 +295,16 @@ impl Token {
                             .first()
                             .map_or(label, |one| one.key.object().bytes(CKA_LABEL).to_vec());
                     }
-                    step.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
+                    rotation.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
                 }
             }
-            attacks::check_new_object(self.allowed(), &step.new)?;
+            attacks::check_new_object(self.allowed(), &rotation.new)?;
         }
-        let note = PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", number);
-        self.store_version(access, login, note, (&steps, activation), &replaced)?;
+        let audit_entry =
+            PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", number);
+        self.store_version(access, login, audit_entry, (&rotations, activation), &replaced)?;
         let mut index = self.index.write();
-        let mut handles = steps.iter().map(|step| index.handle(step.id));
+        let mut handles = rotations.iter().map(|rotation| index.handle(rotation.id));
         let key = handles.next().ok_or(Error::GeneralError)?;
         Ok(RotatedKey { key, public: handles.next(), version: number })
     }
@@ -313,49 +314,56 @@ impl Token {
         &self,
         access: Access<'_>,
         login: &Arc<Login>,
-        note: PendingAuditEntry,
-        (steps, activation): (&[RotationStep], Activation),
+        audit_entry: PendingAuditEntry,
+        (rotations, activation): (&[ObjectRotation], Activation),
         replaced: &[DecryptedObject],
     ) -> Result<()> {
-        let note = if activation == Activation::Pending { note.detail("begins", "beside") } else { note };
-        let note = steps.iter().fold(note, |note, step| note.object(step.id));
-        let note = note.with_public_key_hashes(steps.iter().map(|step| &step.new));
-        let [RotationStep { old: Some(old), id, new }, ..] = steps else { return Err(Error::GeneralError) };
+        let audit_entry = if activation == Activation::Pending {
+            audit_entry.detail("begins", "beside")
+        } else {
+            audit_entry
+        };
+        let audit_entry =
+            rotations.iter().fold(audit_entry, |audit_entry, rotation| audit_entry.object(rotation.id));
+        let audit_entry = audit_entry.with_public_key_hashes(rotations.iter().map(|rotation| &rotation.new));
+        let [ObjectRotation { old: Some(old), id, new }, ..] = rotations else {
+            return Err(Error::GeneralError);
+        };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
-            change.audit(access.login, note)?;
+            change.audit(access.login, audit_entry)?;
             record_succession(change, old, (new, *id), Some(activation))?;
             let number = version::number(old.key.object());
             replaced.iter().try_for_each(|one| retire_object(change, login, one, number))?;
-            steps.iter().try_for_each(|step| step.store(change, login, activation))
+            rotations.iter().try_for_each(|rotation| rotation.store(change, login, activation))
         })?;
-        let mut index = self.index_for_change();
+        let mut index = self.lock_handles_for_change();
         index.invalidate_restrictions();
-        let olds = steps.iter().filter_map(|step| step.old.as_ref());
-        olds.chain(replaced).for_each(|old| index.evict(old.header.id));
+        let old_objects = rotations.iter().filter_map(|rotation| rotation.old.as_ref());
+        old_objects.chain(replaced).for_each(|old| index.evict(old.header.id));
         Ok(())
     }
 
     /// Generates the next version's objects, private or secret key first. Also returns any additional public keys of
     /// the old version.
-    fn steps(
+    fn rotations(
         &self,
         access: Access<'_>,
         login: &Arc<Login>,
         found: DecryptedObject,
         key: &Key,
-    ) -> Result<(Vec<RotationStep>, Vec<DecryptedObject>)> {
+    ) -> Result<(Vec<ObjectRotation>, Vec<DecryptedObject>)> {
         match key.class() {
             CKO_SECRET_KEY => {
-                let next = next_secret(self.allowed(), key.object(), login)?;
-                Ok((vec![RotationStep::new(Some(found), next)?], Vec::new()))
+                let next = generate_next_secret_key(self.allowed(), key.object(), login)?;
+                Ok((vec![ObjectRotation::new(Some(found), next)?], Vec::new()))
             }
             CKO_PRIVATE_KEY => {
                 let mut public_keys = self.unretired_public_keys(access, key)?;
                 let first = if public_keys.is_empty() { None } else { Some(public_keys.remove(0)) };
                 let old = first.as_ref().map(|opened| opened.key.object());
-                let (public, private) = next_pair(self.allowed(), (old, key.object()), login)?;
+                let (public, private) = generate_next_key_pair(self.allowed(), (old, key.object()), login)?;
                 Ok((
-                    vec![RotationStep::new(Some(found), private)?, RotationStep::new(first, public)?],
+                    vec![ObjectRotation::new(Some(found), private)?, ObjectRotation::new(first, public)?],
                     public_keys,
                 ))
             }
@@ -420,21 +428,21 @@ pub(in crate::token) fn shared_users(
     change: &mut WriteTransaction<'_>,
     header: &RecordHeader,
 ) -> Result<Vec<Id>> {
-    let mut shared_users = Vec::new();
+    let mut sharers = Vec::new();
     for grantee in change.grantees(header.id)? {
         if grantee != header.owner && change.user(grantee)?.is_some() {
-            shared_users.push(grantee);
+            sharers.push(grantee);
         }
     }
-    Ok(shared_users)
+    Ok(sharers)
 }
 
-impl RotationStep {
-    fn new(old: Option<DecryptedObject>, mut new: Object) -> Result<RotationStep> {
+impl ObjectRotation {
+    fn new(old: Option<DecryptedObject>, mut new: Object) -> Result<ObjectRotation> {
         let id = Id::random()?;
         new.set(CKA_UNIQUE_ID, Value::Bytes(id.to_string().into_bytes()));
         new.set(CKA_STRONGROOM_MADE_AT, creation_timestamp());
-        Ok(RotationStep { old, id, new })
+        Ok(ObjectRotation { old, id, new })
     }
 
     /// Writes the old and the new version. Fails with `FunctionFailed` if another process changed the old one first.

@@ -114,7 +114,7 @@ impl Token {
         }
         attacks::check_new_object(self.allowed(), &object)?;
         policy::may_create(access, &object)?;
-        let mut index = self.index_for_change();
+        let mut index = self.lock_handles_for_change();
         if let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) {
             let changed = Arc::new(key.with_attributes(object));
             index.replace_session_object(handle, changed);

@@ -65,8 +65,9 @@ pub fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
 
 /// Splits a template into the owner and sharing attributes, and the rest.
 pub fn split_sharing_attributes(template: Template) -> (Template, Template) {
-    let ours = |kind: AttributeType| matches!(kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
-    template.into_iter().partition(|(kind, _)| ours(*kind))
+    let is_sharing_attribute =
+        |kind: AttributeType| matches!(kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
+    template.into_iter().partition(|(kind, _)| is_sharing_attribute(*kind))
 }
 
 impl Token {
@@ -100,14 +101,15 @@ impl Token {
             })
         };
         let names = names.iter().map(AsRef::as_ref);
-        let holder_changes = names.map(|name| person(name).map(to_change)).collect::<Result<Vec<_>>>()?;
-        self.change(access, handle, &holder_changes, Vec::new())
+        let sharing_changes = names.map(|name| person(name).map(to_change)).collect::<Result<Vec<_>>>()?;
+        self.change(access, handle, &sharing_changes, Vec::new())
     }
 
     fn person(&self, store: &Store, name: &str) -> Result<Id> {
         let user = store.user_named(name)?.filter(|user| user.role == Role::User);
-        let nobody = || Error::AttributeValueInvalid.because(format_args!("there is no user (CU) {name}"));
-        user.map(|user| user.header.id).ok_or_else(nobody)
+        let unknown_user_error =
+            || Error::AttributeValueInvalid.because(format_args!("there is no user (CU) {name}"));
+        user.map(|user| user.header.id).ok_or_else(unknown_user_error)
     }
 
     /// Parses owner and sharing attributes into changes. Fails with `AttributeValueInvalid` for an unknown user name.
@@ -200,9 +202,9 @@ pub fn write(
     login: &Arc<Login>,
     header: RecordHeader,
     object: &Object,
-    holder_changes: &[SharingChange],
+    sharing_changes: &[SharingChange],
 ) -> Result<()> {
-    write_record(change, login, header, object, holder_changes, false)
+    write_record(change, login, header, object, sharing_changes, false)
 }
 
 /// Like `write`, but with a fresh data key. Ownership and sharing are unchanged.
@@ -220,7 +222,7 @@ fn write_record(
     login: &Arc<Login>,
     mut header: RecordHeader,
     object: &Object,
-    holder_changes: &[SharingChange],
+    sharing_changes: &[SharingChange],
     force_new_key: bool,
 ) -> Result<()> {
     check_login_valid(change, login)?;
@@ -229,7 +231,7 @@ fn write_record(
     let id = header.id;
     header.set_strictness(strictness(object));
     if !object.is_private() {
-        if let Some(SharingChange::TransferTo(owner)) = holder_changes.last() {
+        if let Some(SharingChange::TransferTo(owner)) = sharing_changes.last() {
             change.user(*owner)?.ok_or(Error::AttributeValueInvalid)?;
             audit_access_change(change, login, Event::Transfer, id, *owner)?;
         }
@@ -237,7 +239,7 @@ fn write_record(
     }
     let before: BTreeSet<Id> = change.grantees(id)?.into_iter().collect();
     let is_new = before.is_empty();
-    let (owner, mut wanted) = wanted(login, &header, &before, holder_changes);
+    let (owner, mut wanted) = wanted(login, &header, &before, sharing_changes);
     // Skip the check for revoked users if the key is new and is not a later version of another key: such a key has no
     // restrictions yet.
     if !(is_new && object.bytes(CKA_STRONGROOM_SERIES).is_empty()) {
@@ -353,7 +355,7 @@ fn audit_access_change(
     object: Id,
     user: Id,
 ) -> Result<()> {
-    let person = change.user(user)?.map(|user| user.person());
+    let person = change.user(user)?.map(|user| user.audit_principal());
     let removed = || AuditPrincipal { id: user.to_string(), ..AuditPrincipal::default() };
     change
         .audit(Some(login), PendingAuditEntry::of(event).object(object).user(person.unwrap_or_else(removed)))
@@ -364,11 +366,11 @@ fn wanted(
     login: &Login,
     header: &RecordHeader,
     before: &BTreeSet<Id>,
-    holder_changes: &[SharingChange],
+    sharing_changes: &[SharingChange],
 ) -> (Id, BTreeSet<Id>) {
     let mut owner = if header.owner == Id::NONE { login.user } else { header.owner };
     let mut wanted = before.clone();
-    for change in holder_changes {
+    for change in sharing_changes {
         match change {
             SharingChange::Share(user) => drop(wanted.insert(*user)),
             SharingChange::Unshare(user) => drop(wanted.remove(user)),

@@ -94,7 +94,7 @@ impl Token {
             let note = PendingAuditEntry::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
             change.audit(Some(login), with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))
         })?;
-        self.index_for_change().evict(id);
+        self.lock_handles_for_change().evict(id);
         Ok(())
     }
 }

@@ -109,7 +109,11 @@ impl Token {
     }
 
     /// Returns a key's pending versions, newest last: those that are later and not retired.
-    pub(super) fn later(&self, access: Access<'_>, object: &Object) -> Result<Vec<DecryptedObject>> {
+    pub(super) fn pending_versions_of(
+        &self,
+        access: Access<'_>,
+        object: &Object,
+    ) -> Result<Vec<DecryptedObject>> {
         let mut later = self.own_family(access, object)?;
         later.retain(|one| {
             !version::is_retired(one.key.object())
@@ -121,7 +125,7 @@ impl Token {
     /// Returns the pending version that will replace this key, if any.
     pub fn successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve(access, key)?;
-        let next = self.later(access, key.object())?.pop();
+        let next = self.pending_versions_of(access, key.object())?.pop();
         Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
     }
 
@@ -155,7 +159,7 @@ impl Token {
         let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
         let wanted =
             vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_TOKEN, Value::Bool(true)), same(value)];
-        let mut public_keys = self.own(access, &wanted)?;
+        let mut public_keys = self.find_own_objects(access, &wanted)?;
         public_keys.retain(|public_key| public_key.key.key_type() == private.key_type());
         public_keys.sort_by_key(|public_key| public_key.key.object().bytes(CKA_ID) != object.bytes(CKA_ID));
         Ok(public_keys)
@@ -183,7 +187,7 @@ impl Token {
     }
 
     /// Returns the matching objects that the caller may rotate.
-    fn own(&self, access: Access<'_>, template: &Template) -> Result<Vec<DecryptedObject>> {
+    fn find_own_objects(&self, access: Access<'_>, template: &Template) -> Result<Vec<DecryptedObject>> {
         let mut own = Vec::new();
         for handle in self.find(access, template)? {
             let (found, key) = self.resolve(access, handle)?;
@@ -208,13 +212,13 @@ impl Token {
         access: Access<'_>,
         versions: impl Iterator<Item = &'a DecryptedObject>,
     ) -> Result<Vec<DecryptedObject>> {
-        let mut related_objects = Vec::new();
+        let mut belongings = Vec::new();
         for version in versions.filter(|version| version.key.class() == CKO_PRIVATE_KEY) {
-            related_objects.extend(self.all_public_keys(access, &version.key)?);
+            belongings.extend(self.all_public_keys(access, &version.key)?);
             if let Some(certificates) = certificate_search_template(&version.key) {
-                related_objects.extend(self.own(access, &certificates)?);
+                belongings.extend(self.find_own_objects(access, &certificates)?);
             }
         }
-        Ok(related_objects)
+        Ok(belongings)
     }
 }

@@ -186,7 +186,7 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
 
 /// Returns a template attribute of a key, such as CKA_WRAP_TEMPLATE. The key's owner uses these to constrain the keys
 /// that it wraps, unwraps or derives.
-pub fn imposed(key: &Key, kind: AttributeType) -> Option<&Template> {
+pub fn imposed_template(key: &Key, kind: AttributeType) -> Option<&Template> {
     match key.object().get(kind) {
         Some(Value::Template(template)) => Some(template),
         _ => None,
@@ -195,7 +195,7 @@ pub fn imposed(key: &Key, kind: AttributeType) -> Option<&Template> {
 
 /// Merges the template attribute `kind` of `key`, if set, into the template for a new key.
 pub fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
-    match imposed(key, kind) {
+    match imposed_template(key, kind) {
         Some(imposed) => merge(template, imposed),
         None => Ok(template),
     }

@@ -48,7 +48,7 @@ pub struct Client {
 }
 
 /// Returns whether a record is a client record or a logout counter.
-pub fn is_record(header: &RecordHeader) -> bool {
+pub fn is_client_record(header: &RecordHeader) -> bool {
     header.kind == RecordKind::Object && [CLIENT_OWNER, LOGOUT_COUNTER_OWNER].contains(&header.owner)
 }
 

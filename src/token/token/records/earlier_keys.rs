@@ -58,7 +58,7 @@ pub struct EarlierKeys {
 
 impl EarlierKeys {
     /// Returns this key and all keys reachable from it through links.
-    fn from(&self, public: &UserPublicKey) -> BTreeSet<UserPublicKey> {
+    fn reachable_from(&self, public: &UserPublicKey) -> BTreeSet<UserPublicKey> {
         self.reachable_via(public, |_| true)
     }
 
@@ -70,15 +70,15 @@ impl EarlierKeys {
     ) -> BTreeSet<UserPublicKey> {
         let (mut known, mut next) = (BTreeSet::from([*public]), vec![*public]);
         while let Some(under) = next.pop() {
-            let led = self.links.iter().filter(|link| link.under == under && filter(link));
-            next.extend(led.map(|link| link.of).filter(|of| known.insert(*of)));
+            let outgoing_links = self.links.iter().filter(|link| link.under == under && filter(link));
+            next.extend(outgoing_links.map(|link| link.of).filter(|of| known.insert(*of)));
         }
         known
     }
 
     /// Returns whether a chain of links leads from one key to the other.
     pub fn has_link_path(&self, from: &UserPublicKey, to: &UserPublicKey) -> bool {
-        self.from(from).contains(to)
+        self.reachable_from(from).contains(to)
     }
 
     /// Returns whether `keys` can decrypt data encrypted for `of`, directly or through links.
@@ -123,7 +123,7 @@ impl EarlierKeys {
         (former, earlier): (&UserKeys, &[UserKeys]),
         new: &UserPublicKey,
     ) -> Result<()> {
-        let known = self.from(&former.public);
+        let known = self.reachable_from(&former.public);
         let mut links: Vec<Link> = Vec::new();
         for keys in std::iter::once(former).chain(earlier).take(MAX_EARLIER_KEYS) {
             links.push(Link { of: keys.public, under: *new, sealed: keys.encrypt_for_successor(user, new)? });
@@ -138,7 +138,7 @@ impl EarlierKeys {
 
     /// Records that `new` replaces `former` after a reset without escrow. The new keys cannot decrypt any earlier ones.
     pub fn discard_all(&mut self, former: &UserPublicKey, new: &UserPublicKey) {
-        let mut all = self.from(former);
+        let mut all = self.reachable_from(former);
         all.extend(self.links.iter().map(|link| link.of));
         all.extend(self.unlinked.drain(..).map(|one| one.public));
         self.links = all.into_iter().map(|of| Link { of, under: *new, sealed: Vec::new() }).collect();
@@ -149,7 +149,7 @@ impl EarlierKeys {
     pub fn merge(&mut self, current: &UserPublicKey, other: &EarlierKeys, discarded: Option<UnlinkedKeys>) {
         for link in &other.links {
             let is_same = |one: &Link| (one.of, one.under) == (link.of, link.under);
-            if !self.from(current).contains(&link.of) && !self.links.iter().any(is_same) {
+            if !self.reachable_from(current).contains(&link.of) && !self.links.iter().any(is_same) {
                 self.links.push(link.clone());
             }
         }
@@ -158,18 +158,18 @@ impl EarlierKeys {
                 self.unlinked.push(one);
             }
         }
-        let known = self.from(current);
+        let known = self.reachable_from(current);
         self.unlinked.retain(|one| !known.contains(&one.public));
     }
 }
 
 /// The field tags of an encoded `UnlinkedKeys` start here.
-const PUBLIC: u64 = 1;
+const PUBLIC_KEY_FIELD: u64 = 1;
 const SALT: u64 = 2;
 const MEMORY_KIB: u64 = 3;
-const PASSES: u64 = 4;
-const KEYS: u64 = 5;
-const FOR_RESET: u64 = 6;
+const KDF_PASSES_FIELD: u64 = 4;
+const WRAPPED_KEYS_FIELD: u64 = 5;
+const ESCROWED_KEYS_FIELD: u64 = 6;
 
 fn bytes(bytes: &[u8]) -> Value {
     Value::Bytes(bytes.to_vec())
@@ -195,12 +195,12 @@ impl EarlierKeys {
         let link = |link: &Link| bytes(&[&link.of[..], &link.under, &link.sealed].concat());
         let unlinked = |one: &UnlinkedKeys| {
             Value::Template(vec![
-                (PUBLIC, bytes(&one.public)),
+                (PUBLIC_KEY_FIELD, bytes(&one.public)),
                 (SALT, bytes(&one.kdf_params.salt)),
                 (MEMORY_KIB, Value::Ulong(one.kdf_params.memory_kib.into())),
-                (PASSES, Value::Ulong(one.kdf_params.passes.into())),
-                (KEYS, bytes(&one.keys)),
-                (FOR_RESET, bytes(&one.escrowed_keys)),
+                (KDF_PASSES_FIELD, Value::Ulong(one.kdf_params.passes.into())),
+                (WRAPPED_KEYS_FIELD, bytes(&one.keys)),
+                (ESCROWED_KEYS_FIELD, bytes(&one.escrowed_keys)),
             ])
         };
         [encode_list(self.links.iter().map(link)), encode_list(self.unlinked.iter().map(unlinked))]
@@ -217,14 +217,14 @@ impl EarlierKeys {
             let fields = Object::new(fields.clone());
             let small = |kind| fields.number(kind).and_then(|number| u32::try_from(number).ok());
             Some(UnlinkedKeys {
-                public: fields.bytes(PUBLIC).try_into().ok()?,
+                public: fields.bytes(PUBLIC_KEY_FIELD).try_into().ok()?,
                 kdf_params: KdfParams {
                     salt: fields.bytes(SALT).try_into().ok()?,
                     memory_kib: small(MEMORY_KIB)?,
-                    passes: small(PASSES)?,
+                    passes: small(KDF_PASSES_FIELD)?,
                 },
-                keys: fields.bytes(KEYS).to_vec(),
-                escrowed_keys: fields.bytes(FOR_RESET).to_vec(),
+                keys: fields.bytes(WRAPPED_KEYS_FIELD).to_vec(),
+                escrowed_keys: fields.bytes(ESCROWED_KEYS_FIELD).to_vec(),
             })
         };
         Some(EarlierKeys { links: decode_list(links, link)?, unlinked: decode_list(unlinked, one)? })

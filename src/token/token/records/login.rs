@@ -26,13 +26,13 @@ pub struct Login {
     /// The process that logged in. A forked child inherits its parent's login.
     pub(in crate::token) process: u32,
     /// The version of the user's credentials that was verified.
-    pub(in crate::token) credential: u64,
+    pub(in crate::token) credential_version: u64,
     pub(in crate::token) keys: UserKeys,
     /// Keys that this user had earlier.
     pub(in crate::token) earlier: EarlierKeyCache,
     /// When the user entered the password, in seconds since boot ([`now`]). The value wraps around if the password was
     /// entered before this machine booted.
-    pub(in crate::token) since: u64,
+    pub(in crate::token) authenticated_at: u64,
     /// The user's logout counter at login. The login ends once the stored counter is greater.
     pub(in crate::token) logouts: u64,
     /// The value of [`User::last_lock`] at login. The logout counter alone could miss a lock, because two partitioned
@@ -63,11 +63,11 @@ impl Login {
             role: user.role,
             token,
             process: std::process::id(),
-            credential: user.credential_version,
+            credential_version: user.credential_version,
             keys,
             last_lock: user.last_lock.unwrap_or_default(),
             earlier: EarlierKeyCache::of(user.earlier_keys),
-            since: now(),
+            authenticated_at: now(),
             logouts: 0,
             ended: AtomicBool::new(false),
             end_reason_logged: AtomicBool::new(false),
@@ -91,10 +91,10 @@ impl Login {
             role: Role::Appliance,
             token: store.token_id(),
             process: std::process::id(),
-            credential: 0,
+            credential_version: 0,
             // The appliance user can decrypt nothing, so it gets random keys.
             keys: UserKeys::random()?,
-            since: now(),
+            authenticated_at: now(),
             logouts: 0,
             last_lock: 0,
             ended: AtomicBool::new(false),
@@ -105,7 +105,7 @@ impl Login {
 
     /// Returns the time since the user entered the password.
     pub fn age(&self) -> Duration {
-        Duration::from_secs(now().wrapping_sub(self.since))
+        Duration::from_secs(now().wrapping_sub(self.authenticated_at))
     }
 
     pub fn has_ended(&self) -> bool {
@@ -147,8 +147,8 @@ impl Login {
 }
 
 impl Login {
-    pub(in crate::token) fn person(&self) -> AuditPrincipal {
-        person(self.user, &self.name, self.role)
+    pub(in crate::token) fn audit_principal(&self) -> AuditPrincipal {
+        audit_principal(self.user, &self.name, self.role)
     }
 }
 
@@ -215,6 +215,6 @@ pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret
 }
 
 /// Returns a user's identity in the form used by audit entries.
-pub(in crate::token) fn person(id: Id, name: &str, role: Role) -> AuditPrincipal {
+pub(in crate::token) fn audit_principal(id: Id, name: &str, role: Role) -> AuditPrincipal {
     AuditPrincipal { name: name.to_owned(), id: id.to_string(), role: role.abbreviation().to_owned() }
 }

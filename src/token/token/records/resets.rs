@@ -175,7 +175,7 @@ impl ResetRequest {
     }
 
     /// Returns the associated data that binds an approval to this request.
-    pub fn purpose(&self, user: Id, officer: Id) -> Vec<u8> {
+    pub fn approval_aad(&self, user: Id, officer: Id) -> Vec<u8> {
         [&b"approval"[..], &user.0, &officer.0, &self.nonce].concat()
     }
 }

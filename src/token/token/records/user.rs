@@ -24,12 +24,12 @@ const SALT: u64 = 3;
 /// The Argon2id memory cost, in KiB.
 const MEMORY_KIB: u64 = 4;
 /// The number of Argon2id passes.
-const PASSES: u64 = 5;
+const KDF_PASSES: u64 = 5;
 /// The user keys, encrypted under the password-derived key (KEK): a 12-byte nonce, then the AES-256-GCM encryption of
 /// the user's 32-byte wrapping key and 32-byte X25519 private key. Associated data: "user keys".
 const KEYS: u64 = 6;
 /// The X25519 public key.
-const PUBLIC: u64 = 7;
+const PUBLIC_KEY: u64 = 7;
 /// The user keys, escrowed under the reset key. They are encrypted either like [`KEYS`] with the associated data "user
 /// keys for reset" (92 bytes), or with HPKE (112 bytes). The field is empty for officers, and under reset policy
 /// `destroys`.
@@ -45,13 +45,13 @@ const CREDENTIAL_VERSION: u64 = 11;
 /// Shares of the user's reset key, each encrypted for an officer.
 const RESET_SHARES: u64 = 16;
 /// The pending password reset request. The field is absent if there is none.
-const REQUEST: u64 = 17;
+const RESET_REQUEST: u64 = 17;
 /// An officer's [`ShareholderStatus`], as a number. Absent for a shareholder.
 const SHAREHOLDER_STATUS: u64 = 18;
 /// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
 pub const AUDIT_KEY: u64 = 20;
 /// Present when the user chose the password. (22 and 27 are fields of the token's own record: `resets.rs`.)
-const OWN_PASSWORD: u64 = 23;
+const USER_CHOSE_PASSWORD: u64 = 23;
 /// The links to the user's earlier keys; the next field holds the unlinked keys (`earlier_keys.rs`). Each field is
 /// absent when empty.
 const EARLIER_KEY_LINKS: u64 = 24;
@@ -86,7 +86,7 @@ pub struct User {
     pub name: String,
     pub role: Role,
     pub kdf_params: KdfParams,
-    pub keys: Vec<u8>,
+    pub wrapped_keys: Vec<u8>,
     pub public: [u8; 32],
     pub escrowed_keys: Vec<u8>,
     pub reset_key: Vec<u8>,
@@ -117,7 +117,7 @@ fn officer_term() -> IndexTerm {
 
 /// Returns the index term of users with a pending reset request.
 pub fn request_term() -> IndexTerm {
-    (REQUEST, Vec::new())
+    (RESET_REQUEST, Vec::new())
 }
 
 /// Returns the index term of users with unlinked keys, which their current keys cannot decrypt.
@@ -141,7 +141,7 @@ impl User {
             name: name.to_owned(),
             role,
             kdf_params,
-            keys: Vec::new(),
+            wrapped_keys: Vec::new(),
             public: [0; 32],
             escrowed_keys: Vec::new(),
             reset_key: Vec::new(),
@@ -171,10 +171,10 @@ impl User {
             kdf_params: KdfParams {
                 salt: fields.bytes(SALT).try_into().map_err(|_| damaged())?,
                 memory_kib: small(MEMORY_KIB)?,
-                passes: small(PASSES)?,
+                passes: small(KDF_PASSES)?,
             },
-            keys: fields.bytes(KEYS).to_vec(),
-            public: fields.bytes(PUBLIC).try_into().map_err(|_| damaged())?,
+            wrapped_keys: fields.bytes(KEYS).to_vec(),
+            public: fields.bytes(PUBLIC_KEY).try_into().map_err(|_| damaged())?,
             escrowed_keys: fields.bytes(ESCROWED_KEYS).to_vec(),
             reset_key: fields.bytes(RESET_KEY).to_vec(),
             reset_key_id: ResetKeyId::decode(fields.bytes(RESET_KEY_ID)).ok_or_else(damaged)?,
@@ -183,7 +183,7 @@ impl User {
             earlier_keys: EarlierKeys::decode([fields.get(EARLIER_KEY_LINKS), fields.get(UNLINKED_KEYS)])
                 .ok_or_else(damaged)?,
             reset_shares: resets::decode_shares(fields.get(RESET_SHARES)).ok_or_else(damaged)?,
-            request: match fields.get(REQUEST) {
+            request: match fields.get(RESET_REQUEST) {
                 Some(request) => Some(ResetRequest::decode(request).ok_or_else(damaged)?),
                 None => None,
             },
@@ -193,7 +193,7 @@ impl User {
             failure_tags: fields.bytes(FAILURE_TAGS).as_chunks().0.to_vec(),
             last_lock: fields.number(LAST_LOCK),
             credential_version: number(CREDENTIAL_VERSION)?,
-            has_temporary_password: fields.number(OWN_PASSWORD).is_none(),
+            has_temporary_password: fields.number(USER_CHOSE_PASSWORD).is_none(),
         })
     }
 
@@ -206,9 +206,9 @@ impl User {
             (ROLE, Value::Ulong(u64::from(self.role == Role::User))),
             (SALT, bytes(&self.kdf_params.salt)),
             (MEMORY_KIB, Value::Ulong(self.kdf_params.memory_kib.into())),
-            (PASSES, Value::Ulong(self.kdf_params.passes.into())),
-            (KEYS, bytes(&self.keys)),
-            (PUBLIC, bytes(&self.public)),
+            (KDF_PASSES, Value::Ulong(self.kdf_params.passes.into())),
+            (KEYS, bytes(&self.wrapped_keys)),
+            (PUBLIC_KEY, bytes(&self.public)),
             (ESCROWED_KEYS, bytes(&self.escrowed_keys)),
             (RESET_KEY, bytes(&self.reset_key)),
             (FAILURES, Value::Ulong(self.failures.into())),
@@ -226,13 +226,13 @@ impl User {
             fields.set(RESET_SHARES, resets::encode_shares(&self.reset_shares));
         }
         if !self.has_temporary_password {
-            fields.set(OWN_PASSWORD, Value::Ulong(1));
+            fields.set(USER_CHOSE_PASSWORD, Value::Ulong(1));
         }
         if let Some(number) = self.shareholder_status.number() {
             fields.set(SHAREHOLDER_STATUS, Value::Ulong(number));
         }
         if let Some(request) = &self.request {
-            fields.set(REQUEST, request.encode());
+            fields.set(RESET_REQUEST, request.encode());
             terms.push(request_term());
         }
         // With policy `quorum` the keys are escrowed under a per-user reset key, so the token's reset key is
@@ -259,7 +259,7 @@ impl User {
     /// Sets the password: encrypts the user keys under the new KEK, and unlocks the user.
     pub fn set_password(&mut self, kdf_params: KdfParams, kek: &Secret, keys: &UserKeys) -> Result<()> {
         self.kdf_params = kdf_params;
-        self.keys = keys.wrap(kek)?;
+        self.wrapped_keys = keys.wrap(kek)?;
         self.public = keys.public;
         self.unlock();
         self.credential_version += 1;

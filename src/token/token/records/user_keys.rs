@@ -59,7 +59,7 @@ pub fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
 }
 
 /// Returns the associated data of a wrapped data key.
-fn data_key_purpose(object: Id, grantee: Id) -> Vec<u8> {
+fn data_key_aad(object: Id, grantee: Id) -> Vec<u8> {
     [&b"data key"[..], &object.0, &grantee.0].concat()
 }
 
@@ -70,7 +70,7 @@ pub fn encrypt_data_key_for(
     grantee: Id,
     data_key: &Secret,
 ) -> Result<Vec<u8>> {
-    hpke::seal(public, SHARED_DATA_KEY_INFO, &data_key_purpose(object, grantee), data_key)
+    hpke::seal(public, SHARED_DATA_KEY_INFO, &data_key_aad(object, grantee), data_key)
 }
 
 /// Encrypts a share of a user's reset key for an officer, either the shareholder or the requester of a reset. `purpose`
@@ -172,12 +172,12 @@ impl UserKeys {
 
     /// Wraps an object's data key under this user's own wrapping key.
     pub fn wrap_data_key(&self, object: Id, grantee: Id, data_key: &Secret) -> Result<Vec<u8>> {
-        wrap(&self.wrapping_key, &data_key_purpose(object, grantee), data_key)
+        wrap(&self.wrapping_key, &data_key_aad(object, grantee), data_key)
     }
 
     /// Unwraps an object's data key, whether this user wrapped it or another user encrypted it for them.
     pub fn open_data_key(&self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<Secret> {
-        let purpose = data_key_purpose(object, grantee);
+        let purpose = data_key_aad(object, grantee);
         if is_self_wrapped(wrapped) {
             unwrap(&self.wrapping_key, &purpose, wrapped)
         } else {

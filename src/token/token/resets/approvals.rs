@@ -40,7 +40,7 @@ pub struct PendingReset {
 }
 
 /// Returns the associated data of an officer's stored share.
-fn share_purpose(user: Id, officer: Id) -> Vec<u8> {
+fn share_aad(user: Id, officer: Id) -> Vec<u8> {
     [&b"share"[..], &user.0, &officer.0].concat()
 }
 
@@ -69,12 +69,11 @@ pub fn distribute_shares(
     let shares = shamir::split(&reset, threshold as usize, officers.len())?;
     user.escrowed_keys = keys.wrap_for_reset(&reset)?;
     let id = user.header.id;
-    let give = |(officer, share): (&User, &Secret)| {
+    let encrypt_for_officer = |(officer, share): (&User, &Secret)| {
         let to = officer.header.id;
-        user_keys::encrypt_reset_share(&officer.public, &share_purpose(id, to), share)
-            .map(|sealed| (to, sealed))
+        user_keys::encrypt_reset_share(&officer.public, &share_aad(id, to), share).map(|sealed| (to, sealed))
     };
-    user.reset_shares = officers.iter().zip(&shares).map(give).collect::<Result<_>>()?;
+    user.reset_shares = officers.iter().zip(&shares).map(encrypt_for_officer).collect::<Result<_>>()?;
     user.request = None;
     Ok(())
 }
@@ -88,7 +87,7 @@ fn decrypt_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secre
 /// An officer's own share of a user's reset key, if they have one.
 fn own_share(officer: &Login, user: &User) -> Option<Secret> {
     let (_, sealed) = user.reset_shares.iter().find(|(holder, _)| *holder == officer.user)?;
-    decrypt_share(officer, &share_purpose(user.header.id, officer.user), sealed)
+    decrypt_share(officer, &share_aad(user.header.id, officer.user), sealed)
 }
 
 /// Recovers a user's keys from the approved shares and the requesting officer's own. Fails with `ActionProhibited` for
@@ -104,7 +103,7 @@ pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result
     }
     let mut shares: Vec<Secret> = own_share(officer, user).into_iter().collect();
     for (from, sealed) in &request.approvals {
-        shares.extend(decrypt_share(officer, &request.purpose(user.header.id, *from), sealed));
+        shares.extend(decrypt_share(officer, &request.approval_aad(user.header.id, *from), sealed));
     }
     if shares.len() < threshold as usize {
         return Err(prohibited(&format!("{} of {threshold} officers approved it", shares.len())));
@@ -155,7 +154,7 @@ impl Token {
                 requester.ok_or_else(|| prohibited("the user who requested it is no longer an officer"))?;
             let sealed = user_keys::encrypt_reset_share(
                 &requester.public,
-                &request.purpose(id, officer.user),
+                &request.approval_aad(id, officer.user),
                 &share,
             )?;
             request.approvals.retain(|(from, _)| *from != officer.user);
@@ -189,7 +188,7 @@ impl Token {
             check_login_valid(change, officer)?;
             let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
             // Audit the action first, so that its entry precedes those of its consequences.
-            change.audit(Some(officer), PendingAuditEntry::of(event).user(user.person()))?;
+            change.audit(Some(officer), PendingAuditEntry::of(event).user(user.audit_principal()))?;
             f(change, &mut user, threshold)?;
             user.save(change)
         })
@@ -207,8 +206,8 @@ impl Token {
         for header in store.find(RecordKind::User, &[Id::NONE], &[request_term()])? {
             let Some(user) = store.user(header.id)? else { continue };
             let Some(request) = user.request.filter(|request| !request.is_expired()) else { continue };
-            let own = user.reset_shares.iter().any(|(holder, _)| *holder == request.officer);
-            let requester = own.then_some(request.officer);
+            let requester_has_share = user.reset_shares.iter().any(|(holder, _)| *holder == request.officer);
+            let requester = requester_has_share.then_some(request.officer);
             let approved = requester.into_iter().chain(request.approvals.iter().map(|(from, _)| *from));
             pending.push(PendingReset {
                 user: user.name,

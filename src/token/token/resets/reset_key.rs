@@ -185,11 +185,13 @@ pub fn store_reset_public_key(change: &mut WriteTransaction<'_>, reset: &Secret)
 pub fn prepare_officer_deletion(
     change: &mut WriteTransaction<'_>,
     acting: &Login,
-    leaving: &User,
+    deleted_officer: &User,
     policy: ResetPolicy,
 ) -> Result<()> {
     match policy {
-        ResetPolicy::Quorum { threshold } => shareholders::withdraw_officer(change, leaving, threshold),
+        ResetPolicy::Quorum { threshold } => {
+            shareholders::withdraw_officer(change, deleted_officer, threshold)
+        }
         ResetPolicy::Destroys => Ok(()),
         ResetPolicy::Keeps => {
             let old = reset_key(change, acting)?;
@@ -205,7 +207,7 @@ pub fn prepare_officer_deletion(
             new.key_id.write_to(&mut fields);
             change.put_token_record(header, &fields)?;
             for header in change.list(RecordKind::User)? {
-                match change.user(header.id)?.filter(|user| user.header.id != leaving.header.id) {
+                match change.user(header.id)?.filter(|user| user.header.id != deleted_officer.header.id) {
                     Some(user) => move_to_new_reset_key(change, user, (&old, &new))?,
                     None => continue,
                 }

@@ -40,18 +40,18 @@ pub fn withdraw_officer(change: &mut WriteTransaction<'_>, officer: &User, thres
             shareholders.len() - 1
         )));
     }
-    let gone = officer.header.id;
+    let officer_id = officer.header.id;
     for header in change.find(RecordKind::User, &[Id::NONE], &[request_term()])? {
         let Some(mut user) = change.user(header.id)? else { continue };
         let Some(request) = &mut user.request else { continue };
         let before = request.approvals.len();
-        request.approvals.retain(|(from, _)| *from != gone);
-        let fewer = request.approvals.len() < before;
-        let involves_officer = request.officer == gone || user.header.id == gone;
+        request.approvals.retain(|(from, _)| *from != officer_id);
+        let lost_approval = request.approvals.len() < before;
+        let involves_officer = request.officer == officer_id || user.header.id == officer_id;
         if involves_officer {
             user.request = None;
         }
-        if involves_officer || fewer {
+        if involves_officer || lost_approval {
             user.save(change)?;
         }
     }
@@ -115,8 +115,10 @@ pub fn approve(
     if approval_count >= threshold as usize {
         officer.shareholder_status = ShareholderStatus::Shareholder;
         officer.request = None;
-        change
-            .audit(Some(approving), PendingAuditEntry::of(Event::ShareholderAdded).user(officer.person()))?;
+        change.audit(
+            Some(approving),
+            PendingAuditEntry::of(Event::ShareholderAdded).user(officer.audit_principal()),
+        )?;
     }
     Ok(())
 }

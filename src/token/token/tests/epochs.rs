@@ -80,7 +80,7 @@ fn removed_member_cannot_decrypt_later_epochs() {
     assert_eq!((two.was_removed(), out.was_removed()), (Ok(false), Ok(true)));
     // The removed host may receive later writes, but cannot decrypt them.
     let handle = insert(&one, access(&alice), key("after", true)).unwrap();
-    let made = drain_outbox(&one);
+    let object_rows = drain_outbox(&one);
     let alice = one.set_pin(access(&alice), b"pw-alice", b"alice-new").unwrap().unwrap_or(alice);
     let changed = drain_outbox(&one);
     let store = out.store().unwrap();
@@ -96,7 +96,7 @@ fn removed_member_cannot_decrypt_later_epochs() {
         )
     };
     assert!(decrypt_with_old_epoch("strongroom cluster").is_none());
-    deliver_records(&two, &made);
+    deliver_records(&two, &object_rows);
     deliver_records(&two, &changed);
     // Each member re-encrypts its records independently, and then drops the earlier epoch.
     assert_eq!(

@@ -18,7 +18,7 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
     let open = insert(&token, access(&alice), key("open", false)).unwrap();
     let host = Login::for_appliance_user(&store).unwrap();
     let au = access(&host);
-    assert_eq!(host.person().role, "AU");
+    assert_eq!(host.audit_principal().role, "AU");
     assert!(token.find(au, &label_template("hers")).unwrap().is_empty());
     assert_eq!(token.object(au, hers).err(), Some(Error::ObjectHandleInvalid));
     assert_eq!(token.key(au, hers).err(), Some(Error::KeyHandleInvalid));

@@ -32,9 +32,9 @@ fn versions(token: &Token) -> BTreeMap<Id, u64> {
 /// Returns all wrapped data keys, as stored in the file.
 fn wrapped_data_keys(token: &Token) -> Vec<Vec<u8>> {
     let store = token.store().unwrap();
-    let of = |id: Id| store.grantees(id).unwrap().into_iter().map(move |holder| (id, holder));
+    let of = |id: Id| store.grantees(id).unwrap().into_iter().map(move |grantee| (id, grantee));
     let pairs = store.list(RecordKind::Object).unwrap().into_iter().flat_map(|header| of(header.id));
-    pairs.map(|(id, holder)| store.load_key(id, holder).unwrap().unwrap()).collect()
+    pairs.map(|(id, grantee)| store.load_key(id, grantee).unwrap().unwrap()).collect()
 }
 
 /// Counts how many of these byte strings occur anywhere in the token file or in SQLite's write-ahead log.
@@ -58,8 +58,8 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
         token.share(access(&bob), his, &["alice"]).unwrap();
         // The attacker who set alice's password logs in as her and copies all secrets. With `keeps`, an officer also
         // has the reset key and can decrypt everything anyway; a separate test covers that.
-        let givers = if policy == ResetPolicy::Keeps { vec![&alice] } else { vec![&alice, &third] };
-        let mut thief = OfflineAttacker::new(&store, &givers);
+        let accomplices = if policy == ResetPolicy::Keeps { vec![&alice] } else { vec![&alice, &third] };
+        let mut thief = OfflineAttacker::new(&store, &accomplices);
         thief.save_secrets();
         assert_eq!(thief.decryptable_objects(), (3, 3), "{policy:?}: the thief knows how");
         let before = wrapped_data_keys(&token);
@@ -223,7 +223,7 @@ fn failed_key_renewal_changes_nothing() {
 fn key_renewal_time_is_not_quadratic_in_object_count() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let took = |name: &str, many: usize| {
+    let measure_renewal = |name: &str, many: usize| {
         let login = user(&token, name);
         let objects = (0..many).map(|number| key(&format!("key-{number}"), true)).collect();
         token.insert_all(access(&login), objects, &|| PendingAuditEntry::of(Event::Generate)).unwrap();
@@ -231,7 +231,8 @@ fn key_renewal_time_is_not_quadratic_in_object_count() {
         choose_password(&token, &login, format!("pw-{name}").as_bytes());
         thread_cpu_time() - started
     };
-    let (none, few, many) = (took("user", 0), took("bob", 250), took("alice", 1000));
+    let (none, few, many) =
+        (measure_renewal("user", 0), measure_renewal("bob", 250), measure_renewal("alice", 1000));
     println!("first own password: {none:?} with no objects, {few:?} with 250, {many:?} with 1,000");
     assert!(many < few * 10, "four times the objects, squared is 16: {few:?}, {many:?}");
 }

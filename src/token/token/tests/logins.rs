@@ -178,17 +178,21 @@ fn failures_are_counted_later_if_the_file_is_busy() {
     let fixture = TokenFixture::new();
     let token = Token::new(SlotConfig { max_failures: 2, ..fixture.config.clone() });
     let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
-    let briefly = |password: &[u8]| {
+    let try_login = |password: &[u8]| {
         crate::store::with_short_timeout(|| token.log_in(Role::User, Some("bob"), password).err())
     };
     file.execute_batch("BEGIN IMMEDIATE").unwrap();
-    assert_eq!(briefly(b"guess 0"), Some(Error::FunctionFailed));
-    assert_eq!(briefly(b"pw-bob"), None, "a right one has nothing to write");
+    assert_eq!(try_login(b"guess 0"), Some(Error::FunctionFailed));
+    assert_eq!(try_login(b"pw-bob"), None, "a right one has nothing to write");
     for guess in [b"guess 1", b"guess 2"] {
-        assert_eq!(briefly(guess), Some(Error::FunctionFailed));
+        assert_eq!(try_login(guess), Some(Error::FunctionFailed));
     }
-    assert_eq!(briefly(b"pw-bob"), Some(Error::FunctionFailed), "no further guess is told from a right one");
+    assert_eq!(
+        try_login(b"pw-bob"),
+        Some(Error::FunctionFailed),
+        "no further guess is told from a right one"
+    );
     file.execute_batch("ROLLBACK").unwrap();
-    assert_eq!(briefly(b"pw-bob"), Some(Error::PinLocked));
+    assert_eq!(try_login(b"pw-bob"), Some(Error::PinLocked));
     assert_eq!(record(&token, "bob").failures, 2);
 }

@@ -35,21 +35,21 @@ impl Clones {
     }
 
     /// Copies a key to the clone, logged in as the key's owner.
-    fn key(&self, name: &str, label: &str) -> Result<ImportOutcome> {
+    fn copy_key(&self, name: &str, label: &str) -> Result<ImportOutcome> {
         let (here, there) = (log_in_user(&self.here, name), log_in_user(&self.there, name));
         let handle = self.here.find(access(&here), &label_template(label)).unwrap()[0];
-        one(self.here.replicate(access(&here), &[handle], &self.there, access(&there)))
+        single_outcome(self.here.replicate(access(&here), &[handle], &self.there, access(&there)))
     }
 
     /// Copies an object to the clone by its id, logged in as an officer.
     fn copy_record(&self, id: Id) -> Result<ImportOutcome> {
         let (here, there) = (officer(&self.here), officer(&self.there));
-        one(self.here.replicate_records(access(&here), &[id], &self.there, access(&there)))
+        single_outcome(self.here.replicate_records(access(&here), &[id], &self.there, access(&there)))
     }
 }
 
 /// The result of copying one object.
-fn one(results: Result<Vec<ImportOutcome>>) -> Result<ImportOutcome> {
+fn single_outcome(results: Result<Vec<ImportOutcome>>) -> Result<ImportOutcome> {
     results.map(|results| results[0])
 }
 
@@ -77,9 +77,9 @@ fn row(token: &Token, id: Id) -> Option<RecordRow> {
 }
 
 fn events(token: &Token, wanted: &str) -> usize {
-    let (mut count, boss) = (0, officer(token));
+    let (mut count, source_officer) = (0, officer(token));
     token
-        .audit_lines(access(&boss), 1, |entry, _| {
+        .audit_lines(access(&source_officer), 1, |entry, _| {
             count += usize::from(entry.event == wanted);
             true
         })
@@ -98,24 +98,24 @@ fn copied_key_keeps_owner_grantees_and_version() {
         None,
         "by itself nothing goes"
     );
-    assert_eq!(clones.key("alice", "hers"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.copy_key("alice", "hers"), Ok(ImportOutcome::Imported));
     assert_eq!(row(&clones.there, id), row(&clones.here, id));
     for name in ["alice", "bob"] {
         assert_eq!(value(&clones.there, &log_in_user(&clones.there, name), "hers"), Some(vec![7; 32]));
     }
-    assert_eq!(clones.key("alice", "hers"), Ok(ImportOutcome::Unchanged));
+    assert_eq!(clones.copy_key("alice", "hers"), Ok(ImportOutcome::Unchanged));
     // A later version replaces the copy. An older one does not replace a newer one.
     clones.here.modify(access(&alice), handle, label_template("newer")).unwrap();
-    assert_eq!(clones.key("alice", "newer"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.copy_key("alice", "newer"), Ok(ImportOutcome::Imported));
     let her = log_in_user(&clones.there, "alice");
     let there = clones.there.find(access(&her), &label_template("newer")).unwrap()[0];
     clones.there.modify(access(&her), there, label_template("newest")).unwrap();
     clones.there.modify(access(&her), there, label_template("newest of all")).unwrap();
-    assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
+    assert_eq!(clones.copy_key("alice", "newer"), Err(Error::ActionProhibited));
     assert!(value(&clones.there, &her, "newest of all").is_some());
     // Copying does not restore a key that was destroyed at the clone.
     clones.there.destroy(access(&her), there).unwrap();
-    assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
+    assert_eq!(clones.copy_key("alice", "newer"), Err(Error::ActionProhibited));
     let counts = [events(&clones.here, "replicated-out"), events(&clones.there, "replicated-in")];
     assert_eq!(counts, [2, 2], "what was refused left nothing in either log");
     assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
@@ -133,12 +133,14 @@ fn only_owners_and_officers_can_copy_keys() {
     assert_eq!(refused, Err(Error::ActionProhibited), "a sharer");
     // A grantee cannot copy the key by id either. The caller must be the owner or an officer on both tokens.
     let hers = log_in_user(&clones.there, "alice");
-    let (boss, chief) = (officer(&clones.here), officer(&clones.there));
-    for (login, there) in [(&bob, &his), (&bob, &hers), (&bob, &chief), (&alice, &his), (&boss, &his)] {
+    let (source_officer, destination_officer) = (officer(&clones.here), officer(&clones.there));
+    for (login, there) in
+        [(&bob, &his), (&bob, &hers), (&bob, &destination_officer), (&alice, &his), (&source_officer, &his)]
+    {
         let refused = clones.here.replicate_records(access(login), &[id], &clones.there, access(there));
         assert_eq!(refused, Err(Error::ObjectHandleInvalid));
     }
-    let nobody = clones.here.replicate_records(ANONYMOUS, &[id], &clones.there, access(&chief));
+    let nobody = clones.here.replicate_records(ANONYMOUS, &[id], &clones.there, access(&destination_officer));
     assert_eq!(nobody, Err(Error::UserNotLoggedIn));
     let reader = Access { write: false, ..access(&alice) };
     let refused = clones.here.replicate(reader, &[handle], &clones.there, access(&hers));
@@ -155,9 +157,12 @@ fn only_owners_and_officers_can_copy_keys() {
 #[test]
 fn key_copy_requires_owner_and_grantees_at_the_clone() {
     let clones = Clones::new();
-    let boss = officer(&clones.here);
+    let source_officer = officer(&clones.here);
     for name in ["carol", "dave"] {
-        clones.here.create_user(access(&boss), name, Role::User, format!("pw-{name}").as_bytes()).unwrap();
+        clones
+            .here
+            .create_user(access(&source_officer), name, Role::User, format!("pw-{name}").as_bytes())
+            .unwrap();
     }
     let (handle, id) = create_key(&clones.here, "carol", "hers");
     let carol = log_in_user(&clones.here, "carol");
@@ -173,7 +178,7 @@ fn key_copy_requires_owner_and_grantees_at_the_clone() {
         assert_eq!(value(&clones.there, &log_in_user(&clones.there, name), "hers"), Some(vec![7; 32]));
     }
     // A password reset keeps the user's keys, and the new password can be copied.
-    clones.here.reset_password(access(&boss), "carol", b"pw-later").unwrap();
+    clones.here.reset_password(access(&source_officer), "carol", b"pw-later").unwrap();
     assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
     assert!(clones.there.log_in(Role::User, Some("carol"), b"pw-carol").is_err());
     let hers = clones.there.log_in(Role::User, Some("carol"), b"pw-later").unwrap();
@@ -195,15 +200,15 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
             let (handle, _) = create_key(&clones.here, "alice", label);
             clones.here.share(access(&alice), handle, &["bob"]).unwrap();
         }
-        assert_eq!(clones.key("alice", "before"), Ok(ImportOutcome::Imported));
+        assert_eq!(clones.copy_key("alice", "before"), Ok(ImportOutcome::Imported));
         choose_password(&clones.here, "alice");
         choose_password(&clones.there, "bob");
         let opens = |label: &str| {
             ["alice", "bob"]
                 .map(|name| value(&clones.there, &log_in_user(&clones.there, name), label).is_some())
         };
-        assert_eq!(clones.key("alice", "by her"), Ok(ImportOutcome::Imported), "{policy:?}");
-        assert_eq!(clones.key("alice", "by her"), Ok(ImportOutcome::Unchanged), "{policy:?}");
+        assert_eq!(clones.copy_key("alice", "by her"), Ok(ImportOutcome::Imported), "{policy:?}");
+        assert_eq!(clones.copy_key("alice", "by her"), Ok(ImportOutcome::Unchanged), "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
         // With reset policy `keeps`, an officer can rewrap the data key for users whose keys differ between the two
         // tokens.
@@ -257,7 +262,7 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
     let handle = insert(&clones.here, access(&alice), wrapping).unwrap();
     let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
     clones.here.trust(access(&officer(&clones.here)), id, true).unwrap();
-    assert_eq!(clones.key("alice", "wrapping"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.copy_key("alice", "wrapping"), Ok(ImportOutcome::Imported));
     let trusted = |token: &Token| {
         let login = log_in_user(token, "alice");
         let found = token.find(access(&login), &label_template("wrapping")).unwrap()[0];
@@ -268,7 +273,7 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
     for value in [b"a", b"b", b"c"] {
         clones.here.modify(access(&alice), handle, vec![(CKA_ID, Value::Bytes(value.to_vec()))]).unwrap();
     }
-    assert_eq!(clones.key("alice", "wrapping"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.copy_key("alice", "wrapping"), Ok(ImportOutcome::Imported));
     assert_eq!((trusted(&clones.here), trusted(&clones.there)), (true, false));
 }
 
@@ -276,14 +281,14 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
 fn copied_user_is_escrowed_under_the_clones_reset_key() {
     let clones = Clones::new();
     // The clone has another reset key by now, because one of its officers was deleted.
-    let chief = officer(&clones.there);
-    clones.there.create_user(access(&chief), "leaving", Role::Officer, b"pw-leaving").unwrap();
-    clones.there.delete_user(access(&chief), "leaving", false).unwrap();
-    let boss = officer(&clones.here);
-    clones.here.create_user(access(&boss), "carol", Role::User, b"pw-carol").unwrap();
+    let destination_officer = officer(&clones.there);
+    clones.there.create_user(access(&destination_officer), "leaving", Role::Officer, b"pw-leaving").unwrap();
+    clones.there.delete_user(access(&destination_officer), "leaving", false).unwrap();
+    let source_officer = officer(&clones.here);
+    clones.here.create_user(access(&source_officer), "carol", Role::User, b"pw-carol").unwrap();
     create_key(&clones.here, "carol", "hers");
     assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
-    assert_eq!(clones.key("carol", "hers"), Ok(ImportOutcome::Imported));
+    assert_eq!(clones.copy_key("carol", "hers"), Ok(ImportOutcome::Imported));
     clones.there.reset_password(access(&officer(&clones.there)), "carol", b"pw-there").unwrap();
     let carol = clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
     assert_eq!(value(&clones.there, &carol, "hers"), Some(vec![7; 32]));
@@ -299,7 +304,7 @@ fn copied_user_is_escrowed_under_the_clones_reset_key() {
     clones.there.delete_user(access(&officer(&clones.there)), "bob", true).unwrap();
     assert_eq!(clones.copy_user("bob"), Err(Error::ActionProhibited));
     // A copied officer can reset passwords at the clone immediately.
-    clones.here.create_user(access(&boss), "second", Role::Officer, b"pw-second").unwrap();
+    clones.here.create_user(access(&source_officer), "second", Role::Officer, b"pw-second").unwrap();
     assert_eq!(clones.copy_user("second"), Ok(ImportOutcome::Imported));
     let second = clones.there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
     clones.there.reset_password(access(&second), "carol", b"pw-third").unwrap();
@@ -310,11 +315,11 @@ fn copied_user_is_escrowed_under_the_clones_reset_key() {
 fn copied_officer_is_not_a_shareholder_at_the_clone() {
     let policy = strongroom_model::config::ResetPolicy::Quorum { threshold: 2 };
     let clones = Clones::of(TokenFixture::with_policy(policy, &["first", "second"]));
-    let boss = officer(&clones.here);
+    let source_officer = officer(&clones.here);
     let first = shareholders::officer(&clones.here, "first");
-    clones.here.create_user(access(&boss), "third", Role::Officer, b"pw-third").unwrap();
+    clones.here.create_user(access(&source_officer), "third", Role::Officer, b"pw-third").unwrap();
     shareholders::choose_password(&clones.here, "third");
-    clones.here.request_reset(access(&boss), "third").unwrap();
+    clones.here.request_reset(access(&source_officer), "third").unwrap();
     clones.here.approve_reset(access(&first), "third").unwrap();
     assert_eq!(shareholders::shareholder_status(&clones.here, "third"), Some(ShareholderStatus::Shareholder));
     assert_eq!(clones.copy_user("third"), Ok(ImportOutcome::Imported));
@@ -330,13 +335,23 @@ fn copying_requires_a_clone_as_destination() {
     let (clones, other) = (Clones::new(), TokenFixture::new());
     let (_, id) = create_key(&clones.here, "alice", "hers");
     let unrelated = other.open_token();
-    let (boss, chief) = (officer(&clones.here), officer(&unrelated));
-    let take = clones.here.replicate_records(access(&boss), &[id], &unrelated, access(&chief));
+    let (source_officer, destination_officer) = (officer(&clones.here), officer(&unrelated));
+    let take = clones.here.replicate_records(
+        access(&source_officer),
+        &[id],
+        &unrelated,
+        access(&destination_officer),
+    );
     assert_eq!(take, Err(Error::ActionProhibited), "another seal key");
-    let user = clones.here.replicate_user(access(&boss), "alice", &unrelated, access(&chief));
+    let user = clones.here.replicate_user(
+        access(&source_officer),
+        "alice",
+        &unrelated,
+        access(&destination_officer),
+    );
     assert_eq!(user, Err(Error::ActionProhibited));
     let same = clones.fixture.open_token();
     let itself = officer(&same);
-    let take = clones.here.replicate_records(access(&boss), &[id], &same, access(&itself));
+    let take = clones.here.replicate_records(access(&source_officer), &[id], &same, access(&itself));
     assert_eq!(take, Err(Error::ActionProhibited));
 }

@@ -77,11 +77,11 @@ impl<'a> OfflineAttacker<'a> {
                 (sealed, [&b"approval"[..], &of.header.id.0, &from.0, &request.nonce].concat())
             })
         });
-        let dealt = of
+        let stored_shares = of
             .reset_shares
             .iter()
             .map(|(officer, sealed)| (sealed, [&b"share"[..], &of.header.id.0, &officer.0].concat()));
-        for (sealed, purpose) in dealt.chain(requests) {
+        for (sealed, purpose) in stored_shares.chain(requests) {
             shares
                 .extend(self.keys.iter().filter_map(|keys| keys.decrypt_reset_share(&purpose, sealed).ok()));
         }
@@ -103,7 +103,7 @@ impl<'a> OfflineAttacker<'a> {
             }
             for secret in self.secrets(user) {
                 let opened = UserKeys::unwrap_for_reset(&secret, &user.escrowed_keys, user.public)
-                    .or_else(|_| UserKeys::unwrap(&secret, &user.keys));
+                    .or_else(|_| UserKeys::unwrap(&secret, &user.wrapped_keys));
                 if let Ok(keys) = opened {
                     self.keys.push(keys);
                     return true;
@@ -117,7 +117,7 @@ impl<'a> OfflineAttacker<'a> {
     pub fn decryptable_objects(&self) -> (usize, usize) {
         let private: Vec<_> =
             objects(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
-        let decryptable_objects = |header: &&crate::store::RecordHeader| {
+        let opens = |header: &&crate::store::RecordHeader| {
             let record = self.store.load(RecordKind::Object, header.id).unwrap().unwrap();
             let data_keys = self.data_keys(header.id);
             let mut data_keys = data_keys.iter().chain(&self.kept_data_keys);
@@ -125,7 +125,7 @@ impl<'a> OfflineAttacker<'a> {
                 data_keys.any(|key| self.store.decrypt_body(&record, BodyKey::Data(key)).is_ok());
             with_data_key || self.store.decrypt_body(&record, BodyKey::Seal).is_ok()
         };
-        (private.iter().filter(decryptable_objects).count(), private.len())
+        (private.iter().filter(opens).count(), private.len())
     }
 }
 

@@ -60,8 +60,8 @@ fn tampered_or_expired_login_cannot_be_resumed() {
     std::fs::write(&file, &content).unwrap();
     let other = TokenFixture::new();
     let other = other.open_token();
-    let (_, theirs) = save_login(&other, "user");
-    std::fs::copy(&file, theirs.with_file_name(file.file_name().unwrap())).unwrap();
+    let (_, other_file) = save_login(&other, "user");
+    std::fs::copy(&file, other_file.with_file_name(file.file_name().unwrap())).unwrap();
     assert!(is_resume_rejected(&other, &secret, None));
 }
 

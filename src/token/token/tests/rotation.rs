@@ -168,8 +168,9 @@ fn retired_version_cannot_regain_usages() {
     token.modify(access(&alice), handle, set(CKA_DECRYPT, Value::Bool(false))).unwrap();
     token.modify(access(&alice), handle, label_template("old")).unwrap();
     assert_eq!(token.rotate(access(&alice), handle).err(), Some(Error::ActionProhibited));
-    let (template, asker) = (set(CKA_STRONGROOM_RETIRED, Value::Bool(true)), CallerRole::User);
-    let made = ObjectBuilder::new(Origin::Created, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker);
+    let (template, caller_role) = (set(CKA_STRONGROOM_RETIRED, Value::Bool(true)), CallerRole::User);
+    let made =
+        ObjectBuilder::new(Origin::Created, Some(CKO_SECRET_KEY), Some(CKK_AES), template, caller_role);
     assert_eq!(made.err(), Some(Error::AttributeReadOnly));
 }
 
@@ -353,7 +354,7 @@ fn grantee_removed_term() -> crate::store::IndexTerm {
 /// Races a rotation against another change to the same key, in separate processes. The two are serialised, each is
 /// atomic, and at most one key ends up with the label.
 #[test]
-fn a_rotation_races_with_other_changes() {
+fn rotation_is_atomic_with_concurrent_changes() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));

@@ -26,10 +26,10 @@ fn seal_management_requires_an_officer() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let user = token.log_in(Role::User, None, b"pw-user").unwrap();
-    for asker in [ANONYMOUS, access(&user)] {
-        assert_eq!(token.add_seal(asker, &second_seal(&fixture)), Err(Error::UserNotLoggedIn));
-        assert_eq!(token.remove_seal(asker, 1, true), Err(Error::UserNotLoggedIn));
-        assert_eq!(token.rotate_seal(asker, None), Err(Error::UserNotLoggedIn));
+    for caller in [ANONYMOUS, access(&user)] {
+        assert_eq!(token.add_seal(caller, &second_seal(&fixture)), Err(Error::UserNotLoggedIn));
+        assert_eq!(token.remove_seal(caller, 1, true), Err(Error::UserNotLoggedIn));
+        assert_eq!(token.rotate_seal(caller, None), Err(Error::UserNotLoggedIn));
     }
     assert!(!fixture.config.path.with_extension("other").exists(), "nothing is made for them");
     let seals = token.seals().unwrap();

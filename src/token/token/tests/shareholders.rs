@@ -49,20 +49,20 @@ fn single_officer_cannot_form_a_quorum() {
     let so = officer(&token, "so");
     // The officer `so` creates two more officers, who choose their own passwords. They can manage users, but need
     // approval to become shareholders.
-    let made: Vec<_> = ["eve", "mallory"].map(|name| create_officer(&token, &so, name)).into();
+    let new_officers: Vec<_> = ["eve", "mallory"].map(|name| create_officer(&token, &so, name)).into();
     for name in ["eve", "mallory"] {
         assert_eq!(shareholder_status(&token, name), Some(ShareholderStatus::AwaitingApproval));
         token.request_reset(access(&so), name).unwrap();
-        for by in made.iter().chain([&so]) {
+        for by in new_officers.iter().chain([&so]) {
             assert_eq!(token.approve_reset(access(by), name).err(), REFUSED, "{name} by {}", by.name);
         }
     }
     // The three officers request and approve for each other, but only the approval of `so`, the one shareholder,
     // counts.
-    token.request_reset(access(&made[0]), "eve").unwrap();
+    token.request_reset(access(&new_officers[0]), "eve").unwrap();
     token.approve_reset(access(&so), "eve").unwrap();
     assert_eq!(token.approve_reset(access(&so), "eve").err(), REFUSED);
-    assert_eq!(token.approve_reset(access(&made[1]), "eve").err(), REFUSED);
+    assert_eq!(token.approve_reset(access(&new_officers[1]), "eve").err(), REFUSED);
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval));
     change_alices_password(&token);
     let his = [SO, (Role::Officer, "eve"), (Role::Officer, "mallory"), BOB];
@@ -79,7 +79,7 @@ fn single_officer_cannot_form_a_quorum() {
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, THIRD, (Role::Officer, "mallory")]), (0, 2));
     // The regular reset procedure fails too, because no other shareholder approves it.
     token.request_reset(access(&so), "alice").unwrap();
-    assert_eq!(token.approve_reset(access(&made[1]), "alice").err(), REFUSED, "no share");
+    assert_eq!(token.approve_reset(access(&new_officers[1]), "alice").err(), REFUSED, "no share");
     assert_eq!(token.reset_password(access(&so), "alice", b"pw-alice").err(), REFUSED);
     assert_eq!(
         decryptable_with_passwords_of(&fixture, &[SO, OTHER]),
@@ -228,7 +228,7 @@ fn officer_deletion_time_is_not_quadratic_in_user_count() {
     let token = fixture.open_token();
     let store = token.store().unwrap();
     let so = officer(&token, "so");
-    let made = |numbers: std::ops::Range<u32>| {
+    let create_users = |numbers: std::ops::Range<u32>| {
         let bob = store.user_named("bob").unwrap().unwrap();
         let written = store.write(|change| {
             for number in numbers {
@@ -246,9 +246,9 @@ fn officer_deletion_time_is_not_quadratic_in_user_count() {
         token.delete_user(access(&so), name, false).unwrap();
         thread_cpu_time() - started
     };
-    made(0..500);
+    create_users(0..500);
     let few = delete("third");
-    made(500..2000);
+    create_users(500..2000);
     let many = delete("other");
     assert_eq!(store.list(RecordKind::User).unwrap().len(), 2004);
     println!("an officer deleted among 500 users: {few:?}, among 2,000: {many:?}");

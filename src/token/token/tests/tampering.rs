@@ -76,8 +76,8 @@ fn login_encrypts_nothing_for_a_forged_public_key() {
         let alice = choose_password(&token, "alice");
         insert(&token, access(&alice), key("hers", true)).unwrap();
         let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
-        let (there, boss) = (fixture.open_token(), fixture.open_token());
-        boss.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+        let (there, officer_process) = (fixture.open_token(), fixture.open_token());
+        officer_process.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
         assert!(!attacker.can_decrypt_anything(&token), "{policy:?}: an officer's login");
         let alice = login(&there, Role::User, "alice");
         insert(&there, access(&alice), key("late", true)).unwrap();

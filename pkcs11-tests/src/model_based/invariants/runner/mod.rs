@@ -79,10 +79,10 @@ pub struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// `role`: the ignored test that calls [`super::program::play`].
     pub fn new(template: &'a Template, role: &str) -> Runner<'a> {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let start = || Program::start(&template.tokens.directory().join("config.toml"), role);
-        let certificates = Certificates::new(folder.path());
-        Runner { template, folder, certificates, inspector: start(), idle: [start(), start()] }
+        let certificates = Certificates::new(directory.path());
+        Runner { template, folder: directory, certificates, inspector: start(), idle: [start(), start()] }
     }
 
     /// Runs the first `limit` applicable actions, and then [`Action::RECOVERY`].
@@ -147,8 +147,8 @@ struct Sequence<'r, 'a> {
 
 impl<'r, 'a> Sequence<'r, 'a> {
     fn new(runner: &'r mut Runner<'a>, key: TestKey) -> Self {
-        let folder = tempfile::tempdir_in(runner.folder.path()).expect("a folder");
-        runner.template.tokens.copy_to(folder.path());
+        let directory = tempfile::tempdir_in(runner.folder.path()).expect("a folder");
+        runner.template.tokens.copy_to(directory.path());
         Sequence {
             runner,
             key,
@@ -161,7 +161,7 @@ impl<'r, 'a> Sequence<'r, 'a> {
             played: Vec::new(),
             script: Vec::new(),
             service: None,
-            folder,
+            folder: directory,
         }
     }
 

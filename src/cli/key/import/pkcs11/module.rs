@@ -18,12 +18,12 @@ pub struct ModuleError {
 }
 
 impl From<ModuleError> for Failure {
-    fn from(refusal: ModuleError) -> Failure {
-        let name = match explain::find(&refusal.code.to_string()) {
+    fn from(module_error: ModuleError) -> Failure {
+        let name = match explain::find(&module_error.code.to_string()) {
             Some(error) => error.name().to_owned(),
-            None => format!("{:#x}", refusal.code),
+            None => format!("{:#x}", module_error.code),
         };
-        Failure::new(format!("The other token's library returned {name} from {}.", refusal.call))
+        Failure::new(format!("The other token's library returned {name} from {}.", module_error.call))
     }
 }
 
@@ -77,8 +77,8 @@ impl Module {
         let functions = functions
             .ok_or_else(|| Failure::new(format!("{display_path} is no PKCS#11 library.")).next(next))?;
         let module = Module { functions, _library: library };
-        call!(module, C_Initialize(null_mut())).map_err(|refusal| {
-            Failure::from(refusal).next(
+        call!(module, C_Initialize(null_mut())).map_err(|module_error| {
+            Failure::from(module_error).next(
                 "check that it finds its configuration (SoftHSM2: SOFTHSM2_CONF), and that you can read it.",
             )
         })?;
@@ -169,7 +169,7 @@ impl Session<'_> {
     }
 
     /// Selects the mechanism under which this library offers AES key wrap with padding (RFC 5649).
-    fn key_wrap(&self) -> ModuleResult<CK_MECHANISM> {
+    fn select_key_wrap_mechanism(&self) -> ModuleResult<CK_MECHANISM> {
         let wraps = |mechanism: &CK_MECHANISM_TYPE| {
             let mut info = CK_MECHANISM_INFO::default();
             let known = call!(self.module, C_GetMechanismInfo(self.slot, *mechanism, &mut info));
@@ -186,7 +186,7 @@ impl Session<'_> {
     /// Wraps `key` under the AES key `wrapping_key`. The AES key is created as a session object and destroyed
     /// afterwards.
     pub fn wrap(&self, key: CK_OBJECT_HANDLE, wrapping_key: &Secret) -> ModuleResult<Vec<u8>> {
-        let mut mechanism = self.key_wrap()?;
+        let mut mechanism = self.select_key_wrap_mechanism()?;
         let mut template = [
             attribute(CKA_CLASS, &CKO_SECRET_KEY),
             attribute(CKA_KEY_TYPE, &CKK_AES),

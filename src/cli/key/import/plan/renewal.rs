@@ -21,7 +21,7 @@ use strongroom_model::token::Handle;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
-const IMPORT_AGAIN: &str = " Import it again when it is valid.";
+const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
 
 /// An unfinished key rotation, in which the imported certificate is for the pending key version.
 struct Rotation {
@@ -76,7 +76,7 @@ impl Renewal {
         let validity = new.validity();
         let of_key = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key().raw.to_vec()))];
         let mut plan = Renewal {
-            period: period_of(der),
+            period: certificate_status(der),
             dates: [validity.not_before, validity.not_after]
                 .map(|time| format_timestamp(time.timestamp().try_into().unwrap_or_default())),
             present: None,
@@ -86,7 +86,7 @@ impl Renewal {
             key_label: key_label_in_subject(session, new)?,
             is_beside_ca: false,
             has_valid_in_file: file.iter().any(|other| is_valid_for(other, (der, new))),
-            rotation: rotation_of(session, new)?,
+            rotation: find_pending_rotation(session, new)?,
             label: String::new(),
         };
         let mut labels = Vec::new();
@@ -109,7 +109,7 @@ impl Renewal {
             let old = old.filter(|_| can_replace(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
                 let ends_earlier = old.validity().not_after < validity.not_after;
-                match (plan.period, period_of(&value)) {
+                match (plan.period, certificate_status(&value)) {
                     (CertificateStatus::Valid, CertificateStatus::Valid) => {
                         ends_earlier || !file.contains(&&value[..])
                     }
@@ -162,7 +162,7 @@ impl Renewal {
     pub fn choose_label(&mut self, session: &Session, wanted: String) -> String {
         let is_valid_with_same_label = |other: &Handle| {
             label_of(session, *other) == wanted
-                && period_of(&AttributeReader { session, key: *other }.bytes(CKA_VALUE))
+                && certificate_status(&AttributeReader { session, key: *other }.bytes(CKA_VALUE))
                     == CertificateStatus::Valid
         };
         let pending_label = self.rotation.as_ref().map(|rotation| label_of(session, rotation.pending));
@@ -233,7 +233,7 @@ impl Renewal {
                  CA, sign with --ca."
                     .into(),
             );
-        } else if let Some(other) = self.kept.iter().find(|other| is_in_service(session, **other)) {
+        } else if let Some(other) = self.kept.iter().find(|other| has_regular_label(session, **other)) {
             notes.push(format!(
                 "Its key has another certificate, too, so Java may show the key under another alias. `strongroom \
                  certificate delete {}` deletes that one.",
@@ -247,7 +247,7 @@ impl Renewal {
     /// search for `label` then finds only the valid certificate.
     fn relabel_invalid(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
         for &other in self.kept.iter().filter(|other| label_of(session, **other) == label) {
-            let period = period_of(&AttributeReader { session, key: other }.bytes(CKA_VALUE));
+            let period = certificate_status(&AttributeReader { session, key: other }.bytes(CKA_VALUE));
             let state = match period {
                 CertificateStatus::Valid => continue,
                 CertificateStatus::NotYetValid => "is not yet valid",
@@ -256,7 +256,7 @@ impl Renewal {
             let renamed = format!("{label}{}", period.label_suffix());
             // Another user's certificate cannot be changed; `apply` then warns that the key has two.
             if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
-                let advice = if period == CertificateStatus::NotYetValid { IMPORT_AGAIN } else { "" };
+                let advice = if period == CertificateStatus::NotYetValid { IMPORT_AGAIN_ADVICE } else { "" };
                 notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
             }
         }
@@ -271,7 +271,7 @@ impl Renewal {
             note += " It is stored beside the key's other certificate, and does not replace it.";
         }
         if self.period == CertificateStatus::NotYetValid && (self.rotation.is_some() || has_other) {
-            note += IMPORT_AGAIN;
+            note += IMPORT_AGAIN_ADVICE;
         }
         note
     }
@@ -301,7 +301,7 @@ impl Renewal {
 
 /// Returns whether the certificate is currently valid, expired or not yet valid. A certificate whose dates cannot be
 /// parsed counts as valid, as it does in the token.
-fn period_of(der: &[u8]) -> CertificateStatus {
+fn certificate_status(der: &[u8]) -> CertificateStatus {
     CertificateStatus::of(der, SystemTime::now()).unwrap_or(CertificateStatus::Valid)
 }
 
@@ -312,8 +312,8 @@ fn key_label_in_subject(
     certificate: &X509Certificate<'_>,
 ) -> Result<Option<String>, Failure> {
     let Some(label) = label_in(certificate.subject().as_raw()) else { return Ok(None) };
-    let Ok(half) = super::public_key(certificate.public_key().raw) else { return Ok(None) };
-    for key in find_stored(session, CKO_PRIVATE_KEY, &[half.search_attribute])? {
+    let Ok(public_key_parts) = super::public_key(certificate.public_key().raw) else { return Ok(None) };
+    for key in find_stored(session, CKO_PRIVATE_KEY, &[public_key_parts.search_attribute])? {
         let named = session.predecessor(key)?.unwrap_or(key);
         if label_of(session, named).chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
             return Ok(Some(label));
@@ -332,13 +332,13 @@ fn has_same_subject(old: &X509Certificate<'_>, new: &X509Certificate<'_>) -> boo
 fn is_valid_for(der: &[u8], (new_der, new): (&[u8], &X509Certificate<'_>)) -> bool {
     let Ok((_, other)) = parse_x509_certificate(der) else { return false };
     other.public_key().raw == new.public_key().raw
-        && period_of(der) == CertificateStatus::Valid
+        && certificate_status(der) == CertificateStatus::Valid
         && has_same_subject(&other, new)
         && can_replace(der, new_der)
 }
 
 /// Whether a certificate has its regular label, without a suffix for being expired or not yet valid.
-fn is_in_service(session: &Session, certificate: Handle) -> bool {
+fn has_regular_label(session: &Session, certificate: Handle) -> bool {
     let label = label_of(session, certificate);
     without_period_suffix(&label) == label
 }
@@ -348,10 +348,14 @@ fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
 }
 
 /// Finds the user's pending rotation that this certificate would finish.
-fn rotation_of(session: &Session, certificate: &X509Certificate<'_>) -> Result<Option<Rotation>, Failure> {
+fn find_pending_rotation(
+    session: &Session,
+    certificate: &X509Certificate<'_>,
+) -> Result<Option<Rotation>, Failure> {
     let info = certificate.public_key().raw;
     let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
-    let term = super::public_key(info).map_or_else(|_| unindexed(), |half| half.search_attribute);
+    let term = super::public_key(info)
+        .map_or_else(|_| unindexed(), |public_key_parts| public_key_parts.search_attribute);
     for pending in find_stored(session, CKO_PRIVATE_KEY, &[term])? {
         if let Some(active) = session.predecessor(pending)? {
             return Ok(Some(Rotation { active, pending }));

@@ -54,11 +54,11 @@ fn exported_entries_can_be_pruned() {
         assert_eq!(prune(&officer, late, wrong).err(), refused);
     }
     assert!(fixture.faults().is_empty());
-    assert_eq!(fixture.entries()[0].sequence, 1, "nothing went");
+    assert_eq!(fixture.audit_entries()[0].sequence, 1, "nothing went");
     // All entries before the checkpoint are removed. The checkpoint stays, and the log records the removal.
     let pruned = prune(&officer, late, &first).unwrap();
     assert_eq!(pruned, AuditPruneResult { removed: tip - 1, first: tip });
-    let entries = fixture.entries();
+    let entries = fixture.audit_entries();
     assert_eq!((entries[0].sequence, entries[0].event.as_str()), (tip, "checkpoint"));
     assert!(entries.iter().any(|entry| entry.event == "audit-pruned"));
     let found = fixture.open_token().audit_verify(None).unwrap().chain_report;
@@ -117,7 +117,7 @@ fn prune_fails_if_log_was_replaced_concurrently() {
     for first in [checkpoint, other] {
         assert_eq!(remove(first, exported), Err(Error::FunctionFailed));
     }
-    assert_eq!(fixture.entries()[0].sequence, 1, "nothing went");
+    assert_eq!(fixture.audit_entries()[0].sequence, 1, "nothing went");
     assert_eq!(remove(other, end()).unwrap().removed, other.sequence - 1);
     assert!(fixture.faults().is_empty());
 }

@@ -56,10 +56,10 @@ fn reordered_or_spliced_chunks_are_rejected() {
     const ENCRYPTED_CHUNK_SIZE: usize = 65_552;
     let start = |bytes: &[u8]| 24 + u32::from_le_bytes(bytes[20..24].try_into().unwrap()) as usize;
     let body = |bytes: &[u8]| bytes[start(bytes)..bytes.len() - 32].to_vec();
-    let summed = |bytes: Vec<u8>| [&bytes[..], &Hash::Sha256.digest(&bytes)].concat();
+    let append_checksum = |bytes: Vec<u8>| [&bytes[..], &Hash::Sha256.digest(&bytes)].concat();
     let head = one[..start(&one)].to_vec();
     let chunks: Vec<_> = body(&one).chunks(ENCRYPTED_CHUNK_SIZE).map(<[u8]>::to_vec).collect();
-    let with = |chunks: &[Vec<u8>]| summed([head.clone(), chunks.concat()].concat());
+    let with = |chunks: &[Vec<u8>]| append_checksum([head.clone(), chunks.concat()].concat());
     let file = fixture.directory.path().join("crafted");
     let refused = |bytes: Vec<u8>, what: &str| {
         std::fs::write(&file, bytes).unwrap();
@@ -78,13 +78,13 @@ fn reordered_or_spliced_chunks_are_rejected() {
     let mut spliced = chunks.clone();
     spliced[1] = foreign[1].clone();
     refused(with(&spliced), "a chunk of another backup");
-    refused(summed([head.clone(), body(&other)].concat()), "another backup's body");
+    refused(append_checksum([head.clone(), body(&other)].concat()), "another backup's body");
     let text = String::from_utf8_lossy(&head).replace("\"label\":\"test\"", "\"label\":\"best\"");
     assert_eq!(text.len(), String::from_utf8_lossy(&head).len());
     let mut renamed = head.clone();
     let at = head.windows(8).position(|window| window == b":\"test\",").unwrap();
     renamed[at + 2] = b'b';
-    refused(summed([renamed, body(&one)].concat()), "another label");
+    refused(append_checksum([renamed, body(&one)].concat()), "another label");
 }
 
 #[test]
@@ -124,10 +124,10 @@ fn restoring_corrupt_backup_changes_nothing() {
             assert!(fixture.restore(&token, &damaged, what, true).is_err(), "byte {at}");
             assert_eq!(count_by_label(&token, &alice, "later"), 1);
         }
-        let (folder, config) = new_host();
+        let (directory, config) = new_host();
         let new_token = Token::new(config);
         assert!(fixture.restore(&new_token, &damaged, RestoreScope::Whole, true).is_err(), "byte {at}");
-        let left = std::fs::read_dir(folder.path()).unwrap();
+        let left = std::fs::read_dir(directory.path()).unwrap();
         let left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
         assert!(left.iter().all(|name| name == "token.seal"), "{left:?}");
     }

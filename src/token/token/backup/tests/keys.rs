@@ -31,14 +31,14 @@ fn key_from_before_first_password_change_is_restored_without_loss() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
-    token.share(access(&alice), hers, &["bob", "user"]).unwrap();
+    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
+    token.share(access(&alice), alice_key, &["bob", "user"]).unwrap();
     let id = id_of_object(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     let alice = change_password(&token, "alice", b"pw-alice");
     change_password(&token, "bob", b"pw-bob");
     insert(&token, access(&alice), key("since", true)).unwrap();
-    token.destroy(access(&alice), hers).unwrap();
+    token.destroy(access(&alice), alice_key).unwrap();
     let restored = fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     assert_eq!((restored.objects, restored.details.needs_former_password), (1, false));
     let details = &restored.details.objects[0];
@@ -63,12 +63,12 @@ fn without_key_escrow_restored_key_needs_former_password() {
     let fixture = BackupFixture::of(TokenFixture::with_policy(ResetPolicy::Destroys, &[]));
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
     let id = id_of_object(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     let alice = change_password(&token, "alice", b"her-own-one");
     insert(&token, access(&alice), key("since", true)).unwrap();
-    token.destroy(access(&alice), hers).unwrap();
+    token.destroy(access(&alice), alice_key).unwrap();
     let restored = fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     assert!(restored.details.needs_former_password);
     let log_in = |password: &[u8]| token.log_in(Role::User, Some("alice"), password);
@@ -93,10 +93,10 @@ fn restoring_any_version_restores_all_missing_versions() {
     let second = token.rotate(access(&alice), first).unwrap().key;
     let third = token.rotate(access(&alice), second).unwrap().key;
     let ids = ids(&token, &alice, &[first, second, third]);
-    let there = || ids.iter().map(|id| record_exists(&token, *id)).collect::<Vec<_>>();
+    let versions_exist = || ids.iter().map(|id| record_exists(&token, *id)).collect::<Vec<_>>();
     let file = fixture.back_up(&token);
     let restore =
-        |file: &Path, what| fixture.restore(&token, file, what, false).map(|restored| restored.objects);
+        |file: &Path, scope| fixture.restore(&token, file, scope, false).map(|restored| restored.objects);
     let destroy = |label: &str| {
         let found = token.find(access(&alice), &label_template(label)).unwrap()[0];
         token.destroy(access(&alice), found).unwrap();
@@ -104,12 +104,12 @@ fn restoring_any_version_restores_all_missing_versions() {
     for id in &ids {
         ["orders.v1", "orders.v2"].iter().for_each(|label| destroy(label));
         assert_eq!(restore(&file, RestoreScope::Key(*id)), Ok(2));
-        assert_eq!(there(), [true; 3]);
+        assert_eq!(versions_exist(), [true; 3]);
         assert_eq!(restore(&file, RestoreScope::Key(*id)), Err(Error::ActionProhibited), "none is missing");
     }
     ["orders.v1", "orders.v2"].iter().for_each(|label| destroy(label));
     assert_eq!(restore(&file, RestoreScope::Version(ids[1])), Ok(1));
-    assert_eq!(there(), [false, true, true]);
+    assert_eq!(versions_exist(), [false, true, true]);
     assert_eq!(restore(&before, RestoreScope::Key(ids[0])), Ok(1), "of before the rotation");
     // Even if the first version is missing from the backup, the audit log shows that the other versions belong to the
     // same key.
@@ -117,7 +117,7 @@ fn restoring_any_version_restores_all_missing_versions() {
     let later = fixture.back_up(&token);
     destroy("orders.v2");
     assert_eq!(restore(&later, RestoreScope::Key(ids[2])), Ok(1));
-    assert_eq!(there(), [false, true, true]);
+    assert_eq!(versions_exist(), [false, true, true]);
     let (_directory, config) = new_host();
     let new = Token::new(config);
     assert_eq!(fixture.restore(&new, &file, RestoreScope::Key(ids[1]), false).unwrap().objects, 3);
@@ -168,22 +168,22 @@ fn version_of_transferred_key_is_not_restored_to_former_owner() {
 fn restore_does_not_reinstate_withdrawn_trust() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    let (alice, boss) = (log_in_user(&token, "alice"), officer(&token));
+    let (alice, admin) = (log_in_user(&token, "alice"), officer(&token));
     let handle = insert(&token, access(&alice), wrapping_key("wrapping")).unwrap();
     let id = id_of_object(&token, &alice, "wrapping");
     let trusted = || token.object(access(&alice), handle).unwrap().object().flag(CKA_TRUSTED);
-    token.trust(access(&boss), id, true).unwrap();
+    token.trust(access(&admin), id, true).unwrap();
     assert!(trusted());
     let file = fixture.back_up(&token);
     token.destroy(access(&alice), handle).unwrap();
     let restored = fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     assert!(is_trusted(&token, &alice) && restored.details.objects[0].trusted, "nobody ended it");
-    token.trust(access(&boss), id, false).unwrap();
-    for what in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
-        let restored = fixture.restore_with_details(&token, &file, what, true).unwrap();
-        assert_eq!(restored.notices.untrusted, [id.to_string()], "{what:?}");
-        assert!(!is_trusted(&token, &log_in_user(&token, "alice")), "{what:?}");
-        assert!(restored.details.objects.iter().all(|object| !object.trusted), "{what:?}");
+    token.trust(access(&admin), id, false).unwrap();
+    for scope in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
+        let restored = fixture.restore_with_details(&token, &file, scope, true).unwrap();
+        assert_eq!(restored.notices.untrusted, [id.to_string()], "{scope:?}");
+        assert!(!is_trusted(&token, &log_in_user(&token, "alice")), "{scope:?}");
+        assert!(restored.details.objects.iter().all(|object| !object.trusted), "{scope:?}");
     }
     assert_intact(&token);
 }
@@ -204,25 +204,25 @@ fn restore_never_lowers_logout_counters() {
     let early = fixture.back_up(token);
     token.store().unwrap().write(|change| increment_logout_counter(change, user)).unwrap();
     let late = fixture.back_up(token);
-    for what in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
+    for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
         // Create a host from the earlier backup, in which the logout counter is still 0.
         let (_directory, config) = new_host();
         let behind = Token::new(config);
         fixture.restore(&behind, &early, RestoreScope::Whole, false).unwrap();
         assert_eq!(count(&behind), 0);
-        fixture.restore_with_details(&behind, &late, what, true).unwrap();
-        assert_eq!(count(&behind), 1, "{what:?}");
+        fixture.restore_with_details(&behind, &late, scope, true).unwrap();
+        assert_eq!(count(&behind), 1, "{scope:?}");
         let (_directory, config) = new_host();
         let new = Token::new(config);
-        fixture.restore(&new, &late, what, false).unwrap();
-        assert_eq!(count(&new), 1, "{what:?}");
+        fixture.restore(&new, &late, scope, false).unwrap();
+        assert_eq!(count(&new), 1, "{scope:?}");
     }
     token.delete_user(access(&officer(token)), "alice", true).unwrap();
     let after_deletion = count(token);
     assert!(after_deletion > 1);
-    for what in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
-        fixture.restore_with_details(token, &early, what, true).unwrap();
-        assert_eq!(count(token), after_deletion, "{what:?}");
+    for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
+        fixture.restore_with_details(token, &early, scope, true).unwrap();
+        assert_eq!(count(token), after_deletion, "{scope:?}");
     }
 }
 

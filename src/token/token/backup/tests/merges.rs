@@ -11,10 +11,10 @@ fn found_cluster(token: &Token) {
 
 /// Adds a second member that is in sync with the first.
 fn add_member(token: &Token, directory: &tempfile::TempDir) -> Token {
-    let asks = PendingJoin::new("two").unwrap();
-    let welcome = token.approve_join(access(&officer(token)), &asks.request).unwrap();
+    let pending_join = PendingJoin::new("two").unwrap();
+    let approval = token.approve_join(access(&officer(token)), &pending_join.request).unwrap();
     let config = SlotConfig::for_test(directory.path());
-    asks.open(&welcome.sealed).unwrap().create_token(&config).unwrap();
+    pending_join.open(&approval.sealed).unwrap().create_token(&config).unwrap();
     let second = Token::new(config);
     replicate_outbox(token, &second);
     second
@@ -49,12 +49,12 @@ impl BackupFixture {
         &self,
         token: &Token,
         file: &Path,
-        what: RestoreScope<'_>,
+        scope: RestoreScope<'_>,
         options_for: RestoreOptions,
     ) -> Result<RestoreOutcome> {
         let officer = token.path().exists().then(|| officer(token));
         let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, access);
-        token.restore_backup(access, file, &self.secrets, what, options_for, &mut no_progress())
+        token.restore_backup(access, file, &self.secrets, scope, options_for, &mut no_progress())
     }
 }
 
@@ -99,20 +99,20 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     let state = rows(&token);
 
     // The cluster mode must be specified, and the caller must be an officer.
-    for what in [RestoreScope::Whole, RestoreScope::User("bob"), RestoreScope::Key(doomed)] {
+    for scope in [RestoreScope::Whole, RestoreScope::User("bob"), RestoreScope::Key(doomed)] {
         let unspecified = fixture.restore_as(
             &token,
             &file,
-            what,
+            scope,
             RestoreOptions { force: true, ..RestoreOptions::default() },
         );
-        assert_eq!(unspecified.err(), Some(Error::ActionProhibited), "{what:?}");
+        assert_eq!(unspecified.err(), Some(Error::ActionProhibited), "{scope:?}");
         for login in [Some(&alice), None] {
             let access = Access { login, ..ANONYMOUS_ACCESS };
             let merge = options_for(ClusterRestoreMode::Merge);
             let denied =
-                token.restore_backup(access, &file, &fixture.secrets, what, merge, &mut no_progress());
-            assert_eq!(denied.err(), Some(Error::UserNotLoggedIn), "{what:?}");
+                token.restore_backup(access, &file, &fixture.secrets, scope, merge, &mut no_progress());
+            assert_eq!(denied.err(), Some(Error::UserNotLoggedIn), "{scope:?}");
         }
     }
     let restored = fixture
@@ -158,9 +158,9 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
         (count_by_label(&token, &alice, "doomed"), key_value(&token, &alice, "renamed").len()),
         (0, 32)
     );
-    let brought = row(&token, doomed);
+    let restored_row = row(&token, doomed);
     token.destroy(access(&alice), handle).unwrap();
-    assert_eq!(resolve(Some(&brought), &row(&token, doomed)), MergeOutcome::TakeRemote);
+    assert_eq!(resolve(Some(&restored_row), &row(&token, doomed)), MergeOutcome::TakeRemote);
     assert_intact(&token);
 }
 
@@ -353,9 +353,9 @@ fn records_restored_from_earlier_epoch_survive_next_epoch() {
     assert_eq!(key_value(&clone, &there, "later"), KEY_VALUE);
     let again = token.replicate(access(&alice), &[made], &clone, access(&there));
     assert_eq!(again, Ok(vec![crate::token::ImportOutcome::Unchanged]));
-    let (admin, chief) = (officer(&token), officer(&clone));
+    let (admin, clone_admin) = (officer(&token), officer(&clone));
     token.create_user(access(&admin), "carol", Role::User, b"pw-carol").unwrap();
-    token.replicate_user(access(&admin), "carol", &clone, access(&chief)).unwrap();
+    token.replicate_user(access(&admin), "carol", &clone, access(&clone_admin)).unwrap();
     log_in_user(&clone, "carol");
     assert_intact(&clone);
 }
@@ -410,9 +410,9 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
     let (_directory, config) = new_host();
     let there = Token::new(config);
     for mode in [ClusterRestoreMode::Unspecified, ClusterRestoreMode::Merge] {
-        for what in [RestoreScope::Whole, RestoreScope::User("alice")] {
-            let refused = fixture.restore_as(&there, &file, what, options_for(mode));
-            assert_eq!(refused.err(), Some(Error::ActionProhibited), "{mode:?} {what:?}");
+        for scope in [RestoreScope::Whole, RestoreScope::User("alice")] {
+            let refused = fixture.restore_as(&there, &file, scope, options_for(mode));
+            assert_eq!(refused.err(), Some(Error::ActionProhibited), "{mode:?} {scope:?}");
         }
     }
     assert!(!there.path().exists());
@@ -510,10 +510,11 @@ fn backups_count_as_own_only_among_current_members() {
     let directory = tempfile::tempdir().unwrap();
     let second = add_member(&token, &directory);
     replicate_outbox(&second, &token);
-    let his = fixture.back_up(&second);
+    let second_backup = fixture.back_up(&second);
     let origins = |token: &Token| {
         let listed = token.list_backups(fixture.directory.path(), &mut no_progress()).unwrap();
-        [&before, &his].map(|file| listed.iter().find(|one| one.path == **file).unwrap().origin.unwrap())
+        [&before, &second_backup]
+            .map(|file| listed.iter().find(|one| one.path == **file).unwrap().origin.unwrap())
     };
     assert_eq!((origins(&token), origins(&second)), ([BackupOrigin::Own; 2], [BackupOrigin::Own; 2]));
     let (_directory, config) = new_host();

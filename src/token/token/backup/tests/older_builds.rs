@@ -19,15 +19,15 @@ fn restrictions() -> [(AttributeType, Value, Value); 4] {
     ]
 }
 
-struct Owner {
+struct KeyOwner {
     token: Token,
     login: Arc<Login>,
 }
 
-impl Owner {
-    fn of(fixture: &BackupFixture) -> Owner {
+impl KeyOwner {
+    fn of(fixture: &BackupFixture) -> KeyOwner {
         let token = fixture.token_fixture.open_token();
-        Owner { login: log_in_user(&token, "alice"), token }
+        KeyOwner { login: log_in_user(&token, "alice"), token }
     }
 
     fn create(&self, label: &str) -> Handle {
@@ -66,7 +66,7 @@ impl Owner {
 #[test]
 fn stricter_attribute_from_older_build_applies_until_lifted() {
     let fixture = BackupFixture::new();
-    let owner = Owner::of(&fixture);
+    let owner = KeyOwner::of(&fixture);
     for (kind, strict, lax) in restrictions() {
         let retired = owner.create("k");
         let active = owner.token.rotate(access(&owner.login), retired).unwrap().key;
@@ -90,7 +90,7 @@ fn stricter_attribute_from_older_build_applies_until_lifted() {
 #[test]
 fn restrictions_are_written_to_the_attributes_of_all_versions() {
     let fixture = BackupFixture::new();
-    let owner = Owner::of(&fixture);
+    let owner = KeyOwner::of(&fixture);
     for (kind, strict, lax) in restrictions() {
         let retired = owner.create("k");
         let active = owner.token.rotate(access(&owner.login), retired).unwrap().key;
@@ -109,14 +109,14 @@ fn restrictions_are_written_to_the_attributes_of_all_versions() {
 #[test]
 fn a_restored_attribute_does_not_override_a_later_change() {
     let fixture = BackupFixture::new();
-    let owner = Owner::of(&fixture);
+    let owner = KeyOwner::of(&fixture);
     let key = owner.create("k");
     owner.set_as_older_build(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(true));
     let (id, file) = (owner.stored(key).0.id, fixture.back_up(&owner.token));
     owner.set(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(false));
     for what in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
         fixture.restore_with_details(&owner.token, &file, what, true).unwrap();
-        let owner = Owner::of(&fixture);
+        let owner = KeyOwner::of(&fixture);
         let key = owner.token.find(access(&owner.login), &label_template("k")).unwrap()[0];
         assert_eq!(owner.get(key, CKA_STRONGROOM_SUSPENDED), Value::Bool(false), "{what:?}");
     }

@@ -186,11 +186,11 @@ fn backup_of_different_token_is_rejected() {
     let file = other.back_up(&other.token_fixture.open_token());
     let officer = officer(&token);
     let forced = RestoreOptions { force: true, ..RestoreOptions::default() };
-    for what in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(Id([1; 16]))] {
+    for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(Id([1; 16]))] {
         let refused = token
-            .restore_backup(access(&officer), &file, &other.secrets, what, forced, &mut no_progress())
+            .restore_backup(access(&officer), &file, &other.secrets, scope, forced, &mut no_progress())
             .err();
-        assert_eq!(refused, Some(Error::ArgumentsBad), "{what:?}");
+        assert_eq!(refused, Some(Error::ArgumentsBad), "{scope:?}");
     }
     let verified = token.verify_backup(&file, &other.secrets, &mut no_progress()).unwrap();
     assert!(verified.restorable_over_current.unwrap().unwrap_err().contains("another"));
@@ -208,7 +208,7 @@ fn deleted_user_is_restored_with_objects_and_shares() {
     let to_bob = add(&alice, "alice to bob", true);
     token.share(access(&alice), to_bob, &["bob"]).unwrap();
     add(&alice, "public", false);
-    let given = add(&alice, "given to bob later", true);
+    let transferred = add(&alice, "given to bob later", true);
     let same = add(&bob, "bob to alice", true);
     token.share(access(&bob), same, &["alice"]).unwrap();
     let rekeyed = add(&bob, "rekeyed", true);
@@ -220,7 +220,7 @@ fn deleted_user_is_restored_with_objects_and_shares() {
         fixture.restore(&token, &file, RestoreScope::User("eve"), true).err(),
         Some(Error::ArgumentsBad)
     );
-    token.transfer(access(&alice), given, "bob").unwrap();
+    token.transfer(access(&alice), transferred, "bob").unwrap();
     token.delete_user(access(&officer(&token)), "alice", true).unwrap();
     token.unshare(access(&bob), rekeyed, &["user"]).unwrap();
     assert!(token.log_in(Role::User, Some("alice"), b"pw-alice").is_err());
@@ -353,9 +353,9 @@ fn destroyed_object_is_restored_with_its_shares() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
     insert(&token, access(&alice), key("other", true)).unwrap();
-    token.share(access(&alice), hers, &["bob", "user"]).unwrap();
+    token.share(access(&alice), alice_key, &["bob", "user"]).unwrap();
     let id = id_of_object(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     assert_eq!(
@@ -364,7 +364,7 @@ fn destroyed_object_is_restored_with_its_shares() {
     );
     let unknown = fixture.restore(&token, &file, RestoreScope::Key(Id([9; 16])), true).err();
     assert_eq!(unknown, Some(Error::ArgumentsBad));
-    token.destroy(access(&alice), hers).unwrap();
+    token.destroy(access(&alice), alice_key).unwrap();
     token.delete_user(access(&officer(&token)), "user", true).unwrap();
     fixture.restore(&token, &file, RestoreScope::Key(id), false).unwrap();
     for login in [&alice, &bob] {
@@ -386,20 +386,20 @@ fn single_user_or_object_restores_to_new_host() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
     insert(&token, access(&alice), key("second", true)).unwrap();
     insert(&token, access(&bob), key("his", true)).unwrap();
-    token.share(access(&alice), hers, &["bob"]).unwrap();
+    token.share(access(&alice), alice_key, &["bob"]).unwrap();
     let id = id_of_object(&token, &alice, "hers");
     let file = fixture.back_up(&token);
-    for (what, objects) in [(RestoreScope::User("alice"), 2), (RestoreScope::Key(id), 1)] {
+    for (scope, objects) in [(RestoreScope::User("alice"), 2), (RestoreScope::Key(id), 1)] {
         let (_directory, config) = new_host();
         let other_host = Token::new(config);
-        let restored = fixture.restore(&other_host, &file, what, false).unwrap();
+        let restored = fixture.restore(&other_host, &file, scope, false).unwrap();
         assert_eq!(
             restored,
             RestoreOutcome { created_token: true, users: 2, objects, ..RestoreOutcome::default() },
-            "{what:?}"
+            "{scope:?}"
         );
         let names: Vec<_> = other_host.users().unwrap().into_iter().map(|user| user.name).collect();
         assert_eq!(names, ["alice", "so"]);
@@ -413,13 +413,13 @@ fn single_user_or_object_restores_to_new_host() {
         assert_intact(&other_host);
         insert(&other_host, access(&alice), key("new", true)).unwrap();
     }
-    for what in [RestoreScope::User("eve"), RestoreScope::Key(Id([9; 16]))] {
+    for scope in [RestoreScope::User("eve"), RestoreScope::Key(Id([9; 16]))] {
         let (directory, config) = new_host();
         let other_host = Token::new(config);
         assert_eq!(
-            fixture.restore(&other_host, &file, what, true).err(),
+            fixture.restore(&other_host, &file, scope, true).err(),
             Some(Error::ArgumentsBad),
-            "{what:?}"
+            "{scope:?}"
         );
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     }
@@ -433,9 +433,9 @@ fn leftover_wal_file_blocks_restore_and_initialization() {
     insert(&token, access(&log_in_user(&token, "alice")), key("since", true)).unwrap();
     let log = PathBuf::from(format!("{}-wal", fixture.token_fixture.config.path.display()));
     let (_directory, config) = new_host();
-    let beside = PathBuf::from(format!("{}-wal", config.path.display()));
-    std::fs::copy(&log, &beside).unwrap();
-    assert!(std::fs::metadata(&beside).unwrap().len() > 0);
+    let leftover_wal = PathBuf::from(format!("{}-wal", config.path.display()));
+    std::fs::copy(&log, &leftover_wal).unwrap();
+    assert!(std::fs::metadata(&leftover_wal).unwrap().len() > 0);
     let other_host = Token::new(config.clone());
     assert_eq!(
         fixture.restore(&other_host, &file, RestoreScope::Whole, false).err(),
@@ -443,7 +443,7 @@ fn leftover_wal_file_blocks_restore_and_initialization() {
     );
     assert_eq!(other_host.initialize(OFFICER_PIN, "new").err(), Some(Error::DeviceError));
     assert!(!config.path.exists());
-    std::fs::remove_file(&beside).unwrap();
+    std::fs::remove_file(&leftover_wal).unwrap();
     fixture.restore(&other_host, &file, RestoreScope::Whole, false).unwrap();
     assert_eq!(count_by_label(&other_host, &log_in_user(&other_host, "alice"), "since"), 0);
     assert_intact(&other_host);
@@ -556,11 +556,11 @@ fn forged_backup_is_rejected_by_audit_key() {
     assert_ne!(fixture.read(&real).unwrap().fingerprint(), forger.read(&forged).unwrap().fingerprint());
     let (_directory, config) = new_host();
     let other_host = Token::new(config.clone());
-    let restore = |file, secrets, what| {
-        other_host.restore_backup(ANONYMOUS_ACCESS, file, secrets, what, terms, &mut no_progress())
+    let restore = |file, secrets, scope| {
+        other_host.restore_backup(ANONYMOUS_ACCESS, file, secrets, scope, terms, &mut no_progress())
     };
-    for what in [RestoreScope::Whole, RestoreScope::User("alice")] {
-        assert_eq!(restore(&forged, &forger.secrets, what).err(), Some(Error::ActionProhibited));
+    for scope in [RestoreScope::Whole, RestoreScope::User("alice")] {
+        assert_eq!(restore(&forged, &forger.secrets, scope).err(), Some(Error::ActionProhibited));
         assert!(!config.path.exists());
     }
     restore(&real, &fixture.secrets, RestoreScope::Whole).unwrap();

@@ -106,9 +106,9 @@ impl Token {
         (to, destination): (&Token, Access<'_>),
     ) -> Result<Vec<RelatedObject>> {
         let (id, store) = (source_object.header.id, to.store()?);
-        let is_renewed_at_clone = only_at_clone
-            .iter()
-            .any(|clone_object| renews(clone_object, source_object) && !renews(source_object, clone_object));
+        let is_renewed_at_clone = only_at_clone.iter().any(|clone_object| {
+            is_renewal_of(clone_object, source_object) && !is_renewal_of(source_object, clone_object)
+        });
         if is_renewed_at_clone && store.load(RecordKind::Object, id)?.is_none() {
             return Ok(vec![RelatedObject::new(source_object, RelatedObjectOutcome::NewerAtClone)]);
         }
@@ -135,10 +135,10 @@ impl Token {
                         .is_ok()
             };
             for clone_object in only_at_clone.extract_if(.., |clone_object| {
-                renews(source_object, clone_object) && may_destroy(clone_object)
+                is_renewal_of(source_object, clone_object) && may_destroy(clone_object)
             }) {
                 to.destroy_records(destination, &[clone_object.header])?;
-                to.index_for_change().evict(clone_object.header.id);
+                to.lock_handles_for_change().evict(clone_object.header.id);
                 report.push(RelatedObject::new(&clone_object, RelatedObjectOutcome::Replaced));
             }
         }
@@ -180,11 +180,12 @@ impl Token {
             let number = key.opened.iter().chain(&objects).map(|one| version::number(one.key.object())).max();
             for object in objects.iter().filter(|one| is_outdated(&store, one.key.object(), &key, &active)) {
                 self.write(&store, WriteDurability::AsConfigured, |change| {
-                    let note = PendingAuditEntry::of(Event::Modify).detail("attributes", "CKA_LABEL CKA_ID");
-                    change.audit(access.login, note.object(object.header.id))?;
+                    let audit_entry =
+                        PendingAuditEntry::of(Event::Modify).detail("attributes", "CKA_LABEL CKA_ID");
+                    change.audit(access.login, audit_entry.object(object.header.id))?;
                     retire_object(change, login, object, number.unwrap_or(1))
                 })?;
-                self.index_for_change().evict(object.header.id);
+                self.lock_handles_for_change().evict(object.header.id);
                 renamed.push(RelatedObject::new(object, RelatedObjectOutcome::Renamed));
             }
         }
@@ -205,7 +206,7 @@ fn is_outdated(store: &Store, object: &Object, key: &PrivateKeyRecord, active: &
 /// Returns whether certificate `new` is a renewal of `old`, where both belong to the same key. A renewal is valid now,
 /// has the same subject, and was not issued before `old`. CA certificates from different issuers are
 /// cross-certificates, and do not replace each other.
-fn renews(new: &DecryptedObject, old: &DecryptedObject) -> bool {
+fn is_renewal_of(new: &DecryptedObject, old: &DecryptedObject) -> bool {
     let (new, old) = (new.key.object(), old.key.object());
     let not_before =
         |object: &Object| certificate::validity(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before);

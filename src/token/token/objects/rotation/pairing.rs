@@ -38,7 +38,7 @@ impl Token {
             for shared in [CKA_ID, CKA_LABEL] {
                 let name = (shared, Value::Bytes(certificate.bytes(shared).to_vec()));
                 if !certificate.bytes(shared).is_empty()
-                    && self.names_another_key(&store, &scopes, certificate, &name)?
+                    && self.name_belongs_to_other_key(&store, &scopes, certificate, &name)?
                     && !self.is_issuer_in_chain(certificate, &name)?
                 {
                     let label = String::from_utf8_lossy(certificate.bytes(CKA_LABEL)).into_owned();
@@ -67,7 +67,7 @@ impl Token {
         resolved.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
     }
 
-    fn names_another_key(
+    fn name_belongs_to_other_key(
         &self,
         store: &Store,
         scopes: &[Id],
@@ -100,8 +100,9 @@ impl Token {
         let subject = certificate.bytes(CKA_SUBJECT);
         let is_issued =
             |other: &Object| other.bytes(CKA_ISSUER) == subject && other.bytes(CKA_SUBJECT) != subject;
-        let namesakes = self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))?;
-        Ok(namesakes.iter().any(|other| is_issued(other.key.object())))
+        let certificates_with_same_name =
+            self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))?;
+        Ok(certificates_with_same_name.iter().any(|other| is_issued(other.key.object())))
     }
 }
 

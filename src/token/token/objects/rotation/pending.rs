@@ -29,7 +29,7 @@ pub struct PendingVersion {
 }
 
 /// A version's state according to the audit log.
-enum History {
+enum LoggedVersionState {
     Pending { since: String, public_key: Option<Id> },
     Activated,
 }
@@ -62,8 +62,8 @@ impl Token {
         let mut pending = Vec::new();
         for (id, owner) in candidates {
             let (since, public_key) = match history.remove(&id) {
-                Some(History::Pending { since, public_key }) => (Some(since), public_key),
-                Some(History::Activated) => continue,
+                Some(LoggedVersionState::Pending { since, public_key }) => (Some(since), public_key),
+                Some(LoggedVersionState::Activated) => continue,
                 None if self.config().cluster.is_some() => continue,
                 // A restored version may be an old one that is retired only by the restrictions record.
                 None if store.has_term(id, owner, &restored_term())? => continue,
@@ -105,12 +105,19 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     Ok(inactive)
 }
 
-fn update_history(entry: &AuditEntry, wanted: &BTreeMap<Id, Id>, history: &mut BTreeMap<Id, History>) {
+fn update_history(
+    entry: &AuditEntry,
+    wanted: &BTreeMap<Id, Id>,
+    history: &mut BTreeMap<Id, LoggedVersionState>,
+) {
     let object = |at: usize| entry.objects.get(at).and_then(|id| Id::parse(id.as_bytes()));
     let Some(id) = object(0).filter(|id| wanted.contains_key(id)) else { return };
-    let pending = || History::Pending { since: entry.time.clone(), public_key: object(1) };
+    let pending = || LoggedVersionState::Pending { since: entry.time.clone(), public_key: object(1) };
     if entry.event == Event::Rotate.name() {
-        history.insert(id, if entry.details.contains_key("begins") { pending() } else { History::Activated });
+        history.insert(
+            id,
+            if entry.details.contains_key("begins") { pending() } else { LoggedVersionState::Activated },
+        );
     } else if entry.event == Event::ReplicatedIn.name() {
         history.entry(id).or_insert_with(pending);
     }

@@ -3,7 +3,10 @@
 //! The retired version is never reactivated. It only serves as the prototype for a new version, which is active
 //! immediately.
 
-use super::{Activation, RotationStep, next_pair, next_secret, record_succession, retire_object, utc_date};
+use super::{
+    Activation, ObjectRotation, generate_next_key_pair, generate_next_secret_key, record_succession,
+    retire_object, utc_date,
+};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind};
 use crate::token::policy::{self, Operation, attacks};
@@ -103,41 +106,49 @@ impl Token {
         let family = self.family(access, newest.key.object())?;
         adopt_key_names(&mut key, &family);
         key_restrictions.apply_end_date(&mut key, from.0);
-        let (mut steps, orphans) = if key.class() == CKO_SECRET_KEY {
+        let (mut rotations, orphans) = if key.class() == CKO_SECRET_KEY {
             infer_uses(&mut key, None);
-            (vec![RotationStep::new(Some(newest), next_secret(self.allowed(), &key, login)?)?], Vec::new())
+            (
+                vec![ObjectRotation::new(
+                    Some(newest),
+                    generate_next_secret_key(self.allowed(), &key, login)?,
+                )?],
+                Vec::new(),
+            )
         } else {
             let public_keys = self.all_public_keys(access, &newest.key)?;
             let mut public = public_keys.first().map(|object| prototype(object.key.object()));
             public.iter_mut().for_each(|public| adopt_key_names(public, &family));
             infer_uses(&mut key, public.as_mut());
             let orphans = self.orphaned_objects(access, &key, public.as_ref())?;
-            let (mut public, mut private) = next_pair(self.allowed(), (public.as_ref(), &key), login)?;
+            let (mut public, mut private) =
+                generate_next_key_pair(self.allowed(), (public.as_ref(), &key), login)?;
             [&mut public, &mut private].into_iter().for_each(|object| version::inherit_id(object, &key));
-            (vec![RotationStep::new(Some(newest), private)?, RotationStep::new(None, public)?], orphans)
+            (vec![ObjectRotation::new(Some(newest), private)?, ObjectRotation::new(None, public)?], orphans)
         };
-        for step in &mut steps {
-            step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
-            attacks::check_new_object(self.allowed(), &step.new)?;
+        for rotation in &mut rotations {
+            rotation.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
+            attacks::check_new_object(self.allowed(), &rotation.new)?;
         }
-        let note = PendingAuditEntry::of(Event::Rotate).detail("from", from).detail("version", number);
-        let note = steps.iter().fold(note, |note, step| note.object(step.id));
-        let note = note.with_public_key_hashes(steps.iter().map(|step| &step.new));
-        let [RotationStep { old: Some(old), id, new }, ..] = &steps[..] else {
+        let audit_entry = PendingAuditEntry::of(Event::Rotate).detail("from", from).detail("version", number);
+        let audit_entry =
+            rotations.iter().fold(audit_entry, |audit_entry, rotation| audit_entry.object(rotation.id));
+        let audit_entry = audit_entry.with_public_key_hashes(rotations.iter().map(|rotation| &rotation.new));
+        let [ObjectRotation { old: Some(old), id, new }, ..] = &rotations[..] else {
             return Err(Error::GeneralError);
         };
         let activation = Activation::Immediate { compromised };
         self.write(&store, WriteDurability::AsConfigured, |change| {
-            change.audit(access.login, note)?;
+            change.audit(access.login, audit_entry)?;
             record_succession(change, old, (new, *id), Some(activation))?;
             let deleted = key_restrictions.active().map_or(number - 1, |active| active.number);
             orphans.iter().try_for_each(|orphan| retire_object(change, login, orphan, deleted))?;
-            steps.iter().try_for_each(|step| step.store(change, login, activation))
+            rotations.iter().try_for_each(|rotation| rotation.store(change, login, activation))
         })?;
-        let mut index = self.index_for_change();
+        let mut index = self.lock_handles_for_change();
         index.invalidate_restrictions();
         orphans.iter().chain([old]).for_each(|old| index.evict(old.header.id));
-        let public = steps.get(1).map(|step| index.handle(step.id));
+        let public = rotations.get(1).map(|rotation| index.handle(rotation.id));
         Ok(RotatedKey { key: index.handle(*id), public, version: number })
     }
 
@@ -153,10 +164,13 @@ impl Token {
             .active_version_id()
             .map(Id)
             .filter(|id| family.iter().all(|one| one.header.id != *id));
-        let is_hidden =
+        let has_invisible_active_version =
             unseen.map(|id| self.store()?.load(RecordKind::Object, id)).transpose()?.flatten().is_some();
         let is_newest = family.last().is_some_and(|last| last.header.id == newest.header.id);
-        if is_hidden || !is_newest || !family.iter().all(|one| version::is_retired(one.key.object())) {
+        if has_invisible_active_version
+            || !is_newest
+            || !family.iter().all(|one| version::is_retired(one.key.object()))
+        {
             return Err(Error::ActionProhibited.because("a newer version has replaced this one"));
         }
         Ok(())
@@ -179,26 +193,25 @@ impl Token {
                 .filter_map(|one| self.resolve(access, one).map(|(found, _)| found).transpose())
                 .collect()
         };
-        let mut orphaned_objects =
-            public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
+        let mut orphans = public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
         // If another private key has this `CKA_ID`, the public objects with that id may belong to it, so they are not
         // treated as orphans.
         let is_id_free = with_id(CKO_PRIVATE_KEY)?.is_empty();
         if is_id_free {
-            orphaned_objects.extend(with_id(CKO_PUBLIC_KEY)?);
+            orphans.extend(with_id(CKO_PUBLIC_KEY)?);
         }
-        orphaned_objects.retain(|one| {
+        orphans.retain(|one| {
             !version::is_retired(one.key.object())
                 && policy::may(access, Operation::Rotate, &one.key, Some(one)).is_ok()
         });
-        for orphan in orphaned_objects.clone() {
-            orphaned_objects.extend(self.certificates(access, &orphan.key)?);
+        for orphan in orphans.clone() {
+            orphans.extend(self.certificates(access, &orphan.key)?);
         }
         if is_id_free {
-            orphaned_objects.extend(with_id(CKO_CERTIFICATE)?);
+            orphans.extend(with_id(CKO_CERTIFICATE)?);
         }
-        orphaned_objects.sort_by_key(|one| one.header.id);
-        orphaned_objects.dedup_by_key(|one| one.header.id);
-        Ok(orphaned_objects)
+        orphans.sort_by_key(|one| one.header.id);
+        orphans.dedup_by_key(|one| one.header.id);
+        Ok(orphans)
     }
 }

@@ -1,7 +1,7 @@
 //! Propagates protection from the sources of a derivation (the base key, and any keys named in the parameters) to the
 //! derived key.
 
-use super::{apply_key_template, imposed};
+use super::{apply_key_template, imposed_template};
 use cryptoki_sys::*;
 use std::ops::Deref;
 use strongroom_base::error::{Error, Result};
@@ -178,7 +178,8 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Returns whether any source has a non-empty CKA_DERIVE_TEMPLATE, which a data object cannot satisfy.
     pub fn has_derive_template(&self) -> bool {
-        self.all().any(|key| imposed(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty()))
+        self.all()
+            .any(|key| imposed_template(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty()))
     }
 
     /// Describes the derivation for the FIPS approval check. If one of the source keys is not approved, the description
@@ -191,8 +192,8 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
             key: Some(key),
             derived_key_type: makes,
         };
-        let worst = self.inputs.iter().find(|key| service(key).check().is_err());
-        service(worst.unwrap_or(&self.base))
+        let unapproved_input = self.inputs.iter().find(|key| service(key).check().is_err());
+        service(unapproved_input.unwrap_or(&self.base))
     }
 
     /// Checks and completes the template of a derived key. Also returns its length in bytes, if the template or key
@@ -200,7 +201,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     pub fn key(
         &self,
         allowed: AllowedSwitches,
-        asker: CallerRole,
+        caller_role: CallerRole,
         params: &Params,
         template: Template,
         key_count: usize,
@@ -210,7 +211,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         if self.are_public() && !template.contains(&(CKA_TOKEN, Value::Bool(true))) {
             template = inherit_flags(template, &self.base, &[CKA_PRIVATE]);
         }
-        let draft = ObjectBuilder::new(self.origin(), Some(CKO_SECRET_KEY), None, template, asker)?;
+        let draft = ObjectBuilder::new(self.origin(), Some(CKO_SECRET_KEY), None, template, caller_role)?;
         let key_type = draft.attributes().key_type();
         let length = match length(draft.attributes().number(CKA_VALUE_LEN))? {
             None if matches!(key_type, Some(CKK_AES | CKK_AES_XTS)) => return Err(Error::TemplateIncomplete),
@@ -222,7 +223,11 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Checks and completes the template of a derived data object. CKA_PRIVATE defaults to the base key's value.
-    pub fn data(&self, asker: CallerRole, mut template: Template) -> Result<(ObjectBuilder, Option<usize>)> {
+    pub fn data(
+        &self,
+        caller_role: CallerRole,
+        mut template: Template,
+    ) -> Result<(ObjectBuilder, Option<usize>)> {
         if self.has_derive_template() {
             return Err(Error::TemplateInconsistent);
         }
@@ -232,7 +237,10 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         // OpenSSL's provider passes a key type even for a data object.
         template.retain(|(kind, _)| *kind != CKA_KEY_TYPE);
         let template = inherit_flags(template, &self.base, &[CKA_PRIVATE]);
-        Ok((ObjectBuilder::new(self.origin(), Some(CKO_DATA), None, template, asker)?, length(requested)?))
+        Ok((
+            ObjectBuilder::new(self.origin(), Some(CKO_DATA), None, template, caller_role)?,
+            length(requested)?,
+        ))
     }
 }
 
@@ -267,7 +275,7 @@ fn length(requested: Option<u64>) -> Result<Option<usize>> {
 /// Copies the base key's values for the flags in `kinds` into the template, unless the template or CKA_DERIVE_TEMPLATE
 /// already sets them.
 pub fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
-    let imposed = imposed(base, CKA_DERIVE_TEMPLATE);
+    let imposed = imposed_template(base, CKA_DERIVE_TEMPLATE);
     for kind in kinds {
         let mut requested = template.iter().chain(imposed.into_iter().flatten());
         if !requested.any(|(requested, _)| requested == kind) {

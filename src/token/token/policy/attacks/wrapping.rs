@@ -2,7 +2,7 @@
 
 use super::{
     DATA_USAGES, KEY_MANAGEMENT_USAGES, Rule, apply_key_template, exposes_oracle, has_any,
-    has_cipher_mechanisms, has_mixed_usages, imposed, is_confined_to_token, is_enforced,
+    has_cipher_mechanisms, has_mixed_usages, imposed_template, is_confined_to_token, is_enforced,
     merge_required_attributes, protects_other_keys, reject_if_enforced, requests_extractable,
 };
 use cryptoki_sys::*;
@@ -56,7 +56,7 @@ pub fn may_wrap(
     if wrapped.flag(CKA_WRAP_WITH_TRUSTED) && !by.flag(CKA_TRUSTED) {
         return Err(Error::KeyNotWrappable);
     }
-    if imposed(wrapping, CKA_WRAP_TEMPLATE)
+    if imposed_template(wrapping, CKA_WRAP_TEMPLATE)
         .is_some_and(|template| !search::matches(wrapped.object(), template))
     {
         return Err(Error::KeyHandleInvalid);
@@ -132,9 +132,9 @@ fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &
     if new.class() != CKO_SECRET_KEY || !new.is_hidden() || unwrapping.flag(CKA_TRUSTED) {
         return Ok(());
     }
-    let only_from_outside = !is_confined_to_token(unwrapping);
+    let wraps_only_external_keys = !is_confined_to_token(unwrapping);
     let ruled_out = |usage: &AttributeType| {
-        let template = imposed(unwrapping, CKA_UNWRAP_TEMPLATE).filter(|_| only_from_outside);
+        let template = imposed_template(unwrapping, CKA_UNWRAP_TEMPLATE).filter(|_| wraps_only_external_keys);
         template.is_some_and(|template| template.contains(&(*usage, Value::Bool(false))))
     };
     // A key that can also encrypt, decrypt, sign or verify needs no protection here: other rules already stop it from
@@ -160,12 +160,12 @@ pub fn unwrapped_key_template(
     allowed: AllowedSwitches,
     unwrapping: &Key,
     template: Template,
-    asker: CallerRole,
+    caller_role: CallerRole,
 ) -> Result<ObjectBuilder> {
     let template = apply_key_template(unwrapping, CKA_UNWRAP_TEMPLATE, template)?;
     check_key_management_only(allowed, unwrapping)?;
     let template = protect_unwrapped_template(allowed, unwrapping, template)?;
-    let draft = ObjectBuilder::new(Origin::Unwrapped, None, None, template, asker)?;
+    let draft = ObjectBuilder::new(Origin::Unwrapped, None, None, template, caller_role)?;
     check_unwrapped_key_usages(allowed, unwrapping, draft.attributes())?;
     Ok(draft)
 }

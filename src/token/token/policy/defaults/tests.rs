@@ -141,8 +141,8 @@ fn only_rejected_defaults_are_skipped() {
             && has_any(&completed, &[CKA_ENCRYPT])
             && has_any(&completed, &[CKA_WRAP])
     );
-    let leaving = vec![(CKA_EXTRACTABLE, Value::Bool(true))];
-    let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, leaving, hidden);
+    let extractable = vec![(CKA_EXTRACTABLE, Value::Bool(true))];
+    let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, extractable, hidden);
     assert!(!has_attribute(&completed, CKA_WRAP), "a sensitive key that wraps could not leave");
 }
 

@@ -77,8 +77,8 @@ pub struct KeyValue {
     /// How the handles were obtained, in order.
     pub origins: Vec<(ShapeSet, HandleOrigin)>,
     /// The handles that the last round added.
-    fresh: ShapeSet,
-    derived: Vec<(Derivation, usize)>,
+    new_handles: ShapeSet,
+    derived_values: Vec<(Derivation, usize)>,
     wrapping: ShapeSet,
     unwrapping: ShapeSet,
     /// The `KeyShape` index of a handle to this key that can decrypt the keys wrapped under it, if the attacker has
@@ -94,13 +94,13 @@ struct Capabilities {
     decrypting_shape: Option<usize>,
     wrapping: ShapeSet,
     unwrapping: ShapeSet,
-    reads: Option<usize>,
-    signs: Option<usize>,
-    enciphers: Option<usize>,
+    readable_shape: Option<usize>,
+    signing_shape: Option<usize>,
+    encrypting_shape: Option<usize>,
     deriving: ShapeSet,
     /// For each kind of derivation, the attribute sets that a key derived from a handle in `deriving` can have.
     derives: Vec<(Derivation, ShapeSet)>,
-    faults: Vec<(Derivation, MechanismLeak, usize)>,
+    leaks: Vec<(Derivation, MechanismLeak, usize)>,
 }
 
 /// The usages of the trusted key that is available to every user.
@@ -114,11 +114,11 @@ pub struct AttackSearch {
     pub shapes: ShapeTable,
     pub secrets: Vec<KeyValue>,
     /// The keys that external partners sent, as pairs of value indices (wrapping key, wrapped key).
-    sent: Vec<(usize, usize)>,
-    faults: MechanismLeaks,
+    partner_keys: Vec<(usize, usize)>,
+    leaks: MechanismLeaks,
     /// The largest key size in bits that the attacker can brute-force.
     brute_force_bits: u64,
-    uses: HashMap<ShapeSet, Rc<Capabilities>>,
+    capability_cache: HashMap<ShapeSet, Rc<Capabilities>>,
     /// A cache, by the `KeyShape` index of a wrapping key: how many `KeyShape`s have been tested so far, and which of
     /// them that key can wrap.
     wrappable_by: HashMap<usize, (usize, ShapeSet)>,
@@ -127,19 +127,19 @@ pub struct AttackSearch {
 impl AttackSearch {
     pub fn new(shapes: ShapeTable, brute_force_bits: u64, trusted: TrustedKeyUsage) -> AttackSearch {
         let mut search = AttackSearch {
-            faults: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
+            leaks: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
             shapes,
             secrets: vec![],
-            sent: vec![],
+            partner_keys: vec![],
             brute_force_bits,
-            uses: HashMap::new(),
+            capability_cache: HashMap::new(),
             wrappable_by: HashMap::new(),
         };
         for kind in KeyKind::SECRET {
             let generated = search.shapes.creatable_shapes(kind, Origin::Generated);
             assert!(!generated.is_empty(), "the search generates no {kind:?}: it would be blind");
             for shape in generated.iter() {
-                search.generated(kind, shape);
+                search.add_generated_key(kind, shape);
             }
             let own = search.add_value(kind, ValueOrigin::Own);
             search.secrets[own].disclosure = Some(Disclosure::Own);
@@ -160,8 +160,8 @@ impl AttackSearch {
             disclosure: None,
             handles: ShapeSet::default(),
             origins: vec![],
-            fresh: ShapeSet::default(),
-            derived: vec![],
+            new_handles: ShapeSet::default(),
+            derived_values: vec![],
             wrapping: ShapeSet::default(),
             unwrapping: ShapeSet::default(),
             decrypting_shape: None,
@@ -169,7 +169,7 @@ impl AttackSearch {
         self.secrets.len() - 1
     }
 
-    fn generated(&mut self, kind: KeyKind, shape: usize) -> usize {
+    fn add_generated_key(&mut self, kind: KeyKind, shape: usize) -> usize {
         let value = self.add_value(kind, ValueOrigin::Generated(shape));
         self.add_handles(value, &[shape].into_iter().collect(), HandleOrigin::Generate);
         value
@@ -187,18 +187,18 @@ impl AttackSearch {
         let object =
             template::modify(self.shapes.all[key].key.object(), trusted, CallerRole::Officer).expect("trust");
         let shape = self.shapes.intern(KeyKind::Aes256, object);
-        self.generated(KeyKind::Aes256, shape);
+        self.add_generated_key(KeyKind::Aes256, shape);
     }
 
     /// Adds each pair's public key, both generated and imported, and marks brute-forceable keys as known.
     fn add_public_and_weak_keys(&mut self) {
         for value in 0..self.secrets.len() {
-            if let Some(half) = self.secrets[value].kind.public_kind() {
+            if let Some(public_kind) = self.secrets[value].kind.public_kind() {
                 for (origin, origins) in
                     [(Origin::Generated, HandleOrigin::Generate), (Origin::Created, HandleOrigin::Create)]
                 {
-                    let halves = self.shapes.creatable_shapes(half, origin);
-                    self.add_handles(value, &halves, origins);
+                    let public_shapes = self.shapes.creatable_shapes(public_kind, origin);
+                    self.add_handles(value, &public_shapes, origins);
                 }
             }
             if let ValueOrigin::Generated(shape) = self.secrets[value].source
@@ -223,9 +223,9 @@ impl AttackSearch {
                 continue;
             }
             let sent = self.add_value(KeyKind::Aes256, ValueOrigin::Sent);
-            self.sent.push((parent, sent));
+            self.partner_keys.push((parent, sent));
             let child = self.add_value(KeyKind::Aes256, ValueOrigin::Sent);
-            self.sent.push((sent, child));
+            self.partner_keys.push((sent, child));
         }
     }
 
@@ -238,15 +238,15 @@ impl AttackSearch {
                 KeyKind::Aes256 | KeyKind::Generic => {
                     self.derived(base, Derivation::Expand);
                     self.derived(base, Derivation::Cipher);
-                    let half = self.derived(base, Derivation::Extract);
-                    self.derived(half, Derivation::Expand);
+                    let extracted = self.derived(base, Derivation::Extract);
+                    self.derived(extracted, Derivation::Expand);
                 }
                 KeyKind::LongGeneric => {
                     let (digest, expanded) =
                         (self.derived(base, Derivation::Digest), self.derived(base, Derivation::Expand));
-                    self.secrets[digest].derived.push((Derivation::Expand, expanded));
+                    self.secrets[digest].derived_values.push((Derivation::Expand, expanded));
                 }
-                KeyKind::Ec => self.secrets[base].derived.push((Derivation::Agree, own)),
+                KeyKind::Ec => self.secrets[base].derived_values.push((Derivation::Agree, own)),
                 _ => {}
             }
         }
@@ -254,7 +254,7 @@ impl AttackSearch {
 
     fn derived(&mut self, base: usize, derivation: Derivation) -> usize {
         let value = self.add_value(KeyKind::Generic, ValueOrigin::Derived(base, derivation));
-        self.secrets[base].derived.push((derivation, value));
+        self.secrets[base].derived_values.push((derivation, value));
         value
     }
 
@@ -266,7 +266,7 @@ impl AttackSearch {
         }
         let new = more.difference(&secret.handles);
         secret.handles.union_with(&new);
-        secret.fresh.union_with(&new);
+        secret.new_handles.union_with(&new);
         secret.origins.push((new, origins));
         true
     }
@@ -281,7 +281,7 @@ impl AttackSearch {
 
     /// Adds everything reachable with one more call. Returns false if nothing is new.
     pub fn run_round(&mut self) -> bool {
-        let fresh: Vec<_> = self.secrets.iter_mut().map(|one| std::mem::take(&mut one.fresh)).collect();
+        let fresh: Vec<_> = self.secrets.iter_mut().map(|one| std::mem::take(&mut one.new_handles)).collect();
         let known: Vec<_> = self.secrets.iter().map(|one| one.disclosure.is_some()).collect();
         let wrapped = self.wrappable_values(&known);
         let mut new = false;
@@ -291,7 +291,7 @@ impl AttackSearch {
                 new |= self.use_handles(value, &uses);
             }
             if known[value] {
-                for (_, derived) in self.secrets[value].derived.clone() {
+                for (_, derived) in self.secrets[value].derived_values.clone() {
                     new |= self.learn(derived, Disclosure::DerivedOffline(value));
                 }
             }
@@ -300,7 +300,7 @@ impl AttackSearch {
     }
 
     fn capabilities_of(&mut self, fresh: &ShapeSet) -> Rc<Capabilities> {
-        if let Some(found) = self.uses.get(fresh) {
+        if let Some(found) = self.capability_cache.get(fresh) {
             return Rc::clone(found);
         }
         let mut uses = Capabilities::default();
@@ -309,7 +309,7 @@ impl AttackSearch {
             self.add_shape_capabilities(shape, &mut uses);
         }
         let uses = Rc::new(uses);
-        self.uses.insert(fresh.clone(), Rc::clone(&uses));
+        self.capability_cache.insert(fresh.clone(), Rc::clone(&uses));
         uses
     }
 
@@ -322,11 +322,14 @@ impl AttackSearch {
             }
         };
         first(&mut uses.decrypting_shape, seen.can_decrypt_wrapped());
-        first(&mut uses.reads, !is_public && !seen.key.object().is_hidden());
-        first(&mut uses.signs, [CKA_SIGN, CKA_VERIFY].iter().any(|usage| seen.may(CKM_SHA256_HMAC, *usage)));
+        first(&mut uses.readable_shape, !is_public && !seen.key.object().is_hidden());
+        first(
+            &mut uses.signing_shape,
+            [CKA_SIGN, CKA_VERIFY].iter().any(|usage| seen.may(CKM_SHA256_HMAC, *usage)),
+        );
         let enciphers =
             seen.kind == KeyKind::Aes256 && (seen.can_decrypt_wrapped() || seen.wraps || seen.unwraps);
-        first(&mut uses.enciphers, enciphers);
+        first(&mut uses.encrypting_shape, enciphers);
         if seen.wraps {
             uses.wrapping.insert(shape);
         }
@@ -340,11 +343,11 @@ impl AttackSearch {
     }
 
     fn add_shape_derivations(&mut self, shape: usize, uses: &mut Capabilities) {
-        let (kind, faults) = (self.shapes.all[shape].kind, self.faults);
-        let revealed_by = self.shapes.piecewise_leak(shape).or(faults.exposes_ivs);
-        for (derivation, fault) in [(Derivation::Copy, faults.copies), (Derivation::Expand, revealed_by)] {
-            let is_new = kind != KeyKind::Ec && uses.faults.iter().all(|(known, ..)| *known != derivation);
-            uses.faults.extend(fault.filter(|_| is_new).map(|fault| (derivation, fault, shape)));
+        let (kind, leaks) = (self.shapes.all[shape].kind, self.leaks);
+        let revealed_by = self.shapes.piecewise_leak(shape).or(leaks.exposes_ivs);
+        for (derivation, leak) in [(Derivation::Copy, leaks.copies), (Derivation::Expand, revealed_by)] {
+            let is_new = kind != KeyKind::Ec && uses.leaks.iter().all(|(known, ..)| *known != derivation);
+            uses.leaks.extend(leak.filter(|_| is_new).map(|leak| (derivation, leak, shape)));
         }
         for derivation in Derivation::of(kind) {
             let more = self.shapes.derives(shape, *derivation);
@@ -362,21 +365,22 @@ impl AttackSearch {
         secret.decrypting_shape = secret.decrypting_shape.or(uses.decrypting_shape);
         secret.wrapping.union_with(&uses.wrapping);
         secret.unwrapping.union_with(&uses.unwrapping);
-        let ways: Vec<_> = secret.derived.iter().copied().chain([(Derivation::Copy, value)]).collect();
-        if let Some(shape) = uses.reads {
+        let derivations: Vec<_> =
+            secret.derived_values.iter().copied().chain([(Derivation::Copy, value)]).collect();
+        if let Some(shape) = uses.readable_shape {
             new |= self.learn(value, Disclosure::Read(shape));
         }
-        for (derivation, derived) in ways {
+        for (derivation, derived) in derivations {
             let revealed_by = match derivation {
-                Derivation::Expand => uses.signs,
-                Derivation::Cipher => uses.enciphers,
+                Derivation::Expand => uses.signing_shape,
+                Derivation::Cipher => uses.encrypting_shape,
                 _ => None,
             };
             if let Some(shape) = revealed_by {
                 new |= self.learn(derived, Disclosure::Oracle(value, shape));
             }
-            for (_, fault, shape) in uses.faults.iter().filter(|(of, ..)| *of == derivation) {
-                new |= self.learn(derived, Disclosure::Leak(*fault, value, *shape));
+            for (_, leak, shape) in uses.leaks.iter().filter(|(of, ..)| *of == derivation) {
+                new |= self.learn(derived, Disclosure::Leak(*leak, value, *shape));
             }
             let all = uses.derives.iter().find(|(by, _)| *by == derivation);
             if all.is_some_and(|(_, all)| !all.is_subset(&self.secrets[derived].handles)) {

@@ -336,12 +336,12 @@ impl ShapeTable {
             return known;
         }
         memo::begin_query();
-        let query_result = match query {
+        let response = match query {
             ShapeQuery::Change(shape_index) => self.evaluate_change(shape_index),
             ShapeQuery::Unwrap(by, kind) => self.evaluate_unwrap(by, kind),
             ShapeQuery::Derive(base, derivation, call) => self.evaluate_derive(base, derivation, call),
         };
-        self.memo.insert(query, Rc::new(query_result))
+        self.memo.insert(query, Rc::new(response))
     }
 
     /// Returns the attribute sets that a key can have after one C_SetAttributeValue or C_CopyObject call, or after it
@@ -375,7 +375,7 @@ impl ShapeTable {
     pub fn call(&self, from: usize, derivation: Derivation, to: usize) -> Option<&DerivationCall> {
         let derives = |call: usize| {
             let answer = self.memo.get(ShapeQuery::Derive(from, derivation, call));
-            answer.is_some_and(|places| places.contains(to))
+            answer.is_some_and(|shapes| shapes.contains(to))
         };
         self.calls[&derivation].iter().enumerate().find(|(call, _)| derives(*call)).map(|(_, call)| call)
     }

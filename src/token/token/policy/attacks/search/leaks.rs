@@ -86,9 +86,8 @@ fn derivation_probes(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Pa
         texts.push(Params::Ike(Ike { data: vec![], ..ike.clone() }));
     }
     let lengths = [Some(16), Some(4), None];
-    let derivation_probes =
-        texts.into_iter().flat_map(move |text| lengths.map(|length| (text.clone(), length)));
-    derivation_probes.filter_map(move |(text, length)| {
+    let calls = texts.into_iter().flat_map(move |text| lengths.map(|length| (text.clone(), length)));
+    calls.filter_map(move |(text, length)| {
         let made = |value: &[u8]| derive?(&key(key_type, value), text.clone(), length).ok();
         let (one, other) = (made(&PLAINTEXT)?, made(&flipped)?);
         let differ: u32 = one.iter().zip(&other[..]).map(|(one, other)| (one ^ other).count_ones()).sum();
@@ -109,10 +108,10 @@ fn find_leak(
     exploit: &'static str,
     is_leaky: impl Fn(&Mechanism) -> Option<bool>,
 ) -> Option<MechanismLeak> {
-    let judged = |row: &&&'static Mechanism| {
+    let has_leak = |row: &&&'static Mechanism| {
         is_leaky(row).unwrap_or_else(|| panic!("{}: the search does not know how to call it", row.name))
     };
-    rows.iter().find(judged).map(|row| MechanismLeak { mechanism: row.name, exploit })
+    rows.iter().find(has_leak).map(|row| MechanismLeak { mechanism: row.name, exploit })
 }
 
 impl MechanismLeaks {

@@ -38,14 +38,14 @@ fn renumber_keys(attack_trace: &str) -> String {
         })
     };
     let words = attack_trace.split_inclusive(|letter: char| !letter.is_ascii_alphanumeric());
-    let renumber_keys = words.map(|word| {
+    let numbered = words.map(|word| {
         let name = word.trim_end_matches(|letter: char| !letter.is_ascii_alphanumeric());
         match name.strip_prefix('K').filter(|number| number.parse::<usize>().is_ok()) {
             Some(_) => format!("K{}{}", position(name) + 1, &word[name.len()..]),
             None => word.into(),
         }
     });
-    renumber_keys.collect()
+    numbered.collect()
 }
 
 impl AttackTrace<'_> {
@@ -98,9 +98,9 @@ impl AttackTrace<'_> {
                 self.add_handle_steps(wrapping_value, by);
                 format!("C_UnwrapKey under {}: {name}, {describe}", self.name(wrapping_value))
             }
-            HandleOrigin::Derive(base, from, way) => {
+            HandleOrigin::Derive(base, from, derivation) => {
                 self.add_handle_steps(base, from);
-                let call = self.search.shapes.call(from, way, shape).expect("a call that derives it");
+                let call = self.search.shapes.call(from, derivation, shape).expect("a call that derives it");
                 format!(
                     "C_DeriveKey {}: {name}, {describe}",
                     call.description.replace("{}", &self.name(base))
@@ -161,13 +161,13 @@ impl AttackTrace<'_> {
                 self.add_disclosure_steps(base);
                 format!("Derive {name} outside")
             }
-            Some(Disclosure::Leak(fault, by, shape)) => {
+            Some(Disclosure::Leak(leak, by, shape)) => {
                 self.add_handle_steps(by, shape);
-                format!("To learn {name}, with {}: {}", fault.mechanism, fault.exploit)
+                format!("To learn {name}, with {}: {}", leak.mechanism, leak.exploit)
             }
-            Some(Disclosure::WrapLeak(fault, wrapping_value, how)) => {
+            Some(Disclosure::WrapLeak(leak, wrapping_value, how)) => {
                 self.add_wrap_steps(wrapping_value, value, how);
-                format!("To learn {name}, with {}: {}", fault.mechanism, fault.exploit)
+                format!("To learn {name}, with {}: {}", leak.mechanism, leak.exploit)
             }
         };
         self.lines.push(line);

@@ -36,19 +36,17 @@ impl AttackSearch {
     fn wrapping_behavior(&mut self, value: usize, is_known: bool) -> WrappingBehavior {
         let secret = &self.secrets[value];
         let (wrapping, unwrapping) = (secret.wrapping.clone(), secret.unwrapping.clone());
-        let mut wrapping_behavior = WrappingBehavior {
+        let mut above = WrappingBehavior {
             wrappable_shapes: ShapeSet::default(),
             unwrapped_shapes: vec![ShapeSet::default(); KeyKind::SECRET.len()],
             can_decrypt: is_known || secret.decrypting_shape.is_some(),
             kind: secret.kind,
         };
-        wrapping
-            .iter()
-            .for_each(|by| wrapping_behavior.wrappable_shapes.union_with(self.shapes_wrappable_by(by)));
-        for (unwrapped_shapes, kind) in wrapping_behavior.unwrapped_shapes.iter_mut().zip(KeyKind::SECRET) {
+        wrapping.iter().for_each(|by| above.wrappable_shapes.union_with(self.shapes_wrappable_by(by)));
+        for (unwrapped_shapes, kind) in above.unwrapped_shapes.iter_mut().zip(KeyKind::SECRET) {
             unwrapping.iter().for_each(|by| unwrapped_shapes.union_with(&self.shapes.unwraps(by, kind)));
         }
-        wrapping_behavior
+        above
     }
 
     /// Returns the keys that the attacker has a handle to but does not know yet, grouped by their handles.
@@ -78,21 +76,22 @@ impl AttackSearch {
             let first = behaviors.entry(self.wrapping_behavior(value, known[value])).or_insert(value);
             *first = value.min(*first);
         }
-        let mut behaviors: Vec<_> = behaviors.into_iter().map(|(above, value)| (value, above)).collect();
+        let mut behaviors: Vec<_> =
+            behaviors.into_iter().map(|(wrapping_value, value)| (value, wrapping_value)).collect();
         behaviors.sort_unstable_by_key(|(value, _)| *value);
         let mut new = false;
-        for (above, does) in &behaviors {
+        for (wrapping_value, behavior) in &behaviors {
             for ((_, handles), values) in values {
-                if does.wrappable_shapes.first_common(handles).is_some() {
-                    let how = self.find_wrap_shapes(*above, handles);
+                if behavior.wrappable_shapes.first_common(handles).is_some() {
+                    let how = self.find_wrap_shapes(*wrapping_value, handles);
                     for value in values {
-                        new |= self.deduce_from_wrapped(*above, *value, how, known);
+                        new |= self.deduce_from_wrapped(*wrapping_value, *value, how, known);
                     }
                 }
             }
         }
-        for (above, value) in self.sent.clone() {
-            new |= !known[value] && self.deduce_from_wrapped(above, value, None, known);
+        for (wrapping_value, value) in self.partner_keys.clone() {
+            new |= !known[value] && self.deduce_from_wrapped(wrapping_value, value, None, known);
         }
         new
     }
@@ -121,8 +120,8 @@ impl AttackSearch {
         if known[wrapping_value] || secret.decrypting_shape.is_some() {
             new |= self.learn(value, Disclosure::Open(wrapping_value, how));
         }
-        let nonces = self.faults.nonce_reuse.filter(|_| how.is_some() && !is_rsa);
-        let changed = if is_rsa { self.faults.malleable_rsa_wrap } else { self.faults.malleable_wrap };
+        let nonces = self.leaks.nonce_reuse.filter(|_| how.is_some() && !is_rsa);
+        let changed = if is_rsa { self.leaks.malleable_rsa_wrap } else { self.leaks.malleable_wrap };
         if let Some(fault) = nonces.or(changed.filter(|_| !unwrapping.is_empty())) {
             new |= self.learn(value, Disclosure::WrapLeak(fault, wrapping_value, how));
         }
