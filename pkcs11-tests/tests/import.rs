@@ -315,7 +315,7 @@ fn malformed_key_files_are_rejected() {
     assert!(
         vault
             .expect_failure(2, &["key", "import", "pem", "ec.pem", "--attributes", "token=false"])
-            .contains("gone")
+            .contains("would be destroyed")
     );
     // If the second block is cut, the first is not imported either.
     vault.write("half", [&pem[..], &pem[..pem.len() - 40]].concat());

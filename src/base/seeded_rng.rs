@@ -10,8 +10,13 @@ impl SeededRng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0 up to, but not including, `limit`.
+    /// A number from 0 up to, but not including, `limit`; 0 if `limit` is 0.
     pub fn below(&mut self, limit: usize) -> usize {
-        (self.next_u64() % limit as u64) as usize
+        (self.next_u64() % limit.max(1) as u64) as usize
+    }
+
+    /// Picks one of the items.
+    pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())]
     }
 }

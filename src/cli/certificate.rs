@@ -5,7 +5,6 @@ mod algorithm;
 pub mod expiry;
 mod file;
 mod lookup;
-pub mod names;
 mod request;
 mod self_signed;
 mod show;
@@ -13,6 +12,8 @@ pub mod sign;
 pub mod signer;
 pub mod validity;
 mod verify;
+
+pub use strongroom_keyfile::x509_names as names;
 
 use crate::context::Context;
 use crate::key::import;

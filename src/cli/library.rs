@@ -13,9 +13,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use strongroom_model::config::base_directory;
 
-#[cfg(not(strongroom_workspace))]
+#[cfg(not(any(strongroom_workspace, doc)))]
 const LIBRARY: Option<&[u8]> = Some(include_bytes!(env!("LIBRARY")));
-#[cfg(strongroom_workspace)]
+#[cfg(any(strongroom_workspace, doc))]
 const LIBRARY: Option<&[u8]> = None;
 
 /// Install the PKCS#11 library where programs find it. Needed after `cargo install`.

@@ -16,3 +16,4 @@ mod ssh;
 pub mod unsupported_formats;
 pub mod validation;
 pub mod x509;
+pub mod x509_names;

@@ -1,9 +1,12 @@
-//! Builds X.509 certificates (RFC 5280). The caller supplies the signature.
+//! Builds X.509 certificates (RFC 5280) whose signature is computed elsewhere, and decides which certificate renews which.
 
+use crate::x509_names::rfc4514;
 use der::asn1::{Any, BitString};
 use der::{Decode, Encode, Sequence};
 use strongroom_base::error::Error;
+use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
 use strongroom_crypto::random;
+use strongroom_model::object::certificate::is_ca;
 use x509_cert::certificate::Version;
 use x509_cert::ext::Extensions;
 use x509_cert::name::Name;
@@ -80,4 +83,23 @@ impl SignedStructure {
         }
         .to_der()
     }
+}
+
+/// Returns whether the certificate `new` counts as a renewal of `old`, which has the same key and subject.
+///
+/// A CA certificate is renewed only by another CA certificate from the same issuer. If the issuers differ, one of the
+/// two is a cross-certificate or a root that others trust, so both are still needed.
+pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
+    !is_ca(old) || (is_ca(new) && issuer(old) == issuer(new))
+}
+
+/// Returns the issuer as text, because programs encode the same name in different ways.
+fn issuer(der: &[u8]) -> Option<String> {
+    const VERSION: u8 = 0xa0;
+    let mut content = Reader::new(der).sequence()?.sequence()?;
+    if content.rest().first() == Some(&VERSION) {
+        content.take(VERSION)?;
+    }
+    content.take(INTEGER).and(content.take(SEQUENCE))?;
+    content.take_tlv(SEQUENCE).map(rfc4514)
 }

@@ -163,11 +163,11 @@ pub unsafe fn mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanis
     Ok((row, params))
 }
 
-/// Like [`mechanism`], but writes the parameter into `params`, because moving a `Params` value costs as much as parsing
+/// Like [`mechanism()`], but writes the parameter into `params`, because moving a `Params` value costs as much as parsing
 /// it.
 ///
 /// # Safety
-/// As for [`mechanism`].
+/// As for [`mechanism()`].
 pub unsafe fn mechanism_into(params: &mut Params, input: *const CK_MECHANISM) -> Result<&'static Mechanism> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {

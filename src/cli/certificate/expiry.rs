@@ -13,10 +13,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;
+use strongroom_keyfile::x509::can_replace;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
-use strongroom_model::object::certificate::{is_ca, validity};
+use strongroom_model::object::certificate::validity;
 use x509_cert::Certificate;
 
 const MINUTE: u64 = 60;
@@ -125,26 +126,6 @@ pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
 /// does not have the attribute.
 pub fn field(row: &[Result<Value, Error>], at: usize) -> &[u8] {
     row.get(at).and_then(|value| value.as_ref().ok()?.bytes()).unwrap_or_default()
-}
-
-/// Returns whether the certificate `new` counts as a renewal of `old`, which has the same key and subject.
-///
-/// A CA certificate is renewed only by another CA certificate from the same issuer. If the issuers differ, one of the
-/// two is a cross-certificate or a root that others trust, so both are still needed.
-pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
-    !is_ca(old) || (is_ca(new) && issuer(old) == issuer(new))
-}
-
-/// Returns the issuer as text, because programs encode the same name in different ways.
-fn issuer(der: &[u8]) -> Option<String> {
-    use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
-    const VERSION: u8 = 0xa0;
-    let mut content = Reader::new(der).sequence()?.sequence()?;
-    if content.rest().first() == Some(&VERSION) {
-        content.take(VERSION)?;
-    }
-    content.take(INTEGER).and(content.take(SEQUENCE))?;
-    content.take_tlv(SEQUENCE).map(rfc4514)
 }
 
 /// Builds an expiry item for each certificate in `rows`, whose columns are [`CERTIFICATE_ATTRIBUTES`].

@@ -3,17 +3,17 @@
 //! All connections belong to one PKCS#11 application at the service, so all threads share sessions and logins. A call
 //! uses one connection exclusively. If the service accepts no more connections, calls wait for a free one.
 
+mod pooled;
+
 use crate::pkcs11::outage::{CircuitBreaker, MAX_OUTAGE_WAIT};
-use crate::protocol::{self, ApplicationCredential, CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH, VERSION};
+use crate::protocol::{self, ApplicationCredential, VERSION};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
 use crate::transport::health;
 use crate::transport::incoming::ReceiveBuffer;
-use crate::transport::polling::is_ready;
 use crate::transport::resolver::{self, LookupUrgency};
 use crate::transport::stream::Stream;
-use rustix::event::PollFlags;
-use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendFlags, recv, send};
+use pooled::PooledConnection;
+use rustix::net::{SendFlags, send};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -23,9 +23,6 @@ use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, MAX_HOSTS};
-
-/// The maximum response length, in bytes.
-const MAX_RESPONSE_LENGTH: usize = u32::MAX as usize;
 
 /// A short timeout, for waiting on a service that may be down.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,92 +120,6 @@ pub struct CallOutcome {
     pub application: u64,
     /// The write token for what the calls changed, or empty if the host sent none.
     pub write_token: Vec<u8>,
-}
-
-/// A pooled connection. The calling program may close the connection's file descriptor, and may even reuse its number
-/// for another file. In that case we never touch the descriptor again.
-struct PooledConnection {
-    entry: DescriptorRegistration,
-    stream: Stream,
-    incoming: ReceiveBuffer,
-    /// The generation (see `PoolState::login_generation`) of the resumable login that this connection keeps alive.
-    login_generation: Option<u64>,
-    /// Whether a [`ConnectionPool::query`] timed out on this connection. Its late response must be read and discarded
-    /// before the next response.
-    has_abandoned_response: bool,
-}
-
-impl PooledConnection {
-    fn is_open(&self) -> bool {
-        self.entry.is_same_file(self.stream.socket())
-    }
-
-    /// Checks without blocking that the service has not closed the connection. The service never sends unsolicited
-    /// data.
-    fn is_peer_connected(&self) -> bool {
-        let peeked = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-        matches!(peeked, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
-    }
-
-    /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
-    fn query(
-        &mut self,
-        message: &[u8],
-        timeout: Duration,
-        on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
-    ) -> io::Result<()> {
-        let arrives = |connection: &PooledConnection, wait| {
-            is_ready(connection.stream.socket(), PollFlags::IN, Some(Instant::now() + wait))
-        };
-        if self.has_abandoned_response {
-            if !arrives(self, Duration::ZERO)? {
-                return Ok(());
-            }
-            self.read_responses(0, |_| Ok(()))?;
-        }
-        self.stream.write_all(message)?;
-        self.has_abandoned_response = !arrives(self, timeout)?;
-        if self.has_abandoned_response { Ok(()) } else { self.read_responses(1, on_response).map(drop) }
-    }
-
-    /// Reads `count` responses and passes each to `on_response`. Returns the write token that came with them.
-    fn read_responses(
-        &mut self,
-        count: usize,
-        mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
-    ) -> io::Result<Vec<u8>> {
-        if std::mem::take(&mut self.has_abandoned_response) {
-            self.incoming
-                .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
-                .ok_or(io::ErrorKind::UnexpectedEof)
-                .map(drop)?;
-        }
-        let (mut write_token, mut left) = (Vec::new(), count);
-        while left > 0 {
-            let response = self
-                .incoming
-                .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
-                .ok_or(io::ErrorKind::UnexpectedEof)?;
-            match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
-                Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),
-                _ => {
-                    on_response(response).map_err(|error| io::Error::other(error.name()))?;
-                    left -= 1;
-                }
-            }
-        }
-        self.incoming.wipe_consumed();
-        Ok(write_token)
-    }
-}
-
-impl Drop for PooledConnection {
-    fn drop(&mut self) {
-        if !self.is_open() {
-            // Leak a reference to the socket, so that a descriptor that is no longer ours is never closed.
-            std::mem::forget(Arc::clone(self.stream.socket()));
-        }
-    }
 }
 
 impl PoolState {

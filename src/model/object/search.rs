@@ -64,7 +64,7 @@ pub fn terms(object: &Object) -> Vec<SearchTerm> {
     INDEXED.iter().filter_map(|kind| term(*kind, object.get(*kind)?)).collect()
 }
 
-/// Returns the search terms of a template, the most selective first. The terms only select candidates; [`matches`]
+/// Returns the search terms of a template, the most selective first. The terms only select candidates; [`matches()`]
 /// makes the final decision.
 pub fn query(template: &Template) -> Vec<SearchTerm> {
     let in_template = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);

@@ -42,7 +42,7 @@ unsafe fn concat_peer_values(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG
 /// Reads the IKE parameter structure that `shape` selects.
 ///
 /// # Safety
-/// As for [`super::mechanism`].
+/// As for [`super::mechanism()`].
 pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
     // whole.

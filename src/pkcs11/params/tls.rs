@@ -32,7 +32,7 @@ unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[
 /// specify.
 ///
 /// # Safety
-/// As for [`super::mechanism`].
+/// As for [`super::mechanism()`].
 pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // A secret from a Diffie-Hellman exchange contains no version, so the caller may not ask for one.
     let no_version = |version: *mut CK_VERSION| match version.is_null() {

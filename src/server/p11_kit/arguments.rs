@@ -140,7 +140,7 @@ macro_rules! run {
         run!(@ $x $name $given $told () () value = DerivedKeyResult(0); (&raw mut value.0) (value))
     };
     ($x:ident $name:ident $given:tt $told:tt () ($structure:ident)) => {
-        run!(@ $x $name $given $told () () value = zeroed_output::<$structure>(); (&raw mut value) (value))
+        run!(@ $x $name $given $told () () value = <$structure as OutputStructure>::zeroed(); (&raw mut value) (value))
     };
 
     // C_Initialize and C_Finalize apply to the client's application, not to the whole library.

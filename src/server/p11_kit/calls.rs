@@ -7,7 +7,7 @@ use super::arguments::{run, signature};
 use super::attributes::Template;
 use super::exchange::{Exchange, begin_response};
 use super::mechanisms::Mechanism;
-use super::results::{DerivedKeyResult, zeroed_output};
+use super::results::{DerivedKeyResult, OutputStructure};
 use super::wire::{Reader, RequestError, Result, Writer};
 use cryptoki_sys::*;
 use std::ptr::null_mut;

@@ -89,11 +89,9 @@ impl CallResult for UlongBuffer {
     }
 }
 
-/// Returns a zeroed output structure for a call to fill in.
-pub fn zeroed_output<T: CallResult>() -> T {
-    // SAFETY: `run!` calls this only for C structures of numbers and bytes, for which zeros are valid. Other
-    // implementors of `CallResult` contain a `Vec`, and must not be used here.
-    unsafe { std::mem::zeroed() }
+/// A C structure that a call fills in.
+pub trait OutputStructure: CallResult {
+    fn zeroed() -> Self;
 }
 
 /// A field of a structure that a call fills in.
@@ -127,6 +125,13 @@ macro_rules! structures {
             fn write_result(&self, _code: CK_RV, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
                 $(self.$field.write(exchange.response);)*
                 Ok(())
+            }
+        }
+
+        impl OutputStructure for $type {
+            fn zeroed() -> Self {
+                // SAFETY: these C structures hold only numbers and bytes, for which zeros are valid.
+                unsafe { std::mem::zeroed() }
             }
         }
     )*};

@@ -276,7 +276,7 @@ impl Library {
         self.state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
 
-    /// Runs one step of an operation: [`Operations::step`].
+    /// Runs one step of an operation: `Operations::step`.
     fn step<T>(
         &self,
         session: u64,

@@ -1,4 +1,4 @@
-//! C_GetOperationState and C_SetOperationState (PKCS#11 3.2 §5.6). Operations that implement [`Resumable`] can be
+//! C_GetOperationState and C_SetOperationState (PKCS#11 3.2 §5.6). Operations that implement `Resumable` can be
 //! saved: digests, HMAC, CMAC, and hash-then-sign mechanisms. All others return `StateUnsaveable`:
 //!
 //! | operation | reason |

@@ -93,7 +93,7 @@ impl Session {
         Ok(stored)
     }
 
-    /// Atomically stores new objects, as [`Token::insert_all`] does. Also fails as [`Session::store`] does.
+    /// Atomically stores new objects, as `Token::insert_all` does. Also fails as [`Session::store`] does.
     pub fn insert(
         &self,
         initial_login: &Option<Arc<Login>>,
@@ -146,7 +146,7 @@ impl Session {
         service.mechanism.check_enabled(self.slot.token.allowed(), 0)
     }
 
-    /// Looks up a key with [`Token::key_for_use`] under the slot's login, and records whether the use is a
+    /// Looks up a key with `Token::key_for_use` under the slot's login, and records whether the use is a
     /// FIPS-approved service.
     pub fn key_for_use<'a>(
         &self,
@@ -157,7 +157,7 @@ impl Session {
         self.record_approval(self.slot.token.key_for_use(self.access(login), handle, wanted), wanted)
     }
 
-    /// Revalidates a cached key with [`Token::cached_key_for_use`], and records whether the use is a FIPS-approved
+    /// Revalidates a cached key with `Token::cached_key_for_use`, and records whether the use is a FIPS-approved
     /// service.
     pub fn recheck_key<'a>(
         &self,

@@ -92,7 +92,7 @@ impl SearchResult for Id {
     }
 }
 
-/// Implements [`super::Store::find`].
+/// Implements `super::Store::find`.
 pub(super) fn find<T: SearchResult>(
     connection: &Connection,
     keys: &StoreKeys,

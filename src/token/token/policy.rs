@@ -126,7 +126,7 @@ const PUBLIC: &[Target] = &[SessionPublic, TokenPublic];
 const PRIVATE: &[Target] = &[SessionPrivate, TokenPrivate];
 
 /// The policy. Ownership and sharing follow AWS CloudHSM: officers manage accounts and cannot use keys. In addition,
-/// grantees may derive from a shared key, but a derivation that copies its base key counts as [`Copy`]
+/// grantees may derive from a shared key, but a derivation that copies its base key counts as `Copy`
 /// (`session/derive.rs`).
 #[rustfmt::skip]
 const POLICY_TABLE: &[PolicyRow] = &[

@@ -3,6 +3,9 @@
 
 mod renewal;
 mod secret;
+mod unwrap;
+
+pub use unwrap::plan_unwrap;
 
 use crate::ignored;
 use crate::key::attributes::{Assignment, assignment};
@@ -545,76 +548,4 @@ pub fn import_items(
             (label_of(session, key), AttributeReader { session, key }.bytes(CKA_ID));
     }
     Ok(imported)
-}
-
-/// The import plan for a wrapped key, derived from a temporary session copy of it.
-pub struct UnwrapPlan {
-    pub label: String,
-    pub id: Option<Vec<u8>>,
-    pub description: String,
-    pub present: bool,
-    /// Search templates that would detect a concurrent import of the same key.
-    pub absent: Vec<Template>,
-    /// The template for its public key, if the token does not have that yet.
-    pub public: Option<Template>,
-}
-
-pub fn plan_unwrap(
-    session: &Session,
-    placing: &ImportOptions,
-    session_key: Handle,
-    fallback: &str,
-) -> Result<UnwrapPlan, Failure> {
-    let planner = ImportPlanner::new(session, placing, fallback);
-    let info = AttributeReader { session, key: session_key }.bytes(CKA_PUBLIC_KEY_INFO);
-    let label = planner.label(None);
-    let found = match info.is_empty() {
-        true => {
-            let kinds = [CKA_KEY_TYPE, CKA_CHECK_VALUE, CKA_VALUE_LEN];
-            let values = session.attributes(session_key, kinds)?;
-            let bits = values.get(2).and_then(|value| match value {
-                Ok(Value::Ulong(length)) => Some(length * 8),
-                _ => None,
-            });
-            let mut same: Vec<_> =
-                kinds.into_iter().zip(values).filter_map(|(kind, value)| Some((kind, value.ok()?))).collect();
-            same.push(text(CKA_LABEL, &label));
-            let id = placing.id.as_ref().map(|Bytes(id)| id.clone());
-            let present = !find_stored(session, CKO_SECRET_KEY, &same)?.is_empty();
-            UnwrapPlan {
-                absent: vec![search_template(CKO_SECRET_KEY, &same)],
-                label,
-                id,
-                description: format!("secret {} bits", bits.unwrap_or_default()),
-                present,
-                public: None,
-            }
-        }
-        false => {
-            let public_key_parts = public_key(&info)?;
-            let (id, term) =
-                (planner.id(&public_key_parts)?, std::slice::from_ref(&public_key_parts.search_attribute));
-            let existing = find_stored(session, CKO_PRIVATE_KEY, term)?;
-            let lacking = find_stored(session, CKO_PUBLIC_KEY, term)?.is_empty();
-            let base = [
-                ImportPlanner::base(CKO_PUBLIC_KEY, public_key_parts.key_type, &label, &id),
-                public_key_parts.attributes,
-            ]
-            .concat();
-            let public = lacking.then(|| template(base, &[], &[]));
-            let label = existing.first().map_or(label, |existing| label_of(session, *existing));
-            UnwrapPlan {
-                absent: vec![search_template(CKO_PRIVATE_KEY, term)],
-                label,
-                id: Some(id),
-                description: format!("private {}", public_key_parts.description),
-                present: !existing.is_empty(),
-                public,
-            }
-        }
-    };
-    match found.present && !placing.skip_existing {
-        true => Err(already_exists_error(&found.label)),
-        false => Ok(found),
-    }
 }

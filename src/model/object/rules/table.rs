@@ -8,7 +8,7 @@ use crate::object::AttributeType;
 #[derive(Debug)]
 pub struct Table {
     pub rows: &'static [AttributeRule],
-    /// Two bit masks (see [`attribute::bit`]): the CK_BBOOL attributes that have a fixed default, and those whose
+    /// Two bit masks (see `attribute::bit`): the CK_BBOOL attributes that have a fixed default, and those whose
     /// default is true.
     pub flags: (u32, u32),
     /// The rules that must be evaluated for each new object: required attributes, numeric defaults, and defaults that

@@ -5,8 +5,6 @@
 //! alias, still find the valid one. Importing it again once it is valid activates it.
 
 use super::{find_stored, label_of};
-use crate::certificate::expiry::can_replace;
-use crate::certificate::names::{MAX_COMMON_NAME_LENGTH, label_in};
 use crate::key::describe::AttributeReader;
 use crate::key::state;
 use crate::output::{Failure, format_timestamp};
@@ -14,6 +12,8 @@ use cryptoki_sys::*;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::x509::can_replace;
+use strongroom_keyfile::x509_names::{MAX_COMMON_NAME_LENGTH, label_in};
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::certificate::{CertificateStatus, is_ca, without_period_suffix};
 use strongroom_model::object::{Value, text};
