@@ -119,7 +119,7 @@ fn valid_encodings_are_read_and_defects_are_reported() {
             vault.write("request", cut);
             for words in [sign, &show] {
                 let output = vault.expect_failure(1, words);
-                assert!(output.contains("request is cut short"), "{words:?}, {} bytes: {output}", cut.len());
+                assert!(output.contains("request is truncated"), "{words:?}, {} bytes: {output}", cut.len());
             }
         }
     }

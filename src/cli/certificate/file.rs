@@ -77,11 +77,11 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
             }
             documents
         }
-        None if b"-----BEGIN ".starts_with(bytes.trim_ascii()) => return Err(incomplete("is cut short")),
+        None if b"-----BEGIN ".starts_with(bytes.trim_ascii()) => return Err(incomplete("is truncated")),
         None => {
             let der = decode_base64(&bytes).unwrap_or(bytes);
             if is_truncated(&der) {
-                return Err(incomplete("is cut short"));
+                return Err(incomplete("is truncated"));
             }
             Kind::of_der(&der).map(|kind| (kind, der)).into_iter().collect()
         }
