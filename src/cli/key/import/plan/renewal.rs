@@ -6,7 +6,7 @@
 
 use super::{find_stored, label_of};
 use crate::key::describe::AttributeReader;
-use crate::key::state;
+use crate::key::{names, state};
 use crate::output::{Failure, format_timestamp};
 use cryptoki_sys::*;
 use std::time::SystemTime;
@@ -315,7 +315,12 @@ fn key_label_in_subject(
     let Ok(public_key_parts) = super::public_key(certificate.public_key().raw) else { return Ok(None) };
     for key in find_stored(session, CKO_PRIVATE_KEY, &[public_key_parts.search_attribute])? {
         let named = session.predecessor(key)?.unwrap_or(key);
-        if label_of(session, named).chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
+        let mut key_label = label_of(session, named);
+        // Java's keys have no label: their alias is the label of their certificate.
+        if key_label.is_empty() {
+            key_label = names::display_name(session, named)?;
+        }
+        if key_label.chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
             return Ok(Some(label));
         }
     }
