@@ -303,7 +303,9 @@ fn divergence_is_detected_and_repaired() {
     assert!(line.contains("c differs") || line.contains("the digest of c differs"), "{line}");
     poll_until_some("C is named", || {
         let output = hosts.strongroom(C, &["cluster", "status"], "");
-        output.contains("this host's digest differs from that of a and b, which agree with each other").then_some(())
+        output
+            .contains("this host's digest differs from that of a and b, which agree with each other")
+            .then_some(())
     });
     let (code, output) = run_json(hosts, C, &["cluster", "verify"]);
     let findings = findings(&output);
