@@ -19,3 +19,8 @@ pub fn faketime_library() -> String {
         library.into_iter().find(|path| path.exists()).expect("libfaketime; ci/install libfaketime");
     library.to_str().expect("path").to_owned()
 }
+
+/// Defines the shell function `shifted OFFSET COMMAND…`, which runs a command with a shifted clock. It preloads the library itself,
+/// because the `faketime` wrapper fails if a killed process with the same ID has left its semaphore behind.
+pub const SHIFTED: &str =
+    r#"shifted() { env LD_PRELOAD="$(echo /usr/lib/*/faketime/libfaketime.so.1)" FAKETIME="$1" "${@:2}"; }"#;

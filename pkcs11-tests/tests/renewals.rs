@@ -3,6 +3,7 @@
 
 mod vault;
 
+use pkcs11_tests::clock::SHIFTED;
 use pkcs11_tests::service::Service;
 use vault::CliFixture;
 
@@ -141,9 +142,9 @@ const SHELL_FUNCTIONS: &str = r#"
     export STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase STRONGROOM_DESTINATION_PIN=battery-staple
     issue() {
         rm -f request; strongroom certificate request $1 --subject CN=web --out request >/dev/null
-        faketime -f ${3:-+0d} openssl x509 -req -in request -CA ${4:-root}.crt -CAkey root.key -days 90 -out $2
+        shifted ${3:-+0d} openssl x509 -req -in request -CA ${4:-root}.crt -CAkey root.key -days 90 -out $2
     }
-    later() { faketime -f $1 strongroom "${@:2}"; }
+    later() { shifted $1 strongroom "${@:2}"; }
     far() { strongroom --config far/strongroom.toml "$@"; }
     clone() {
         strongroom backup create --out backup; mkdir far; cp strongroom.toml far; far backup restore backup
@@ -153,7 +154,7 @@ const SHELL_FUNCTIONS: &str = r#"
 
 /// Runs shell commands, which must succeed, and returns their standard output and standard error.
 fn run_script(vault: &CliFixture, commands: &str) -> String {
-    vault.run_shell(&format!("{SHELL_FUNCTIONS}\n{{ {commands}\n}} 2>&1"))
+    vault.run_shell(&format!("{SHIFTED}\n{SHELL_FUNCTIONS}\n{{ {commands}\n}} 2>&1"))
 }
 
 fn labels(vault: &CliFixture) -> Vec<String> {

@@ -1,12 +1,13 @@
 //! Warnings before something expires: `expiring`, `certificate list` and `doctor`.
 
 use super::CliFixture;
+use pkcs11_tests::clock::SHIFTED;
 use pkcs11_tests::service::Service;
 use serde_json::Value as Json;
 
 /// The exit code of `expiring`, and its rows as `kind name state`.
 fn expiring(vault: &CliFixture, command: &str) -> (i32, Vec<String>) {
-    let output = vault.run_shell(&format!("{command} --json && echo 0 || echo $?"));
+    let output = vault.run_shell(&format!("{SHIFTED}\n{command} --json && echo 0 || echo $?"));
     let (answer, code) = output.trim_end().rsplit_once('\n').expect("two lines");
     let answer: Json = serde_json::from_str(answer).expect("JSON");
     let items = answer.get("shown").unwrap_or(&answer["data"])["items"].as_array().expect(&output);
@@ -47,7 +48,7 @@ fn certificates_and_keys_are_listed_before_they_expire() {
         rows(3, &["certificate web expiring", "key pair expiring"])
     );
     let later = ["certificate web expired", "key pair expired", "key data expiring"];
-    assert_eq!(expiring(&vault, "faketime -f +40d strongroom expiring"), rows(3, &later));
+    assert_eq!(expiring(&vault, "shifted +40d strongroom expiring"), rows(3, &later));
     let anonymous =
         "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom expiring --within 5d";
     assert_eq!(expiring(&vault, anonymous), rows(3, &["certificate web expiring"]));
@@ -102,5 +103,5 @@ fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
     drop(service);
     assert_eq!(expiring(&vault, &both), rows(1, &enrolments));
     let expired = ["enrolment second expired", "enrolment short expired"];
-    assert_eq!(expiring(&vault, &format!("faketime -f +3d {both}")), rows(3, &expired));
+    assert_eq!(expiring(&vault, &format!("shifted +3d {both}")), rows(3, &expired));
 }
