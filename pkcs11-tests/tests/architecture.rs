@@ -229,7 +229,7 @@ fn unsafe_is_confined_to_allowed_modules() {
             if !line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == "unsafe") {
                 continue;
             }
-            assert!(allowed, "{}:{}: unsafe outside its rooms", path.display(), number + 1);
+            assert!(allowed, "{}:{}: unsafe outside UNSAFE_ALLOWED", path.display(), number + 1);
             if line.contains("unsafe {") {
                 blocks += 1;
                 let reason = lines[number.saturating_sub(6)..=number].iter().any(|l| l.contains("SAFETY:"));
@@ -314,7 +314,7 @@ fn differential_tests_cover_functions_of_both_backends() {
             let is_there =
                 differential_tests().any(|(_, text)| text.contains(&module_named) && text.contains(&called));
             let wanted = !NOT_COMPARED.contains(&format!("{module}::{name}").as_str());
-            assert!(is_there || !wanted, "{module}::{name} is not in crypto/differential/storm");
+            assert!(is_there || !wanted, "{module}::{name} is not in crypto/differential/randomized");
         }
     }
     assert!(shared > 50, "only {shared} functions seen: the guard has gone blind");
