@@ -54,7 +54,8 @@ pub fn renew_keys_for_own_password(
     let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
     let is_escrowed = match (policy, user.role) {
         (ResetPolicy::Keeps, _) if renews => escrow_keys(change, user, login, &keys)?,
-        // The user was restored from a backup whose reset key no longer exists.
+        // This user has no escrowed keys, because the account was restored from a backup whose reset key no longer
+        // exists. Escrow the keys now.
         (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
             succeeds(|| reset_key::escrow_to_public_key(change, user, &keys))
         }

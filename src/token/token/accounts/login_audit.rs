@@ -23,7 +23,8 @@ const REPEAT_INTERVAL: u64 = 3600;
 /// logged.
 const UNTHROTTLED_REJECTIONS: u64 = 3;
 
-/// The maximum number of distinct rejections tracked. Any further ones share one counter.
+/// The maximum number of distinct kinds of rejected login that are counted separately. All further kinds share one
+/// counter.
 const MAX_TRACKED_REJECTIONS: usize = 1024;
 
 /// The number of recent audit entries that are searched for a duplicate before a rejected login is logged. The search

@@ -329,8 +329,8 @@ impl Token {
                     }
                 };
             let keeps_keys = existing.is_some() && keys.public == user.public;
-            // The user's unlinked keys will later be linked to the current keys. If nothing proves that the current
-            // keys really belong to the user, replace them with new ones.
+            // The user has earlier keys that will later be encrypted under the current keys. If the current keys cannot
+            // be authenticated, an attacker may have substituted them, so generate new ones.
             let in_doubt =
                 !user.earlier_keys.unlinked.is_empty() && !user.is_authenticated_by(new.reset.as_slice());
             if keeps_keys && (in_doubt || existing.is_some_and(|existing| existing.end_logins)) {

@@ -145,8 +145,9 @@ impl Token {
         self.check_user_allowed(&user.name)?;
         let logouts = match logouts {
             Some(logouts) => logouts,
-            // This login has no logout counter, because build 02bb76b saved it before the service was upgraded. That
-            // build did not timestamp account locks, so a timestamped lock is newer than the login and invalidates it.
+            // This login has no logout counter, because an old release (build 02bb76b) saved it. That release did not
+            // timestamp account locks. So if the user's lock has a timestamp, the lock happened after this login, and
+            // the login is invalid.
             None if user.last_lock.unwrap_or_default() == 0 => client::logout_count(store, id)?,
             None => return Err(Error::UserNotLoggedIn),
         };

@@ -23,9 +23,9 @@ fn prune_error(reason: impl std::fmt::Display) -> Error {
 }
 
 impl Token {
-    /// Prunes the entries before the last checkpoint that is older than `before` (RFC 3339, UTC). Officers only.
-    /// Returns `ActionProhibited` unless `export` contains all of them, is signed by this token, and ends with an entry
-    /// of this log. The pruning is itself recorded, which tells `audit_verify` where the log may start.
+    /// Prunes the entries before the last checkpoint that is older than `before` (RFC 3339, UTC). Requires an officer.
+    /// Fails with `ActionProhibited` unless `export` contains all of those entries, is signed by this token, and ends
+    /// with an entry of this log. The pruning is itself audited, so that `audit_verify` knows where the log may start.
     pub fn audit_prune(
         &self,
         access: Access<'_>,

@@ -146,7 +146,7 @@ pub(super) struct ChangedKey {
     pub previous_number: u64,
 }
 
-/// The pre-restore state of every key that was ever rotated.
+/// Holds the rotation state, from before the restore, of every key that was ever rotated.
 pub(super) struct ActiveVersions<'a> {
     log: &'a RotationLog,
     before: BTreeMap<Id, KeyState>,
@@ -254,8 +254,8 @@ impl<'a> ActiveVersions<'a> {
                 KeyState { active: Some(ActiveVersion { number: 1, id: series.0 }), ..KeyState::default() };
             let before = self.before.get(&series).unwrap_or(&never_rotated);
             let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
-                // Restoring a user skips a key's first version if another user owns it. If that first version is still
-                // active now, it must also have been active in the backup, so include it.
+                // Restoring a user skips a key's first version if another user owns that version. If the first version
+                // is still active now, it was also active when the backup was made, so treat it as part of the backup.
                 let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
                 after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
             });

@@ -326,7 +326,7 @@ impl UserRecords {
                     && record_owner(&present, |record| change.decrypt_body(record, BodyKey::Seal))?
                         == user.header.id;
                 if !(same_user && force) {
-                    // Do not count the object as skipped if it is this user's public object and still exists.
+                    // An existing public object that still belongs to this user does not count as skipped.
                     restored.skipped += u64::from(!same_user);
                     continue;
                 }
