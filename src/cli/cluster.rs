@@ -21,7 +21,7 @@ pub enum Command {
         /// configuration, or `keeps`].
         #[arg(long, value_enum, value_name = "POLICY")]
         reset_policy: Option<ResetPolicyName>,
-        /// With `quorum`: how many officers reset a password together [default: 2].
+        /// With `quorum`: the number of officers needed to reset a password [default: 2].
         #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
         reset_threshold: Option<u32>,
     },

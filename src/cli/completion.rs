@@ -1,8 +1,8 @@
 //! Shell completion for commands, options, key types, and the names of keys, certificates and users.
 //!
 //! Completion never prompts for a password, and waits at most [`LOOKUP_TIMEOUT`]. Without a login it offers only public
-//! names. Completion must not lock an account, so it logs in in only two cases: the terminal has a stored login, or the
-//! environment has a password and its user has no failed logins.
+//! names. To avoid locking an account, a login is attempted in only two cases: the terminal has a stored login, or the
+//! environment has a password whose user has no failed logins.
 
 use crate::context::{Context, Options};
 use crate::key::find::KEY_CLASSES;

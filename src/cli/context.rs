@@ -122,7 +122,7 @@ impl Context {
         ignored::warn_unless(is_used, "--durability", reason);
     }
 
-    /// The number of the slot that --slot names, or 0.
+    /// Returns the slot ID from `--slot`, which defaults to 0.
     pub fn slot_id(&self) -> u64 {
         self.options.slot.unwrap_or(0)
     }

@@ -121,8 +121,8 @@ fn append_to(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
 type FoundKey = (Rc<Session>, u64);
 
 impl OperationOptions {
-    /// Returns the mechanism named by `--mechanism`, or the key's default. In the latter case the key is looked up and
-    /// returned too.
+    /// Returns the mechanism named by `--mechanism`, or else the key's default mechanism. Finding the default requires
+    /// looking up the key, so in that case the key is returned too.
     fn usage(
         &self,
         context: &mut Context,

@@ -244,7 +244,7 @@ const RULES: &[IgnoredOptionRule] = &[
     },
 ];
 
-/// What is known about one option of the running command.
+/// Whether an option of the running command had an effect, and whether a warning about it is pending.
 enum OptionStatus {
     Given,
     Ignored(String),

@@ -31,7 +31,7 @@ pub struct Init {
     /// created [default: `reset_policy` in the configuration, or `keeps`].
     #[arg(long, value_enum, value_name = "POLICY")]
     reset_policy: Option<ResetPolicyName>,
-    /// With `quorum`: how many officers reset a password together [default: 2].
+    /// With `quorum`: the number of officers needed to reset a password [default: 2].
     #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
     reset_threshold: Option<u32>,
     /// If the slot already has a token, succeed without changing it, even if its label, users or reset policy differ.

@@ -85,7 +85,7 @@ pub enum Command {
         #[arg(long = "out", alias = "path", value_name = "FILE")]
         path: Option<PathBuf>,
     },
-    /// Show what a key is, whose it is, and who may use it.
+    /// Show a key's attributes, its owner, and who may use it.
     Info {
         /// The key's label or its id (CKA_UNIQUE_ID).
         key: String,

@@ -109,13 +109,13 @@ fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
     }
 }
 
-/// Like [`by_name`], but if no certificate has this name, finds the key with this name and returns its preferred
-/// certificate.
+/// Finds a certificate by its label or ID. If no certificate has this name, finds the key with this name and returns
+/// that key's preferred certificate.
 pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find(session, name, false)
 }
 
-/// Like [`by_name_or_key`], but fails if the key has several certificates.
+/// Like [`find_by_name_or_key`], but fails if the key has several certificates.
 pub fn by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find(session, name, true)
 }

@@ -118,7 +118,8 @@ fn not_after(certificate: &Certificate) -> Duration {
 }
 
 impl Sign {
-    /// The CA's own certificate: the one that --ca-certificate names, or the best in the token by [`preference`].
+    /// Returns the CA's certificate: the file named by `--ca-certificate`, or else the matching certificate in the
+    /// token that [`preference`] ranks highest.
     fn issuer(&self, signer: &Signer) -> Result<Certificate, Failure> {
         let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
         let now = SystemTime::now();

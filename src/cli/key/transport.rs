@@ -25,7 +25,7 @@ use strongroom_model::object::{Object, Value, text};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Make a key pair for receiving wrapped keys, and for nothing else; it expires by itself.
+    /// Create a key pair that can only receive wrapped keys. It expires automatically.
     Create {
         /// The transport key's label.
         #[arg(long)]

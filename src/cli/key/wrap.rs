@@ -25,7 +25,7 @@ pub struct Wrap {
     /// The key to be wrapped, by its label or id; it must be yours and extractable.
     #[arg(long, value_name = "KEY")]
     payload: String,
-    /// The key that wraps; its wrap attribute is true.
+    /// The wrapping key. Its wrap attribute must be true.
     #[arg(long, value_name = "KEY")]
     wrapping: String,
     #[command(flatten)]
@@ -40,7 +40,7 @@ pub struct Unwrap {
     /// How the key is wrapped.
     #[arg(value_enum)]
     method: WrapMethod,
-    /// The key that unwraps; its unwrap attribute is true.
+    /// The unwrapping key. Its unwrap attribute must be true.
     #[arg(long, value_name = "KEY")]
     unwrapping: String,
     /// A file with the wrapped key.

@@ -25,10 +25,10 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
-/// Answer KMS over HTTPS, until SIGTERM.
+/// Serve requests from KMS over HTTPS, until SIGTERM.
 ///
-/// Serves the key stores of the users in [[kms.user]] of the configuration, or of the user who acts. Writes a line of JSON
-/// for each request to standard output.
+/// Serves the key stores of the users in [[kms.user]] of the configuration, or of the user who runs the command. Writes
+/// a line of JSON for each request to standard output.
 #[derive(clap::Args)]
 pub struct Serve {
     #[command(flatten)]
