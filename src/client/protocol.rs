@@ -56,7 +56,8 @@ const RESENT_IDEMPOTENCY_KEY_ADDRESS: u64 = u64::MAX - 31;
 /// services ignore it.
 const TRAILER_REQUEST_ADDRESS: u64 = u64::MAX - 47;
 
-/// Identifies an application at a service: its number, and a secret that lets further connections join it.
+/// Identifies a client's PKCS#11 application at a service. It consists of the application's number and a secret with
+/// which further connections can join the application.
 pub type ApplicationCredential = [u8; 24];
 
 /// A region of the client's memory that a call refers to. It includes the content if the function reads it.

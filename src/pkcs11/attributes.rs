@@ -73,7 +73,7 @@ unsafe fn read_template_at_depth(
             // Conflicting values are an error for an object. In a search they are allowed, and simply match nothing.
             Some(_) if purpose == TemplatePurpose::Object => {
                 return Err(Error::TemplateInconsistent
-                    .because(format_args!("{} has two values", attribute_label(kind))));
+                    .because(format_args!("{} has two values in the template", attribute_label(kind))));
             }
             _ => template.push((kind, value)),
         }
@@ -142,7 +142,8 @@ unsafe fn declare_value_outputs(
     declare_in_out(length, size_of::<CK_ULONG>());
     let is_template = attribute::shape(raw_attribute.type_) == Some(AttributeShape::Template);
     // A nested template may have fewer attributes than the caller's buffer holds, and the remaining entries stay
-    // unchanged. An element size is therefore declared only for plain top-level attributes.
+    // unchanged. So the client can require a response to fill the reported length only for top-level attributes that
+    // are not templates. An item size of 0 turns that check off.
     let size = usize::from(depth == 0 && !is_template);
     declare_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
     if raw_attribute.pValue.is_null()

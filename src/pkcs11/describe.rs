@@ -54,7 +54,7 @@ pub fn mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
     mechanism::find(kind).map_or_else(|_| format!("{kind:#x}"), |row| row.name.to_owned())
 }
 
-/// A mechanism with its parameter, or with the error in its parameter.
+/// Formats a mechanism with its parameter, or with the error from parsing the parameter.
 pub fn mechanism(input: &CK_MECHANISM, params: Result<&Params>) -> String {
     let name = mechanism_name(input.mechanism);
     match params {
@@ -169,7 +169,7 @@ fn list_of(texts: impl Iterator<Item = String>) -> String {
     format!("[{}]", texts.collect::<Vec<_>>().join(", "))
 }
 
-/// Quoted text if the bytes are text, else hexadecimal.
+/// Formats bytes as quoted text if they are printable UTF-8, and in hexadecimal otherwise.
 fn format_bytes(bytes: &[u8]) -> String {
     let shown = &bytes[..bytes.len().min(MAX_DISPLAYED_BYTES)];
     let rest = if bytes.len() > MAX_DISPLAYED_BYTES {

@@ -52,7 +52,7 @@ pub fn register() {
         // SAFETY: the handlers are functions of this library, which is never unloaded.
         let code = unsafe { libc::pthread_atfork(Some(prepare), Some(parent), Some(child)) };
         if code != 0 {
-            log::error!("pthread_atfork: {code}; a forked child cannot use the token");
+            log::error!("pthread_atfork failed with error {code}; a forked child cannot use the token");
         }
     });
 }

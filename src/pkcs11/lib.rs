@@ -92,8 +92,8 @@ fn call_with_library(
     })
 }
 
-/// Finds `hSession` among a function's arguments. The arguments are given twice: first as names to compare, then as
-/// values to return.
+/// Expands to `Some(hSession)` if that is a function's first argument, and to `None` otherwise. The arguments are
+/// passed twice: first as names to match, then as the values to return.
 macro_rules! session_of {
     (hSession $($name:ident)*; $session:ident $($other:ident)*) => {
         Some($session)
@@ -125,7 +125,7 @@ use c_functions;
 macro_rules! early_c_functions {
     ($(fn $name:ident($($argument:ident: $type:ty),* $(,)?) $body:block)*) => {$(
         $crate::c_function! { $name($($argument: $type),*) after { $crate::init_from_environment() }
-            // SAFETY: as for `c_functions`.
+            // SAFETY: PKCS#11 requires the C caller to pass pointers that are NULL or valid for their type and length.
             $crate::catch_to_rv(stringify!($name), || unsafe { $body })
         }
     )*};

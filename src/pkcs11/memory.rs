@@ -101,7 +101,8 @@ pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]>
     Ok(unsafe { std::slice::from_raw_parts(pointer, count) })
 }
 
-/// Copies a PIN into guarded memory. `ArgumentsBad` for NULL, and for more than 8192 bytes, which no PIN has.
+/// Copies a PIN into guarded memory. Returns `ArgumentsBad` if the pointer is NULL or the PIN is longer than 8192
+/// bytes.
 ///
 /// # Safety
 /// As for [`bytes`].

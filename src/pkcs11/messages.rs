@@ -1,5 +1,6 @@
-//! Message-based encryption, decryption, signing and verifying (PKCS#11 3.2 §5.9, §5.11, §5.14, §5.16). Signatures
-//! have no parameter for each message, so their functions ignore those two arguments.
+//! Message-based encryption, decryption, signing and verification (PKCS#11 3.2 §5.9, §5.11, §5.14, §5.16). No signature
+//! mechanism takes a per-message parameter, so the signing and verification functions ignore `pParameter` and
+//! `ulParameterLen`.
 
 use super::c_functions;
 use super::memory::{bytes, with_output};
@@ -122,7 +123,7 @@ c_functions! {
     ) |library| {
         run_message_step(library, hSession, Purpose::MessageEncrypt, || {
             let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
-            // The nonce was generated when the message began.
+            // Do not generate a nonce here: it was already generated when the message began.
             message.fixed_bits = None;
             let last = flags & CKF_END_OF_MESSAGE != 0;
             let mut ended = false;

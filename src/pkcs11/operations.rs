@@ -62,7 +62,8 @@ fn run_operation_step(
     })
 }
 
-/// Each macro below defines the C functions with one signature. A row gives a function's purpose and name.
+/// Defines the `C_…Init` functions. Each macro in this file defines the C functions that share one signature, from rows
+/// that give a function's purpose and name.
 macro_rules! inits {
     ($($purpose:ident $name:ident;)*) => {
         c_functions! {$(
@@ -73,7 +74,7 @@ macro_rules! inits {
     };
 }
 
-/// Functions that take bytes and return bytes: for the whole message, or for a part of it.
+/// Defines the C functions that take input bytes and return output bytes, in single-part or multi-part form.
 macro_rules! transforms {
     ($($purpose:ident $name:ident $call:ident;)*) => {
         c_functions! {$(
@@ -144,7 +145,7 @@ absorbers! {
     Sign C_SignUpdate;
 }
 
-/// The dual-function calls: a cipher, and a second operation that processes the plaintext.
+/// Defines the dual-function calls, which combine a cipher with a second operation on the plaintext.
 macro_rules! duals {
     ($($cipher:ident $beside:ident $name:ident;)*) => {
         c_functions! {$(

@@ -182,7 +182,7 @@ pub unsafe fn mechanism_into(params: &mut Params, input: *const CK_MECHANISM) ->
     }
 }
 
-/// Reads a structure; `MechanismParamInvalid` unless the length is exactly its size.
+/// Reads a parameter structure. Returns `MechanismParamInvalid` unless `length` is exactly the structure's size.
 unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T> {
     if pointer.is_null() || length != size_of::<T>() as CK_ULONG {
         return Err(Error::MechanismParamInvalid);
@@ -411,7 +411,7 @@ unsafe fn sign_context(
     Ok(Params::SignContext { deterministic: hedge == CKH_DETERMINISTIC_REQUIRED, context, hash })
 }
 
-/// Returns the hash, the hash of MGF1, and the label.
+/// Reads CK_RSA_PKCS_OAEP_PARAMS. Returns the OAEP hash, the MGF1 hash and the label.
 unsafe fn oaep(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> {
     // Several clients express "no label" as a source of 0 with no data, so that is accepted too.
     let labelled = input.source == CKZ_DATA_SPECIFIED;
@@ -432,7 +432,8 @@ unsafe fn iv_pointer(input: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
     unsafe { read(read(input)?.pParameter.cast::<*mut CK_BYTE>().cast_const()) }
 }
 
-/// Declares, for a remote call, the IV that [`write_iv`] will write for an encryption with this parameter.
+/// For a remote call, declares the caller's IV buffer as an output if the token will generate the IV, so that
+/// [`write_iv`] may write it.
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.

@@ -30,7 +30,7 @@ pub struct TracedArgument {
 #[derive(Clone, Copy)]
 enum ArgumentValue {
     Number(u64),
-    /// Points to a CK_ULONG for a result, or to a list of them.
+    /// A pointer to a CK_ULONG output, or to a list of such outputs.
     Ulong(*const CK_ULONG),
     Bytes(*const u8),
     Other(usize),
@@ -115,8 +115,8 @@ fn add_note(address: usize, result: bool, text: String) {
     });
 }
 
-/// Runs a call and writes its trace line. Returns `None` inside a traced call: `reenter` has called the function a
-/// second time, and now its body must run.
+/// Runs a call with tracing, and writes its trace line. The call is made by `reenter`, which calls the C function a
+/// second time. In that nested call this function returns `None`, so that the C function's body runs.
 #[cold]
 #[inline(never)]
 pub fn traced(

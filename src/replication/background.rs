@@ -41,7 +41,7 @@ static THREADS: Mutex<ThreadRegistry> =
 
 struct ThreadRegistry {
     all: Vec<Arc<ReplicationThread>>,
-    /// The tokens of threads that have exited, for reuse after the next C_Initialize.
+    /// The `Token` objects of threads that have exited. They are reused after the next C_Initialize.
     spare_tokens: Vec<&'static Token>,
 }
 
@@ -75,11 +75,11 @@ struct ThreadState {
     ended: bool,
     /// The connection state that was last logged.
     connected: bool,
-    /// Present while a runtime is running.
+    /// The waker of the thread's tokio runtime. It can be upgraded only while that runtime is running.
     waker: Weak<Waker>,
 }
 
-/// Starts a thread for a slot. Touches no file and waits for nothing.
+/// Starts the replication thread for a slot. It does not access any file, and does not block.
 pub fn start(slot: &SlotConfig) {
     // Hold the lock until the new thread is in the list, so that a fork finds its token there.
     let mut threads = locked(&THREADS);
@@ -197,7 +197,7 @@ impl ReplicationThread {
     /// Hands over to a new thread. This one parks forever, because unwinding would close descriptors that now belong to
     /// the program.
     fn abandon(self: &Arc<Self>) -> ! {
-        log::warn!("cluster: the program closed the descriptors of the background thread");
+        log::warn!("cluster: the program closed the file descriptors of the background replication thread");
         // Unregister the file descriptors. The program may have reused them for its own files, which a forked child
         // must not close.
         drop(strongroom_base::descriptors::take_inherited());

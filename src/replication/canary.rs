@@ -21,8 +21,8 @@ pub fn build(builder: &mut Builder) -> Result<Runtime> {
     match FIRST_RUNTIME_CANARY.get() {
         Some(first) if first.is_intact() => build(),
         Some(_) => Err(Error::TokenWriteProtected.because(
-            "this program closed the library's descriptors, and cannot reach etcd any more: run `strongroom agent` \
-             on this host, or close them before C_Initialize",
+            "this program closed the library's file descriptors, and can no longer reach etcd: run `strongroom \
+             agent` on this host, or close the descriptors before C_Initialize",
         )),
         None => {
             let (canary, runtime) = DescriptorCanary::around(build)?;

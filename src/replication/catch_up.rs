@@ -97,9 +97,9 @@ impl Replica<'_> {
         seen: &mut HashSet<Id>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<u64, ReplicationError> {
-        // Start after the revision of the newest value known to be in etcd, if that revision is older than the
-        // position. Normally no records lie between the two. Some do if etcd was restored from a snapshot and has been
-        // written to since.
+        // Start reading after the revision of the newest value known to be in etcd, if that is older than the saved
+        // replication position. Normally there are no records between those two revisions. There can be some if etcd
+        // was restored from a snapshot and has been written to since.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
         let first_revision = self.etcd.position.revision.min(upto) + 1;
         let mut pages = Paginator::new(self.member.etcd_keys.records(), PAGE_SIZE)

@@ -26,7 +26,7 @@ pub struct CompactionSchedule {
 }
 
 impl CompactionSchedule {
-    /// Once a day, returns etcd's revision of a day ago. `revision` is its revision at `now`.
+    /// Once a day, returns the revision that etcd had a day ago. `revision` is etcd's revision at the time `now`.
     fn expired_revision(&mut self, revision: i64, now: Instant) -> Option<i64> {
         let (marked, since) = *self.sample.get_or_insert((revision, now));
         if now.duration_since(since) < HISTORY_RETENTION {
@@ -52,7 +52,7 @@ impl CompactionSchedule {
         };
         self.due = None;
         match client.compact(revision).await {
-            // `Compacted` means that another host has already done it.
+            // `Compacted` means that another host has already compacted up to this revision.
             Ok(()) | Err(EtcdError::Compacted | EtcdError::Refused(_)) => {}
             Err(error) => {
                 self.due = Some((revision, Instant::now()));

@@ -50,7 +50,7 @@ pub struct ComparisonFinding {
     pub record: String,
     pub kind: Option<RecordKind>,
     pub difference: RecordDifference,
-    /// The record's local version. `etcd_version` is its version in etcd.
+    /// The version of the record on this host. The next field, `etcd_version`, is its version in etcd.
     pub local_version: Option<u64>,
     pub etcd_version: Option<u64>,
     /// Whether the record is waiting in the outbox.
@@ -149,7 +149,7 @@ fn compare_record(
 ) -> Result<Option<ComparisonFinding>> {
     let Some(id) = membership.etcd_keys.id(etcd_key) else {
         let record = String::from_utf8_lossy(etcd_key).into_owned();
-        let difference = RecordDifference::Refused("its name is not a Strongroom key name".into());
+        let difference = RecordDifference::Refused("the etcd key is not a Strongroom key name".into());
         let found = stored.map(|_| ComparisonFinding::of(record, etcd_key, difference));
         return Ok(found);
     };
@@ -219,7 +219,7 @@ pub struct ResyncSummary {
     /// another process did the resync.
     pub received: Option<u64>,
     pub sent: Option<u64>,
-    /// The number of records that etcd lacked at the resync, and still lacks.
+    /// The number of records that were missing from etcd at the time of the resync, and have not been sent yet.
     pub pending: u64,
 }
 
@@ -289,7 +289,7 @@ fn delegate_resync(
         std::thread::sleep(RECHECK_INTERVAL / 4);
     }
     let start = Instant::now();
-    // The other process now sends what etcd lacks. What etcd does not accept stays in the outbox.
+    // Wait for the other process to send the records that etcd lacks. Records that etcd rejects stay in the outbox.
     let lacking = membership.store.outbox_mark()?;
     let mut pending = membership.store.pending_count_up_to(lacking)?;
     while pending > 0 && start.elapsed() < SETTLE_TIME {

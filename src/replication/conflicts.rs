@@ -117,7 +117,8 @@ fn user_chosen_password_wins_over_concurrent_reset() {
         hosts.replicate_all();
         for token in &hosts.tokens {
             assert_login_rejected(token, "alice", "reset");
-            // The first call recovers the objects that were created under the reset password.
+            // The first of these calls recovers the objects that were created under the reset password. Later calls
+            // have nothing left to recover.
             let _ =
                 token.link_keys_by_former_password(access(&log_in_user(token, "alice", "hers")), b"reset");
             hosts.replicate_all();
@@ -154,7 +155,7 @@ fn conflicting_password_changes_lose_no_key() {
     for policy in POLICIES {
         let hosts = TestCluster::new(policy);
         let [winner, other] = set_conflicting_passwords(&hosts, ["first", "second"]);
-        // Only the user can link the keys, with both passwords.
+        // Only the user can link the two sets of user keys, because that needs both passwords.
         let host_c = &hosts.tokens[2];
         assert_login_rejected(host_c, "alice", other);
         host_c
@@ -249,7 +250,8 @@ fn data_keys_rewrapped_during_partition_stay_decryptable() {
     host_a.share(access(&carol), hers, &["alice", "bob"]).unwrap();
     hosts.replicate_all();
     let temporary = [log_in_user(host_a, "alice", "pw-0"), log_in_user(host_a, "bob", "pw-0")];
-    // Neither change creates a new version of carol's key, so one of the two conflicting records is kept unchanged.
+    // Neither password change creates a new version of carol's key object, so conflict resolution keeps one of the two
+    // conflicting records unchanged.
     replace_temporary_password(host_a, "alice", "pw-0", "their-own");
     replace_temporary_password(host_b, "bob", "pw-0", "their-own");
     for _ in 0..2 {

@@ -92,7 +92,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to whichever address accepts first, with staggered attempts in the given order.
 async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
     let (mut addresses, mut attempts) = (addresses.into_iter(), JoinSet::new());
     loop {
         let ended = match addresses.next() {

@@ -172,7 +172,8 @@ impl<'a> Simulation<'a> {
                 self.logins.insert((host, name), (login, new.clone()));
                 self.passwords.entry(name).or_default().push(new);
             }
-            // An officer, or the user on another host, set another password meanwhile; or the user was locked.
+            // The change may fail, because an officer or the same user on another host has set a different password in
+            // the meantime, or because the user was locked.
             Err(error) => assert!(matches!(error, Error::PinIncorrect | Error::PinLocked), "{error:?}"),
         }
     }

@@ -62,7 +62,8 @@ pub fn ready<'a>(
     }
 }
 
-/// Whether the background thread, which was woken at the first call, still has time to start.
+/// Returns whether the background thread still has time to start replicating. The timeout begins at the first call,
+/// which sets `woken_at`.
 fn is_within_start_timeout(woken_at: &mut Option<Instant>) -> bool {
     woken_at.get_or_insert_with(Instant::now).elapsed() < BACKGROUND_START_TIMEOUT
 }

@@ -42,10 +42,12 @@ pub struct EpochTransition {
 
 #[derive(Default)]
 enum TransitionPhase {
-    /// Scanning the token file: the position, and whether this pass has found a record of an earlier epoch.
+    /// The host is scanning its token file. `mark` is the scan position, and `found` says whether this pass has found a
+    /// record of an earlier epoch.
     ScanFile { mark: ReencryptCursor, found: bool },
-    /// Scanning etcd: the remaining pages, when to start, which outbox entries must be sent first, and whether this
-    /// pass has found a value of an earlier epoch.
+    /// The host is scanning etcd. `pages` are the remaining pages, and `not_before` is when the scan may start. Outbox
+    /// entries up to `sent_before` must be sent first. `found` says whether this pass has found a value of an earlier
+    /// epoch.
     ScanEtcd { pages: Paginator, not_before: Instant, sent_before: OutboxMark, found: bool },
     #[default]
     Done,
@@ -203,11 +205,11 @@ pub fn rotate(
                     token.store_epoch(access, &host.member.store, &new)?;
                     return Ok(new.number);
                 }
-                // Another officer began an epoch first, which the next iteration reads. Or the value was not written by
-                // a member, and will be overwritten.
+                // The epoch's etcd key already has a value. Either another officer began an epoch first, and the next
+                // iteration reads it; or no member wrote the value, and the next iteration overwrites it.
                 Err(existing) => host.handle_existing_value(&key, new.row.record.header.id, existing),
             }
         }
-        Err(ReplicationError::Local(Error::FunctionFailed.because("other members keep starting new epochs")))
+        Err(ReplicationError::Local(Error::FunctionFailed.because("cannot rotate the epoch key: other members keep starting new epochs")))
     })?
 }

@@ -140,7 +140,7 @@ impl EtcdClient {
                 let token = response
                     .token
                     .parse()
-                    .map_err(|_| EtcdError::Refused("an invalid authentication token".into()))?;
+                    .map_err(|_| EtcdError::Refused("etcd returned an invalid authentication token".into()))?;
                 self.token = Some(token);
                 Ok(())
             }
@@ -338,12 +338,12 @@ impl EtcdWatch {
     /// Returns the next changes, in order. The changes of one revision are never split across calls.
     pub async fn next(&mut self) -> Result<Vec<KeyChange>> {
         let message = self.responses.message().await.map_err(|status| to_etcd_error(&status))?;
-        let message = message.ok_or_else(|| EtcdError::Unavailable("the watch ended".into()))?;
+        let message = message.ok_or_else(|| EtcdError::Unavailable("the watch stream ended".into()))?;
         if message.compact_revision > 0 {
             return Err(EtcdError::Compacted);
         }
         if message.canceled {
-            return Err(EtcdError::Unavailable(format!("the watch was ended: {}", message.cancel_reason)));
+            return Err(EtcdError::Unavailable(format!("etcd cancelled the watch: {}", message.cancel_reason)));
         }
         let changes = message.events.into_iter().filter_map(|event| {
             let KeyValue { key, mod_revision, value, .. } = event.kv?;

@@ -26,7 +26,7 @@ impl std::fmt::Display for EtcdError {
         match self {
             EtcdError::Unavailable(reason) => write!(f, "etcd cannot be reached: {reason}"),
             EtcdError::Refused(reason) | EtcdError::InvalidRequest(reason) => {
-                write!(f, "etcd refuses: {reason}")
+                write!(f, "etcd rejected the request: {reason}")
             }
             EtcdError::ResponseTooLarge => write!(f, "etcd's response is too long"),
             EtcdError::Compacted => write!(f, "etcd no longer has the changes since the last read"),

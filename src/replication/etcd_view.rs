@@ -20,8 +20,8 @@ pub struct EtcdView {
     pub member_record_signers: BTreeMap<Id, Id>,
     /// Records that are not sent, because etcd rejects them or has a value for them that this host cannot validate yet.
     pub unsendable: HashSet<Id>,
-    /// A value from an unknown signer was skipped. When a new member appears, which may be that signer, a full resync
-    /// follows.
+    /// Whether a value from an unknown signer was skipped. If so, a full resync is done when a new member appears,
+    /// because that member may be the signer.
     pub saw_unknown_signer: bool,
     /// A value of an unknown epoch was skipped. When the epoch's secret arrives, a full resync follows.
     pub saw_unknown_epoch: bool,
@@ -32,7 +32,7 @@ pub struct EtcdView {
     pub needs_full_resync: bool,
     /// A later epoch whose secret this host has not received.
     pub missing_epoch: Option<u32>,
-    /// An officer on another member removed this host.
+    /// Whether an officer on another member has removed this host from the cluster.
     pub removed: bool,
     pub compaction: CompactionSchedule,
 }

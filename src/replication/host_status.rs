@@ -20,7 +20,7 @@ pub struct HostStatus {
     pub time: String,
     /// The etcd revision up to which the host has applied all changes.
     pub revision: i64,
-    /// The latest revision at which any host wrote a record, as far as this one knows.
+    /// The latest etcd revision at which any host wrote a record, as far as the publishing host knows.
     pub newest: i64,
     pub records: u64,
     /// The first 8 bytes of the state digest, which is equal on hosts that hold the same records.

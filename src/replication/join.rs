@@ -87,9 +87,9 @@ pub fn pending_requests(config: &ClusterConfig) -> ReplicationResult<Vec<JoinReq
     Ok(found.kvs.into_iter().filter_map(request).collect())
 }
 
-/// Admits a host that an officer has approved. The host's member record reaches etcd before the response does, so all
-/// members know the host before it writes anything. If this is interrupted, repeating the call completes it, and the
-/// code stays the same.
+/// Admits a host that an officer has approved. The host's member record reaches etcd before the join response does, so
+/// all members know the host before it writes anything. If this is interrupted, repeating the call completes the
+/// admission, and returns the same confirmation code.
 pub fn approve(
     token: &Token,
     config: &ClusterConfig,

@@ -71,7 +71,8 @@ mod tests {
     use std::sync::mpsc::channel;
     use std::time::Duration;
 
-    /// Duplicated here, because the cluster benchmark includes this file on its own.
+    /// A copy of the crate's `block_on` helper. It is duplicated because the cluster benchmark includes this file
+    /// without the rest of the crate.
     fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
     }

@@ -21,7 +21,8 @@ pub struct Paginator {
 
 pub struct Page {
     pub values: Vec<KeyValue>,
-    /// The number of keys read so far, including this page, out of `total`. Both also count unchanged keys.
+    /// The number of keys read so far, including this page, out of `total`. Both counts include keys that the revision
+    /// filter leaves out.
     pub read: u64,
     pub total: u64,
 }

@@ -205,7 +205,7 @@ fn format_state_change(
             format!("{name} appeared, and is in step")
         }
         MemberSyncState::InStep => format!("{name} is in step again{since}"),
-        MemberSyncState::Behind => format!("{name} is behind{since}"),
+        MemberSyncState::Behind => format!("{name} is behind in replication{since}"),
         MemberSyncState::Silent => {
             format!("{name} went silent: no heartbeat for {} s", SILENCE_TIMEOUT.as_secs())
         }

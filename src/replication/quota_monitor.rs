@@ -59,8 +59,8 @@ impl QuotaMonitor {
 async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i64) -> Result<bool> {
     let version = |status: Option<KeyValue>| status.map_or(0, |status| status.version);
     let published = version(client.get(key).await?);
-    // Other writes also consume revisions, so the revision of an old status is unknown. Search backwards in doubling
-    // steps.
+    // We do not know the revision of an old status, because other writes also consume revisions. So search backwards
+    // through the revisions, doubling the step each time.
     let mut back = MAX_RETAINED_STATUSES;
     while published >= MAX_RETAINED_STATUSES && back < 2 * revision {
         let then = match client.get_at(key, (revision - back).max(1)).await {
@@ -77,13 +77,13 @@ async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i
 
 fn quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
     let (limit, quota_description) =
-        if quota == 0 { (DEFAULT_QUOTA, "etcd's usual quota") } else { (quota, "its quota") };
+        if quota == 0 { (DEFAULT_QUOTA, "etcd's default quota") } else { (quota, "its quota") };
     // If etcd reports no quota and its database already exceeds the default, the real quota must be larger, and is
     // unknown.
     let is_known = quota > 0 || (quota == 0 && size < DEFAULT_QUOTA);
     (is_known && size / WARNING_THRESHOLD_PERCENT >= limit / 100).then(|| {
         format!(
-            "etcd is nearly full: its database has {} MiB, and {quota_description} is {} MiB",
+            "etcd is nearly full: its database uses {} MiB, and {quota_description} is {} MiB",
             size >> 20,
             limit >> 20
         )

@@ -45,7 +45,7 @@ impl Replica<'_> {
         let mut incoming = Vec::new();
         for ((id, KeyChange { key, value, revision }), signed) in changes.into_iter().zip(signed) {
             let Some(id) = id else {
-                // The deletion of an unrecognised key needs no report.
+                // Report a value under an unrecognised etcd key, but not the deletion of such a key.
                 if value.is_some() {
                     self.report_rejection(&key, &ValueRejection::Invalid("not a Strongroom key name"), None);
                 }

@@ -18,7 +18,8 @@ use strongroom_token::Member;
 /// etcd.
 pub fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) -> Result<Vec<String>> {
     let me = host.member.signer.id;
-    // A member that has not read this host's member record yet may still come to recognise it.
+    // Look up the etcd revision of this host's member record. A member that has not read that far does not count as
+    // rejecting this host, because it may still recognise the host later.
     let Some(recorded) = host.etcd.record_revisions.get(&me).copied().filter(|revision| *revision > 0) else {
         return Ok(Vec::new());
     };

@@ -9,7 +9,8 @@ use strongroom_base::error::Result;
 use strongroom_token::Token;
 use strongroom_token::store::{ReadRecords, ReplicationPosition};
 
-/// The row of the token file that records whether a value was skipped that a later process may be able to accept.
+/// The name of the token file row that records whether this host skipped an etcd value, which a later process may be
+/// able to accept.
 const SKIPPED_VALUES_ROW: &str = "left-out";
 
 pub struct Replica<'a> {
@@ -33,7 +34,7 @@ impl<'a> Replica<'a> {
         self.etcd.has_skipped_values =
             self.member.store.local_value(SKIPPED_VALUES_ROW)?.is_some_and(|row| row == [1]);
         if self.etcd.has_skipped_values {
-            self.request_full_resync("records were skipped that may be valid now");
+            self.request_full_resync("previously skipped records may be valid now");
         }
         Ok(())
     }

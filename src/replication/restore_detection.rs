@@ -7,8 +7,8 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_token::store::{ReadRecords, Store, WriteTransaction};
 
-/// The name of the row in the token file. Its layout: the revision (u64), the first 8 bytes of the value's SHA-256, the
-/// etcd key.
+/// The name of the token file row that stores the witness. The row holds the revision (u64), the first 8 bytes of the
+/// value's SHA-256, and the etcd key.
 const WITNESS_ROW: &str = "witness";
 
 /// Identifies a value that etcd had at a given revision.

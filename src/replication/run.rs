@@ -99,7 +99,7 @@ async fn acquire_agent_locks(
         }
         if since.elapsed() > HANDOVER_WARNING_DELAY && !std::mem::replace(&mut is_reported, true) {
             let other = sync_lock::holder_pid(path).unwrap_or_default();
-            agent.on_lock_wait(&format!("waiting for process {other}, which has not handed over"));
+            agent.on_lock_wait(&format!("waiting for process {other} to hand over replication"));
         }
         sleep(LOCK_POLL_INTERVAL).await;
     }
@@ -134,7 +134,8 @@ pub async fn replicate(
             ended = state.run() => ended,
             () = &mut stopped => return Ok(()),
         };
-        // Reconnecting does not help in these cases, so writers need not wait for it.
+        // Reconnecting cannot fix these membership errors, so local writers should fail at once instead of waiting for
+        // a new connection.
         state.is_excluded = matches!(
             ended,
             ReplicationError::NotRecognised(_)
@@ -209,7 +210,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.host.report.connected(&client.endpoint);
         self.host.report.condition.endpoint.clone_from(&client.endpoint);
         if !self.is_excluded {
-            // The reason for the disconnection has already been logged.
+            // Clear the last error: the reason for the disconnection has already been logged.
             self.host.report.condition.last_error.clear();
             self.host.report.condition.returning = true;
         }

@@ -91,7 +91,8 @@ impl Replica<'_> {
                 let puts = records.iter().map(|row| self.encode_put(row)).collect::<Result<Vec<_>>>()?;
                 return Ok((!records.is_empty()).then_some(Batch { records, puts }));
             }
-            // Re-encrypt them first: members that have discarded the earlier epoch's secret could not decrypt them.
+            // Re-encrypt the records of an earlier epoch before sending them. Members that have discarded that epoch's
+            // secret could not decrypt them.
             self.member.write(|change| {
                 stale.iter().try_for_each(|header| change.reencrypt_record(header.kind, header.id))
             })?;
@@ -227,8 +228,8 @@ impl Replica<'_> {
     fn resolve_conflict(&mut self, local: &RecordRow, key: &[u8], stored: KeyValue) -> Result<bool> {
         let id = local.record.header.id;
         match self.member.unpack_record(key, &stored.value) {
-            // The local record is newer, and overwrites the remote one. But if the remote one may contain something
-            // that the local one lacks, it is merged first.
+            // The local record is newer, so it overwrites the one in etcd. This shortcut is not taken if the record in
+            // etcd may contain data that the local one lacks; such a record is merged first.
             Ok(remote)
                 if !reconciliation::may_hold_unique_data(&remote)
                     && resolve_unreplicated(local, &remote) == MergeOutcome::KeepLocal =>

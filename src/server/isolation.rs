@@ -30,8 +30,8 @@ impl IsolationViolation {
     /// Returns advice on how to fix the problem.
     pub fn remedy(&self) -> String {
         match &self.exposed_to {
-            ExposedTo::Everybody => "everybody may connect: list the allowed accounts in [[service.client]], or give the socket mode 0660 \
-             and a group of its own; or give the directory mode 0700"
+            ExposedTo::Everybody => "any account can connect: list the allowed accounts in [[service.client]], or give the socket mode \
+             0660 and a dedicated group, or give the directory mode 0700"
                 .to_owned(),
             // Suggest a restart, because systemd does not change the group of an open socket when a package update
             // changes the unit.

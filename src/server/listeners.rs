@@ -64,7 +64,7 @@ impl Admission {
         let thread_main = move || {
             let _guard = guard;
             if let Some(error) = serve().err().filter(|error| !is_hang_up(error)) {
-                log::warn!("a connection ended: {error}");
+                log::warn!("a connection ended with an error: {error}");
             }
         };
         let spawned = match running < self.max_threads {

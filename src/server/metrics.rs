@@ -67,7 +67,7 @@ impl metrics::MetricsSource for ServiceMetrics {
         for (labels, counters) in &all {
             busy.get_or_create(labels).inc_by(counters.cpu_time.as_secs_f64());
         }
-        service.register_with_unit("processor", "Processor time that the calls took", Unit::Seconds, busy);
+        service.register_with_unit("processor", "CPU time spent on calls", Unit::Seconds, busy);
         Ok(())
     }
 }

@@ -37,7 +37,7 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Prob
     let failed = |error: std::io::Error| {
         let failure = Problem::new(format!("Metrics cannot be served on {address}."))
             .because(&error)
-            .next("choose another address with --metrics, or stop what uses it.");
+            .next("choose another address with --metrics, or stop the process that uses this one.");
         bind_failure(failure, &error)
     };
     let listener = TcpListener::bind(address).map_err(failed)?;
@@ -106,7 +106,7 @@ fn handle_request<B>(source: &dyn MetricsSource, request: &Request<B>) -> HttpRe
 fn text(source: &dyn MetricsSource) -> Result<String, String> {
     let mut registry = Registry::with_prefix("strongroom");
     let build = [("version", env!("CARGO_PKG_VERSION"))];
-    registry.register("build", "What runs here", Info::new(build));
+    registry.register("build", "Information about the running process", Info::new(build));
     source.register(&mut registry)?;
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|error| error.to_string())?;

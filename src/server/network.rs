@@ -48,10 +48,10 @@ type LimitedTcpStream = ReadLimitedStream<TcpStream>;
 pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> {
     TcpListener::bind(address).map_err(|error| {
         let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
-        let failure = Problem::new(format!("The service cannot listen at {address}: {error}.")).next(
+        let failure = Problem::new(format!("The service cannot listen on {address}: {error}.")).next(
             match is_sandboxed {
                 true => "give its unit network access, as examples/hosts/README.md shows.",
-                false => "name another address with `listen` in [service], or with --listen.",
+                false => "choose another address with `listen` in [service], or with --listen.",
             },
         );
         bind_failure(failure, &error)
@@ -160,7 +160,7 @@ async fn read_enrolment(
     }
     tls.write_u8(ADMIN_PROTOCOL_BYTE).await?;
     tls.flush().await?;
-    let not_an_enrolment = || io::Error::other("it has no certificate, and did not request enrolment");
+    let not_an_enrolment = || io::Error::other("the client presented no certificate, and did not request enrolment");
     let length = usize::try_from(tls.read_u32_le().await?)
         .ok()
         .filter(|length| *length <= MAX_ENROLMENT_REQUEST_LENGTH);

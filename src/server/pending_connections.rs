@@ -215,7 +215,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadLimitedStream<S> {
             return Pin::new(&mut self.stream).poll_read(context, to);
         };
         if remaining == 0 {
-            return Poll::Ready(Err(io::Error::other("it sent too much before it had authenticated")));
+            return Poll::Ready(Err(io::Error::other("the client sent too much data before authenticating")));
         }
         let mut part = ReadBuf::new(to.initialize_unfilled_to(remaining.min(to.remaining())));
         ready!(Pin::new(&mut self.stream).poll_read(context, &mut part))?;

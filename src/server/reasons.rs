@@ -26,7 +26,7 @@ pub fn for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a 
         // Withhold the details of a failed login, because they would reveal which users exist.
         Error::PinIncorrect => None,
         error if concerns_caller(error) => Some((error, &**reason)),
-        error => Some((error, "the service's log has the reason")),
+        error => Some((error, "see the service's log for the reason")),
     };
     reasons.iter().filter_map(shown).collect()
 }

@@ -142,7 +142,7 @@ impl Server {
         if first[0] != ADMIN_PROTOCOL_BYTE && negotiate_version(first[0]).is_none() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a protocol that this service does not know",
+                "the client requested a protocol that this service does not support",
             ));
         }
         self.dispatch_protocol(&admitted, &mut stream, first[0])
@@ -223,11 +223,11 @@ impl Server {
                 names.insert(client.users.clone(), token.users_of(client).ok());
             }
             let reason = if !known.contains(&client.id) || client.has_expired() {
-                "it is no longer a client of this host"
+                "the client is no longer enrolled with this host"
             } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
                 // The connection's allowlist holds user names, and another user could take a name that has become free.
                 // Disconnect the client, which then reconnects automatically with the current names.
-                "one of its users was renamed or deleted"
+                "one of the client's users was renamed or deleted"
             } else {
                 continue;
             };

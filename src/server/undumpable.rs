@@ -33,6 +33,6 @@ pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
     };
     let thread = std::thread::Builder::new().name("token-files".into()).stack_size(512 << 10);
     if let Err(error) = thread.spawn(watch) {
-        log::warn!("the token's files are not watched: {error}");
+        log::warn!("cannot start the thread that watches the token's files: {error}");
     }
 }

@@ -163,11 +163,11 @@ impl Connection {
         let address = &self.address;
         match fault {
             DecodeError::Unknown(name) => Error::FunctionNotSupported.because(format_args!(
-                "the service at {address} is older than this command, and does not know {name:?}"
+                "the service at {address} is older than this command, and does not support {name:?}"
             )),
             DecodeError::TooLarge => Error::HostMemory,
             DecodeError::Malformed => Error::GeneralError.because(format_args!(
-                "this command does not understand the service at {address}: they are of different versions"
+                "this command cannot decode the response from the service at {address}: their versions differ"
             )),
         }
     }

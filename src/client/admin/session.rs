@@ -28,8 +28,8 @@ pub trait Backend: Calls + Send {
 
 impl Backend for Connection {
     fn max_data_length(&self) -> usize {
-        // Allow only half the request limit, because the output may be longer than the input and must fit into a
-        // response.
+        // Allow only half the request size limit, because a call's output may be longer than its input and must still
+        // fit into a response.
         self.max_request_length() / 2
     }
 

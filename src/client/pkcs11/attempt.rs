@@ -32,7 +32,7 @@ struct RoundTrip {
     code: CK_RV,
     has_trailer: bool,
     status: Option<OperationStatus>,
-    /// The call's response without its trailer, if the journal may need it.
+    /// The body of the call's response, without the trailer. It is kept only if the operation journal may need it.
     body: Vec<u8>,
     objects: Vec<ReportedObject>,
 }
@@ -80,7 +80,8 @@ impl RoundTrip {
         (call, request): (&Call<'_>, &[u8]),
         deliver: OutputCallback<'_>,
     ) -> Result<()> {
-        /// If the response is longer than this, its request is too long to be journaled anyway.
+        /// The length in bytes of the longest response that is kept for the journal. A longer response implies a
+        /// request that is too long to be journaled.
         const MAX_JOURNALED_RESPONSE: usize = 128 << 10;
         if self.replay.error.is_some() {
             return Ok(());
@@ -241,7 +242,8 @@ impl Slot {
             &CallResponse { code, message, body: &body, status, generation },
         );
         session.cancel_at_host(stale);
-        // Another thread may have detected in the meantime that the application has ended.
+        // Another thread may have detected in the meantime that the server-side application has ended. The operations
+        // must then be replayed.
         if session.operations.at_host() != 0
             && session.remote(host).is_none_or(|now| now.application != call.application)
         {

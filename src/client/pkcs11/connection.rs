@@ -74,7 +74,7 @@ struct PoolState {
     is_connecting: bool,
     /// The number of threads that are waiting for a connection.
     waiting: usize,
-    /// After an additional connection has failed, the pool does not grow until this time.
+    /// The pool opens no new connection until this time. It is set when opening an additional connection fails.
     no_growth_until: Option<Instant>,
     /// Whether a warning that the service is unreachable has been logged.
     has_logged_failure: bool,
@@ -123,7 +123,7 @@ pub struct CallOutcome {
 }
 
 impl PoolState {
-    /// Ends the application. Returns its idle connections.
+    /// Forgets the current server-side application, and returns its idle connections.
     fn end(&mut self) -> Vec<PooledConnection> {
         (self.application, self.peer, self.in_use, self.no_growth_until) = (None, None, 0, None);
         std::mem::take(&mut self.idle)
@@ -157,7 +157,8 @@ struct Lease<'a> {
 }
 
 impl Lease<'_> {
-    /// Returns the connection to the pool. For `keeps_login`, see [`CallOptions`].
+    /// Returns the connection to the pool. `keeps_login` says that the connection keeps a resumable login alive (see
+    /// [`CallOptions`]).
     fn release(self, mut connection: PooledConnection, keeps_login: bool) {
         let mut state = locked(&self.service.state);
         if state.is_current(self.number) {
@@ -230,7 +231,8 @@ impl ConnectionPool {
             .is_none_or(|host| resolver::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
     }
 
-    /// Reports to the circuit breaker that the service has been unresponsive since `since`.
+    /// Reports to the circuit breaker that the service is unresponsive. `since` is when the client began to wait for
+    /// it.
     fn report_failure(&self, since: Instant) {
         self.breaker.record_failure(self.host, since, self.is_local());
     }
@@ -376,7 +378,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Marks an application, and with it its sessions, as lost.
+    /// Marks a server-side application and all its sessions as lost.
     pub fn mark_lost(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
@@ -430,7 +432,8 @@ impl ConnectionPool {
         Lease { service: self, number: state.number }
     }
 
-    /// Acquires a connection for one call, in the application `wanted` or else in the current one.
+    /// Acquires a connection for one call. The connection belongs to the server-side application `wanted`, or to the
+    /// current application if `wanted` is `None`.
     fn connection(
         &self,
         wanted: Option<u64>,

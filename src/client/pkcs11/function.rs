@@ -19,7 +19,7 @@ pub enum OperationStep {
     Init,
     /// Adds data and has no output, so it can be deferred.
     Absorb,
-    /// Any other call that changes the operation's state, so that later calls depend on it.
+    /// Changes the operation's state in a way that later calls depend on, and cannot be deferred.
     Update,
     /// Processes a whole message, and leaves the operation as it was.
     Message,
@@ -29,7 +29,7 @@ pub enum OperationStep {
     Final,
 }
 
-/// What a function does, as far as routing and recovery depend on it.
+/// The class of a function, which determines how its calls are routed and recovered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// Executed in the calling process, never by a service.
@@ -189,7 +189,8 @@ impl Function {
         }
     }
 
-    /// Whether a call may change what a key is allowed to do. A new certificate may complete a key rotation.
+    /// Returns whether a call may change what a key is allowed to do. Creating an object counts, because importing a
+    /// certificate can complete a key rotation.
     pub const fn may_invalidate_keys(self) -> bool {
         matches!(self.class(), Class::Create | Class::Change | Class::Login)
     }

@@ -53,7 +53,7 @@ pub type Machine = (usize, Option<std::net::SocketAddr>);
 /// The destination of a request.
 #[derive(Clone, Copy)]
 pub enum Destination {
-    /// The current application of the host with this index, or a new one if there is none.
+    /// The host with this index. The request uses the client's current server-side application there, or creates one.
     Host(usize),
     Application(u64),
 }
@@ -123,7 +123,8 @@ impl LoadBalancer {
         self.hosts.iter().map(|host| &host.service)
     }
 
-    /// Whether a service of this slot has answered this process or one of its ancestors, even before a C_Finalize.
+    /// Returns whether a service of this slot has ever responded to this process or one of its ancestors. C_Finalize
+    /// does not reset this.
     pub fn has_ever_responded(&self) -> bool {
         self.breaker.has_responded()
     }
@@ -174,7 +175,8 @@ impl LoadBalancer {
         };
         let start = Instant::now();
         let reachable = match &self.dialer.slot.service[..] {
-            // A socket that was missing may now start its service on demand, which takes longer than a probe allows.
+            // The socket was missing earlier, so systemd may now start the service on demand. That takes longer than
+            // the probe timeout, so skip the probe.
             [Address::Unix(path)] => HostSet::from(
                 self.breaker.is_refused_locally() || !health::is_socket_unresponsive(path, timeout),
             ),
@@ -228,8 +230,8 @@ impl LoadBalancer {
         self.hosts[host_of(application)].service.current_application() == Some(application)
     }
 
-    /// Identifies the machine that has a host's current application. A host name with several addresses stands for
-    /// several machines.
+    /// Identifies the machine that runs the current server-side application of this host. The host index is not enough,
+    /// because a host name with several addresses stands for several machines.
     pub fn machine(&self, host: usize) -> Machine {
         (host, self.hosts[host].service.peer())
     }

@@ -20,7 +20,7 @@ pub struct Journal {
 pub struct JournalEntry {
     pub operation: OperationSet,
     pub message: Vec<u8>,
-    /// The [`fingerprint`] of the response that the program received. `None` means CKR_OK without output.
+    /// The [`fingerprint`] (a checksum) of the response that the program received. `None` means CKR_OK without output.
     pub response: Option<u64>,
     /// Whether the session's current host has executed this request.
     pub is_sent: bool,
@@ -75,7 +75,8 @@ impl Journal {
         self.entries.push(JournalEntry { operation, message: message.to_vec(), response, is_sent, total });
     }
 
-    /// Marks these operations as not replayable. Their Init request is kept for [`Journal::rewind`].
+    /// Marks these operations as not replayable. Their Init requests are kept, so that [`Journal::rewind`] can make a
+    /// message-based operation replayable again.
     pub fn truncate(&mut self, operations: OperationSet) {
         self.keep_init(operations);
         self.truncated |= operations;

@@ -81,7 +81,8 @@ impl ClientSlotState {
     }
 
     /// Ends the login, and removes the private session objects. `is_lost` means that the program did not log out
-    /// itself. Its private operations then stay active, so that their next call can report the error.
+    /// itself. In that case, operations that use private keys stay active, so that their next call can report the lost
+    /// login.
     fn end_login(&mut self, is_lost: bool) {
         (self.login, self.has_lost_login) = (None, is_lost);
         self.generation += 1;
@@ -362,5 +363,5 @@ fn shows_no_login(session_info: &Response<'_>) -> bool {
     )
 }
 
-const LOGIN_LOST_MESSAGE: &str = "the login has ended: an officer ended it, it expired, or the user got new keys, was locked or was deleted; log \
- in again, or restart the program";
+const LOGIN_LOST_MESSAGE: &str = "the login has ended: it expired, an officer ended it, or the user was locked, deleted or given new keys; log in \
+ again, or restart the program";

@@ -39,7 +39,7 @@ pub(crate) struct SessionObjects {
     all: BTreeMap<u64, SessionObject>,
     /// An index of (session, object handle) pairs.
     by_session: BTreeSet<(u64, u64)>,
-    /// For each host: the application that is known to have all objects, if any.
+    /// For each host, the server-side application that is known to have all session objects, if there is one.
     complete: [Option<u64>; MAX_HOSTS],
     /// Incremented whenever an entry of `complete` may become invalid.
     version: u64,
@@ -216,7 +216,7 @@ impl ClientSlotState {
         }
         for mut object in reported {
             match (object.is_private, &self.login) {
-                // Another thread logged out meanwhile.
+                // Skip this private object, because another thread has logged out in the meantime.
                 (true, None) if has_trailer => continue,
                 (true, None) => object.is_private = false,
                 _ => {}
@@ -264,7 +264,8 @@ impl Slot {
             objects.version
         };
         for (session, objects) in missing {
-            // An object belongs to its session at the host too, and ends with it.
+            // Restore each object in the server-side session that corresponds to its owning session, so that closing
+            // the session destroys the object.
             match self.remote_session(session, host_of(application)) {
                 Ok(remote) if remote.application == application => {
                     let restore = |batch| self.restore_batch(application, remote.handle, batch);

@@ -40,7 +40,8 @@ pub struct Operations {
     journal: Journal,
     /// Whether a request of an active operation refers to a session object.
     pub uses_session_objects: bool,
-    /// The slot's generation for which `confirmed` and `accepted` are valid.
+    /// The value of the slot's generation counter when `confirmed` and `accepted` were recorded. Both are valid only
+    /// while the counter is unchanged.
     generation: u64,
     /// The operations whose keys the service has confirmed to be usable.
     confirmed: OperationSet,
@@ -257,8 +258,8 @@ impl Operations {
             && matches!(step, Some(OperationStep::Init | OperationStep::Absorb | OperationStep::Update));
         let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(OperationStep::Init);
         let refused = if was_refused { continuing & reported.awaiting_pin } else { 0 };
-        // Any call, even a length query, makes an operation no longer replaceable. So journal the call if the operation
-        // was replaceable.
+        // Any call, even a length query, stops a new Init from replacing the operation. If the operation was
+        // replaceable until now, journal the call so that a replay has the same effect.
         let mut recorded = continuing
             & affected_operations(call, outcome.code)
             & if advances { !0 } else { before.replaceable };
@@ -309,7 +310,7 @@ impl Operations {
         }
     }
 
-    /// Records that the service has accepted the keys of these operations.
+    /// Records that the service has accepted the keys of these operations, so that later calls may be deferred.
     fn confirm(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &CallResponse<'_>) {
         if self.generation != outcome.generation {
             (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);

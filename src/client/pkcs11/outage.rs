@@ -33,7 +33,8 @@ pub(crate) struct BreakerRecord {
     slot: RemoteSlot,
     flags: Arc<BreakerFlags>,
     outage: Option<Outage>,
-    /// The first failure since a service last responded. Unlike `outage`, it never becomes stale.
+    /// The time of the first failure since a service last responded. Unlike `outage`, it is not reset after a period
+    /// without calls.
     first_failure: Option<Instant>,
 }
 
@@ -182,8 +183,8 @@ impl CircuitBreaker {
         lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_OUTAGE_WAIT)
     }
 
-    /// Records the failure of a host that the client had waited for since `since`. `is_local`: the host is on this
-    /// machine.
+    /// Records that a host has failed. `since` is when the client began to wait for the host, and `is_local` says
+    /// whether the host is on this machine.
     pub fn record_failure(&self, host: usize, since: Instant, is_local: bool) {
         let (now, record) = (Instant::now(), &mut lock()[self.index]);
         record.first_failure.get_or_insert(since);
@@ -233,7 +234,8 @@ impl CircuitBreaker {
         self.with_outage(admit).unwrap_or(Admission::All)
     }
 
-    /// Records which hosts passed a probe that took `cost`. `is_local`: all hosts are on this machine.
+    /// Records which hosts passed a probe. `cost` is the duration of the probe, and `is_local` says whether all hosts
+    /// are on this machine.
     pub fn record_probe(&self, reachable: HostSet, cost: Duration, is_local: bool) {
         self.with_outage(|outage| {
             outage.reachable = reachable;
@@ -250,7 +252,7 @@ mod tests {
     use super::*;
     use strongroom_model::config::Address;
 
-    /// The breaker of a slot with two hosts, one of which has responded.
+    /// Creates a circuit breaker for a slot with two hosts, and records one successful response.
     fn breaker(name: &str) -> CircuitBreaker {
         let service = vec![Address::Unix(name.into()); 2];
         let breaker = CircuitBreaker::for_slot(&RemoteSlot {

@@ -34,7 +34,7 @@ pub struct Trailer<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationStatus {
     pub active: OperationSet,
-    /// The operations that use a private object, which a logout ends.
+    /// The operations that use a private object. A logout ends these operations.
     pub private: OperationSet,
     /// The operations that a new one of the same kind may replace.
     pub replaceable: OperationSet,

@@ -33,11 +33,12 @@ impl Slot {
                 session.retain_remotes(|application| self.hosts.has_application(application));
             }
             needs_objects |= session.operations.uses_session_objects;
-            // Only the home host has the objects, so the operations must move there.
+            // Only the home host has the session objects, so operations that use them must move to that host.
             let must_move = needs_objects && objects_are_pinned;
             bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
         }
-        // This function reports on the session's last call, so it must go to the same host.
+        // C_GetSessionValidationFlags reports on the session's last call, so it must go to the host that executed that
+        // call.
         if let (Function::C_GetSessionValidationFlags, Some(number)) = (call.function, call.session) {
             let last = locked(&self.state).session(number)?.last_host;
             bound = Some(last).filter(|host| !self.hosts.is_in_backoff(*host));

@@ -94,7 +94,7 @@ impl Session {
         }
     }
 
-    /// Ends operations without a response from the host.
+    /// Ends operations in the client, and schedules their cancellation at the host.
     pub fn end_operations(&mut self, operations: OperationSet) {
         let left = self.operations.end(operations);
         self.cancel_at_host(left);
@@ -176,7 +176,7 @@ impl Slot {
             let is_last = state.sessions.len() == 1;
             let has_objects = state.objects.has_objects_of_session(number);
             let session = state.session(number)?;
-            // This session's own deferred calls need not be sent.
+            // Drop this session's deferred calls: the session is closing, so they need not be sent.
             session.end_operations(!session.operations.at_host());
             has_objects && !is_last
         };

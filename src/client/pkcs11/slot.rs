@@ -48,7 +48,7 @@ pub struct ClientSlotState {
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
     pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
     pub(crate) login: Option<Login>,
-    /// How many logins the program has had.
+    /// The number of logins that the program has made so far.
     pub(crate) logins: u64,
     /// Whether the login was lost, and the program has not logged in or out since. Calls must then report
     /// CKR_USER_NOT_LOGGED_IN, or private keys would appear to have been destroyed.
@@ -57,7 +57,8 @@ pub struct ClientSlotState {
     /// Whether session objects must stay on their current host, because a host runs an older release that cannot
     /// restore them.
     pub(crate) objects_are_pinned: bool,
-    /// The host that gets the calls with session objects (`routing`). `None` until there is such a call.
+    /// The home host, which receives all calls that use session objects (see `routing`). `None` until the first such
+    /// call.
     pub(crate) home: Option<usize>,
     /// Incremented after each call that may have changed what a key is allowed to do.
     pub(crate) generation: u64,
@@ -90,7 +91,7 @@ pub struct Call<'a> {
     pub(crate) host: Option<usize>,
     /// The machines that may have executed the call without responding.
     pub(crate) interrupted: Vec<Machine>,
-    /// The application that responded.
+    /// The server-side application that responded to the call.
     pub(crate) application: u64,
     /// A request for the same session that is pipelined after this call.
     pub(crate) follow_up: Option<Request<'static>>,

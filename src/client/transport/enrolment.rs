@@ -88,7 +88,7 @@ impl Invitation {
                 Err(error)
             }
             Ok(_) | Err(ConnectError::NoService(_)) => Ok(()),
-            Err(_) => Err(std::io::Error::other("it closed the connection")),
+            Err(_) => Err(std::io::Error::other("the host closed the connection")),
         }
     }
 

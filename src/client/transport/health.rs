@@ -160,7 +160,8 @@ mod tests {
     use super::*;
     use std::os::unix::net::UnixListener;
 
-    /// Reads the response to a call that outlasts the idle interval. `is_alive`: the service responds to health checks.
+    /// Reads the response to a call that takes longer than the idle interval. `is_alive` says whether the mock service
+    /// responds to health checks.
     fn read(is_alive: bool) -> Result<usize> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");

@@ -58,7 +58,7 @@ impl ClientIdentity {
     pub fn read(path: &Path) -> Result<ClientIdentity> {
         let read = std::fs::read(path).and_then(|text| {
             ClientIdentity::parse(&text)
-                .ok_or_else(|| Error::other("it is not in the format that `strongroom enroll` writes"))
+                .ok_or_else(|| Error::other("the file is not in the format that `strongroom enroll` writes"))
         });
         read.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("{}: {error}", path.display())))
     }

@@ -153,7 +153,7 @@ pub(crate) fn addresses(host: &str, urgency: LookupUrgency) -> Result<Vec<Socket
     with_name(host, |name| match name.addresses.is_empty() {
         true => Err(Error::new(
             ErrorKind::NotFound,
-            name.error.as_deref().unwrap_or("its host name does not resolve to an address"),
+            name.error.as_deref().unwrap_or("the host name does not resolve to an address"),
         )),
         false => Ok(name.addresses.clone()),
     })

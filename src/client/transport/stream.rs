@@ -30,11 +30,12 @@ pub struct Stream {
 struct TimedSocket {
     socket: Arc<Socket>,
     spin_reader: SpinReader,
-    /// Decides whether to keep waiting when the socket's timeout expires. With `None`, the wait fails.
+    /// The health monitor, which decides whether to keep waiting when the socket's timeout expires. Without a monitor,
+    /// the read or write fails.
     monitor: Option<HealthMonitor>,
     /// Reads and writes fail after this time.
     deadline: Option<Instant>,
-    /// The time of the last data from the service, if a health check has failed.
+    /// When the service last sent data. It is set only after a health check has failed.
     #[cfg_attr(windows, allow(dead_code))]
     silent_since: Option<Instant>,
 }
@@ -53,7 +54,7 @@ impl TimedSocket {
         let mut since = self.monitor.as_ref().map(|_| Instant::now());
         loop {
             if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                return Err(Error::new(ErrorKind::TimedOut, "it timed out"));
+                return Err(Error::new(ErrorKind::TimedOut, "the connection timed out"));
             }
             let result = match must_poll && !is_ready(&self.socket, events, self.wait_deadline(since))? {
                 true => Err(ErrorKind::WouldBlock.into()),

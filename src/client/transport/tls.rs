@@ -104,10 +104,10 @@ impl std::error::Error for TlsAuthError {}
 impl std::fmt::Display for TlsAuthError {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         to.write_str(match self {
-            TlsAuthError::UnknownHost => "it is not one of the hosts that this client trusts",
+            TlsAuthError::UnknownHost => "the host is not one of the hosts that this client trusts",
             TlsAuthError::UnknownClient => "this client was revoked, or is enrolled at another token",
             TlsAuthError::Expired => "this client's certificate has expired",
-            TlsAuthError::NoToken => "it has no token in this slot, or was removed from its cluster",
+            TlsAuthError::NoToken => "the host has no token in this slot, or was removed from its cluster",
         })
     }
 }

@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::Params;
 use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField};
 
-/// CK_SP800_108_KDF_PARAMS.
+/// CloudHSM's version of the CK_SP800_108_KDF_PARAMS structure.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct KdfParams {
@@ -17,7 +17,7 @@ pub struct KdfParams {
     pDataParams: *const CK_PRF_DATA_PARAM,
 }
 
-/// CK_SP800_108_DKM_LENGTH_FORMAT.
+/// CloudHSM's version of the CK_SP800_108_DKM_LENGTH_FORMAT structure.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct LengthFormat {

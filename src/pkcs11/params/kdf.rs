@@ -28,14 +28,15 @@ pub unsafe fn hkdf(input: CK_HKDF_PARAMS) -> Result<Params> {
         };
         let expand = input.bExpand != 0;
         let info = if expand { copy_bytes(input.pInfo, input.ulInfoLen)? } else { Vec::new() };
-        // SunPKCS11 names the hash by its HMAC mechanism.
+        // SunPKCS11 identifies the hash by its HMAC mechanism instead of its digest mechanism, so accept both.
         let by_hmac = |_| find_hash(|row| row.4 == input.prfHashMechanism);
         let hash = hash(input.prfHashMechanism).or_else(by_hmac)?;
         Ok(Params::Hkdf { extract, expand, hash, salt, info })
     }
 }
 
-/// Reads a CK_SP800_108_FEEDBACK_KDF_PARAMS. A CK_SP800_108_KDF_PARAMS becomes one without IV.
+/// Reads a CK_SP800_108_FEEDBACK_KDF_PARAMS. A CK_SP800_108_KDF_PARAMS is converted to that structure, with an empty
+/// IV.
 unsafe fn read_sp800_108_struct(
     shape: ParamShape,
     pointer: *const u8,

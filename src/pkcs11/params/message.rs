@@ -16,7 +16,7 @@ struct MessageBuffers {
     fixed_bits: CK_ULONG,
     generator: CK_GENERATOR_FUNCTION,
     tag: *mut CK_BYTE,
-    /// In bytes.
+    /// The length of the tag, in bytes.
     tag_length: usize,
     data_length: CK_ULONG,
 }
@@ -218,7 +218,7 @@ fn fixed_nonce_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result
     }
 }
 
-/// [`write_nonce_and_tag`] for a mechanism that [`message_mechanism`] read.
+/// Calls [`write_nonce_and_tag`] for the parameter of a mechanism that [`message_mechanism`] has read.
 ///
 /// # Safety
 /// As for [`message_mechanism`].

@@ -12,12 +12,13 @@ use strongroom_token::session::DerivedKeys;
 
 const RANDOM_LENGTH: CK_ULONG = 32;
 
-/// The hash for TLS 1.2's pseudo-random function. `MechanismParamInvalid` for SHA-1, BLAKE2 and unknown ones.
+/// Returns the hash for TLS 1.2's pseudo-random function, or `MechanismParamInvalid` for SHA-1, BLAKE2 and unknown
+/// hashes.
 fn prf_hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
     hash(id).ok().filter(|hash| hash.is_nist()).ok_or(Error::MechanismParamInvalid)
 }
 
-/// The random data of the client, then of the server.
+/// Reads the TLS client random and server random, and returns them in that order.
 unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
     if input.ulClientRandomLen != RANDOM_LENGTH || input.ulServerRandomLen != RANDOM_LENGTH {
         return Err(Error::MechanismParamInvalid);
@@ -34,7 +35,7 @@ unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[
 /// # Safety
 /// As for [`super::mechanism()`].
 pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
-    // A secret from a Diffie-Hellman exchange contains no version, so the caller may not ask for one.
+    // A Diffie-Hellman pre-master secret contains no protocol version, so the caller must not request one.
     let no_version = |version: *mut CK_VERSION| match version.is_null() {
         true => Ok(()),
         false => Err(Error::MechanismParamInvalid),
@@ -108,7 +109,7 @@ fn bits_to_bytes(bits: CK_ULONG) -> Result<usize> {
     }
 }
 
-/// Reads the parameter of a key block derivation. `returns_ivs`: the derivation also returns IVs.
+/// Reads the parameter of a key block derivation. `returns_ivs` says whether the derivation also returns IVs.
 unsafe fn read_key_block_params(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: bool) -> Result<Params> {
     let (mac, key) = (bits_to_bytes(input.ulMacSizeInBits)?, bits_to_bytes(input.ulKeySizeInBits)?);
     let iv_length = if returns_ivs { bits_to_bytes(input.ulIVSizeInBits)? } else { 0 };

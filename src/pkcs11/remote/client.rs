@@ -25,7 +25,8 @@ const SLOT_INDEX_SHIFT: u32 = 56;
 /// The process's remote slots, from C_Initialize to C_Finalize. A forked child inherits its parent's sessions and
 /// logins.
 struct RemoteClient {
-    /// The value of `FORK_COUNT` when this was created.
+    /// The value of `FORK_COUNT` when this client was created. A different value means that the process has forked
+    /// since.
     forks: u64,
     slots: Vec<Slot>,
 }
@@ -54,8 +55,8 @@ impl RemoteClient {
         if client.forks == FORK_COUNT.load(Ordering::Relaxed) {
             return Some(client);
         }
-        // This is a forked child. The first thread to get here installs the slots for all, and the parent's state is
-        // wiped.
+        // This is a forked child. The first thread to get here installs a new client for the whole process, and the
+        // state inherited from the parent is wiped.
         let slots = client.slots.iter().map(Slot::for_child).collect();
         let own = install(
             RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots },
@@ -127,7 +128,7 @@ pub fn finalize() {
     }
 }
 
-/// Returns the IDs of the remote slots. If `present`, only of those whose token is present.
+/// Returns the IDs of the remote slots. If `present` is true, returns only the slots whose token is present.
 pub fn slots(present: bool) -> Vec<u64> {
     let slots = RemoteClient::current().into_iter().flat_map(|client| &client.slots);
     slots.filter(|slot| !present || slot.is_present()).map(|slot| slot.config.id).collect()
@@ -198,7 +199,8 @@ fn call(
     call.uses_session_object = arguments[1..]
         .iter()
         .any(|argument| argument.name.starts_with('h') && is_session_object(argument.word));
-    // With valid arguments, the dry run fails only when it looks up its session or slot.
+    // If the arguments are valid, the dry run can fail only at the lookup of its session or slot. Any other error is
+    // therefore an argument error.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
     let code = slot.execute(&mut call, &mut |response| results::deliver(function, response, &regions))?;

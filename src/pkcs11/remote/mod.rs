@@ -100,8 +100,8 @@ impl Argument {
     fn role(&self) -> RegionRole {
         let names = ["ph", "pul", "pInfo", "pSlot", "pFlags"];
         match self.name {
-            // A successful call may leave these unwritten: it may create no key, return its handle elsewhere, or find
-            // no object.
+            // A successful call may leave these handle outputs unwritten, because it may create no key, return the
+            // handle elsewhere, or find no object.
             "phKey" | "phObject" => RegionRole::Output,
             name if names.iter().any(|result| name.starts_with(result)) => RegionRole::FullOutput,
             _ => RegionRole::Argument,

@@ -19,7 +19,7 @@ pub enum RegionRole {
     FullOutput,
     /// An output that lies within memory that the function also reads.
     InOut,
-    /// An argument points here, and the function writes nothing.
+    /// A region that a pointer argument refers to, and that the function does not write.
     Argument,
     /// The function writes the number of items of an output list here.
     Count(OutputList),
@@ -61,7 +61,8 @@ impl RecordedRegion {
         matches!(self.role, RegionRole::Output | RegionRole::FullOutput | RegionRole::InOut)
     }
 
-    /// Whether the region must be sent to the service. The others lie within regions that are sent anyway.
+    /// Returns whether the region must be sent to the service. In-out and count regions need not be, because they lie
+    /// within other regions that are sent.
     pub fn is_sent(&self) -> bool {
         !matches!(self.role, RegionRole::InOut | RegionRole::Count(_))
     }
