@@ -113,7 +113,8 @@ impl ChainVerifier {
         };
         match self.expected_sequence() {
             None => self.report.first = entry.sequence,
-            // Whether the log may start here is decided in [`ChainVerifier::finish`].
+            // A pruned log starts with a checkpoint. [`ChainVerifier::finish`] checks that the entries before it were
+            // really pruned.
             Some(1) if self.is_complete_log && entry.event == Event::Checkpoint.name() => {
                 self.report.first = entry.sequence;
             }
@@ -131,7 +132,8 @@ impl ChainVerifier {
             }
             Some(_) if !previous_unreadable && entry.previous != hex(&self.report.tip.hash) => self
                 .report_fault(format!(
-                    "entry {} does not follow from the one before it: one was altered, or the log was forked",
+                    "entry {} does not follow from the previous entry's hash: an entry was altered, or the log \
+                     was forked",
                     entry.sequence
                 )),
             Some(_) => {}
@@ -161,7 +163,7 @@ impl ChainVerifier {
         let before = from_hex(&entry.previous).and_then(|hash| hash.try_into().ok());
         let key = self.key.and_then(|key| PublicKey::new(&key).ok());
         let (Some(hash), Some(key), Some(signature)) = (before, key, from_hex(detail("signature"))) else {
-            return self.report_fault(format!("checkpoint {} cannot be checked", entry.sequence));
+            return self.report_fault(format!("checkpoint {} cannot be checked: the public key, hash or signature is missing or malformed", entry.sequence));
         };
         let sequence = entry.sequence.saturating_sub(1);
         let signed_text = checkpoint_statement(&token, &AuditTip { sequence, hash });
@@ -180,7 +182,7 @@ impl ChainVerifier {
             self.report_fault(format!("entries {} to {missing} are missing", self.pruned + 1));
         } else if self.is_complete_log && missing < self.pruned && self.report.faults.is_empty() {
             self.report_fault(format!(
-                "entries {} to {} were removed, but are still present",
+                "the log records that entries {} to {} were pruned, but they are still present",
                 missing + 1,
                 self.pruned
             ));
@@ -197,12 +199,12 @@ impl ChainVerifier {
                     ));
                 }
                 std::cmp::Ordering::Greater => self.report_fault(format!(
-                    "there are entries after {}, which is the last one that the token recorded",
+                    "the log has entries after {}, which is the last entry that the token recorded",
                     end.sequence
                 )),
                 std::cmp::Ordering::Equal => {
                     self.report_fault(format!(
-                        "entry {tip}, the last one, does not match the one that the token recorded"
+                        "entry {tip}, the last one in the log, does not match the hash that the token recorded"
                     ));
                 }
             }

@@ -244,7 +244,8 @@ pub struct PendingAuditEntry {
     user: Option<AuditPrincipal>,
     objects: Vec<String>,
     details: BTreeMap<String, String>,
-    /// Set if an unauthenticated caller can repeat the event at will. Events with the same subject share a rate limit.
+    /// Set if an unauthenticated caller can trigger the event repeatedly. Such events are rate-limited, and all events
+    /// with the same subject share one limit.
     pub(crate) limit_subject: Option<String>,
 }
 
@@ -397,7 +398,7 @@ impl AuditEntry {
     /// pass it on byte for byte.
     pub fn line(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_string(self)
-            .map_err(|e| Error::GeneralError.because(format_args!("audit entry: {e}")))?;
+            .map_err(|e| Error::GeneralError.because(format_args!("cannot serialise an audit entry: {e}")))?;
         Ok(escape_json(&json).as_bytes().to_vec())
     }
 
@@ -426,7 +427,7 @@ impl AuditTip {
     }
 }
 
-/// The hash of a line.
+/// Returns the SHA-256 hash of an audit log line.
 pub fn hash(line: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(&Hash::Sha256.digest(line));

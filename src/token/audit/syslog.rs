@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// How long a full socket may block the caller.
 const SEND_TIMEOUT: Duration = Duration::from_millis(20);
-/// Facility authpriv, severity notice.
+/// The syslog priority value: facility `authpriv` (10) and severity `notice` (5).
 const PRIORITY: u8 = 10 << 3 | 5;
 
 /// Sends lines in order. Stops at the first failure, and logs a warning.
@@ -22,6 +22,6 @@ pub fn send(socket: &Path, lines: &[Vec<u8>]) {
         std::io::Result::Ok(())
     })();
     if let Err(error) = sent {
-        log::warn!("audit lines did not reach {}: {error}", socket.display());
+        log::warn!("cannot send audit log lines to the syslog socket {}: {error}", socket.display());
     }
 }

@@ -27,8 +27,8 @@ const CHANGE_LOG_PRUNE_BATCH: i64 = 1_000;
 /// start of the next range.
 const VERSIONS_PER_OWNER: u64 = 1 << 32;
 
-/// A generation counter for cached account data, with the state root that it was last valid for. A different generation
-/// means that account records may have changed.
+/// A counter that invalidates cached account data, stored with the state digest root at which it was last checked. When
+/// the counter changes, account records may have changed.
 #[derive(Default)]
 pub struct AccountGeneration(Mutex<(DigestSum, u64)>);
 
@@ -40,7 +40,8 @@ fn next_generation() -> u64 {
 }
 
 impl AccountGeneration {
-    /// Returns the generation for the state with this root. An unexpected root starts a new generation.
+    /// Returns the account generation for this state digest root. If the root differs from the last one seen, another
+    /// process has written to the file, so a new generation starts.
     fn for_root(&self, root: DigestSum) -> u64 {
         let mut last = locked(&self.0);
         if last.1 == 0 || last.0 != root {
@@ -61,7 +62,8 @@ pub struct WriteTransaction<'a> {
     pub(super) connection: &'a Connection,
     pub(super) keys: &'a StoreKeys,
     pub(super) state: StateRow,
-    /// Whether the file has a valid state row. A file without one is new, and must be initialised with `clear`.
+    /// Whether the file has a valid state row. A file without one is new, and must be initialised with
+    /// `reset_to_new_token`.
     has_state: bool,
     pub(super) removed: bool,
     /// This host's member id, if the token is part of a cluster.
@@ -139,7 +141,8 @@ pub fn run_in_transaction<T>(
         state_dirty: false,
     };
     let before = change.state.root;
-    // A new file has no state row yet, so in that case every operation except `clear` fails inside `f`.
+    // A new file has no state row yet. In that case `f` must call `reset_to_new_token` first; every other operation
+    // fails.
     let result = f(&mut change)?;
     change.write_state()?;
     keys.account_generation.record_write(change.state.root, change.account_generation.1);
@@ -380,7 +383,7 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Restores blind index entries that the object had earlier, keeping its current ones.
+    /// Adds back search index entries that the object had earlier. The object's current entries are kept.
     pub fn restore_terms(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         let mut insert =

@@ -41,7 +41,8 @@ thread_local! {
     static EXPECTS_FULL_DISK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `f` without logging disk-full errors. `f` retries, and reports the final result itself.
+/// Runs `f` without logging disk-full errors. Use it when `f` retries after such an error and reports the final result
+/// itself.
 pub fn expecting_full_disk<T>(f: impl FnOnce() -> T) -> T {
     let before = EXPECTS_FULL_DISK.replace(true);
     let result = f();
@@ -49,7 +50,7 @@ pub fn expecting_full_disk<T>(f: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Returns `DeviceMemory`, and logs the reason except within [`expecting_full_disk`].
+/// Returns `DeviceMemory`, and logs the reason except within [`without_disk_full_logging`].
 pub fn disk_full_error(reason: impl Display) -> Error {
     if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(reason) }
 }

@@ -54,7 +54,7 @@ impl Connector {
             let reader = connector.reader().map_err(|error| match error {
                 Error::TokenNotRecognized | Error::DeviceRemoved => error,
                 _ => Error::TokenNotRecognized
-                    .because(format_args!("{}: cannot be opened", connector.path.display())),
+                    .because(format_args!("{}: the token file cannot be opened", connector.path.display())),
             })?;
             if let Some(checked) = reader.read(|connection| format::check(connection, &connector.path)) {
                 checked?;
@@ -250,7 +250,8 @@ impl Connector {
 
     pub fn too_many_retries_error(&self) -> Error {
         Error::FunctionFailed.because(format_args!(
-            "{}: other processes change it too often for a process that cannot write to its directory",
+            "{}: cannot get a consistent read: this process has no write access to the directory, and other \
+             processes change the file too often",
             self.path.display()
         ))
     }

@@ -43,7 +43,7 @@ impl DigestSum {
         bytes
             .try_into()
             .map(DigestSum::from_array)
-            .map_err(|_| Error::DeviceError.because("a digest of the wrong length"))
+            .map_err(|_| Error::DeviceError.because("a digest stored in the token file has the wrong length"))
     }
 
     pub fn to_bytes(self) -> [u8; 32] {
@@ -188,12 +188,13 @@ pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
         elements.push(element);
     }
     if stored_sum(connection, bucket)? != sum {
-        return Err(Error::DeviceError.because(format_args!("bucket {bucket} of the token file was altered")));
+        return Err(Error::DeviceError.because(format_args!("integrity check failed: the records in digest bucket {bucket} of the token file were altered")));
     }
     Ok(VerifiedBucket(elements))
 }
 
-/// Like [`VerifiedBucket::check_contains`], for when the bucket was not read or has been modified by the transaction.
+/// Checks that the bucket index contains the record's stored digest element. Used instead of
+/// [`VerifiedBucket::check_contains`] when the bucket was not read, or the transaction has modified it.
 pub fn check_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
     let query = "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND element = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
@@ -211,7 +212,7 @@ pub fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     if statement.exists(params![bucket(id), kind as u8, id.0]).map_err(sql_error)? {
-        return Err(Error::DeviceError.because(format_args!("record {id} is there but its index is damaged")));
+        return Err(Error::DeviceError.because(format_args!("record {id} exists, but its index entry is damaged")));
     }
     Ok(())
 }
@@ -262,7 +263,7 @@ pub struct StateRow {
 impl StateRow {
     pub fn load(connection: &Connection, keys: &StoreKeys) -> Result<StateRow> {
         Self::read(connection, keys)?.ok_or_else(|| {
-            Error::DeviceError.because("the token's state row was altered, or the token was reinitialised")
+            Error::DeviceError.because("the token file's state row fails authentication: it was altered, or the token was reinitialised")
         })
     }
 

@@ -105,7 +105,7 @@ fn base_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) ->
     match key {
         BodyKey::Seal => keys.body_keys(header).ok_or_else(|| {
             Error::DeviceError.because(format_args!(
-                "record {} belongs to epoch {}, whose key this file does not have",
+                "record {} is encrypted with the key of epoch {}, which this token file does not have",
                 header.id, header.epoch
             ))
         }),
@@ -200,12 +200,12 @@ pub fn seal_for(
     associated: &[u8],
     plain: &[u8],
 ) -> Result<Vec<u8>> {
-    let unknown = || Error::DeviceError.because("an epoch whose key this file does not have");
+    let unknown = || Error::DeviceError.because("cannot encrypt: this token file does not have the key of the requested epoch");
     let key = keys.purpose(purpose, epoch).ok_or_else(unknown)?;
     encrypt_bytes(&key, &[&keys.token.0[..], associated].concat(), plain)
 }
 
-/// Decrypts the output of `seal_for`. Returns `None` on failure.
+/// Decrypts the output of `encrypt_for_purpose`. Returns `None` on failure.
 pub fn open_for(
     keys: &StoreKeys,
     (purpose, epoch): (&str, Option<u32>),

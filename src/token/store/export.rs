@@ -63,7 +63,7 @@ impl ExportVerifier {
         // No exported row is encrypted under the file key, so the root secret is passed as a placeholder for that key.
         let keys = StoreKeys::new(identity.token, identity.ring.root.clone(), identity.ring.clone());
         let state = StateRow::parse(&identity.state, &keys)?
-            .ok_or_else(|| Error::DeviceError.because("the state of the token was altered"))?;
+            .ok_or_else(|| Error::DeviceError.because("the exported token state fails authentication: it was altered"))?;
         Ok(ExportVerifier { keys, state, sums: BTreeMap::new(), records: 0, log: AuditTip::default() })
     }
 
@@ -105,7 +105,7 @@ impl ExportVerifier {
         encryption::decrypt_record(&self.keys, record, BodyKey::Seal)
     }
 
-    /// Whether a record has this term in its owner's scope.
+    /// Returns whether the record's owner can find it by searching for `term`.
     pub fn has_term(&self, row: &RecordRow, term: &IndexTerm) -> bool {
         row.terms.contains(&self.keys.term(row.record.header.owner, term))
     }
@@ -119,7 +119,7 @@ impl ExportVerifier {
         }
         if self.records != self.state.records || digest::root_of(&self.keys, self.sums) != self.state.root {
             return Err(Error::DeviceError
-                .because("the records do not match the token's state: some were altered or dropped"));
+                .because("the records do not match the token's state digest: some were altered or deleted"));
         }
         Ok(())
     }
@@ -335,7 +335,7 @@ impl WriteTransaction<'_> {
         let line = encryption::decrypt_audit_line(self.keys, sequence, body)
             .filter(|_| is_next_sequence(self.state.log, sequence))
             .ok_or_else(|| {
-                Error::DeviceError.because(format_args!("entry {sequence} cannot be decrypted"))
+                Error::DeviceError.because(format_args!("audit log entry {sequence} cannot be decrypted"))
             })?;
         let mut statement =
             self.connection.prepare_cached("INSERT INTO audit VALUES (?, ?)").map_err(sql_error)?;

@@ -1,7 +1,8 @@
 //! File format versions: the schema of a new token file, and the migrations between versions.
 //!
 //! A file in an older format is read as it is, and migrated on its first write. To change the format, append a
-//! migration to [`MIGRATIONS`], add any new table to [`TABLES`], and describe the change in docs/file-format.md.
+//! migration to [`MIGRATIONS`], add any new table to [`TABLES_CLEARED_ON_INIT`], and describe the change in
+//! docs/file-format.md.
 
 use super::connection::sql_error;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
@@ -105,16 +106,17 @@ pub fn check(connection: &Connection, path: &Path) -> Result<()> {
     // `auto_vacuum` adds pointer-map pages, which `vfs` would mistake for B-tree pages.
     if pragma("auto_vacuum").map_err(sql_error)? != 0 {
         return Err(unrecognized(
-            "rewritten by SQLite with auto_vacuum, which token files do not support: set it to 0 and VACUUM",
+            "the file was rewritten by SQLite with auto_vacuum, which token files do not support: set auto_vacuum \
+             to 0 and run VACUUM",
         ));
     }
     match pragma("user_version").map_err(sql_error)? {
         FIRST_FORMAT_VERSION..=CURRENT_FORMAT_VERSION => Ok(()),
-        newer if newer > CURRENT_FORMAT_VERSION => Err(unrecognized("made by a newer Strongroom")),
+        newer if newer > CURRENT_FORMAT_VERSION => Err(unrecognized("the file was created by a newer Strongroom version")),
         old @ 1..FIRST_FORMAT_VERSION => {
-            Err(unrecognized(&format!("of format {old}, which only pre-release builds created")))
+            Err(unrecognized(&format!("the file has format {old}, which only pre-release builds created")))
         }
-        _ => Err(unrecognized("of an unknown format")),
+        _ => Err(unrecognized("the file has an unknown format version")),
     }
 }
 

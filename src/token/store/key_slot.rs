@@ -162,8 +162,8 @@ impl KeySlotRow {
         (self.u32_at(2)? == self.number && has_valid_costs).then_some(fields)
     }
 
-    /// Returns whether this slot is meant to replace one of `rows`, meaning that its rotation is in progress or was
-    /// interrupted.
+    /// Returns whether the slot that this one replaces is still among `rows`. If so, a seal rotation is in progress or
+    /// was interrupted.
     pub fn is_pending_replacement(&self, rows: &[KeySlotRow]) -> bool {
         let replaces = self.fields().map_or(0, |fields| fields.replaces);
         replaces != 0 && rows.iter().any(|row| row.number == replaces)
@@ -255,7 +255,7 @@ impl SlotSnapshot {
 }
 
 fn no_key_slot_error() -> Error {
-    Error::DeviceError.because("the token file has no seal row")
+    Error::DeviceError.because("the token file contains no seal (wrapped file key)")
 }
 
 /// Unlocks the slot that the configured key or passphrase opens, if any. `rows` reads the current slots. Returns
@@ -318,13 +318,13 @@ fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
     }
     let damaged = match damaged[..] {
         [] => String::new(),
-        _ => format!("; seal {} in it is damaged or of a newer version", damaged.join(", ")),
+        _ => format!("; seal {} in the file is damaged or was written by a newer version", damaged.join(", ")),
     };
     let kind = |provider| if provider == SealProvider::Key { "key file" } else { "passphrase" };
     let described = provider::describe_source(&config.seal);
     Error::TokenNotRecognized.because(match others.first() {
         Some(other) if others.len() == rows.len() => format!(
-            "this token is sealed by a {}; the configuration says {}",
+            "this token is sealed by a {}, but the configuration specifies a {}",
             kind(*other),
             described.split(' ').next().map_or("", |word| if word == "key" { "key file" } else { word })
         ),

@@ -20,8 +20,8 @@ pub type FileId = (u64, u64);
 pub fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()> {
     let reason = match file_id(path) {
         Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
-        Ok(_) => "another file has replaced it; programs that use it must be restarted",
-        Err(error) if error.kind() == ErrorKind::NotFound => "was removed",
+        Ok(_) => "the token file was replaced by another file; programs that use it must be restarted",
+        Err(error) if error.kind() == ErrorKind::NotFound => "the token file was removed",
         // A process that has changed its uid may no longer be able to see the file.
         Err(_) => return Ok(()),
     };
@@ -48,14 +48,15 @@ fn location_problem(path: &Path, one_host_only: bool) -> Option<String> {
     let found = real_path(path).and_then(|file| fs::metadata(&file).map(|found| (file, found)));
     let directory = match found {
         Ok((_, found)) if found.is_dir() => {
-            return Some("a directory; `path` must name the token's file, which can be inside it".into());
+            return Some("a directory, not a file; `path` must name the token file, which can be inside this directory".into());
         }
         Ok((_, found)) if !found.is_file() => return Some("not a regular file".into()),
         Ok((file, _)) => {
             let directory = file.parent()?.to_owned();
             if is_mounted_separately(&file, &directory) {
                 return Some(format!(
-                    "mounted without its directory, so changes would be lost: mount the directory {}",
+                    "the token file is mounted without its directory, so changes would be lost: mount the \
+                     directory {}",
                     directory.display()
                 ));
             }
@@ -68,8 +69,8 @@ fn location_problem(path: &Path, one_host_only: bool) -> Option<String> {
     };
     let network = network_file_system_of(&directory).filter(|_| !one_host_only)?;
     Some(format!(
-        "on {network}, where programs on two hosts would corrupt it: put it on a local disk; or, if only this \
-         host uses it, set `one_host_only = true` in its [[slot]]"
+        "the token file is on {network}, where programs on two hosts would corrupt it: put it on a local disk; \
+         or, if only this host uses it, set `one_host_only = true` in its [[slot]]"
     ))
 }
 
@@ -77,11 +78,11 @@ fn location_problem(path: &Path, one_host_only: bool) -> Option<String> {
 fn describe_inaccessible_directory(path: &Path) -> String {
     let inaccessible =
         path.ancestors().skip(1).find_map(|directory| Some((directory, fs::metadata(directory).ok()?)));
-    let Some((directory, found)) = inaccessible else { return "its directory is not accessible".into() };
+    let Some((directory, found)) = inaccessible else { return "the token file's directory is not accessible".into() };
     let owner = if found.uid() == 0 { "root".into() } else { format!("user {}", found.uid()) };
     format!(
-        "cannot look into {} (mode {:o}, owned by {owner}) as user {}: run the program as its owner, share the \
-         token through a group, or choose another `path`",
+        "cannot access the directory {} (mode {:o}, owned by {owner}) as user {}: run the program as its owner, \
+         share the token through a group, or choose another `path`",
         directory.display(),
         found.mode() & 0o777,
         rustix::process::geteuid().as_raw()

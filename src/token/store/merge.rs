@@ -22,8 +22,9 @@ pub struct Precedence {
     /// Re-encryption for a later epoch keeps the record's content and version, so the epoch breaks that tie.
     epoch: u32,
     author: Id,
-    /// The version with fewer grantees wins. Deleting an account removes that user's wrapped data keys from objects,
-    /// but cannot increment the objects' versions, because encrypting a new version needs the data key.
+    /// The version with fewer grantees (users who hold the object's data key) wins. Deleting an account removes that
+    /// user's wrapped data keys. It cannot increment the objects' versions, because writing a new version needs the
+    /// data key. This field makes the removal win anyway.
     grantees: Reverse<usize>,
     /// The version with more search terms wins. Removing a deleted account's wrapped key, or rewrapping a data key for
     /// a user's new keys, does not increment the version but adds a term to the object.
@@ -79,8 +80,8 @@ pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
     }
 }
 
-/// Like [`resolve`], for when `remote` is already stored in etcd and `local` is not. If both are updates of the same
-/// earlier version, `remote` wins, because its write has already been acknowledged.
+/// Like [`resolve_conflict`], for when `remote` is already stored in etcd and `local` is not. If both are updates of
+/// the same earlier version, `remote` wins, because its write has already been acknowledged.
 pub fn resolve_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
     let (local_value, other) = (&local.record.header, &remote.record.header);
     let rank = |row: &RecordRow| {

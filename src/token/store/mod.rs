@@ -122,7 +122,7 @@ pub struct IntegrityReport {
     pub faults: Vec<String>,
 }
 
-/// How long a deletion waits for readers to finish, so that the deleted data can be purged from the WAL.
+/// How long a deletion waits for active readers to finish, so that the deleted data can be purged from the WAL.
 const READER_TIMEOUT: Duration = Duration::from_millis(50);
 
 const WAL_CLEAN: u8 = 0;
@@ -159,14 +159,14 @@ pub struct Store {
     instance_id: u32,
     /// The data version at which the file was last confirmed to hold the opened token, or [`NO_DATA_VERSION`].
     confirmed_version: AtomicI64,
-    /// Whether the WAL may still hold deleted data: [`WAL_CLEAN`], [`WAL_MAY_HOLD_DELETED_DATA`] or
+    /// Whether the WAL may still hold deleted data. The value is [`WAL_CLEAN`], [`WAL_MAY_HOLD_DELETED_DATA`] or
     /// [`WAL_HOLDS_DELETED_DATA`].
     wal_residue: AtomicU8,
     /// Whether a long run of commits is expected, so that the WAL is checkpointed less often. Set by
     /// [`Store::set_bulk_mode`].
     bulk_mode: AtomicBool,
-    /// Declared after the connections so that it is dropped after them: dropping it releases this process's claim on
-    /// the file.
+    /// This field is declared after the connections so that it is dropped after them. Dropping the connector releases
+    /// this process's claim on the token file.
     connector: Connector,
 }
 
@@ -254,9 +254,9 @@ impl Store {
         })
     }
 
-    /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first has the objects that the user
-    /// owns and whose wrapped data key is `own_length` bytes long. The second has the user's other objects, and those
-    /// with the term `shared`.
+    /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first list has the objects that the
+    /// user owns and whose wrapped data key is `own_length` bytes long. The second list has the rest of the user's
+    /// objects, and the objects that are indexed for the user under the search term `shared`.
     pub fn objects_of(&self, user: Id, own_length: usize, shared: &IndexTerm) -> Result<(Vec<Id>, Vec<Id>)> {
         self.read(|connection| search::objects_of(connection, &self.keys, user, own_length, shared))
     }
@@ -269,7 +269,8 @@ impl Store {
     /// Returns a value that changes with every commit by any process, and after a fork. Takes 2 microseconds.
     pub fn data_version(&self) -> Result<i64> {
         let version = self.with_reader(Reader::data_version)?;
-        // SQLite's counter has 32 bits and restarts with each connection, so by itself it could repeat after a fork.
+        // SQLite's `data_version` counter restarts with each connection, so a value could repeat after a fork. The
+        // connection's serial number in the upper 32 bits prevents that.
         Ok((i64::from(self.reader_serial.load(Ordering::Relaxed)) << 32) | version)
     }
 
@@ -337,7 +338,8 @@ impl ReadRecords for Store {
         self.ensure_epoch_loaded(record)?;
         let ring = self.keys.ring();
         encryption::decrypt_record(&self.keys, record, key).or_else(|error| {
-            // Another process may have restored a backup with a different secret for the same epoch.
+            // Reload the key ring and retry, because another process may have restored a backup that has a different
+            // secret for the same epoch.
             self.refresh()?;
             if std::ptr::eq(ring, self.keys.ring()) {
                 return Err(error);

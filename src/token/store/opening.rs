@@ -44,9 +44,9 @@ impl Store {
         Self::create_sealed_with(config, keys, &provider::load_or_create_material(&config.seal)?, populate)
     }
 
-    /// Creates the token, sealed with `material`. Returns `FunctionFailed` if the configured key or passphrase no
-    /// longer equals `material` once the existing file is locked: it was rotated concurrently, and the new token could
-    /// not be opened later.
+    /// Creates the token, sealed with the key or passphrase in `material`. After locking an existing file, this reads
+    /// the configured key or passphrase again, and returns `FunctionFailed` if it differs from `material`. A difference
+    /// means that another process has rotated the seal key, so the new token could not be opened later.
     pub(super) fn create_sealed_with(
         config: &SlotConfig,
         keys: StoreKeys,

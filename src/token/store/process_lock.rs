@@ -104,7 +104,7 @@ impl ProcessLock {
 
 impl Drop for ProcessLock {
     fn drop(&mut self) {
-        // In a forked child the lock is still the parent's.
+        // Only the process that took the lock releases it. In a forked child, the lock still belongs to the parent.
         if self.process == std::process::id() {
             held().retain(|lock| lock.serial != self.serial);
         }

@@ -99,8 +99,8 @@ pub fn material(config: &SealConfig) -> Result<Secret> {
     }
 }
 
-/// Returns the raw bytes of a passphrase file if they differ from the decoded passphrase ([`material`]). Builds up to
-/// 02bb76b sealed tokens with the raw bytes, including any byte-order mark or UTF-16 encoding.
+/// Returns the raw bytes of a passphrase file if they differ from the decoded passphrase ([`load_key_material`]). Older
+/// builds (up to commit 02bb76b) sealed tokens with the raw bytes, including any byte-order mark or UTF-16 encoding.
 pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
     let SealConfig::Passphrase(PassphraseSource::File(path)) = config else { return None };
     let bytes = read_small(path).ok()?;
@@ -108,7 +108,7 @@ pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
     (undecoded != parse_password_file(bytes)).then(|| Secret::from(undecoded))
 }
 
-/// Like `material`, but creates the key file if it is missing.
+/// Like `load_key_material`, but creates the key file if it is missing.
 pub fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
     if let SealConfig::KeyFile(path) = config
         && !path.exists()
@@ -160,7 +160,7 @@ fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Sec
     let line =
         text.split(|b| *b == b'\n').find(|line| !line.is_empty() && line[0] != b'#').unwrap_or_default();
     decode_hex(line).ok_or_else(|| {
-        Error::TokenNotRecognized.because(format_args!("seal key {}: not 64 hex digits", path.display()))
+        Error::TokenNotRecognized.because(format_args!("seal key {}: the key in this file is not 64 hex digits", path.display()))
     })
 }
 
@@ -235,8 +235,8 @@ impl StagedSealKey {
             }
             _ => {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "the {} cannot be replaced from here: add a seal, update the configuration, then remove this \
-                     one",
+                    "the {} cannot be replaced by this command: add a new seal, update the configuration, then \
+                     remove the old seal",
                     describe_source(config)
                 )));
             }

@@ -112,7 +112,8 @@ pub fn unreadable_sidecar(path: &Path) -> Option<PathBuf> {
 /// alone may lack the latest commits.
 pub fn unreadable_sidecar_error(path: &Path, unreadable: &Path) -> Error {
     Error::DeviceError.because(format_args!(
-        "{}: this user may not read it, and the newest changes are there: give it the group and the mode of {} (chgrp, chmod)",
+        "{}: this user cannot read this file, which holds the latest changes: give it the same group and mode as \
+         {} (chgrp, chmod)",
         unreadable.display(),
         path.display()
     ))

@@ -39,7 +39,7 @@ impl RecordKind {
             4 => Ok(RecordKind::Gone),
             5 => Ok(RecordKind::Member),
             6 => Ok(RecordKind::Epoch),
-            _ => Err(Error::DeviceError.because("a record of an unknown kind")),
+            _ => Err(Error::DeviceError.because("the token file contains a record of an unknown kind")),
         }
     }
 }
@@ -49,7 +49,7 @@ impl RecordKind {
 pub struct RecordHeader {
     pub kind: RecordKind,
     pub id: Id,
-    /// Counts the changes of this record, from 1.
+    /// The record's version number. It starts at 1 and increases with each change.
     pub version: u64,
     /// The epoch in which the record was last encrypted, set by the store. With `BodyKey::Seal`, the body's key is
     /// derived from this epoch's secret.
@@ -59,9 +59,9 @@ pub struct RecordHeader {
     /// The owner of a private object, or `Id::NONE` for a record without an owner. This is also the scope of the
     /// record's search terms. A shared object also has terms in its grantees' scopes.
     pub owner: Id,
-    /// Holds the first two criteria of conflict resolution. The version with the greater
-    /// [`RecordHeader::restore_count`] wins; on a tie, the one with the greater [`RecordHeader::strictness`] wins. The
-    /// `token` module defines what strictness means.
+    /// Bit fields that hold the first two criteria of conflict resolution. The version with the greater
+    /// [`RecordHeader::restore_count`] wins. On a tie, the version with the greater [`RecordHeader::strictness`] wins;
+    /// the `token` module computes that value from a key's restrictions or a user's lock state.
     pub flags: u32,
 }
 
@@ -86,7 +86,7 @@ pub enum BodyKey<'a> {
 /// scope.
 pub type IndexTerm = (u64, Vec<u8>);
 
-/// The columns of a [`RecordHeader`], in the order that [`header`] reads them.
+/// The columns of a [`RecordHeader`], in the order that [`read_header_from_row`] reads them.
 pub(super) const HEADER_COLUMNS: &str = "kind, id, version, epoch, author, owner, flags";
 
 pub(super) fn header(row: &rusqlite::Row<'_>) -> Result<RecordHeader> {

@@ -141,7 +141,8 @@ impl WriteTransaction<'_> {
     /// Replaces the local record by the version from another member, without comparing version numbers.
     pub fn apply_remote(&mut self, new: &RecordRow) -> Result<()> {
         let RecordHeader { kind, id, .. } = new.record.header;
-        // The record may be a user's logout counter, so invalidate cached account data.
+        // Invalidate cached account data for every replicated record, because an object record may hold a user's logout
+        // counter.
         self.account_generation.1 = true;
         match header_by_id(self.connection, id)? {
             // The row itself is replaced below, and keeps its rowid.
@@ -339,8 +340,8 @@ impl Store {
         })
     }
 
-    /// Counts the records that were in the outbox at `mark` and are still there. Unlike `pending_count`, this reaches
-    /// zero even under continuous writes.
+    /// Counts the records that were in the outbox at `mark` and are still there. Unlike `count_unreplicated`, this
+    /// count reaches zero even under continuous writes.
     pub fn pending_count_up_to(&self, mark: OutboxMark) -> Result<u64> {
         self.read(|connection| {
             if member_id(connection)?.is_none() {
@@ -391,7 +392,7 @@ impl Store {
         encryption::seal_for(&self.keys, purpose, associated, plain)
     }
 
-    /// Decrypts the output of `seal_for`. Returns `None` if decryption fails.
+    /// Decrypts the output of `encrypt_for_members`. Returns `None` if decryption fails.
     pub fn open_for(&self, purpose: (&str, Option<u32>), associated: &[u8], sealed: &[u8]) -> Option<Secret> {
         encryption::open_for(&self.keys, purpose, associated, sealed)
     }

@@ -16,7 +16,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 
-/// The unit in which the reserve is released. One counter update needs two to four chunks.
+/// The number of bytes of reserved disk space that are released at a time. Updating one failed-login counter needs two
+/// to four such chunks.
 const CHUNK_SIZE: u64 = 32 << 10;
 const RESERVE_SIZE: u64 = 32 * CHUNK_SIZE;
 /// The minimum free disk space for creating a reserve. On a fuller disk, the reserve would take too much of the
@@ -116,7 +117,7 @@ impl Store {
         self.close_read_only_reader();
         match self.connector.reserve().is_depleted(self.connector.resolved_path()) {
             true => Err(disk_full_error(
-                "the disk is full, except for the space reserved for counting wrong passwords",
+                "the disk is full, except for the space reserved for recording failed logins",
             )),
             false => Ok(()),
         }
@@ -148,7 +149,8 @@ impl Store {
         let _gate = FORK_GATE.read();
         loop {
             self.close_read_only_reader();
-            // When there is no space for the WAL or WAL index, SQLite reports errors other than disk-full.
+            // When there is no space for the WAL or WAL index, SQLite may report an I/O or read-only error instead of
+            // disk-full. All three errors are therefore treated as a possibly full disk.
             let error = match self.write_unbatched(&mut f) {
                 Err(error @ (Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected)) => error,
                 other => return other,
@@ -159,7 +161,7 @@ impl Store {
             }
             if !reserve.release_chunk() {
                 return Err(disk_full_error(
-                    "the disk is full, and the space reserved for counting wrong passwords is used up",
+                    "the disk is full, and the space reserved for recording failed logins is used up",
                 ));
             }
         }

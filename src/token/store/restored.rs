@@ -30,7 +30,8 @@ impl RecordHeader {
         self.flags >> RESTORE_COUNT_SHIFT
     }
 
-    /// The strictness part of the flags, which only increases until an officer restores the record.
+    /// Returns the strictness bits of the flags, which rank how restricted this version is when a replication conflict
+    /// is resolved. The value only increases, unless an officer restores the record.
     pub fn strictness(&self) -> u32 {
         self.flags & STRICTNESS_MASK
     }
@@ -76,7 +77,7 @@ pub(super) fn inner(keys: &StoreKeys, record: &Record) -> Result<Option<Record>>
     };
     match inner.filter(|(header, _)| same(header)) {
         Some((header, body)) => Ok(Some(Record { header, body: body.to_vec() })),
-        None => Err(Error::DeviceError.because(format_args!("record {} holds another one", outer.id))),
+        None => Err(Error::DeviceError.because(format_args!("restored record {} is corrupt: the record nested in it does not match its header", outer.id))),
     }
 }
 
@@ -112,7 +113,7 @@ impl WriteTransaction<'_> {
         let old_header = row.record.header;
         if restore_count > MAX_RESTORE_COUNT {
             return Err(Error::ActionProhibited.because(format_args!(
-                "{} has been restored {MAX_RESTORE_COUNT} times, which is the limit",
+                "record {} has already been restored {MAX_RESTORE_COUNT} times, which is the limit",
                 old_header.id
             )));
         }
@@ -208,7 +209,8 @@ mod tests {
             assert_eq!((&back.keys, &back.terms), (&row.keys, &row.terms));
             assert_eq!(&store.decrypt_body(&back.record, BodyKey::Data(&key)).unwrap()[..], b"body");
             assert!(store.decrypt_body(&back.record, BodyKey::Data(&Secret::random(32).unwrap())).is_err());
-            // The next version is an ordinary record again, and can be destroyed.
+            // Updating the restored record removes the outer encryption layer. The result is an ordinary record, which
+            // the next iteration destroys.
             let next = RecordHeader { version: back.record.header.version + 1, ..back.record.header };
             store.write(|change| change.put(next, BodyKey::Data(&key), b"new", &[])).unwrap();
             let changed = store.full_record(id).unwrap().unwrap();

@@ -67,7 +67,8 @@ fn rotation_group(old: &KeySlotRow, rows: &[KeySlotRow], keys: &StoreKeys) -> BT
     let intact = rows.iter().filter(|row| *row == old || row.is_authentic(keys));
     let pairs: Vec<_> = intact.filter_map(|row| Some([row.number, replaces(row)?])).collect();
     let mut found = BTreeSet::from([old.number]);
-    // Transitive closure: each round adds at least one seal until none is left to add.
+    // Compute the transitive closure. Each round adds at least one seal until the set is complete, so one round per
+    // pair is enough.
     for _ in &pairs {
         let more = pairs.iter().filter(|pair| pair.iter().any(|number| found.contains(number)));
         let more: Vec<u32> = more.flatten().copied().collect();
@@ -119,12 +120,12 @@ impl WriteTransaction<'_> {
         let rows = key_slot::rows(self.connection)?;
         if rows.len() >= MAX_SEALS && replaces == 0 {
             return Err(Error::ActionProhibited.because(format_args!(
-                "a token has at most {MAX_SEALS} seals: remove one that nobody needs"
+                "a token can have at most {MAX_SEALS} seals: remove an unused seal first"
             )));
         }
         let greatest = rows.last().map_or(0, |row| row.number);
         let none_left =
-            || Error::DeviceError.because("the file was altered: a seal has the highest possible number");
+            || Error::DeviceError.because("cannot add a seal: an existing seal has the highest possible number, so the token file was altered");
         let number = greatest.checked_add(1).ok_or_else(none_left)?;
         wrapping.save(self.connection, self.keys, number, replaces)
     }
@@ -154,8 +155,8 @@ impl WriteTransaction<'_> {
             return Err(concurrent_change_error());
         }
         let is_used = |row: &KeySlotRow| in_use.is_some_and(|opened| opened.row == *row);
-        // An interrupted rotation leaves two seals, of which only the one in use opens the token. If neither is in use,
-        // the older one counts as valid, because the newer one's key file was never installed.
+        // An interrupted rotation leaves two seals. If one of them is in use, only that seal can open the token. If
+        // neither is in use, the older seal counts as valid, because the newer seal's key file was never installed.
         let rotation_group =
             in_use.map(|opened| rotation_group(&opened.row, &rows, self.keys)).unwrap_or_default();
         let left_over =
@@ -163,12 +164,12 @@ impl WriteTransaction<'_> {
         let opens = |row: &KeySlotRow| is_used(row) || (row.is_authentic(self.keys) && !left_over(row));
         if !rest.iter().any(opens) {
             return Err(Error::ActionProhibited.because(format_args!(
-                "seal {number} is the last good one: without it the token cannot be opened"
+                "seal {number} is the last valid seal: without it the token cannot be opened"
             )));
         }
         if !force && removed.iter().any(is_used) {
             return Err(Error::ActionProhibited.because(format_args!(
-                "seal {number} is the one that this configuration opens the token with"
+                "seal {number} is in use: the current configuration opens the token with it"
             )));
         }
         self.removed = true;
@@ -224,8 +225,8 @@ impl SealRotation {
         change.insert_seal(&self.new, self.replaces()).map(|row| row.number)
     }
 
-    /// Completes the rotation: installs the new key file and deletes the old key slot. `number` is the result of `add`.
-    /// Returns the numbers of the seal now in use and of the deleted seals.
+    /// Completes the rotation: installs the new key file and deletes the old key slot. `number` is the result of
+    /// `add_new_key_slot`. Returns the numbers of the seal now in use and of the deleted seals.
     pub fn finish(
         &self,
         change: &mut WriteTransaction<'_>,

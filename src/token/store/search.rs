@@ -146,7 +146,7 @@ pub(super) fn search<T: SearchResult>(
 }
 
 /// The SQL queries that list a user's objects. The `keys` table has no index by grantee, so the faster of two
-/// equivalent plans is chosen: `INDEX_PLAN` or `SCAN_PLAN`.
+/// equivalent plans is chosen: `OWNER_INDEX_QUERY_PLAN` or `TABLE_SCAN_QUERY_PLAN`.
 struct ListingPlan {
     /// Selects the ids of the user's objects in rowid order. They are returned as one comma-separated value, because
     /// one row per id would be 25% slower. Users own no records other than objects.
@@ -164,7 +164,7 @@ const INDEX_PLAN: ListingPlan = ListingPlan {
 };
 
 /// The plan that scans both tables once. For a user who owns every object, it takes less than half the time of
-/// `INDEX_PLAN`.
+/// `OWNER_INDEX_QUERY_PLAN`.
 const SCAN_PLAN: ListingPlan = ListingPlan {
     owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
     other_key_length: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
@@ -186,12 +186,12 @@ fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
     Ok(owned > SAMPLE_COUNT / 2)
 }
 
-/// Runs the query [`ListingPlan::owned`].
+/// Runs the query [`ObjectListingQueries::owned`], and splits its comma-separated result into ids.
 fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut rows = statement.query([user.0]).map_err(sql_error)?;
     let Some(row) = rows.next().map_err(sql_error)? else { return Ok(Vec::new()) };
-    // NULL if the user has no objects.
+    // The column is NULL if the user has no objects, which is treated as an empty list.
     let bytes = row.get_ref(0).map_err(sql_error)?.as_bytes().unwrap_or_default();
     let (with_commas, last) = bytes.as_chunks::<17>();
     let mut found = Vec::new();
@@ -203,7 +203,7 @@ fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Ve
     Ok(found)
 }
 
-/// Implements [`super::Store::objects_of`].
+/// Implements [`super::Store::list_private_objects`].
 pub(super) fn objects_of(
     connection: &Connection,
     keys: &StoreKeys,

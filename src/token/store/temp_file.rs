@@ -17,8 +17,8 @@ pub fn check_no_leftover_wal(path: &Path) -> Result<()> {
         log.push(suffix);
         if fs::metadata(&log).is_ok_and(|log| log.len() > 0) {
             return Err(Error::DeviceError.because(format_args!(
-                "{} was left by a token file that no longer exists, and would corrupt a new one: move it away \
-                 first",
+                "{} was left by a token file that no longer exists, and would corrupt a new token file: move it \
+                 elsewhere first",
                 Path::new(&log).display()
             )));
         }

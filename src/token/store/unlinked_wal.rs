@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long the checkpoint after a write waits for readers of the WAL. Periodic checks use `SHORT_READER_TIMEOUT`
-/// instead.
+/// How long the checkpoint after a write waits for readers of the WAL. Periodic checks use
+/// `PERIODIC_CHECKPOINT_READER_TIMEOUT` instead.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 const SHORT_READER_TIMEOUT: Duration = Duration::from_millis(20);
 
@@ -29,7 +29,7 @@ impl Store {
     /// this, because other processes cannot open its file descriptors through `/proc`. They would be unable to open the
     /// token for as long as this process runs.
     pub fn release_unlinked_wal(&self) {
-        // The read opens a connection that the checkpoint can use.
+        // `data_version` is called for its side effect: it opens a read connection that the checkpoint can use.
         if self.read_only() || self.data_version().is_err() {
             return;
         }

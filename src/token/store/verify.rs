@@ -19,7 +19,7 @@ pub fn verify(
     let pages: String =
         connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0)).map_err(sql_error)?;
     if pages != "ok" {
-        report.faults.push(format!("the file's pages are damaged: {pages}"));
+        report.faults.push(format!("SQLite's integrity check found damaged pages in the token file: {pages}"));
     }
     let mut sums: BTreeMap<u16, DigestSum> = BTreeMap::new();
     let lists = RecordKind::ALL.map(|kind| search::list(connection, kind).map(|headers| (kind, headers)));
@@ -45,18 +45,18 @@ pub fn verify(
         if row.get(1).ok() != Some(sums.remove(&bucket).unwrap_or_default()) {
             report
                 .faults
-                .push(format!("bucket {bucket}: a record was altered, dropped, added or rolled back"));
+                .push(format!("digest bucket {bucket}: a record was altered, deleted, added or rolled back"));
         }
     }
     for bucket in sums.keys() {
-        report.faults.push(format!("bucket {bucket} has records but no digest"));
+        report.faults.push(format!("digest bucket {bucket} has records but no stored digest"));
     }
     report.faults.extend(key_slot::tampered_slots(connection, keys)?);
     match StateRow::load(connection, keys) {
-        Err(_) => report.faults.push("the state row was altered".into()),
+        Err(_) => report.faults.push("the token file's state row was altered".into()),
         Ok(state) => {
             if digest::sum_of_buckets(connection, keys)? != state.root {
-                report.faults.push("the root of the state digest does not match its buckets".into());
+                report.faults.push("the root of the state digest does not match the stored bucket digests".into());
             }
             if state.records != report.records {
                 report.faults.push(format!("found {} records, expected {}", report.records, state.records));

@@ -149,9 +149,9 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
 unsafe fn sync_data(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the caller guarantees that `file` was opened by the "unix" VFS.
     let fd = unsafe { wal_hooks::descriptor(file) };
-    // The descriptor is validated afterwards, so that no lock is held during disk I/O. Syncing an application's file by
-    // mistake is harmless.
-    // SAFETY: the call takes no pointers.
+    // The descriptor is validated after the sync rather than before it, so that no lock is held during disk I/O. If the
+    // application has reused the descriptor number, syncing its file by mistake is harmless.
+    // SAFETY: `fdatasync` takes no pointers.
     let synced = unsafe { libc::fdatasync(fd) } == 0;
     if synced && descriptors::is_intact(fd) { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC }
 }

@@ -21,7 +21,8 @@ use std::path::Path;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use strongroom_crypto::random;
 
-/// The lowest offset used to tag a descriptor. All tags are below 2 GiB, which every file system supports.
+/// The lowest file offset used as a tag. Each tracked descriptor is positioned at a unique offset, by which it is
+/// recognised later. All tags are below 2 GiB, which every file system supports.
 const MIN_TAG_OFFSET: i64 = 1 << 30;
 
 /// A regular file that SQLite has open.
@@ -110,7 +111,7 @@ impl DescriptorTable {
     }
 }
 
-/// Returns the number of revocations so far. State from an earlier generation is invalid.
+/// Returns how many times the descriptors have been revoked. State that was cached under an earlier count is invalid.
 pub fn generation() -> u32 {
     table().generation
 }

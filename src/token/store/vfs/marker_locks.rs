@@ -14,7 +14,8 @@ const MARKER_RANGE_START: i64 = 1 << 40;
 const OFFSETS_PER_PAIR: i64 = 1 << 24;
 const MARKER_RANGE_END: i64 = MARKER_RANGE_START + (OFFSETS_PER_PAIR << 32);
 
-/// A byte-range lock that encodes a process's WAL pair, and the location from which it opened the file.
+/// A byte-range lock on the token file. Its start offset encodes which WAL and WAL index a process uses, and its length
+/// encodes the path by which the process opened the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerLock {
     start: i64,
@@ -51,8 +52,8 @@ pub fn acquire(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
     fcntl_lock(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
 }
 
-/// Returns another process's marker lock and its PID, which is 0 for another container. Locks for the same pair as
-/// `except` are ignored.
+/// Returns a marker lock held by another process, and that process's PID (0 if it is in another container). Locks that
+/// refer to the same WAL and WAL index as `except` are ignored.
 pub fn find_other(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock, i32)> {
     let ranges = match except {
         None => [(MARKER_RANGE_START, MARKER_RANGE_END), (MARKER_RANGE_END, MARKER_RANGE_END)],

@@ -50,7 +50,7 @@ struct OpenConnection {
     /// The file ids of the WAL and WAL index in use. `None` until this connection has opened both, unless they are
     /// already known from another connection.
     pair: Option<WalPair>,
-    /// Alternative paths to the pair, for when `paths` no longer refer to it.
+    /// Alternative `/proc` paths to the WAL and WAL index, for when `paths` no longer refer to the files in use.
     redirect: Option<WalPaths>,
 }
 
@@ -84,8 +84,8 @@ impl WalConflict {
     }
 }
 
-/// Determines which pair to use, before a connection opens its WAL and index. The connection already holds SQLite's
-/// shared lock on the database, so an exiting process cannot delete the pair.
+/// Determines which WAL and WAL index a connection must use, before it opens them. The connection already holds
+/// SQLite's shared lock on the database, so an exiting process cannot delete these files.
 pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
     let Some(name) = log.as_os_str().as_bytes().strip_suffix(WAL_FILE_SUFFIXES[0].as_bytes()) else {
         return Ok(());
@@ -95,7 +95,7 @@ pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), Wal
     let paths = wal_paths_of(&token);
     let mut connections = connections();
     connections.retain(|entry| entry.connection != connection);
-    // `F_GETLK` does not report this process's own locks, so check the list first.
+    // `F_GETLK` does not report this process's own locks, so first check this process's list of open connections.
     let (pair, redirect) = match connections.iter().find(|entry| entry.file == id && entry.pair.is_some()) {
         Some(entry) => pair_of_this_process(entry, &paths)?,
         None => await_pair_of_others(file, &token, &paths)?,
@@ -124,8 +124,9 @@ fn pair_of_this_process(entry: &OpenConnection, paths: &WalPaths) -> Result<Pair
     find_pair_open_in("self", |pair| Some(pair) == entry.pair).ok_or(WalConflict::WalUnlinked(0))
 }
 
-/// Like [`pair_of_others`], but retries for a while if the WAL was deleted and the process using it is non-dumpable.
-/// That process's descriptors cannot be opened through `/proc`, so this waits for it to close the deleted files.
+/// Like [`find_wal_files_of_other_processes`], but retries for a while if the WAL was deleted and the process using it
+/// is non-dumpable. That process's descriptors cannot be opened through `/proc`, so this waits for it to close the
+/// deleted files.
 fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let is_non_dumpable = |process: i32| {
@@ -163,8 +164,8 @@ fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLoo
     }
 }
 
-/// Advertises this connection's pair to other processes, and checks again that none has meanwhile opened a different
-/// pair. Called after the WAL index is opened and before it is read.
+/// Tells other processes, with a marker lock, which WAL and WAL index this connection uses. Then checks that no other
+/// process has meanwhile opened different files. Called after the WAL index is opened and before it is read.
 pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict> {
     let mut connections = connections();
     let Some(entry) = connections.iter_mut().find(|entry| entry.connection == connection) else {
@@ -173,7 +174,7 @@ pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict>
     let pair = entry.pair.or_else(|| pair_of(&entry.paths)).ok_or(WalConflict::WalUnlinked(0))?;
     let mark = marker_lock_for(pair, &entry.paths);
     if let Err(error) = marker_locks::acquire(file, mark) {
-        log::warn!("{}: cannot be marked: {error}", entry.paths[0].display());
+        log::warn!("{}: cannot take the lock that tells other processes which WAL is in use: {error}", entry.paths[0].display());
     }
     match marker_locks::find_other(file, Some(mark)) {
         Some(other) => Err(WalConflict::of(mark, other)),
@@ -254,8 +255,8 @@ fn pair_of(paths: &WalPaths) -> Option<WalPair> {
     Some([file_id(&paths[0]).ok()?, file_id(&paths[1]).ok()?])
 }
 
-/// Computes the marker lock for a pair. It also encodes the file's location: the directory's inode, which is
-/// independent of the path used, and the file name.
+/// Computes the marker lock for a WAL and its index. The lock also encodes the token file's location: the directory's
+/// inode, which is independent of the path used, and the file name.
 fn marker_lock_for(pair: WalPair, paths: &WalPaths) -> MarkerLock {
     let directory = paths[0].parent().and_then(|directory| file_id(directory).ok()).unwrap_or_default();
     let name = paths[0].file_name().unwrap_or_default();
@@ -263,8 +264,8 @@ fn marker_lock_for(pair: WalPair, paths: &WalPaths) -> MarkerLock {
     MarkerLock::new(&[pair[0].0, pair[0].1, pair[1].0, pair[1].1], &location)
 }
 
-/// Finds a `wanted` pair among a process's open descriptors, and returns it with /proc paths that work even after
-/// unlinking.
+/// Searches a process's open descriptors for a WAL and WAL index that match `wanted`. Returns their file ids, and
+/// `/proc` paths that work even after the files were unlinked.
 fn find_pair_open_in(process: &str, wanted: impl Fn(WalPair) -> bool) -> Option<PairLookup> {
     let mut open = WAL_FILE_SUFFIXES.map(|_| Vec::new());
     for entry in fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten() {

@@ -178,15 +178,15 @@ pub fn conflict() -> Option<Error> {
         WalConflict::WalUnlinked(number) => location::setup_error(
             Error::DeviceRemoved,
             format!(
-                "the token's -wal or -shm file was removed while {} uses it: restart that process, and nothing is \
-                 lost",
+                "the token's -wal or -shm file was removed while {} was using it: restart that process; no data \
+                 is lost",
                 process(number)
             ),
         ),
         WalConflict::OtherName(number) => location::setup_error(
             Error::TokenNotRecognized,
             format!(
-                "{} has the token's file open by another name: using two names would corrupt it, so give all \
+                "{} has the token file open under another name: using two names would corrupt it, so give all \
                  programs the same path",
                 process(number)
             ),

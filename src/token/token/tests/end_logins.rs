@@ -92,8 +92,8 @@ fn password_reset_ends_logins_on_request() {
     }
 }
 
-/// An officer's shares of users' reset keys are encrypted for the officer's keys. They must remain usable after those
-/// keys are replaced.
+/// Each officer holds Shamir shares of the users' reset keys, encrypted under that officer's own keys. The shares must
+/// remain usable after the officer's keys are replaced.
 #[test]
 fn officer_keeps_shares_after_ending_own_logins() {
     let fixture = fixture_with_objects(QUORUM, &["other"]);

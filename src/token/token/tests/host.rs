@@ -4,7 +4,7 @@ use super::*;
 use crate::store::RecordKind;
 use crate::token::records::host::{HostIdentity, NAME, load};
 
-/// Attempts each kind of operation with the appliance user's access.
+/// Attempts each kind of operation as the appliance user (AU), the account that represents the host itself.
 #[test]
 fn appliance_user_cannot_read_use_or_manage_anything() {
     let fixture = TokenFixture::new();

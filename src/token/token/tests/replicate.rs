@@ -48,7 +48,7 @@ impl Clones {
     }
 }
 
-/// The result of copying one object.
+/// Extracts the outcome of a copy that was requested for a single object.
 fn single_outcome(results: Result<Vec<ImportOutcome>>) -> Result<ImportOutcome> {
     results.map(|results| results[0])
 }
@@ -280,7 +280,7 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
 #[test]
 fn copied_user_is_escrowed_under_the_clones_reset_key() {
     let clones = Clones::new();
-    // The clone has another reset key by now, because one of its officers was deleted.
+    // Deleting one of the clone's officers rotates the clone's reset key, so the two tokens have different reset keys.
     let destination_officer = officer(&clones.there);
     clones.there.create_user(access(&destination_officer), "leaving", Role::Officer, b"pw-leaving").unwrap();
     clones.there.delete_user(access(&destination_officer), "leaving", false).unwrap();
@@ -292,7 +292,7 @@ fn copied_user_is_escrowed_under_the_clones_reset_key() {
     clones.there.reset_password(access(&officer(&clones.there)), "carol", b"pw-there").unwrap();
     let carol = clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
     assert_eq!(value(&clones.there, &carol, "hers"), Some(vec![7; 32]));
-    // An older password does not replace a newer one, and a user does not replace another one with the same name.
+    // Copying must not replace a newer password with an older one, nor replace a different user who has the same name.
     assert_eq!(clones.copy_user("carol"), Err(Error::ActionProhibited));
     clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
     for token in [&clones.here, &clones.there] {

@@ -17,8 +17,8 @@ pub fn officer(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::Officer, name)
 }
 
-/// Creates an officer on behalf of `by`. The new officer then "changes" the temporary password to the same text, so
-/// `by` still knows it.
+/// Creates an officer on behalf of the officer `by`. The new officer then replaces the temporary password with the same
+/// text, so `by` still knows the password.
 fn create_officer(token: &Token, by: &Arc<Login>, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}");
     token.create_user(access(by), name, Role::Officer, password.as_bytes()).unwrap();
@@ -36,7 +36,7 @@ pub fn shareholder_status(token: &Token, name: &str) -> Option<ShareholderStatus
     token.user(name).unwrap().unwrap().part
 }
 
-/// Changes alice's password, which distributes shares to the current shareholders.
+/// Changes alice's password. This splits her reset key into shares for the officers who are currently in the quorum.
 fn change_alices_password(token: &Token) {
     let alice = login(token, Role::User, "alice");
     token.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap();
@@ -48,7 +48,7 @@ fn single_officer_cannot_form_a_quorum() {
     let token = fixture.open_token();
     let so = officer(&token, "so");
     // The officer `so` creates two more officers, who choose their own passwords. They can manage users, but need
-    // approval to become shareholders.
+    // approval before they can take part in quorum password resets.
     let new_officers: Vec<_> = ["eve", "mallory"].map(|name| create_officer(&token, &so, name)).into();
     for name in ["eve", "mallory"] {
         assert_eq!(shareholder_status(&token, name), Some(ShareholderStatus::AwaitingApproval));
@@ -57,8 +57,8 @@ fn single_officer_cannot_form_a_quorum() {
             assert_eq!(token.approve_reset(access(by), name).err(), REFUSED, "{name} by {}", by.name);
         }
     }
-    // The three officers request and approve for each other, but only the approval of `so`, the one shareholder,
-    // counts.
+    // The three officers request and approve for each other. Only the approval of `so` counts, because the other two
+    // are not yet part of the quorum.
     token.request_reset(access(&new_officers[0]), "eve").unwrap();
     token.approve_reset(access(&so), "eve").unwrap();
     assert_eq!(token.approve_reset(access(&so), "eve").err(), REFUSED);
@@ -67,8 +67,8 @@ fn single_officer_cannot_form_a_quorum() {
     change_alices_password(&token);
     let his = [SO, (Role::Officer, "eve"), (Role::Officer, "mallory"), BOB];
     assert_eq!(decryptable_with_passwords_of(&fixture, &his), (0, 2));
-    // `so` resets a shareholder's password, which removes that officer's shares. The last two shareholders cannot be
-    // reset or deleted.
+    // `so` resets the password of a quorum officer, which removes that officer's Shamir shares. The last two quorum
+    // officers can be neither reset nor deleted.
     token.reset_password(access(&so), "third", b"pw-third").unwrap();
     choose_password(&token, "third");
     assert_eq!(shareholder_status(&token, "third"), Some(ShareholderStatus::AwaitingApproval));
@@ -77,7 +77,7 @@ fn single_officer_cannot_form_a_quorum() {
     token.delete_user(access(&so), "eve", true).unwrap();
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, THIRD, (Role::Officer, "mallory")]), (0, 2));
-    // The regular reset procedure fails too, because no other shareholder approves it.
+    // The regular password reset also fails, because no other quorum officer approves it.
     token.request_reset(access(&so), "alice").unwrap();
     assert_eq!(token.approve_reset(access(&new_officers[1]), "alice").err(), REFUSED, "no share");
     assert_eq!(token.reset_password(access(&so), "alice", b"pw-alice").err(), REFUSED);
@@ -101,8 +101,8 @@ fn key_recovery_needs_the_full_threshold() {
     assert!(pending.shareholder && pending.user == "eve" && pending.approved == ["so", "other"]);
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, OTHER, (Role::Officer, "eve")]), (0, 2));
-    // The third approval makes eve a shareholder. Her keys stay, and she gets shares of passwords that are set from now
-    // on.
+    // The third approval adds eve to the quorum. Her keys do not change, and she receives a Shamir share whenever a
+    // user's password is set from now on.
     token.approve_reset(access(&third), "eve").unwrap();
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::Shareholder));
     assert!(eve.keys.public == officer(&token, "eve").keys.public);
@@ -133,7 +133,7 @@ fn deleting_or_resetting_an_officer_cancels_their_approvals() {
         assert_eq!(token.reset_password(access(&so), "alice", b"pw-new").err(), REFUSED);
         assert_eq!(token.pending_resets(access(&so)).unwrap()[0].approved, ["so"]);
     }
-    // Resetting an officer's password also cancels a pending request to make them a shareholder.
+    // Resetting an officer's password also cancels a pending request to add that officer to the quorum.
     token.request_reset(access(&so), "eve").unwrap();
     token.reset_password(access(&so), "eve", b"pw-eve").unwrap();
     choose_password(&token, "eve");

@@ -1,5 +1,6 @@
-//! Tests with a tampered user record. An attacker with the seal key, or a compromised cluster member, inserts their own
-//! public key and lists the user's real keys as unlinked. No login may encrypt anything for that key.
+//! Tests with a tampered user record. An attacker who has the seal key, or a compromised cluster member, inserts their
+//! own public key. The attacker also marks the user's real keys as earlier keys that await re-encryption. No login may
+//! encrypt anything for the attacker's key.
 
 use super::reset::login;
 use super::*;
@@ -137,7 +138,8 @@ fn compromised_member_cannot_obtain_user_keys() {
     let alice = choose_password(&token, "alice");
     insert(&token, access(&alice), key("hers", true)).unwrap();
     let attacker = Attacker::tamper_with_user(&token, "alice", Attack::Everything);
-    // Alice's real password now counts as a former one. Neither trying it nor an officer's login leaks any keys.
+    // After the tampering, alice's real password is treated as a former password. No keys may leak when she tries it,
+    // or when an officer logs in.
     let there = fixture.open_token();
     assert_eq!(there.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     assert_eq!(there.user("alice").unwrap().unwrap().failures, 0);

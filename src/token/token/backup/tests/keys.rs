@@ -205,7 +205,7 @@ fn restore_never_lowers_logout_counters() {
     token.store().unwrap().write(|change| increment_logout_counter(change, user)).unwrap();
     let late = fixture.back_up(token);
     for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
-        // Create a host from the earlier backup, in which the logout counter is still 0.
+        // Set up a second host from the earlier backup, in which alice's logout counter is still 0.
         let (_directory, config) = new_host();
         let behind = Token::new(config);
         fixture.restore(&behind, &early, RestoreScope::Whole, false).unwrap();

@@ -131,7 +131,8 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     let alice = token.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     assert_eq!(["early", "doomed", "kept"].map(|label| count_by_label(&token, &alice, label)), [0, 0, 1]);
 
-    // Records that were destroyed, or not written by any member, are restored if the officer explicitly asks for them.
+    // A merge normally skips destroyed records, and records that no cluster member wrote. Both are restored if the
+    // officer explicitly asks for them.
     let all = RestoreOptions { include_unknown: true, ..options_for(ClusterRestoreMode::Merge) };
     assert_eq!(fixture.restore_as(&token, &before, RestoreScope::Whole, all).unwrap().objects, 1);
     assert_eq!(key_value(&token, &alice, "early"), KEY_VALUE);

@@ -127,7 +127,8 @@ fn newer_backup_over_rolled_back_file_restores_its_audit_log() {
     insert(&token, access(&alice), key("second", true)).unwrap();
     let file = fixture.back_up(&token);
     let tip = fixture.read(&file).unwrap().tip;
-    // The only entry unique to the copy's log is the officer's login, which may be discarded.
+    // The copy's audit log has only one entry that the backup lacks: the officer's login. A restore may discard login
+    // entries, so it needs no force.
     let other_host = Token::new(copy.clone());
     fixture.restore(&other_host, &file, RestoreScope::Whole, false).unwrap();
     let alice = log_in_user(&other_host, "alice");
