@@ -50,8 +50,8 @@ impl Run for Agent {
         sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
             Error::ActionProhibited if token.was_removed().unwrap_or(false) => {
                 Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
-                    "none required; disable its agent. To rejoin, run `strongroom cluster join` with a slot that \
-                     has no token.",
+                    "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
+                     cluster join` with a slot that has no token.",
                 )
                 .code(EXIT_NO_RESTART)
             }
@@ -59,7 +59,8 @@ impl Run for Agent {
                 .next("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
                 .code(EXIT_NO_RESTART),
             Error::CantLock => Failure::new("Another agent is already replicating this token.")
-                .next("none required; or stop that agent first; or use --standby to take over when it exits."),
+                .next("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
+                 when it exits."),
             other => other.into(),
         })?;
         Ok(Output::silent())

@@ -149,7 +149,7 @@ impl Run for Command {
 fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
     let key = token.audit_key().map_err(|error| unusable(token, error))?;
     key.ok_or_else(|| {
-        Failure::new("This host joined a cluster and has not read the token's key yet.")
+        Failure::new("This host joined a cluster, but has not received the token's audit key yet.")
             .next("start its agent; `strongroom cluster status` shows when it is in step.")
     })
 }
@@ -216,8 +216,8 @@ fn other_user_with_name(named: &AuditUserFilter, entry: &AuditEntry) -> Option<S
 }
 
 fn read_failure(error: Error) -> Failure {
-    Failure::new(format!("The audit log cannot be read further ({error})."))
-        .next("`strongroom audit verify` says what is wrong with it.")
+    Failure::new(format!("The rest of the audit log cannot be read ({error})."))
+        .next("run `strongroom audit verify` to find out what is wrong with the audit log.")
 }
 
 fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> CommandResult {
@@ -371,7 +371,7 @@ fn report_verification(verified: VerifyReport) -> CommandResult {
         return Ok(Output::message(sentence, verified));
     }
     let failure = Failure::new(format!("The audit log failed verification: {sentence}."))
-        .next("compare it with an earlier export or the system's log.");
+        .next("compare the audit log with an earlier export or with the system log.");
     Err(verified.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
 }
 

@@ -111,10 +111,10 @@ impl Clone {
         let joined = await_approval(&joining, &source_config, self.wait, " --as-clone")?;
         if joined.is_member() {
             return Err(Failure::new(
-                "The officer approved a member, but this host requested a clone; nothing was created.",
+                "The officer approved this host as a member, but it requested a clone; nothing was created.",
             )
-            .next("have it approved with --as-clone; `cluster list` on the source cluster now shows a member that does \
-             not exist."));
+            .next("try again, and ask the officer to approve with --as-clone; `cluster list` on the source cluster now \
+             shows a member that does not exist."));
         }
         require_unused_prefix(etcd, joined.token())?;
         // Download the records into a temporary token that belongs to the source cluster. The slot's file is created
@@ -145,7 +145,8 @@ impl Clone {
         let slot = slots.into_iter().find(|slot| slot.id == number);
         slot.and_then(|slot| slot.cluster).ok_or_else(|| {
             Failure::new(format!("Slot {number} names no etcd to clone from.")).next(
-                "name the configuration with --from-config, and the slot that has its [slot.cluster] with --from-slot.",
+                "specify the source cluster's configuration with --from-config, and the slot that has its \
+                 [slot.cluster] section with --from-slot.",
             )
         })
     }

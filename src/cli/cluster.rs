@@ -55,7 +55,7 @@ pub fn policy(name: Option<ResetPolicyName>, threshold: Option<u32>) -> Result<O
             Ok(Some(ResetPolicy::Quorum { threshold }))
         }
         (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
-            .next("leave it out, or choose quorum.")),
+            .next("omit --reset-threshold, or use --reset-policy quorum.")),
         (Some(ResetPolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
         (Some(ResetPolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
         (None, None) => Ok(None),

@@ -90,7 +90,8 @@ impl Context {
             };
             let mut config = config.map_err(|_| {
                 Failure::new("The configuration cannot be used.").next(
-                    "correct it, or specify another with --config; `strongroom doctor` shows which file is read.",
+                    "correct the configuration, or specify another with --config; `strongroom doctor` shows which \
+                     file is read.",
                 )
             })?;
             self.durability = self.options.durability.clone().or(self.durability.take());
@@ -113,7 +114,7 @@ impl Context {
             config.slots.iter().any(|slot| slot.id == self.slot_id() && slot.cluster.is_some());
         let (is_used, reason) = match is_clustered {
             true => {
-                (self.durability.as_ref() == Some(wanted), "it is chosen when the interactive mode starts")
+                (self.durability.as_ref() == Some(wanted), "durability can only be set when interactive mode starts")
             }
             false => {
                 (wanted == "local", "this slot has no [slot.cluster], so changes are stored on one host only")
@@ -153,7 +154,7 @@ impl Context {
         let session = match remote {
             Some(_) if self.options.durability.is_some() => {
                 return Err(Failure::usage("--durability applies only to a local token.")
-                    .next("leave it out: the service's configuration determines durability."));
+                    .next("omit --durability: the service's configuration determines durability."));
             }
             Some(remote) => Session::connect(&remote).map_err(|cause| connection_failure(&remote, &cause))?,
             None => near.ok_or(Error::GeneralError)?,
@@ -189,7 +190,7 @@ impl Context {
             ignored::warn_unless(
                 false,
                 "--role",
-                &format!("{name} runs this command, and is {}", identity::role_description(*role)),
+                &format!("this command runs as {name}, who is {}", identity::role_description(*role)),
             );
         }
         let is_from_pin = identity::pin_from_env("STRONGROOM_PIN").is_some_and(|(pin_name, password)| {
@@ -243,14 +244,14 @@ pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
                      address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
-                (Some(_), _) => "enrol it again: run `strongroom serve enroll` on one of the hosts.",
-                (None, ErrorKind::InvalidInput) => "let this account read the file, or enrol this machine again.",
+                (Some(_), _) => "enrol this client again: run `strongroom serve enroll` on one of the hosts.",
+                (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
                 (None, _) => "check the network connection, and that `strongroom serve` is running with `listen` in [service].",
             };
             Failure::new(format!("The token of slot {id} cannot be reached at {address}: {error}.")).next(next)
         }
         ConnectError::ConnectionRejected if slot.uses_tls() => Failure::new(format!("The service at {address} closed the connection."))
-            .next("its log says why: there may be too many connections."),
+            .next("check the service's log for the reason; there may be too many connections."),
         ConnectError::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
             "This account may not connect to the service {address}, which has the token of slot {id}."
         ))
@@ -264,12 +265,12 @@ pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
         ConnectError::NoService(error) => Failure::new(format!(
             "There is no service at {address}, which has the token of slot {id}: {error}."
         ))
-        .next("start it there: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
+        .next("start the service: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
         ConnectError::ConnectionRejected => Failure::new(format!("The service {address} rejected this account.")).next(
             "its log says why: the account is not in any [[service.client]], or there are too many connections.",
         ),
         ConnectError::UnsupportedProtocol => Failure::new(format!("The service {address} is older than this command."))
-            .next("restart it with the installed version, or run the command as the service's account."),
+            .next("restart the service with the installed version, or run the command as the service's account."),
         ConnectError::Refused(Error::SlotIdInvalid) => {
             Failure::new(format!("The service {address} has no slot {}.", slot.service_slot))
                 .next("correct service_slot in the configuration.")

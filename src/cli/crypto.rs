@@ -241,7 +241,7 @@ fn verify(
         Format::Raw => supplied,
         Format::Der => as_der.as_deref().ok_or_else(|| {
             Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
-                .next("leave --signature-format out for a signature in the raw PKCS#11 format.")
+                .next("omit --signature-format if the signature is in the raw PKCS#11 format.")
         })?,
     };
     match task.verify(context, task.key, signature)? {
@@ -255,7 +255,7 @@ fn verify(
         )),
         Err(error @ Error::SignatureInvalid) if session.logged_in()?.is_none() => {
             let next =
-                "if the key has earlier versions, or signs in an unusual way, log in with --user NAME.";
+                "if the key has earlier versions, or uses a non-default mechanism, log in with --user NAME.";
             Err(Failure::from(error).next(next))
         }
         // Try the other versions of the key. This is impossible for long piped input, which has been consumed and

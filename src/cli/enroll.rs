@@ -59,7 +59,7 @@ impl Run for Enroll {
         }
         if context.options.config.is_some() {
             return Err(
-                Failure::usage("--machine and --config both name a configuration.").next("leave one out.")
+                Failure::usage("--machine and --config both name a configuration.").next("omit one of the two options.")
             );
         }
         let config = Some(machine_configuration()?);
@@ -88,7 +88,7 @@ pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
         return Err(Failure::usage(format!(
             "A client can have at most {MAX_HOSTS} hosts, with no duplicates."
         ))
-        .next("name them with --hosts."));
+        .next("specify the hosts with --hosts."));
     }
     Ok(())
 }
@@ -198,14 +198,14 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
 
 /// Redeems the single-use invitation.
 fn accept(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
-    let another = "get a new one: `strongroom serve enroll` on one of the hosts.";
+    let another = "get a new enrolment line: run `strongroom serve enroll` on one of the hosts.";
     let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " It may also have a typo." } else { "" };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     line.invitation.accept().map_err(|cause| match cause {
         ConnectError::Refused(Error::PinIncorrect) => {
             Failure::new(format!("This line was used already, or was replaced by a newer one.{or_typo}")).next(another)
         }
-        ConnectError::Refused(Error::PinExpired) => Failure::new("This line has expired.").next(another),
+        ConnectError::Refused(Error::PinExpired) => Failure::new("This enrolment line has expired.").next(another),
         ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => connection_failure(&slot, &cause)
             .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
         cause => connection_failure(&slot, &cause),
@@ -252,7 +252,7 @@ fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandRe
     let (slot, path) = &enrolled_slot(context)?;
     if !force && !is_accepted_by(slot, path, &hosts)? {
         return Err(Failure::new(format!(
-            "No host at {} has one of these keys and knows this client. Nothing was changed.",
+            "No host at {} both has one of these keys and accepts this client. Nothing was changed.",
             slot.display_addresses()
         ))
         .next("check the line and --slot. If the host is down, or another machine responds at its address, add --force."));
@@ -281,7 +281,7 @@ fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure
     let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
     slot.ok_or_else(|| {
         Failure::new(format!("The token of slot {} is not on remote hosts.", context.slot_id()))
-            .next("name the slot with --slot; `strongroom slot list` shows them.")
+            .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")
     })
 }
 

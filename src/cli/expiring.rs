@@ -30,7 +30,7 @@ struct LookaheadPeriod(Duration, String);
 
 fn parse_time(text: &str) -> Result<LookaheadPeriod, &'static str> {
     let duration =
-        humantime::parse_duration(text).map_err(|_| "write a number with a unit, such as 30d or 12h")?;
+        humantime::parse_duration(text).map_err(|_| "expected a number with a unit, such as 30d or 12h")?;
     Ok(LookaheadPeriod(duration, text.to_owned()))
 }
 

@@ -137,7 +137,7 @@ impl Run for Explain {
             (Some(error), _) => Ok(explain_code(error)),
             (None, _) if !named.is_empty() => Ok(list_codes(&named)),
             (None, Some(error)) => Ok(explain_code(error)),
-            (None, None) => Err(Failure::new(format!("Strongroom never returns {code}."))
+            (None, None) => Err(Failure::new(format!("Strongroom never returns the error code {code}."))
                 .next("`strongroom explain` lists all codes that it returns; this code may come from another module.")),
         }
     }

@@ -35,7 +35,7 @@ impl Run for Man {
         let Some(folder) = &self.out else {
             let mut page = Vec::new();
             let rendered = clap_mangen::Man::new(Arguments::command()).render(&mut page);
-            rendered.map_err(|e| Failure::new(format!("The page cannot be generated: {e}.")))?;
+            rendered.map_err(|e| Failure::new(format!("The manual page cannot be generated: {e}.")))?;
             return Ok(Output::text(String::from_utf8_lossy(&page)));
         };
         let made = std::fs::create_dir_all(folder)

@@ -53,10 +53,10 @@ impl HostHealth {
     pub fn problem(&self) -> Option<Failure> {
         self.hosts.is_partitioned.then(|| {
             Failure::new(
-                "It is cut off (partitioned) from its cluster's majority: keys still work there, but it receives \
-                 no changes.",
+                "The host is cut off (partitioned) from its cluster's majority: its keys still work, but it \
+                 receives no changes.",
             )
-            .next("`strongroom cluster status` on that host says why.")
+            .next("run `strongroom cluster status` on that host to see the cause.")
         })
     }
 }

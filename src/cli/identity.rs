@@ -140,7 +140,7 @@ pub fn password_from_file(path: &Path) -> Result<Secret, Failure> {
 
 fn read_password(path: &Path) -> Result<Secret, Failure> {
     let bytes = read_small(path).map_err(|e| {
-        Failure::new(format!("No password: {}: {e}.", path.display())).next("name a file you can read.")
+        Failure::new(format!("The password file {} cannot be read: {e}.", path.display())).next("specify a readable file.")
     })?;
     let password = Secret::from(config::parse_password_file(bytes));
     if password.trim_ascii().len() != password.len() {
@@ -157,7 +157,7 @@ fn password_file_path(file: Option<&Path>, descriptor: Option<u32>) -> Option<Re
     match (file, descriptor) {
         (Some(path), _) => Some(Ok(path.into())),
         (None, Some(_)) if cfg!(windows) => {
-            Some(Err(Failure::usage("Windows has no file descriptors.").next("give the password in a file.")))
+            Some(Err(Failure::usage("Windows has no file descriptors.").next("pass the password in a file instead.")))
         }
         (None, Some(number)) => Some(Ok(format!("/dev/fd/{number}").into())),
         (None, None) => None,
@@ -201,9 +201,9 @@ pub fn prompt_new_password(
     loop {
         let password = prompt_password(prompt, alternatives)?;
         let mistake = if password.len() < *lengths.start() {
-            format!("That is too short: it needs at least {} bytes", lengths.start())
+            format!("The password is too short: it needs at least {} bytes", lengths.start())
         } else if password.len() > *lengths.end() {
-            format!("That is too long: it may have at most {} bytes", lengths.end())
+            format!("The password is too long: it may have at most {} bytes", lengths.end())
         } else if prompt_password(&format!("{prompt}, again"), alternatives)? != password {
             "The two entries do not match".to_owned()
         } else {
@@ -237,7 +237,7 @@ pub fn key_file_password(
     match std::env::var_os(name) {
         Some(value) => Ok((Secret::from(value.into_encoded_bytes()), false)),
         None => {
-            let alternatives = format!("{name}, or give --key-password-file");
+            let alternatives = format!("{name}, or use --key-password-file");
             Ok((prompt_password(&format!("Password of {}", keys.display()), &alternatives)?, true))
         }
     }
@@ -270,7 +270,7 @@ impl IdentityOptions {
         match secret_from_env(variable_name) {
             Some(password) => Ok(password),
             None => {
-                prompt_password(&format!("Password of {name}"), &format!("{variable_name}, or give {option}"))
+                prompt_password(&format!("Password of {name}"), &format!("{variable_name}, or use {option}"))
             }
         }
     }
@@ -355,7 +355,7 @@ impl IdentityOptions {
                  uses no keys.\n"
             ));
         }
-        let alternatives = "STRONGROOM_OFFICER_PASSWORD, or give --officer-password-file";
+        let alternatives = "STRONGROOM_OFFICER_PASSWORD, or use --officer-password-file";
         prompt_new_password(&format!("Password for the officer {name}"), alternatives, password_lengths(slot))
     }
 
@@ -377,11 +377,11 @@ impl IdentityOptions {
         }
         let present = || {
             let password = secret_from_env("STRONGROOM_PASSWORD").filter(|_| !own)?;
-            notice(format!("{name} gets the password that is set in STRONGROOM_PASSWORD."));
+            notice(format!("Using the password in STRONGROOM_PASSWORD for {name}."));
             Some(password)
         };
         let of_variable = secret_from_env("STRONGROOM_NEW_PASSWORD").or_else(present);
-        let alternatives = "STRONGROOM_NEW_PASSWORD, or give --new-password-file";
+        let alternatives = "STRONGROOM_NEW_PASSWORD, or use --new-password-file";
         of_variable.map_or_else(
             || prompt_new_password(&format!("New password for {name}"), alternatives, password_lengths(slot)),
             Ok,
@@ -401,7 +401,7 @@ struct Actor {
 fn default_user(session: &Session, role: Role) -> Result<String, Failure> {
     session.default_user(role)?.ok_or_else(|| {
         Failure::new(format!("The service does not let this account log in as {}.", role_description(role)))
-            .next("its [[service.client]] lists the allowed users; specify one with --user NAME.")
+            .next("the service's [[service.client]] entry lists the allowed users; specify one with --user NAME.")
     })
 }
 
@@ -526,8 +526,8 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
 fn locked_officer_failure(session: &Session, name: &str) -> Failure {
     let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
     Failure::new(format!(
-        "{name} is locked, by too many wrong passwords or by an officer. At a service, wrong passwords may have shut out \
-         only this client or account."
+        "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
+         passwords may have locked out only this client or account."
     ))
     .next(format!(
         "on the host, an officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. If \
@@ -558,8 +558,8 @@ fn wrong_password_failure(
             ),
             (true, None) => format!("try again; after {max_failures} different wrong passwords the user is locked."),
             (false, _) => format!(
-                "if it is another user's, specify that user with --user NAME; after {max_failures} different wrong \
-                 passwords {name} is locked."
+                "if this is another user's password, specify that user with --user NAME; after {max_failures} \
+                 different wrong passwords {name} is locked."
             ),
         }))
 }

@@ -111,13 +111,14 @@ const RULES: &[IgnoredOptionRule] = &[
         commands: &["init", "cluster activate"],
         options: &["--user", "--role"],
         applies: |_| true,
-        reason: "default_officer and default_user in the slot's configuration name the first users",
+        reason: "the names of the first users come from default_officer and default_user in the slot's configuration",
     },
     IgnoredOptionRule {
         commands: &["init"],
         options: &["--password-file", "--password-fd"],
         applies: |line| line.has_value("--reset-policy", |policy| policy == "quorum"),
-        reason: "with reset policy quorum only the officer is created, whose password is in --officer-password-file",
+        reason: "with reset policy quorum, only the officer is created; pass the officer's password with \
+         --officer-password-file",
     },
     IgnoredOptionRule {
         commands: &["serve", "agent"],

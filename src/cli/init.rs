@@ -64,8 +64,8 @@ impl Init {
         );
         if !self.skip_existing {
             return Err(Failure::new(sentence).next(
-                "use it: `strongroom status` describes it. In scripts, use --skip-existing. For a second token, \
-                 add a [[slot]] to the configuration.",
+                "use the existing token; `strongroom status` describes it. In scripts, use --skip-existing. For a \
+                 second token, add a [[slot]] to the configuration.",
             ));
         }
         Ok(Some(Output::message(
@@ -84,7 +84,7 @@ impl Run for Init {
         }
         if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
             return Err(Failure::new(format!(
-                "A token with reset policy quorum needs {threshold} officers first."
+                "With reset policy quorum, {threshold} officers must be created before the first user."
             ))
             .next("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
         }
@@ -119,7 +119,7 @@ impl Run for Init {
         if matches!(reset_policy, ResetPolicy::Quorum { .. }) {
             let answer = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
             return Ok(answer.append_line(format!(
-                "The user {user} was not created: a quorum needs its officers first."
+                "The user {user} was not created: with reset policy quorum, the officers must be created first."
             )));
         }
         initialize_token(context, &self.label, reset_policy, &officer_password)?;

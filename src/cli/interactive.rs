@@ -113,7 +113,7 @@ impl Run for Interactive {
             return Err(Failure::usage("You are already in interactive mode."));
         }
         context.interactive = true;
-        let failed = |e: ReadlineError| Failure::new(format!("The terminal does not work: {e}."));
+        let failed = |e: ReadlineError| Failure::new(format!("Cannot read from the terminal: {e}."));
         let config = Config::builder().history_ignore_space(true).auto_add_history(false).build();
         let mut editor = Editor::<CommandCompleter, FileHistory>::with_config(config).map_err(failed)?;
         editor.set_helper(Some(CommandCompleter { command: command_tree() }));

@@ -194,7 +194,7 @@ impl Command {
                 let found = find_private_or_secret(&session, key)?;
                 let owner = state::text(&session, found, CKA_STRONGROOM_OWNER)?;
                 if names.iter().all(|name| *name == owner) {
-                    return Ok(key_output(format!("{key} is {owner}'s own."), key, &names));
+                    return Ok(key_output(format!("{key} already belongs to {owner}."), key, &names));
                 }
                 let selection = sharing.only.select(&session, found)?;
                 session
@@ -226,7 +226,7 @@ impl Command {
                     .transfer(found, to)
                     .map_err(|error| key_change_error_for(&session, found, error, key))?;
                 Ok(selection.with_versions(key_output(
-                    format!("{key} is {to}'s now."),
+                    format!("{key} now belongs to {to}."),
                     key,
                     std::slice::from_ref(to),
                 )))

@@ -90,7 +90,7 @@ fn parse_identifier(text: &str, max_length: usize, others: &str) -> Result<Strin
     let allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
     match (1..=max_length).contains(&text.len()) && text.chars().all(allowed) {
         true => Ok(text.to_owned()),
-        false => Err(format!("1 to {max_length} letters, digits and {others}")),
+        false => Err(format!("expected 1 to {max_length} characters from letters, digits and {others}")),
     }
 }
 
@@ -128,8 +128,8 @@ fn view(context: &mut Context) -> Result<UserView, Failure> {
 
 fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
     view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
-        Failure::new(format!("You have no key store {name}."))
-            .next("`strongroom kms list` shows them; `strongroom kms create-store` creates one.")
+        Failure::new(format!("You have no key store named {name}."))
+            .next("`strongroom kms list` shows your key stores; `strongroom kms create-store` creates one.")
     })
 }
 
@@ -238,9 +238,9 @@ fn unsuitable_reason(
     let reason = if !is(0, Value::Ulong(CKK_AES)) || !is(1, Value::Ulong(32)) {
         Some("it is not an AES-256 key")
     } else if !is(2, Value::Bool(true)) || !is(3, Value::Bool(true)) {
-        Some("it may not encrypt and decrypt")
+        Some("it does not allow both encryption and decryption")
     } else if !is(4, Value::Bool(false)) || !is(5, Value::Bool(true)) {
-        Some("it can leave the token (CKA_EXTRACTABLE)")
+        Some("it can be exported from the token (CKA_EXTRACTABLE)")
     } else if is(6, Value::Bool(true)) {
         Some("it asks for the password at each use (CKA_ALWAYS_AUTHENTICATE)")
     } else if !operations::allows_gcm(values.last()) {
@@ -269,7 +269,7 @@ fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&s
     let view = view(context)?;
     let store = find_store(&view, store)?;
     if view.find_listed_key(&store, key_id)?.is_some() {
-        return Err(Failure::new(format!("The key store {} has a key {key_id} already.", store.name)));
+        return Err(Failure::new(format!("The key store {} already has a key {key_id}.", store.name)));
     }
     let key = match existing {
         Some(name) => {

@@ -30,7 +30,7 @@ pub struct LogIn {
 fn time(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|_| "expected a duration such as 15m or 8h")?;
     let fits = (Duration::from_secs(1)..=MAX_LOGIN_DURATION).contains(&time);
-    if fits { Ok(time) } else { Err("a login lasts from 1s to 12h".into()) }
+    if fits { Ok(time) } else { Err("the login duration must be between 1s and 12h".into()) }
 }
 
 #[derive(clap::Args)]
@@ -40,7 +40,7 @@ impl Run for LogIn {
     fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(token) = &self.hold {
             return terminal::serve(token, self.time).map(|()| Output::silent()).map_err(|error| {
-                Failure::new(format!("The login cannot be kept: {error}.")).next("use `strongroom login`.")
+                Failure::new(format!("The login cannot be cached: {error}.")).next("use `strongroom login`.")
             });
         }
         if let Some(login) = context.logged_in()? {

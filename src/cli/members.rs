@@ -97,7 +97,8 @@ impl Run for Command {
 pub fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
     context.slot()?.cluster.ok_or_else(|| {
         Failure::new("The configuration names no etcd for this slot.").next(
-            "write [slot.cluster] with endpoints, ca, certificate and key; docs/configuration.md has an example.",
+            "add a [slot.cluster] section with endpoints, ca, certificate and key; docs/configuration.md has an \
+             example.",
         )
     })
 }
@@ -119,7 +120,7 @@ pub fn replication_failure(what: &str, stop: ReplicationError) -> Failure {
 fn not_a_member_error(error: Error) -> Failure {
     match error {
         Error::ActionProhibited => {
-            Failure::new("This token is no member of a cluster, or was removed from it.")
+            Failure::new("This token is not a member of a cluster, or was removed from its cluster.")
                 .next("`strongroom cluster init` makes it the first one.")
         }
         other => other.into(),
@@ -134,8 +135,8 @@ pub fn name_or_host(name: Option<String>) -> String {
 pub fn invalid_name_error(error: Error) -> Failure {
     match error {
         Error::ArgumentsBad => {
-            Failure::new("A host's name has 1 to 64 visible ASCII characters and no spaces.")
-                .next("choose one with --name.")
+            Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
+                .next("choose a valid name with --name.")
         }
         other => other.into(),
     }
@@ -155,7 +156,8 @@ pub fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(), Fail
         etcd.prefix
     ))
     .next(
-        "give [slot.cluster] another `prefix`, or another etcd; or join that one: `strongroom cluster join`.",
+        "set another `prefix` or another etcd in [slot.cluster], or join the existing cluster with `strongroom \
+         cluster join`.",
     ))
 }
 
@@ -167,7 +169,7 @@ fn init(context: &mut Context, name: Option<String>) -> CommandResult {
         require_unused_prefix(&etcd, token.id()?)?;
     }
     token.found_cluster(officer.access(), &name).map_err(|error| match error {
-        Error::ActionProhibited => Failure::new("This token is a member of a cluster already.")
+        Error::ActionProhibited => Failure::new("This token is already a member of a cluster.")
             .next("`strongroom cluster list` shows the members."),
         other => invalid_name_error(other),
     })?;
@@ -196,7 +198,7 @@ fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> Comma
         return Err(Failure::new(
             "The officer approved a clone, but this host requested to join; nothing was created.",
         )
-        .next("join again, and have it approved without --as-clone."));
+        .next("join again, and ask the officer to approve without --as-clone."));
     }
     wait_until_known(&joined, &etcd_config, (joining.request.member.id, wait))?;
     joined.create_token(&slot)?;
@@ -284,13 +286,13 @@ pub fn await_approval<'a>(
 
 /// Asks for the code that the officer reads out.
 fn prompt_for_code() -> Result<String, Failure> {
-    print_stderr(format_args!("Approved. The code that `cluster approve` showed: "));
+    print_stderr(format_args!("Approved. Enter the code that `cluster approve` showed: "));
     let _ = std::io::stderr().flush();
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
     let none = || {
         Failure::new("No code was entered; nothing was created.")
-            .next("ask the officer for it, and join again.")
+            .next("ask the officer for the confirmation code, and join again.")
     };
     match read {
         Ok(length) if length > 0 => Ok(line),

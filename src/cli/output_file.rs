@@ -49,16 +49,16 @@ pub fn write_new(path: &Path, contents: Contents, bytes: &[u8]) -> Result<(), Fa
 pub fn write_failure(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();
     if path.is_dir() {
-        return Failure::new(format!("{name} is a folder.")).next("name a file in it.");
+        return Failure::new(format!("{name} is a folder.")).next("specify a file, not a directory.");
     }
     match error.kind() {
         ErrorKind::AlreadyExists => Failure::new(format!("{name} exists already, and was not overwritten."))
-            .next("name another file with --out, or remove that one first."),
+            .next("specify another file with --out, or remove the existing file first."),
         ErrorKind::NotFound => {
             Failure::new(format!("{name} cannot be written: its directory does not exist."))
-                .next("create the directory, or name another file.")
+                .next("create the directory, or specify another file.")
         }
-        _ => Failure::new(format!("{name}: {error}.")).next("name a file you can write."),
+        _ => Failure::new(format!("{name}: {error}.")).next("specify a writable file."),
     }
 }
 
@@ -67,7 +67,7 @@ pub fn check_output(context: &mut Context, path: &Path) -> Result<(), Failure> {
     match protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
         Some((_, what)) => {
             Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
-                .next("name another file with --out."))
+                .next("specify another file with --out."))
         }
         None => Ok(()),
     }

@@ -60,7 +60,7 @@ impl Destination {
         let name =
             self.to_user.clone().or(name_from_variable).unwrap_or_else(|| source_user.login.name.clone());
         let user = token.user(&name)?.ok_or_else(|| {
-            Failure::new(format!("There is no user {name} at the other token.")).next(
+            Failure::new(format!("There is no user {name} on the destination token.")).next(
                 "select a user of that token with --to-user; `strongroom user replicate` copies users to it.",
             )
         })?;
@@ -68,15 +68,15 @@ impl Destination {
             (Some(file), _) => password_from_file(file)?,
             (None, Some(password)) => password,
             (None, None) => prompt_password(
-                &format!("Password of {name} there"),
-                &format!("{PIN_VARIABLE}, or give --to-password-file"),
+                &format!("Password of {name} on the destination token"),
+                &format!("{PIN_VARIABLE}, or use --to-password-file"),
             )?,
         };
         token.log_in(user.role, Some(&name), &password).map_err(|error| match error {
             Error::PinIncorrect => {
-                Failure::new(format!("The password of {name} at the other token is wrong."))
+                Failure::new(format!("The password of {name} on the destination token is wrong."))
             }
-            Error::PinLocked => Failure::new(format!("{name} is locked there.")),
+            Error::PinLocked => Failure::new(format!("{name} is locked on the destination token.")),
             other => other.into(),
         })
     }
@@ -92,7 +92,7 @@ pub fn replication_error(what: &str) -> impl Fn(Error) -> Failure {
         Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
         Error::UserNotLoggedIn | Error::ObjectHandleInvalid | Error::KeyHandleInvalid => {
             Failure::new(&*unchanged)
-                .next("log in to both tokens as its owner or as an officer: --user, --to-user.")
+                .next("log in to both tokens as the object's owner or as an officer, with --user and --to-user.")
         }
         other => other.into(),
     }

@@ -160,7 +160,7 @@ fn remove(context: &mut Context, number: u32, force: bool) -> CommandResult {
         match error {
             Error::ActionProhibited => failure
                 .next("add another one first; --force removes the one in use, but never the last good one."),
-            Error::ArgumentsBad => failure.next("`strongroom seal status` shows them."),
+            Error::ArgumentsBad => failure.next("`strongroom seal status` shows the existing seals."),
             _ => failure,
         }
     })?;
@@ -175,7 +175,7 @@ fn rotate(context: &mut Context, new: Option<&Path>) -> CommandResult {
             "This token is not sealed with a passphrase, but with a {}.",
             described(&config)
         ))
-        .next("leave --new-passphrase-file out."));
+        .next("omit --new-passphrase-file."));
     }
     let new = new.map(password_from_file).transpose()?;
     let officer = context.officer(false)?;

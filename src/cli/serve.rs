@@ -88,7 +88,7 @@ impl Run for Serve {
             let config = self.config(context)?;
             if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
                 output::notice(
-                    "systemd opens the socket: give the same --socket with `--print-unit socket`.".into(),
+                    "systemd opens the socket, so pass the same --socket option to `--print-unit socket`.".into(),
                 );
             }
             return Ok(Output::text(unit.text(context, &config, &command)?));
@@ -112,7 +112,7 @@ impl Run for Serve {
         output::start_service_log_with(strongroom_server::logging::formatter(&config));
         for breach in isolation::find_violations(&config) {
             log::warn!(
-                "programs that connect can also write to {}, by group {}: {}",
+                "programs that connect can also write to {}, through group {}: {}",
                 breach.path,
                 breach.group,
                 breach.remedy()
@@ -156,7 +156,7 @@ impl Serve {
             return Err(Failure::new(
                 "No slot of this configuration has a local token: each points to a service.",
             )
-            .next("give the service a configuration of its own, whose slot has a `path`, or none."));
+            .next("give the service its own configuration, with a slot that sets `path` or uses the default path."));
         }
         Ok(config)
     }
@@ -234,6 +234,6 @@ fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Co
     match ended {
         Ok(()) => Ok(Output::silent()),
         Err(error) => Err(Failure::new(format!("The service cannot continue: {error}."))
-            .next("start it again; see its log for details.")),
+            .next("check the service's log for details, and restart the service.")),
     }
 }

@@ -209,7 +209,7 @@ fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) ->
     let token = context.ready_token()?;
     let id = token
         .create_user(officer.access(), name, role, &password)
-        .map_err(|error| user_change_error(context, error, &format!("{name} was not made")))?;
+        .map_err(|error| user_change_error(context, error, &format!("{name} was not created")))?;
     let data = json!({ "username": name, "role": role.abbreviation(), "id": id.to_string() });
     let mut sentence = format!("{name} can log in now: {}.", role_description(role));
     if token.user(name)?.is_some_and(|user| user.part == Some(ShareholderStatus::TemporaryPassword)) {
@@ -248,7 +248,7 @@ fn rename(context: &mut Context, user: &str, name: &str) -> CommandResult {
         .map_err(|error| user_change_error(context, error, &format!("{user} was not renamed")))?;
     let (references, remark) = configured::stale_references(context, former)?;
     Ok(Output::message(
-        format!("{user} is {name} now, with the same password and keys.{remark}"),
+        format!("Renamed {user} to {name}, with the same password and keys.{remark}"),
         json!({ "username": name, "configuration": references }),
     ))
 }
@@ -315,8 +315,8 @@ fn change_password(
             "The reset policy is \"destroys\": if an officer sets a new password, {name} loses all private \
              objects; nothing was changed."
         ))
-        .next(format!("`strongroom user unlock {name}` unlocks the user and keeps them; --destroy-objects proceeds with the \
-         reset.")));
+        .next(format!("`strongroom user unlock {name}` unlocks the user and keeps the objects; --destroy-objects proceeds with \
+         the reset.")));
     }
     let officer = context.officer(file.is_none())?;
     let slot = context.slot()?;
@@ -425,7 +425,7 @@ fn change_own_password(
     }
     if context.terminal().is_some_and(|held| held.name == name) {
         terminal::end(&context.token_name()?);
-        sentence += "\nThis terminal is logged out: `strongroom login` takes the new password.";
+        sentence += "\nThis terminal is logged out: run `strongroom login` with the new password.";
     }
     Ok(password_change_output(
         context,

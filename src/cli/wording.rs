@@ -45,5 +45,5 @@ pub fn password_length_error(min_length: usize) -> Failure {
         "A password must have {min_length} to {} bytes; nothing was changed.",
         strongroom_token::MAX_PIN_LENGTH
     ))
-    .next("choose another one.")
+    .next("choose another password.")
 }

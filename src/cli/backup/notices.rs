@@ -25,14 +25,14 @@ pub fn notice_lines(notices: &RestoreNotices) -> Vec<String> {
     }
     if !dropped.is_empty() {
         lines.push(format!(
-            "Dropped, because the backup does not have them: {}. Only a later backup can restore them, or recover \
-             data encrypted with any of those keys.",
+            "These objects were removed because they are not in the backup: {}. Only a later backup can restore \
+             them, or recover data encrypted with any of those keys.",
             format_id_list(dropped)
         ));
     }
     for name in locked {
-        lines.push(format!("{name} stays locked. `strongroom user set-password {name}` replaces the backup's password, which may be the stolen one; \
-             `strongroom user unlock {name}` keeps it."));
+        lines.push(format!("{name} stays locked. The password restored from the backup may have been stolen: replace it with \
+         `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`."));
     }
     if !untrusted.is_empty() {
         lines.push(format!("Trust that an officer withdrew stays withdrawn: {}.", format_id_list(untrusted)));
@@ -53,8 +53,8 @@ fn describe_key(RestoredKey { key, label, active, previous, suspended }: &Restor
     let name = label.as_ref().map_or_else(|| key.clone(), |label| format!("{label:?} ({key})"));
     let Some(active) = active else {
         return format!(
-            "Key {name} has no active version: only retired ones are left. Its owner creates one with `strongroom key \
-             rotate KEY.vN`, for the newest of them."
+            "Key {name} has no active version: only retired versions are left. To create one, its owner runs \
+             `strongroom key rotate KEY.vN` on the newest retired version."
         );
     };
     let previous = previous.as_ref().filter(|previous| *previous != active);

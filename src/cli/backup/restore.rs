@@ -56,7 +56,7 @@ impl Run for Restore {
         let token = context.token()?;
         let file = &resolve_backup_path(token, &self.file);
         let id = |id: &String| {
-            let wrong = || Failure::usage(format!("{id} is no id.")).next("give the object's CKA_UNIQUE_ID.");
+            let wrong = || Failure::usage(format!("{id} is not a valid object ID.")).next("specify the object's CKA_UNIQUE_ID.");
             parse_id(id).ok_or_else(wrong)
         };
         let scope = match (&self.only_user, &self.only_key, &self.only_version) {
@@ -239,7 +239,7 @@ fn describe_object(object: &RestoredObject) -> String {
     let trusted = if *trusted { "; an officer trusts it" } else { "" };
     let suspended = if *suspended { "; it is suspended" } else { "" };
     let replaced = in_place.as_ref().map_or_else(String::new, |id| format!("; version {id} has replaced it"));
-    format!("{id} is {owner}'s{shared}{trusted}{suspended}{replaced}.")
+    format!("{id} belongs to {owner}{shared}{trusted}{suspended}{replaced}.")
 }
 
 fn merged(restored: RestoreOutcome) -> Output {

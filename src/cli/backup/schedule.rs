@@ -92,7 +92,7 @@ impl Run for ScheduleArgs {
 fn show(context: &mut Context) -> CommandResult {
     match context.ready_token()?.schedule()? {
         Some(schedule) => Ok(Output::record(schedule)),
-        None => Ok(Output::message("Nothing is scheduled.", json!({ "scheduled": false }))),
+        None => Ok(Output::message("No backups are scheduled.", json!({ "scheduled": false }))),
     }
 }
 
@@ -122,7 +122,8 @@ impl ScheduleArgs {
         let name = self.systemd.as_deref().map_or(UNIT_NAME.to_owned(), |folder| unit_name(folder, &start));
         let units = units(&name, self.every, &start, &account, &folders);
         let mut message = format!(
-            "A backup every {} hours into {}, kept {} days. The schedule is kept in the token; a timer has to run it.\n",
+            "Scheduled a backup every {} hours into {}, kept for {} days. The schedule is stored in the token, \
+             but backups run only if you install a timer.\n",
             self.every,
             schedule.folder.display(),
             self.keep_days
@@ -197,10 +198,10 @@ fn write_units(
     for (name, text) in units {
         let path = folder.join(name);
         fs::write(&path, text).map_err(|e| {
-            Failure::new(format!("{}: {e}; the schedule is set, but its timer is not.", path.display()))
+            Failure::new(format!("{}: {e}; the schedule was saved, but its systemd timer was not written.", path.display()))
                 .next("specify a writable directory, or use the crontab line.")
         })?;
-        let _ = writeln!(message, "{} is written.", path.display());
+        let _ = writeln!(message, "Wrote {}.", path.display());
     }
     let _ = writeln!(message, "Next: `systemctl daemon-reload && systemctl enable --now {unit}.timer`.");
     Ok(())
@@ -220,8 +221,8 @@ impl Run for Prune {
         let names: Vec<_> = pruned.iter().map(|path| path.display().to_string()).collect();
         let message = match pruned.is_empty() {
             true => format!(
-                "Nothing was removed: {} has no backup of this token that is older than {} days, or only its last \
-                 good one.",
+                "Nothing was removed: {} has no backup of this token that is older than {} days, apart from the \
+                 last good backup, which is always kept.",
                 folder.display(),
                 self.keep_days
             ),

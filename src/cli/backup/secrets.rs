@@ -51,7 +51,7 @@ impl RecipientOptions {
                     "A backup passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no backup was \
                      created."
                 ))
-                .next("choose a longer one: anyone who has the file can guess passphrases offline."));
+                .next("choose a longer passphrase: anyone who has the backup file can guess passphrases offline."));
             }
             recipients.push(Recipient::Passphrase(passphrase_bytes));
         }
@@ -60,7 +60,7 @@ impl RecipientOptions {
 }
 
 fn prompt_alternatives(option: &str) -> String {
-    format!("{PASSPHRASE_VARIABLE}, or give --passphrase-file or {option}")
+    format!("{PASSPHRASE_VARIABLE}, or use --passphrase-file or {option}")
 }
 
 /// Parses recovery public keys.
@@ -68,7 +68,7 @@ pub fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
             Failure::usage(format!("{text} is not a recovery public key, or is mistyped."))
-                .next("`strongroom backup recovery-key generate` prints one.")
+                .next("`strongroom backup recovery-key generate` creates a recovery key and prints its public key.")
         })
     };
     texts.iter().map(parsed).collect()

@@ -30,8 +30,9 @@ const MIN_WARNING_SECONDS: u64 = 7 * DAY;
 /// How many names a warning lists.
 const MAX_NAMES_IN_WARNING: usize = 10;
 
-pub const RENEW_CERTIFICATE: &str = "Renew those in use (`strongroom certificate request KEY`), and delete expired ones \
-    (`strongroom certificate delete`): programs may find them first.";
+pub const RENEW_CERTIFICATE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
+ (`strongroom certificate delete`), because programs may select an expired certificate instead of its \
+ replacement.";
 pub const RENEW_CLIENT: &str = "On a host, invite the machine again under a new name (`strongroom serve enroll`), and run \
     the line on the client. Then revoke the old name (`strongroom serve revoke`).";
 

@@ -50,16 +50,16 @@ impl Kind {
 pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
     let name = path.display();
     let bytes = std::fs::read(path)
-        .map_err(|error| Failure::new(format!("{name}: {error}.")).next("name a file you can read."))?;
+        .map_err(|error| Failure::new(format!("{name}: {error}.")).next("specify a readable file."))?;
     let incomplete =
         |cause: &str| Failure::new(format!("{name} {cause}.")).next("copy the whole file again.");
     let unexpected = |found: &str| {
         let nouns = wanted.iter().map(|kind| kind.noun()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {
-            [Kind::Request] => "`strongroom certificate request` creates one.",
-            _ => "name a file in PEM or DER.",
+            [Kind::Request] => "`strongroom certificate request` creates a certificate request.",
+            _ => "specify a file in PEM or DER format.",
         };
-        Failure::new(format!("{name} holds {found}, not a {nouns}.")).next(next)
+        Failure::new(format!("{name} contains {found}, not a {nouns}.")).next(next)
     };
     if bytes.trim_ascii().is_empty() {
         return Err(incomplete("is empty"));
@@ -96,8 +96,8 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
 
 /// The failure for a file whose document is complete, but cannot be parsed.
 pub fn malformed(path: &Path, kind: Kind) -> Failure {
-    Failure::new(format!("{}: the {} in it is malformed.", path.display(), kind.noun()))
-        .next("ask for a new one.")
+    Failure::new(format!("{}: the {} in this file is malformed.", path.display(), kind.noun()))
+        .next("ask the sender for a new file.")
 }
 
 /// Decodes base64 without PEM boundary lines, as web forms and Windows tools produce it.
@@ -142,7 +142,7 @@ impl Destination {
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
                 Err(Failure::new(format!("{} exists already, and was not overwritten.", path.display()))
-                    .next("add --force to replace it, or name another file with --out."))
+                    .next("add --force to replace the file, or specify another file with --out."))
             }
             _ => Ok(()),
         }
@@ -160,6 +160,6 @@ impl Destination {
             .and_then(|()| draft.commit())
             .map_err(|error| write_failure(path, &error))?;
         let path = path.display().to_string();
-        Ok(Output::message(format!("The {what} is in {path}."), json!({ "file": path, "bytes": text.len() })))
+        Ok(Output::message(format!("The {what} was written to {path}."), json!({ "file": path, "bytes": text.len() })))
     }
 }

@@ -104,8 +104,8 @@ fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
             .next("`strongroom certificate list` shows the available certificates.")),
-        ref found => Err(Failure::new(format!("{} certificates are called {name}.", found.len()))
-            .next("name one by its id: `strongroom certificate list`.")),
+        ref found => Err(Failure::new(format!("{} certificates are named {name}.", found.len()))
+            .next("select one certificate by its ID: `strongroom certificate list`.")),
     }
 }
 
@@ -133,17 +133,17 @@ fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Fai
         [] => by_name(session, name),
         [key] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
             Err(Failure::new(format!("The key {name} has several certificates."))
-                .next("name one by its label or id: `strongroom certificate list`."))
+                .next("select one certificate by its label or ID: `strongroom certificate list`."))
         }
         [key] => match preferred_certificate(&all, key) {
             Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
             None => {
                 Err(Failure::new(format!("There is no certificate {name}, and the key {name} has none."))
-                    .next("`strongroom certificate import FILE` stores one."))
+                    .next("import a certificate with `strongroom certificate import FILE`."))
             }
         },
-        _ => Err(Failure::new(format!("{} keys are called {name}.", keys.len()))
-            .next("name the certificate by its id: `strongroom certificate list`.")),
+        _ => Err(Failure::new(format!("{} keys are named {name}.", keys.len()))
+            .next("select the certificate by its ID: `strongroom certificate list`.")),
     }
 }
 
@@ -187,7 +187,7 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificat
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
     let (all, now) = (StoredCertificate::all(session)?, SystemTime::now());
     let mut last = Certificate::from_der(&leaf).map_err(|_| {
-        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("leave --chain out.")
+        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("omit --chain.")
     })?;
     let (mut chain, mut last_der) = (vec![leaf.clone()], leaf);
     loop {

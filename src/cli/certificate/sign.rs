@@ -131,8 +131,8 @@ impl Sign {
             Some(_) => Failure::new(format!("This is not a CA certificate for the key {}.", self.key))
                 .next("specify the CA certificate that belongs to the key."),
             None => Failure::new(format!("The token has no CA certificate for the key {}.", self.key)).next(format!(
-                "`strongroom certificate import FILE` imports one; `strongroom certificate self-sign {} --ca` \
-                 creates one.",
+                "import a CA certificate with `strongroom certificate import FILE`, or create one with \
+                 `strongroom certificate self-sign {} --ca`.",
                 argument(&self.key)
             )),
         })
@@ -149,7 +149,7 @@ impl Sign {
         }
         let left = not_after(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
             Failure::new(format!("The CA's certificate expired on {}.", format_date(not_after(issuer))))
-                .next("give the CA a new certificate first.")
+                .next("renew the CA's certificate first.")
         })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {

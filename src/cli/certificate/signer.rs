@@ -54,7 +54,7 @@ impl Signer {
         };
         let algorithm = algorithm::identifier(&usage, &info).ok_or_else(|| {
             Failure::usage(format!("{} cannot sign certificates with this key.", usage.mechanism.name))
-                .next("leave --mechanism out, or name one with SHA-256, SHA-384 or SHA-512.")
+                .next("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
         })?;
         let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(encoding_failure)?;
         Ok(Signer { session, key, info, usage, algorithm })

@@ -105,7 +105,7 @@ fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Fail
 }
 
 fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure> {
-    let malformed = || Failure::new("Its RSASSA-PSS parameters are malformed.").next(USE_SHA_2_ADVICE);
+    let malformed = || Failure::new("The signature's RSASSA-PSS parameters are malformed.").next(USE_SHA_2_ADVICE);
     let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<PssParameters>());
     let parameters = parameters.transpose().map_err(|_| malformed())?.unwrap_or_default();
     let mgf = match parameters.mask {
@@ -173,11 +173,11 @@ fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey
             {
                 failure.message.trim_end_matches('.').to_owned()
             }
-            (ID_DSA, _) => "Its key is a DSA key, and DSA is no longer approved for signatures".into(),
+            (ID_DSA, _) => "The public key is a DSA key, and DSA is no longer approved for signatures".into(),
             (ID_EC_PUBLIC_KEY, Some(curve)) => {
-                format!("Its key's curve, {}, is not supported", algorithm_name(&curve))
+                format!("The public key's curve, {}, is not supported", algorithm_name(&curve))
             }
-            (oid, _) => format!("Its key's type or parameters ({}) are not supported", algorithm_name(&oid)),
+            (oid, _) => format!("The public key's type or parameters ({}) are not supported", algorithm_name(&oid)),
         };
         Failure::new(format!("{what}.")).next("ask for a request with a new key, such as P-256 or RSA-3072.")
     })

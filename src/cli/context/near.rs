@@ -84,7 +84,7 @@ impl Context {
         let found = config.slots.iter().find(|slot| slot.id == id).cloned();
         found.ok_or_else(|| {
             Failure::new(format!("There is no slot {id} in the configuration."))
-                .next("`strongroom slot list` shows them.")
+                .next("`strongroom slot list` shows the configured slots.")
         })
     }
 
@@ -124,13 +124,14 @@ impl Context {
         let token = self.token()?;
         let unusable = |_| {
             Failure::new("There is a token already, and it cannot be used.")
-                .next("`strongroom doctor` says why.")
+                .next("run `strongroom doctor` to find the cause.")
         };
         if token.info().map_err(unusable)?.serial.is_empty() {
             return Ok(());
         }
         Err(Failure::new(format!("The token {} is active already.", token.path().display())).next(
-            "use it: `strongroom status` describes it. For a second token, add a [[slot]] to the configuration.",
+            "use the existing token; `strongroom status` describes it. For a second token, add a [[slot]] to the \
+             configuration.",
         ))
     }
 

@@ -30,7 +30,7 @@ impl Context {
             return Failure::new("This machine is no client of a token yet.")
                 .next("on one of the token's hosts, `serve enroll` prints a line for `strongroom enroll`.");
         }
-        Failure::new(format!("The configuration names no hosts for slot {}.", self.slot_id()))
-            .next("name the slot with --slot; `strongroom slot list` shows them.")
+        Failure::new(format!("No hosts are configured for slot {}.", self.slot_id()))
+            .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")
     }
 }

@@ -88,7 +88,8 @@ impl KeyChoice {
         match matching[..] {
             [key] => Ok(key),
             [] => Err(Failure::new(format!("You have no key {} that can {}.", self.display_name(), verb(purpose)))
-                .next("`strongroom key list` shows what is yours or shared with you; an officer (CO) sees no private keys.")),
+                .next("`strongroom key list` shows the keys that you own or that are shared with you; an officer (CO) \
+                 cannot see private keys.")),
             _ => Err(find::ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
         }
     }

@@ -44,7 +44,7 @@ enum From {
 }
 
 pub fn from_base64(text: &str) -> Result<Vec<u8>, Failure> {
-    STANDARD.decode(text.trim()).map_err(|e| Failure::usage(format!("This is not base64: {e}.")))
+    STANDARD.decode(text.trim()).map_err(|e| Failure::usage(format!("The input is not valid base64: {e}.")))
 }
 
 pub fn file(path: &Path) -> Result<Vec<u8>, Failure> {
@@ -52,7 +52,7 @@ pub fn file(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn read_failure(name: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("{name}: {error}.")).next("name a file you can read.")
+    Failure::new(format!("{name}: {error}.")).next("specify a readable file.")
 }
 
 impl InputOptions {

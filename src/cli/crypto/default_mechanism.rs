@@ -153,7 +153,7 @@ pub fn for_key(session: &Session, key: u64, purpose: Purpose) -> Result<Mechanis
     let fits = |usage: &MechanismChoice| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
     without_prehash.chain(with_prehash).filter_map(usage).find(fits).ok_or_else(|| {
         Failure::usage("This key has no default mechanism for this operation.")
-            .next("name one with --mechanism; `strongroom mechanism list` shows all.")
+            .next("specify a mechanism with --mechanism; `strongroom mechanism list` shows all mechanisms.")
     })
 }
 

@@ -65,7 +65,7 @@ impl<'a> OutputSink<'a> {
         if let Some((path, file)) = self.file {
             file.commit().map_err(|error| write_failure(path, &error))?;
             let path = path.display().to_string();
-            let sentence = format!("The {name} is in {path}{remark}.");
+            let sentence = format!("The {name} was written to {path}{remark}.");
             let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));
             return Ok(match self.overwrites_file {
                 true => {

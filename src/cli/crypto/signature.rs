@@ -40,7 +40,7 @@ impl Format {
                 "--signature-format der applies only to ECDSA; {} has only one format.",
                 mechanism.name
             ))
-            .next("leave it out.")),
+            .next("omit --signature-format.")),
             false => Ok(()),
         }
     }

@@ -57,7 +57,7 @@ pub fn start_failure(session: &Session, key: u64, error: Error) -> Failure {
             return Failure::from(error).next(state::suspension_advice("KEY"));
         }
         (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
-            "its owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
+            "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
              DATE`."
         }
         (Error::KeyFunctionNotPermitted, "replaced") => {
@@ -213,7 +213,7 @@ impl CryptoTask {
                 Ok(()) => {
                     // Discard the errors that the library logged for the other versions.
                     reasons();
-                    notice(format!("{name}, another version of this key, decrypted it."));
+                    notice(format!("The data was decrypted with {name}, another version of this key."));
                     return Ok(Some(name));
                 }
                 Err(OperationError::Refused(_)) => {}

@@ -60,14 +60,14 @@ fn check_p11_kit() -> Finding {
     module_finding(
         "p11-kit",
         files,
-        "a file strongroom.module in ~/.config/pkcs11/modules; docs/installation.md",
+        "add a file strongroom.module to ~/.config/pkcs11/modules; see docs/installation.md",
     )
 }
 
 fn check_openssl() -> Finding {
     let named = std::env::var_os("OPENSSL_CONF").map(PathBuf::from);
     let files = [named, Some("/etc/ssl/openssl.cnf".into())].into_iter().flatten().filter_map(read).collect();
-    module_finding("OpenSSL", files, "OPENSSL_CONF names a configuration; examples/openssl")
+    module_finding("OpenSSL", files, "set OPENSSL_CONF to a configuration that loads the module; see examples/openssl")
 }
 
 fn check_openssh() -> Finding {
@@ -96,7 +96,7 @@ fn check_java() -> Finding {
     module_finding(
         "Java",
         files,
-        "security.provider.N = SunPKCS11 FILE in java.security, or -addprovider; examples/java",
+        "set security.provider.N = SunPKCS11 FILE in java.security, or use -addprovider; see examples/java",
     )
 }
 
@@ -105,7 +105,7 @@ fn check_nss() -> Finding {
     let profiles = home(".mozilla/firefox").and_then(|directory| std::fs::read_dir(directory).ok());
     directories.extend(profiles.into_iter().flatten().flatten().map(|entry| entry.path()));
     let files = directories.into_iter().filter_map(|directory| read(directory.join("pkcs11.txt"))).collect();
-    module_finding("Firefox, NSS", files, "modutil -add, or Security Devices; examples/nss")
+    module_finding("Firefox, NSS", files, "use modutil -add, or Security Devices in Firefox; see examples/nss")
 }
 
 #[cfg(test)]

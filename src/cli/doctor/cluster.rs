@@ -15,7 +15,7 @@ pub fn replication(check: String, token: &Token) -> Vec<Finding> {
 
 fn outdated_members(check: String, token: &Token) -> Option<Finding> {
     let older = versions::outdated(token).ok()?.older;
-    let found = format!("too old to enforce all restrictions and locks: {}", older.join(", "));
+    let found = format!("these members are too old to enforce all restrictions and locks: {}", older.join(", "));
     (!older.is_empty()).then(|| Finding::warning(check, found, REMEDY))
 }
 
@@ -26,7 +26,7 @@ fn check_connection(check: String, token: &Token) -> Option<Finding> {
         _ if token.was_removed().unwrap_or(false) => Finding::warning(
             check,
             "this host was removed from its cluster, and continues to serve as a standalone host",
-            "Disable its agent.",
+            "Disable this host's agent.",
         ),
         Some(now) if now.connected => {
             Finding::ok(check, format!("connected to the cluster through {}", now.endpoint))

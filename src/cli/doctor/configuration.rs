@@ -22,10 +22,10 @@ pub fn configuration(context: &Context, usable: bool) -> Finding {
         Some(Ok(file)) if system::others_can_write(&file) => Finding::error(
             "configuration",
             format!("{found} can be written by others"),
-            "chmod go-w: anyone who can write to it controls which token programs see.",
+            "Run chmod go-w on the file: anyone who can write to it controls which token programs see.",
         ),
         Some(Ok(file)) if file.len() == 0 => {
-            Finding::ok("configuration", format!("{found}: empty, so built-in defaults"))
+            Finding::ok("configuration", format!("{found}: empty, so built-in defaults apply"))
         }
         _ => Finding::ok("configuration", found),
     }

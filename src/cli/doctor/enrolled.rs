@@ -9,7 +9,7 @@ pub fn unrestricted(check: String, token: &Token) -> Option<Finding> {
     let mut names: Vec<_> = unrestricted.map(|client| client.name).collect();
     names.sort();
     let found =
-        format!("may try the password of any user, and so lock any crypto user: {}", names.join(", "));
+        format!("these clients may try the password of any user, and so lock any crypto user: {}", names.join(", "));
     let next = "Revoke each (`strongroom serve revoke NAME`), and enroll it again with --users.";
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }

@@ -146,7 +146,7 @@ fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
 
 fn unreadable_path_finding(check: String, path: &Path, error: &std::io::Error) -> Finding {
     let found = format!("{}: {error}", path.display());
-    Finding::error(check, found, "Restore it, or run this as the user who owns it.")
+    Finding::error(check, found, "Restore the missing path, or run this command as the user who owns it.")
 }
 
 /// Checks that only the owner can write to the token's directory, since any writer could replace the token. Group write
@@ -208,7 +208,7 @@ fn report_one_host_only(check: String, slot: &SlotConfig) -> Option<Finding> {
 fn copy_advice(check: String, path: &Path) -> Finding {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let found = format!(
-        "`strongroom backup create` at any time; or, while no program is running, copy {name} together with \
+        "run `strongroom backup create` at any time; or, while no program is running, copy {name} together with \
          {name}-wal, if it exists, and store the seal key separately"
     );
     Finding::ok(check, found)
@@ -278,7 +278,8 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
         users.iter().filter(|user| !user.locked && user.failures > 0 && user.failures + 1 == max_failures);
     let names: Vec<_> = near.map(|user| user.name.as_str()).collect();
     let found = format!(
-        "one try left: {}; OpenSSL's pkcs11-provider then refuses the right password, too",
+        "one try left before lockout: {}; in this state, OpenSSL's pkcs11-provider refuses even the correct \
+         password",
         names.join(", ")
     );
     let next = "Log in once with the correct password, for example with `strongroom key list --user NAME`; or have an \
@@ -291,9 +292,9 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 fn unusable_token_finding(check: String, error: Error) -> Finding {
     let next = match error {
         Error::DeviceError => error.remedy(),
-        _ => "The line below says why.",
+        _ => "See the error below for the cause.",
     };
-    Finding::error(check, format!("it cannot be opened ({})", error.name()), next)
+    Finding::error(check, format!("the token cannot be opened ({})", error.name()), next)
 }
 
 fn state(check: String, token: &Token) -> Finding {

@@ -61,8 +61,8 @@ pub fn recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
     if let Err(error) = check_writable(Path::new(&path)) {
         return Ok(vec![Finding::error(
             "log",
-            format!("{path}: {error}; its lines go to standard error"),
-            "Let this user write it, or name another file as `log` in the configuration.",
+            format!("{path}: {error}; log messages go to standard error instead"),
+            "Give this user write access to the log file, or set `log` in the configuration to another file.",
         )]);
     }
     let mut findings = match tail(Path::new(&path)) {
@@ -72,7 +72,7 @@ pub fn recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
             return Ok(vec![Finding::warning(
                 "log",
                 format!("{path}: {error}"),
-                "Run this as a user who may read it.",
+                "Run this command as a user who can read the log file.",
             )]);
         }
     };

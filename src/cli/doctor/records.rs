@@ -29,7 +29,7 @@ pub fn records(check: String, token: &Token) -> Finding {
             let first = report.faults.first().cloned().unwrap_or_default();
             Finding::error(check, format!("{} faults; the first: {first}", report.faults.len()), next)
         }
-        Err(error) => Finding::error(check, format!("they cannot be read ({})", error.name()), next),
+        Err(error) => Finding::error(check, format!("the records cannot be read ({})", error.name()), next),
     }
 }
 
@@ -52,8 +52,8 @@ fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> 
         format!("{} ({}'s, since {since})", name.trim_start(), version.owner)
     });
     let found = format!("pending for more than a week: {}", abridge_names(names.collect()));
-    let next = "The owner's `strongroom key versions ID` names the key. `strongroom key rotate KEY --finish` activates \
-                the version; `strongroom key delete ID` cancels the rotation.";
+    let next = "The owner can identify the key with `strongroom key versions ID`. `strongroom key rotate KEY --finish` \
+     activates the pending version; `strongroom key delete ID` cancels the rotation.";
     (!pending.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
@@ -100,15 +100,17 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
         if let Some(ahead) = ahead {
             return Finding::warning(
                 check,
-                format!("all are dated in the future, such as {ahead}"),
+                format!("all backups are dated in the future, such as {ahead}"),
                 CLOCK_ADVICE,
             );
         }
         let found = format!("none in {}", folder.display());
         let next = match schedule {
-            Some(_) => "`strongroom backup create --scheduled` creates the first; a timer has to run it.",
+            Some(_) => "Create the first backup with `strongroom backup create --scheduled`, and install a timer that runs \
+             this command.",
             None => {
-                "`strongroom backup create` creates one; `strongroom backup schedule` schedules regular backups."
+                "Create a backup with `strongroom backup create`, or schedule regular backups with `strongroom \
+                 backup schedule`."
             }
         };
         return Finding::warning(check, found, next);
@@ -127,7 +129,7 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
         // have been suspended.
         Some(schedule) if age > schedule.interval() * 2 => Finding::error(
             check,
-            format!("every {} hours, and {made}", schedule.every_hours),
+            format!("overdue: scheduled every {} hours, {made}", schedule.every_hours),
             "Check the timer (`systemctl status strongroom-backup.timer`); `strongroom backup create --scheduled` \
              creates a backup now.",
         ),
@@ -136,7 +138,7 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
             let found = format!("{}, {made}", every.as_deref().unwrap_or("not scheduled"));
             match ahead {
                 Some(ahead) => {
-                    Finding::warning(check, format!("{found}; of the future: {ahead}"), CLOCK_ADVICE)
+                    Finding::warning(check, format!("{found}; dated in the future: {ahead}"), CLOCK_ADVICE)
                 }
                 None => Finding::ok(check, found),
             }
@@ -145,8 +147,8 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
 }
 
 /// The remedy for a backup dated in the future.
-const CLOCK_ADVICE: &str = "The clock was wrong when it was created, or is wrong now (`timedatectl`). Such a backup is never removed \
- automatically.";
+const CLOCK_ADVICE: &str = "The system clock was wrong when the backup was created, or is wrong now (check `timedatectl`). A future-dated \
+ backup is never removed automatically.";
 
 fn unreadable_directory_finding(check: String, folder: &str, error: Error) -> Finding {
     let next = "Run this as the user who creates the backups.";

@@ -73,7 +73,7 @@ pub fn isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
     use strongroom_server::isolation::{self, IsolationViolation};
     let breaches = isolation::find_violations(config).into_iter();
     let found =
-        |breach: &IsolationViolation| format!("programs that may connect can write to {}, too", breach.path);
+        |breach: &IsolationViolation| format!("programs that may connect to the service can also write to {}", breach.path);
     breaches
         .map(|breach| Finding::error("service", found(&breach), format!("{}.", breach.remedy())))
         .collect()

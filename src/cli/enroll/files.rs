@@ -52,7 +52,7 @@ pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
-            _ => format!("run this as {ADMINISTRATOR}, or name a configuration of your own with --config."),
+            _ => format!("run this command as {ADMINISTRATOR}, or specify your own configuration file with --config."),
         };
         Failure::new(format!("{} cannot be written: {error}.", path.display())).next(next)
     }
@@ -71,7 +71,7 @@ impl EnrolmentPlan {
         let exists = file.try_exists().map_err(write_error(file))?;
         let config = if exists { Config::read(file) } else { Config::with_defaults() }.map_err(|_| {
             Failure::new("The configuration cannot be used.")
-                .next("correct it, or name another with --config.")
+                .next("correct the configuration, or specify another with --config.")
         })?;
         let is_same = |slot: &&RemoteSlot| {
             let has_host = invitation.hosts.iter().any(|host| slot.service.contains(host));
@@ -113,7 +113,7 @@ impl EnrolmentPlan {
                         "This machine is enrolled, but {} cannot be written: {error}.",
                         file.display()
                     ))
-                    .next(format!("add these lines to it:\n{addition}"))
+                    .next(format!("add these lines to the configuration file:\n{addition}"))
                 })?;
                 Ok(WrittenFiles { key, previous_key: None })
             }
@@ -159,7 +159,7 @@ fn add_slot(
     let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
     if used.contains(&id) || id > i32::MAX as u64 {
         return Err(Failure::new(format!("{} cannot have another slot {id}.", file.display()))
-            .next("leave --slot out, or name another one."));
+            .next("omit --slot, or specify another slot number."));
     }
     // Avoid file names that another slot refers to, even if that file is currently missing.
     let is_named = |path: &PathBuf| {
@@ -193,7 +193,7 @@ fn add_slot(
             "{} would be invalid with another [[slot]] at its end.",
             file.display()
         ))
-        .next("write each of its slots as [[slot]], or name another configuration with --config."));
+        .next("rewrite each slot in that file as a [[slot]] table, or specify another configuration with --config."));
     }
     Ok((slot, ConfigChange::AddSlot { before, keeps_default_slot, trial }))
 }

@@ -47,7 +47,7 @@ pub fn text(arguments: &[String]) -> Result<String, Failure> {
                 .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));
         }
     };
-    Err(Failure::usage(format!("Standard input {problem}.")).next("pass the line there, or as an argument."))
+    Err(Failure::usage(format!("Standard input {problem}.")).next("pass the line on standard input, or as an argument."))
 }
 
 fn is_base64(c: char) -> bool {
@@ -181,7 +181,7 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
     let Some(last) = lines.pop() else {
         if host_keys(text).is_ok() {
             return Err(
-                Failure::usage("This line is from `strongroom serve host-key`.").next("pass it to --trust.")
+                Failure::usage("This line is from `strongroom serve host-key`.").next("pass this line to --trust.")
             );
         }
         return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
@@ -192,7 +192,7 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
     let is_last_word = words.joined.ends_with(&last.invitation.to_string());
     if !is_last_word && lines.iter().any(|line| line.invitation.code != last.invitation.code) {
         return Err(Failure::usage("This text has several enrolment lines.")
-            .next("pass only the one for this machine."));
+            .next("pass only the enrolment line for this machine."));
     }
     if last.verdict == ChecksumVerdict::Mistyped {
         return Err(checksum_failure("serve enroll"));
@@ -223,7 +223,7 @@ pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
     found.dedup();
     if found.len() > 1 {
         return Err(
-            Failure::usage("This text has several lines of host keys.").next("pass only the newest one.")
+            Failure::usage("This text has several lines of host keys.").next("pass only the newest line.")
         );
     }
     found.pop().ok_or(failure)

@@ -239,13 +239,12 @@ impl Run for SetAttribute {
                     .next("`strongroom key info` shows its owner, and whether it is modifiable.")
             }
             Error::AttributeReadOnly => Failure::new(format!(
-                "{} of {} was not changed.",
+                "The attribute {} of {} was not changed.",
                 self.name, self.key
             ))
-            .because("it is read-only, can change in one direction only, or can be set only by an officer")
+            .because("the attribute is read-only, can change in one direction only, or can be set only by an officer")
             .next(
-                "`strongroom key info` shows its current value; a new key can be created with a different \
-                     one.",
+                "`strongroom key info` shows the current value; to get a different value, create a new key.",
             ),
             other => other.into(),
         })?;
@@ -269,7 +268,7 @@ impl SetAttribute {
     fn set_trust_by_id(&self, session: &Session, id: Id, trusted: bool) -> CommandResult {
         session.trust(id, trusted).map_err(|error| match error {
             Error::ArgumentsBad => Failure::new(format!("There is no secret key {}.", self.key))
-                .next("its owner can see the id with `strongroom key info`."),
+                .next("the key's owner can look up its ID with `strongroom key info`."),
             other => other.into(),
         })?;
         let what = match trusted {

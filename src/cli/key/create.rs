@@ -122,7 +122,8 @@ fn kind(name: &str) -> Option<KeyAlgorithm> {
 fn key_type(text: &str) -> Result<KeyType, &'static str> {
     let name = normalize_type_name(text);
     let kind = kind(&name).ok_or(
-        "such as P-256, P-384, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC; `key generate-asymmetric-pair` has more",
+        "expected a key type such as P-256, P-384, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC; `key \
+         generate-asymmetric-pair` supports more",
     )?;
     Ok(KeyType { name, kind })
 }
@@ -153,7 +154,7 @@ impl Create {
             return Ok(Some(Output::message(format!("{label} exists already; no key was created."), data)));
         };
         Err(Failure::new(format!("A key {label} already exists, but {difference}; no key was created."))
-            .next("choose another label, or give the options that describe that key."))
+            .next("choose another label, or use options that match the existing key."))
     }
 
     /// Asks for confirmation if the label is in use, because a duplicate label is ambiguous and rarely intended.

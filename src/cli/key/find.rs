@@ -82,8 +82,9 @@ pub fn ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[H
         _ => ("", "", ""),
     };
     failure.next(format!(
-        "name one by its id; `strongroom key list` shows all. To free the name, delete one with `strongroom key delete \
-         ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name label --value NEW`{public_key_advice}."
+        "select one by its ID; `strongroom key list` shows all keys. To make the name unique, delete one with \
+         `strongroom key delete ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name \
+         label --value NEW`{public_key_advice}."
     ))
 }
 
@@ -124,8 +125,8 @@ pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failur
             // Mention Java only for private and secret keys, because Java does not list public keys.
             let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
             notice(format!(
-                "{count} {word}keys are called {label} now; programs that search by label may use any of \
-                 them{java}. `strongroom key list` shows their ids."
+                "{count} {word}keys are now named {label}; programs that search by label may use any of \
+                 them{java}. `strongroom key list` shows their IDs."
             ));
         }
     }

@@ -252,9 +252,10 @@ fn generation_failure(error: Error) -> Failure {
         Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .next("AES: 16, 24 or 32 bytes; RSA: 2048 to 8192 bits in steps of 128; a secret: up to 64 KiB."),
         Error::ArgumentsBad => Failure::new("No key was created.")
-            .next("`strongroom user list` shows whom a key can be shared with: crypto users (CU)."),
+            .next("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
         Error::AttributeValueInvalid => Failure::from(error)
-            .next("correct what is named above; `strongroom user list` shows whom a key can be shared with."),
+            .next("correct the attribute named above; `strongroom user list` shows the users that a key can be shared \
+             with."),
         Error::AttributeTypeInvalid | Error::AttributeReadOnly | Error::TemplateInconsistent => {
             Failure::from(error)
                 .next("omit the attribute that this key type does not have, or that cannot be set.")
@@ -336,7 +337,7 @@ fn generate_asymmetric(
     let (public, private) = generate_pair(context, mechanism, public, private)?;
     let (public_label, private_label) = (&halves.public_label, &halves.private_label);
     Ok(Output::message(
-        format!("{private_label} (private) and {public_label} (public) are made."),
+        format!("Created {private_label} (private) and {public_label} (public)."),
         json!({
             "public": { "label": public_label, "id": public },
             "private": { "label": private_label, "id": private },

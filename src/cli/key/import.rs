@@ -326,8 +326,8 @@ fn summary(
         _ if fixable == 0 => {
             "keep using these keys in the source token until they are imported or replaced by new keys."
         }
-        _ if is_dry_run => "fix the errors, and run it without --dry-run.",
-        true => "fix the errors, and run it again.",
+        _ if is_dry_run => "fix the errors, and run the command without --dry-run.",
+        true => "fix the errors, and run the command again.",
         false if placing.skip_existing => {
             "the others are in the token; fix the failed ones, and run it again."
         }

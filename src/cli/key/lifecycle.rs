@@ -217,11 +217,11 @@ fn set_validity(
         session.modify(*one, changes.clone()).map_err(|error| match error {
             Error::TemplateInconsistent => {
                 Failure::new("Nothing was changed: the start date is after the end date.")
-                    .next("give both --from and --until.")
+                    .next("specify both --from and --until.")
             }
             Error::AttributeReadOnly => {
                 Failure::new(format!("Nothing was changed: a newer version has replaced {key}."))
-                    .because("Its end date can only be moved earlier.")
+                    .because("The end date of a replaced version can only be moved earlier.")
             }
             other => key_change_error_for(session, found, other, key),
         })?;
@@ -247,7 +247,7 @@ fn set_validity(
 fn confirm(what: &str) -> Result<(), Failure> {
     if !ask::is_interactive() {
         return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.")
-            .next("give --yes."));
+            .next("pass --yes to confirm."));
     }
     let question =
         format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");
@@ -289,7 +289,7 @@ fn delete(
     if !remaining.is_empty() {
         let names: Vec<_> = remaining.iter().map(Version::name).collect();
         output = output
-            .append_line(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
+            .append_line(format!("These other versions are unchanged: {}.", printable(&names.join(", "))));
     }
     Ok(describe_after_active_deletion(&destroyed, &remaining)
         .filter(|_| !is_public)

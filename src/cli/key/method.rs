@@ -58,8 +58,8 @@ pub fn not_allowed_failure(error: Error, key: &str, other: &str, operation: &str
     let code = error.name();
     match error {
         Error::KeyFunctionNotPermitted => Failure::new(format!(
-            "{key} may not {operation}: its {operation} attribute is false, it has a data usage such as encrypt, or it is \
-             not currently usable. ({code})"
+            "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
+             as encrypt, or it is not currently usable. ({code})"
         ))
         .next(format!(
             "`strongroom key info {}` shows its usages, which were set at creation. Create a dedicated wrapping \
@@ -68,7 +68,8 @@ pub fn not_allowed_failure(error: Error, key: &str, other: &str, operation: &str
         )),
         Error::KeyUnextractable => {
             Failure::new(format!("{other} never leaves the token: its extractable attribute is false. ({code})"))
-                .next("that cannot be changed; if you need an exportable key, generate a new one with extractable=true.")
+                .next("this attribute cannot be changed; if you need an exportable key, generate a new one with \
+                 extractable=true.")
         }
         other => other.into(),
     }

@@ -15,7 +15,7 @@ pub fn key_change_error(error: Error, key: &str) -> Failure {
                 .next("`strongroom key list` shows its owner.")
         }
         Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
-            .next("`strongroom user list` shows everyone; keys are for crypto users (CU)."),
+            .next("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
         other => other.into(),
     }
 }
@@ -27,7 +27,7 @@ pub fn key_change_error_for(session: &Session, found: Handle, error: Error, key:
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
     match error {
         Error::ActionProhibited if is_own() => {
-            Failure::new(format!("{key} itself forbids that, even for its owner; nothing was changed."))
+            Failure::new(format!("The attributes of {key} forbid this change, even for its owner; nothing was changed."))
                 .next(format!("`strongroom key info {}` shows what it allows.", argument(key)))
         }
         other => key_change_error(other, key),

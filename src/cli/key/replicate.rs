@@ -47,8 +47,8 @@ fn objects_to_copy(
             match of_class.len() {
                 0 => continue,
                 many => {
-                    return Err(Failure::new(format!("{many} {word} keys are called {key}."))
-                        .next("name one by its id: `strongroom key list`."));
+                    return Err(Failure::new(format!("{many} {word} keys are named {key}."))
+                        .next("select one key by its ID: `strongroom key list`."));
                 }
             }
         };
@@ -112,7 +112,7 @@ pub fn key(
         let Copies { handles, ids, labels } = objects_to_copy(context, &person, key, *only)?;
         if handles.is_empty() {
             return Err(Failure::new(format!("There is no key {key} that you can see."))
-                .next("`strongroom key list` shows yours; an officer names a key by its id."));
+                .next("`strongroom key list` shows your keys; an officer must specify a key by its ID."));
         }
         (
             token

@@ -24,8 +24,8 @@ pub fn text(session: &Session, key: Handle, kind: AttributeType) -> Result<Strin
 pub fn suspension_advice(key: &str) -> String {
     let key = argument(key);
     format!(
-        "if a restore suspended it as possibly stolen, its owner first replaces it: `strongroom key rotate {key} \
-         --retire-now`. `strongroom key resume {key}` ends the suspension."
+        "if a restore suspended the key because it may be stolen, its owner should first replace it: `strongroom \
+         key rotate {key} --retire-now`. `strongroom key resume {key}` ends the suspension."
     )
 }
 

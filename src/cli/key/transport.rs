@@ -137,7 +137,7 @@ impl WrapFor {
         match (private.next(), private.next()) {
             (Some(key), None) => Ok(pkcs8::encode(&key)?),
             _ => Err(Failure::new(format!("{}: expected exactly one private key.", self.key.display()))
-                .next("a secret key needs --secret.")),
+                .next("to wrap a secret key, add --secret.")),
         }
     }
 }
@@ -146,7 +146,7 @@ impl Run for WrapFor {
     fn run(&self, _: &mut Context) -> CommandResult {
         let (transport, payload) = (self.transport()?, self.payload()?);
         let wrap =
-            WrapMethod::RsaAes.mechanism()?.wrap.ok_or_else(|| Failure::new("It cannot be wrapped."))?;
+            WrapMethod::RsaAes.mechanism()?.wrap.ok_or_else(|| Failure::new("The key cannot be wrapped."))?;
         let params = WrapMethod::RsaAes.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = wrap(&transport, params, &payload)?.to_vec();
         write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))

@@ -69,7 +69,7 @@ impl SelectedVersions {
         match (&self.labels[1..], &self.unselected[..]) {
             ([], []) => output,
             ([], unselected) => {
-                output.append_line(format!("Its other versions stay as they are: {}.", unselected.join(", ")))
+                output.append_line(format!("These other versions are unchanged: {}.", unselected.join(", ")))
             }
             (others, _) => output.append_line(format!("The same applies to {}.", others.join(", "))),
         }

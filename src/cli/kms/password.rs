@@ -35,8 +35,8 @@ impl LoginPasswordSource for ProxyPassword {
     /// Returns advice on how to give the service a new password.
     fn remedy(&self) -> String {
         match self {
-            ProxyPassword::Known(_) => "Restart this service with the new one".into(),
-            ProxyPassword::File(path) => format!("Write the new one into {}", path.display()),
+            ProxyPassword::Known(_) => "Restart this service with the new password".into(),
+            ProxyPassword::File(path) => format!("Write the new password to {}", path.display()),
             ProxyPassword::Credential(path) => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 format!(

@@ -133,7 +133,7 @@ fn proxy_users(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String,
             (None, None) => {
                 let name = &user.name;
                 return Err(Failure::new(format!("There is no password for {name}.")).next(format!(
-                    "give the service the systemd credential {}, or name a password_file in [[kms.user]].",
+                    "give the service the systemd credential {}, or set password_file in [[kms.user]].",
                     unit::credential(name)
                 )));
             }
@@ -173,7 +173,8 @@ fn runtime() -> std::io::Result<Runtime> {
 fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let failed = |error: std::io::Error| {
         let failure = Failure::new(format!("Cannot listen for KMS requests at {address}: {error}.")).next(
-            "name another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the unit file has.",
+            "specify another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the \
+             systemd unit grants.",
         );
         Failure::from(bind_failure(failure.into(), &error))
     };

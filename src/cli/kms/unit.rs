@@ -28,7 +28,7 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
                 "systemd cannot pass the password of {} to the service: {reason}.",
                 user.name
             ))
-            .next("name a password_file in [[kms.user]].")
+            .next("set password_file in [[kms.user]].")
         })?;
         let word = shlex::try_quote(&name).unwrap_or_default();
         credentials += &format!("# systemd-creds encrypt --name={word} - /etc/credstore.encrypted/{word}\n");

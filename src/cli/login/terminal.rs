@@ -123,7 +123,8 @@ pub fn end(token: &str) -> bool {
 pub fn hold(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
     let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
     if TerminalSession::own().is_none() {
-        let reason = "The login cannot be kept for this terminal: its session leader has exited, or is outside this container.";
+        let reason = "The login cannot be cached for this terminal: its session leader has exited, or is outside this \
+         container.";
         return Err(Failure::new(reason).next(instead));
     }
     end(token);
@@ -153,7 +154,7 @@ pub fn hold(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Fa
             }
             _ => error.to_string(),
         };
-        Failure::new(format!("The login cannot be kept for this terminal: {reason}.")).next(instead)
+        Failure::new(format!("The login cannot be cached for this terminal: {reason}.")).next(instead)
     })
 }
 

@@ -59,7 +59,7 @@ pub fn remove(context: &mut Context, name: &str) -> CommandResult {
     let (member, name) = find_member(token, name)?;
     if member == own {
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
-            .next("let an officer on another member remove it."));
+            .next("ask an officer to remove this host from another member."));
     }
     let unreplicated_changes = unreplicated_changes(token, &etcd, member);
     let result = epochs::rotate(token, &etcd, officer.access(), Some(member));

@@ -145,7 +145,7 @@ impl Run for Resync {
             ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {
                 not_a_member_error(error)
             }
-            ResyncError::Stop(stop) => replication_failure("Not everything was read.", stop),
+            ResyncError::Stop(stop) => replication_failure("The resync did not read all records.", stop),
             ResyncError::Postponed(why) => {
                 Failure::new("The agent will read everything again when etcd is back.")
                     .because(why)
@@ -153,7 +153,7 @@ impl Run for Resync {
             }
         })?;
         let by = if done.by_agent { "whoever keeps this host in step" } else { "this command" };
-        let mut sentence = format!("Everything was read again, by {by}.");
+        let mut sentence = format!("All records were read again by {by}.");
         if let (Some(taken), Some(sent)) = (done.received, done.sent) {
             sentence += &format!(" Taken: {taken} records. Sent: {sent}.");
         }

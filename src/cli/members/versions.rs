@@ -6,8 +6,8 @@ use serde_json::json;
 use strongroom_base::error::quietly;
 use strongroom_replication::versions::{OutdatedMembers, outdated};
 
-const RETIRED_VERSIONS: &str = "a key's retired versions may stay usable there";
-const LOGINS: &str = "programs that are logged in there may stay logged in";
+const RETIRED_VERSIONS: &str = "a key's retired versions may stay usable on those members";
+const LOGINS: &str = "programs that are logged in on those members may stay logged in";
 
 /// The commands that revoke access, each with what an older member may still allow.
 const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
@@ -20,7 +20,7 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
 ];
 
 /// What to do about an older member.
-pub const REMEDY: &str = "Update Strongroom there, and restart its agent, services and programs.";
+pub const REMEDY: &str = "Update Strongroom on those members, and restart their agents, services and programs.";
 
 /// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
 pub fn warn_after(command: &str, context: &mut Context, mut output: Output) -> Output {

@@ -78,8 +78,9 @@ impl Enroll {
 /// Returns the default host list: this host, then the other cluster members by name.
 fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
     let listen = listen.ok_or_else(|| {
-        Failure::new("The service of this configuration does not listen for other machines.").next(
-            "write listen = \"0.0.0.0:9466\" into [service] and restart it, or name the hosts with --hosts.",
+        Failure::new("The service is not configured to listen for remote clients.").next(
+            "add listen = \"0.0.0.0:9466\" to [service] and restart the service, or specify the hosts with \
+             --hosts.",
         )
     })?;
     let own = token.member_id()?;
@@ -93,7 +94,7 @@ fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Addres
     };
     let all = [this].into_iter().chain(others.into_iter().map(|member| with_port(member.name)));
     let unusable =
-        |host: &str| Failure::new(format!("{host} is no address.")).next("name the hosts with --hosts.");
+        |host: &str| Failure::new(format!("{host} is not a valid address.")).next("specify the hosts with --hosts.");
     all.map(|host| Address::tls(&host).ok_or_else(|| unusable(&host))).collect()
 }
 
@@ -134,7 +135,7 @@ pub fn revoke(context: &mut Context, name: &str) -> CommandResult {
     let officer = context.officer(false)?;
     token.revoke(officer.access(), name).map_err(|error| match error {
         Error::ArgumentsBad => {
-            Failure::new(format!("There is no client {name}.")).next("`strongroom serve clients` shows them.")
+            Failure::new(format!("There is no client {name}.")).next("`strongroom serve clients` lists the clients.")
         }
         other => other.into(),
     })?;

@@ -24,7 +24,7 @@ impl HostKey {
                     Failure::new(
                         "This host is a member of a cluster, and the other members know it by its key.",
                     )
-                    .next("run `strongroom cluster remove` for it on another member, and let it join again.")
+                    .next("remove this host with `strongroom cluster remove` on another member, and then join it again.")
                 }
                 other => other.into(),
             })?;

@@ -59,7 +59,7 @@ impl Logout {
         // reports the logout once this command has ended.
         std::thread::sleep(strongroom_client::pkcs11::IDLE_CHECK_INTERVAL);
         let name = &self.name;
-        let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
+        let next = "Restart or reload programs that do not log in again automatically, such as web servers.";
         let sentence = match count {
             0 if is_unknown_user(context, name) => {
                 format!("There is no user {name}, so nobody was logged out.")

@@ -47,8 +47,8 @@ fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Fail
 /// The value of `ListenStream=`. It must be an absolute path, and systemd does not remove quotes from it.
 fn listen_stream(socket: &Path) -> Result<String, Failure> {
     let unusable = |reason: &dyn std::fmt::Display| {
-        Failure::new(format!("A unit cannot have the socket {}: {reason}.", socket.display()))
-            .next("name another one with --socket, or with `socket` in [service].")
+        Failure::new(format!("The socket {} cannot be used in a systemd unit: {reason}.", socket.display()))
+            .next("specify another socket with --socket, or with `socket` in [service].")
     };
     let path = std::path::absolute(socket).map_err(|error| unusable(&error))?;
     let text = path.to_string_lossy();

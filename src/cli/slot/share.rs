@@ -57,7 +57,7 @@ pub fn share(context: &mut Context, group: &str) -> CommandResult {
     let seal = context.slot()?.seal.file().map(Path::to_owned);
     let gid = group_id(group).ok_or_else(|| {
         Failure::new(format!("There is no group {group} on this host."))
-            .next(format!("`groupadd {group}` makes it."))
+            .next(format!("create the group with `groupadd {group}`."))
     })?;
     let file =
         real_path(token.path()).map_err(|e| Failure::new(format!("{}: {e}.", token.path().display())))?;

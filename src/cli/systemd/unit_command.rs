@@ -145,7 +145,7 @@ impl UnitCommand {
             let what = format!(
                 "--{option} {path} cannot be used in a unit: the service will not have that descriptor."
             );
-            return Err(Failure::usage(what).next("name a regular file."));
+            return Err(Failure::usage(what).next("specify a regular file."));
         }
         self.add_value(option, path)
     }

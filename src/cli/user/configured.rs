@@ -43,8 +43,8 @@ pub fn stale_references(
     let sentence = match references[..] {
         [] => String::new(),
         _ => format!(
-            "\nThe configuration still says {name}, and would let in a new user of that name: {}. Correct it, and restart \
-             what reads it.{until_then}",
+            "\nThe configuration still refers to {name}, and would admit a new user of that name: {}. Correct \
+             these settings, and restart the programs that read them.{until_then}",
             references.join("; ")
         ),
     };

@@ -48,7 +48,7 @@ impl Run for Grant {
             return Err(Failure::usage(
                 "This command grants access to the machine's configuration, with all its slots.",
             )
-            .next("leave --config and --slot out."));
+            .next("omit --config and --slot."));
         }
         let account = self.resolve_account()?;
         let file = machine::existing_config_path()?;
@@ -73,7 +73,8 @@ impl Run for Grant {
         let message = match self.revoke {
             false => format!("{name} can read {directory}, and so use the keys."),
             true => format!(
-                "{name} has no access of its own to {directory}. Restart its programs: they keep the keys that they have open."
+                "{name} no longer has explicit access to {directory}. Restart the account's programs, because \
+                 they can still use keys that they have already opened."
             ),
         };
         Ok(Output::message(
@@ -94,14 +95,14 @@ impl Grant {
         })?;
         if !self.revoke && includes_ordinary_users(&account) {
             return Err(Failure::new(format!("With {}, any user could read the password.", account.name))
-                .next("name the service's own account."));
+                .next("specify the service's own account."));
         }
         if self.revoke && [SYSTEM, ADMINISTRATORS].contains(&&*account.sid) {
             return Err(Failure::new(format!(
                 "{} must keep its access: TLS and these commands need it.",
                 account.name
             ))
-            .next("to shut the whole machine out, run `serve revoke` on a host."));
+            .next("to revoke the whole machine's access, run `serve revoke` on a host."));
         }
         Ok(account)
     }

@@ -24,7 +24,7 @@ const STORE_PASSWORD_ADVICE: &str = "Run `strongroom windows password --machine 
 
 pub fn findings() -> Vec<Finding> {
     let provider = match win32::open_provider(PROVIDER) {
-        Ok(()) => Finding::ok("provider", format!("Windows opens the {PROVIDER}")),
+        Ok(()) => Finding::ok("provider", format!("Windows can open the {PROVIDER}")),
         Err(error) => Finding::warning(
             "provider",
             format!("Windows does not open the {PROVIDER}: {error}"),
@@ -33,7 +33,7 @@ pub fn findings() -> Vec<Finding> {
     };
     let password = match win32::credential_user(CREDENTIAL_TARGET) {
         Some(name) => Finding::ok("password", format!("this account keeps that of {name}")),
-        None => Finding::none("password", "this account keeps none"),
+        None => Finding::none("password", "this account has no stored password"),
     };
     let mut findings = vec![provider, password];
     findings.extend(windows_config::machine_config_path().iter().flat_map(|file| check_machine(file)));
@@ -58,8 +58,8 @@ fn check_machine(file: &Path) -> Vec<Finding> {
             )];
         }
         Err(error) => {
-            let next = "Run this as an administrator. `strongroom windows grant ACCOUNT` admits a service's account, and \
-                        `strongroom enroll LINE` gives a person their own configuration.";
+            let next = "Run this as an administrator. `strongroom windows grant ACCOUNT` grants access to a service account, \
+             and `strongroom enroll LINE` creates a personal configuration for a user.";
             return vec![Finding::warning(
                 CONFIGURATION_CHECK,
                 format!("{path} cannot be read: {error}"),
@@ -118,11 +118,11 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
         Ok(session) => session,
         Err(error) => {
             let (found, next) = connection_failure(slot, &error).message_and_advice();
-            return Finding::warning(PASSWORD_CHECK, format!("{path} was not tried. {found}"), next);
+            return Finding::warning(PASSWORD_CHECK, format!("the password in {path} was not tested. {found}"), next);
         }
     };
     match log_in(&session, &pin) {
-        Ok(name) => Finding::ok(PASSWORD_CHECK, format!("{path} logs in as {name}")),
+        Ok(name) => Finding::ok(PASSWORD_CHECK, format!("the password in {path} logs in as {name}")),
         Err(Error::PinIncorrect | Error::PinLenRange) => {
             let hint = if pin.trim() == *pin { "" } else { ", which begins or ends with white space" };
             Finding::error(

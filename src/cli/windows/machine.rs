@@ -40,7 +40,7 @@ pub fn existing_config_path() -> Result<PathBuf, Failure> {
 }
 
 pub fn not_enrolled() -> Failure {
-    Failure::new("The machine's configuration names no hosts yet.")
+    Failure::new("No hosts are configured in the machine-wide configuration yet.")
         .next("run `strongroom enroll --machine LINE` as an administrator.")
 }
 

@@ -33,7 +33,7 @@ impl Run for Password {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.machine && context.options.config.is_some() {
             return Err(
-                Failure::usage("--machine and --config both name a configuration.").next("leave one out.")
+                Failure::usage("--machine and --config both name a configuration.").next("omit one of the two options.")
             );
         }
         match (&self.name, self.machine) {
@@ -59,14 +59,14 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
     );
     let password = context.log_in(Some(Role::User))?.password.unwrap_or_default();
     let password = str::from_utf8(&password).map_err(|_| {
-        Failure::new("Windows keeps only passwords that are text.").next("take another password.")
+        Failure::new("Windows can only store passwords that are valid UTF-8 text.").next("choose another password.")
     })?;
     Ok(Zeroizing::new(password.to_owned()))
 }
 
 fn store_for_account(context: &mut Context, name: &str) -> CommandResult {
     let password = verify_password(context, name)?;
-    win32::write_credential(CREDENTIAL_TARGET, name, &password).map_err(os_failure("keep the password"))?;
+    win32::write_credential(CREDENTIAL_TARGET, name, &password).map_err(os_failure("store the password"))?;
     let message =
         format!("This account's programs log in as {name}, until `strongroom windows password --forget`.");
     Ok(Output::message(message, json!({ "username": name, "credential": CREDENTIAL_TARGET })))
@@ -82,13 +82,13 @@ fn store_for_machine(options: &Options, name: &str) -> CommandResult {
     let mut context = Context::new(Options { config: Some(configuration), ..options.clone() });
     let slot = machine::provider_slot(context.config()?).ok_or_else(machine::not_enrolled)?.id;
     if *context.options.slot.get_or_insert(slot) != slot {
-        return Err(Failure::usage(format!("The provider uses slot {slot}, the first one on other hosts."))
-            .next("leave --slot out."));
+        return Err(Failure::usage(format!("The key storage provider uses slot {slot}, the first remote slot."))
+            .next("omit --slot."));
     }
     let password = verify_password(&mut context, name)?;
     if password.ends_with(['\r', '\n']) {
         return Err(Failure::new("A password file cannot hold a password that ends with a line break.")
-            .next("take another password."));
+            .next("choose another password."));
     }
 
     let mut draft = PendingFile::new(&file).map_err(os_failure(&action))?;
@@ -118,7 +118,7 @@ fn removal_result(was_stored: bool, owner: &str) -> Output {
     let message = if was_stored {
         "The password is forgotten.".to_owned()
     } else {
-        format!("{owner} keeps no password.")
+        format!("{owner} has no stored password.")
     };
     Output::message(message, json!({ "forgotten": was_stored }))
 }

@@ -64,11 +64,11 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
         (Some(token), true) => Ok(token),
         (Some(_), false) => Err(Failure::new(format!("There are several tokens: {labels}."))
             .next("select one with --from-token; if labels are identical, rename the source tokens first.")),
-        (None, _) if labels.is_empty() => Err(Failure::new("That library reports no initialised token.")
+        (None, _) if labels.is_empty() => Err(Failure::new("The source PKCS#11 library reports no initialised token.")
             .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`).")),
         (None, _) => {
-            Err(Failure::new(format!("That library has no token with that label; it has: {labels}."))
-                .next("name it with --from-token."))
+            Err(Failure::new(format!("The source PKCS#11 library has no token with that label; it has: {labels}."))
+                .next("select one of these tokens with --from-token."))
         }
     }
 }
@@ -133,7 +133,8 @@ impl SourceObject {
         let label = quoted(Path::new(&self.label));
         let id = if self.id.is_empty() { String::new() } else { format!(" --id {}", hex(&self.id)) };
         ImportError::NotExtractable(Failure::new(reason).next(format!(
-            "it was imported into that token, so import its file: `strongroom key import {source} --label {label}{id}`."
+            "this key was imported into the source token, so import its original file: `strongroom key import \
+             {source} --label {label}{id}`."
         )))
     }
 
@@ -227,7 +228,7 @@ impl Pkcs11 {
         let source_objects = source_objects(&session)?;
         if source_objects.is_empty() {
             return Err(Failure::new(format!("The token {} holds no key and no certificate.", token.1))
-                .next("name another with --from-token, if there is one."));
+                .next("select another token with --from-token, if there is one."));
         }
         // A migration takes several runs, so objects that an earlier run imported are not an error.
         let placing = ImportOptions { skip_existing: true, ..self.placing.clone() };

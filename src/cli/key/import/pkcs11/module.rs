@@ -60,7 +60,7 @@ fn text(padded: &[u8]) -> String {
 impl Module {
     pub fn load(path: &Path) -> Result<Module, Failure> {
         let display_path = path.display();
-        let next = "name the other token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
+        let next = "specify the source token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
         // Resolve the path first. Given a bare file name, the dynamic linker would search only the system directories.
         let resolved_path = real_path(path).unwrap_or_else(|_| path.into());
         // SAFETY: loading runs the library's initialisers, which we cannot check. The user explicitly asked to load it.
@@ -79,7 +79,8 @@ impl Module {
         let module = Module { functions, _library: library };
         call!(module, C_Initialize(null_mut())).map_err(|module_error| {
             Failure::from(module_error).next(
-                "check that it finds its configuration (SoftHSM2: SOFTHSM2_CONF), and that you can read it.",
+                "check that the library can find its configuration (SoftHSM2: SOFTHSM2_CONF), and that you can \
+                 read that file.",
             )
         })?;
         Ok(module)

@@ -16,7 +16,7 @@ impl ImportPlanner<'_> {
     pub(super) fn secret(&mut self, kind: u64, value: &Secret, name: Option<&String>) -> Result<(), Failure> {
         let material = import::from_bytes(CKO_SECRET_KEY, kind, value).map_err(|_| {
             Failure::new(format!("{} bytes is not a valid length for that key type.", value.len()))
-                .next("an AES key has 16, 24 or 32; a file of hex digits needs --encoding hex.")
+                .next("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
         })?;
         let label = self.label(name);
         let id = self.placing.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
@@ -71,7 +71,7 @@ impl ImportPlanner<'_> {
             return Ok(Some(label.into()));
         }
         Err(Failure::new(format!("A different key is called {label}; nothing was imported."))
-            .because(format!("its check value is {}, and this key's is {}", hex(&other), hex(check_value)))
+            .because(format!("the existing key's check value is {}, but the new key's is {}", hex(&other), hex(check_value)))
             .next("check the file, its encoding and its key type; or import it with another --label."))
     }
 }
