@@ -19,7 +19,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::{Key, Params};
 
-/// How long one audit entry covers subsequent steps. An entry for every part would flood the log.
+/// How long after an audit entry the further steps of a multi-part operation need no new entry. Auditing every step
+/// would flood the log.
 const AUDIT_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait before retrying an unavailable token. Each attempt reopens its file and logs the failure.

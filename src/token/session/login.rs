@@ -18,8 +18,8 @@ fn role_for_user_type(user_type: u64) -> Result<Role> {
     }
 }
 
-/// Warns that a wrong PIN without a user name was counted against the default user. Otherwise another user who omits
-/// their name would lock out the default user.
+/// Warns that a wrong PIN without a user name was counted against the default user. Without this warning, another user
+/// who forgets the name prefix could lock out the default user without noticing.
 fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
     let config = token.config();
     let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
@@ -28,8 +28,8 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
     let has_others = users.iter().any(|user| user.role == role && user.name != *default);
     if has_others && !has_name {
         let hint = format!(
-            "the PIN has no user name, so it was checked as {default}'s password, and was wrong; another user's \
-             PIN is NAME:PASSWORD"
+            "the PIN has no user name, so it was checked as {default}'s password, and was wrong; to log in as \
+             another user, use the PIN format NAME:PASSWORD"
         );
         store::setup_error(Error::PinIncorrect, hint);
     }

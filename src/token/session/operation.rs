@@ -276,7 +276,8 @@ impl Library {
         self.state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
 
-    /// Runs one step of an operation: `Operations::step`.
+    /// Locks the session, revalidates the key if necessary, and runs one step of an operation through
+    /// `Operations::step`.
     fn step<T>(
         &self,
         session: u64,

@@ -362,7 +362,7 @@ impl Token {
         policy::may_manage(access, policy::Operation::CheckState)?;
         let mut report = store.verify_with_progress(progress)?;
         if host::load(&store).is_err() {
-            report.faults.push("this host's identity (AU) was altered".to_owned());
+            report.faults.push("this host's identity key (appliance user, AU) was altered".to_owned());
         }
         let log = self.audit_verify(None)?.chain_report;
         report.audit_entries = log.entries;

@@ -60,7 +60,7 @@ impl Token {
         let wrapping = KeySlotKey::from_config(seal)?;
         if let Some(opened) = store.opened_by(seal)? {
             return Err(
-                Error::ArgumentsBad.because(format_args!("this opens seal {} already", opened.number()))
+                Error::ArgumentsBad.because(format_args!("this secret already opens seal {}", opened.number()))
             );
         }
         self.write(&store, WriteDurability::OnDisk, |change| {

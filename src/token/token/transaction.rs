@@ -23,12 +23,12 @@ pub(in crate::token) enum WriteDurability {
 }
 
 impl Token {
-    /// Runs one transaction. After the commit, its audit entries go to the system's logger, and the agent is woken if
-    /// the cluster's other members need the change.
+    /// Runs one write transaction. After the commit, its audit entries are sent to syslog, and the replication agent is
+    /// woken if the change must be replicated.
     ///
-    /// Only a change that waits for the majority fails in these ways:
-    /// * `TokenWriteProtected`: the majority cannot be reached, and nothing was done.
-    /// * `Pending`: the change is done here, but the majority did not confirm it in time.
+    /// A change that waits for a quorum can also fail in these ways:
+    /// * `TokenWriteProtected`: the majority is unreachable, and nothing was changed.
+    /// * `Pending`: the change is committed locally, but the majority did not confirm it in time.
     /// * `FunctionFailed`: another member changed the same record first.
     pub(in crate::token) fn write<T>(
         &self,
@@ -79,7 +79,7 @@ impl Token {
                     return Err(Error::FunctionFailed.because("another host made a conflicting change first"));
                 }
                 ReplicationOutcome::Pending => {
-                    let reason = "stored on this host; the cluster's majority has not confirmed it";
+                    let reason = "the change is stored on this host, but the cluster's majority has not confirmed it";
                     return Err(Error::Pending.because(reason));
                 }
             }
@@ -130,7 +130,7 @@ impl Token {
 pub(in crate::token) fn ignore_disk_full(written: Result<()>) -> Result<()> {
     match written {
         Err(Error::DeviceMemory) => {
-            log::warn!("the disk is full, so this is skipped for now");
+            log::warn!("the disk is full, so a non-essential write was postponed until the next login");
             Ok(())
         }
         other => other,

@@ -75,7 +75,7 @@ pub fn renew_keys_for_own_password(
         _ => true,
     };
     if end_logins && !is_escrowed {
-        let reason = "has no usable reset key; a new password set by another officer ends all logins";
+        let reason = "has no usable reset key; to end all logins, have another officer reset the password";
         return Err(approvals::prohibited(&user.name, reason));
     }
     if !(renews && is_escrowed) {
@@ -104,7 +104,7 @@ fn escrow_keys(
 ) -> Result<bool> {
     if user.role == Role::Officer {
         let Some(secret) = login.current_reset_key(user) else {
-            log::warn!("{} has no usable reset key, and keeps the previous keys", user.name);
+            log::warn!("officer {} has no usable reset key, so their encryption keys were not renewed", user.name);
             return Ok(false);
         };
         ResetKey { secret, key_id: user.reset_key_id }.grant_to_officer(user, &keys.public)?;

@@ -31,16 +31,16 @@ const MAX_NAME_LENGTH: usize = 64;
 pub fn check_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     if name.is_empty() || name.len() > MAX_NAME_LENGTH || !name.chars().all(is_allowed) {
-        return Err(Error::ArgumentsBad.because("a user's name must be 1 to 64 letters, digits and . _ - @"));
+        return Err(Error::ArgumentsBad.because("a user name must be 1 to 64 characters long, and contain only letters, digits and the characters . _ - @"));
     }
     if Id::parse(name.as_bytes()).is_some() {
-        return Err(Error::ArgumentsBad.because("a user's name must not look like an id"));
+        return Err(Error::ArgumentsBad.because("a user name must not have the format of a user id"));
     }
     if name == host::NAME { Err(no_such_user(name)) } else { Ok(()) }
 }
 
 fn name_taken_error(name: &str) -> Error {
-    Error::ArgumentsBad.because(format_args!("there is a user {name} already"))
+    Error::ArgumentsBad.because(format_args!("a user named {name} already exists"))
 }
 
 /// A password set by an officer, after key derivation.

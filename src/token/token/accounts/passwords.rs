@@ -271,9 +271,9 @@ impl Token {
                 }
                 PasswordVerdict::Former => {
                     return Err(Error::PinIncorrect.because(format_args!(
-                        "user {name}: this is a former password, from a backup or a partitioned host; with the \
-                         current one, `strongroom user former-password --user {name}` recovers what was encrypted \
-                         for it"
+                        "user {name}: this is an old password, from a backup or a partitioned host; to recover \
+                         the data that it protects, run `strongroom user former-password --user {name}` and log \
+                         in with the current password"
                     )));
                 }
                 PasswordVerdict::Changed => now = reload()?,
@@ -426,7 +426,7 @@ impl Token {
                 log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
             }
             Err(Error::DeviceMemory) => {
-                log::error!("the disk is full, and nobody can log in: a wrong password could not be counted");
+                log::error!("the disk is full, and nobody can log in, because failed logins cannot be counted");
             }
             Err(_) => {}
         }
@@ -478,8 +478,8 @@ fn lockout_error(counter: &FailureCounter) -> Error {
         return Error::PinLocked;
     }
     Error::PinLocked.because(format_args!(
-        "too many wrong passwords for {0} came from this client or account. {0} is not locked. To let it try again, \
-         run `strongroom user unlock {0}` on the host",
+        "too many wrong passwords for {0} came from this client or account. {0} is not locked. To allow further \
+         attempts, run `strongroom user unlock {0}` on the host",
         counter.user.name
     ))
 }

@@ -41,8 +41,8 @@ impl Token {
         // The text before the colon may be the start of a password, so it is logged only if it is an existing user's
         // name.
         let error = Error::PinIncorrect.because(match self.is_user_allowed(name) {
-            true => "the name before the colon matches no user",
-            false => "this client may not log in by the name before the colon: see [[service.client]]",
+            true => "the name before the colon in the PIN matches no user",
+            false => "this client may not log in as the user named in the PIN: see [[service.client]]",
         });
         let named = store.user_named(name)?;
         let target = named.as_ref().unwrap_or(user);

@@ -35,7 +35,7 @@ impl Token {
         policy::may_manage(access, policy::Operation::PruneLog)?;
         let store = self.store()?;
         let key = public_key(&store)?
-            .ok_or_else(|| prune_error("this host has not read the token's own record yet"))?;
+            .ok_or_else(|| prune_error("this host has not received the token's metadata record yet"))?;
         let found = check_export(export, key);
         let found = found.map_err(|error| prune_error(format_args!("the export cannot be read: {error}")))?;
         if let Some(fault) = found.faults.first() {
@@ -46,12 +46,12 @@ impl Token {
             return Err(prune_error(format_args!("the log failed verification: {fault}")));
         }
         if verified.contains_remembered != Some(true) {
-            return Err(prune_error("the export does not end with an entry of this log"));
+            return Err(prune_error("the export's last entry is not in this audit log"));
         }
         let log_start = verified.chain_report.first;
         if found.first == 0 || found.first > log_start {
             return Err(prune_error(format_args!(
-                "the export begins after entry {log_start}, the log's first one"
+                "the export is incomplete: it begins after entry {log_start}, the first entry of the audit log"
             )));
         }
         let checkpoint = |exported| -> Result<Option<AuditTip>> {
@@ -61,7 +61,8 @@ impl Token {
             return Err(prune_error(match checkpoint(u64::MAX)? {
                 Some(_) => "the export ends too early; export the log again",
                 None => {
-                    "nothing is old enough: the log can only be pruned at a checkpoint from before that time"
+                    "nothing is old enough: the audit log can only be pruned up to a checkpoint that is older \
+                     than the specified time"
                 }
             }));
         };
@@ -82,7 +83,7 @@ impl Token {
         self.write(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, access.login.ok_or(Error::UserNotLoggedIn)?)?;
             if !is_log_unchanged(change, first, exported)? {
-                let reason = "nothing was removed: the log was replaced meanwhile; export it again";
+                let reason = "nothing was removed: the audit log was replaced during pruning; export it again";
                 return Err(Error::FunctionFailed.because(reason));
             }
             let removed = change.remove_audit_lines(upto)?;

@@ -189,7 +189,8 @@ impl LogComparison {
             false => "the token and this backup have diverged",
         };
         Some(format!(
-            "{what}: changes since then, which would be lost: {}; the first is entry {sequence} of the audit log ({event})",
+            "{what}: changes that the restore would discard: {}; the first is entry {sequence} of the audit log \
+             ({event})",
             self.changes
         ))
     }

@@ -85,7 +85,7 @@ impl BackupContents {
         if same {
             Ok(())
         } else {
-            Err(Error::FunctionFailed.because("the backup was replaced in the meantime"))
+            Err(Error::FunctionFailed.because("the backup file was replaced while it was being read"))
         }
     }
 
@@ -117,7 +117,7 @@ pub(super) fn read(
     let invalid =
         |reason: &str| Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()));
     let Some(ExportedRow::TokenIdentity(identity)) = rows::read(&mut stream)? else {
-        return Err(invalid("the backup does not begin with a token"));
+        return Err(invalid("the backup does not begin with a token identity record"));
     };
     let check = ExportVerifier::new(&identity)?;
     let tip = check.tip();
@@ -143,7 +143,7 @@ pub(super) fn read(
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
-        Some(fault) => Err(Error::DeviceError.because(format_args!("the audit log inside: {fault}"))),
+        Some(fault) => Err(Error::DeviceError.because(format_args!("the audit log in the backup failed verification: {fault}"))),
         None => Ok(BackupContents { header, identity, tip, counts, audit_key, accounts, logout_counters }),
     }
 }
@@ -231,16 +231,16 @@ impl Token {
         let restorable_over_current = match (&store, comparator) {
             (None, _) => None,
             (Some(Ok(store)), _) if !store.has_identity(&contents.identity) => {
-                Some(Err("the current token is another one, and is never overwritten".to_owned()))
+                Some(Err("the backup is of a different token, and the current token is never overwritten by another one".to_owned()))
             }
             (Some(Ok(store)), _) if store.member_id()?.is_some() => {
-                Some(Err("it is a member of a cluster: choose --merge or --new-cluster".to_owned()))
+                Some(Err("the token is a member of a cluster: choose --merge or --new-cluster".to_owned()))
             }
             (Some(_), Some(comparator)) => Some(
                 comparator
                     .finish(contents.tip)?
                     .force_reason()
-                    .map_or(Ok(()), |reason| Err(reason + "; force does it")),
+                    .map_or(Ok(()), |reason| Err(reason + "; use --force to restore anyway")),
             ),
             (Some(_), None) => Some(unusable()),
         };

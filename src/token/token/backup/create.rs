@@ -111,7 +111,7 @@ fn unused_path(path: &Path) -> PathBuf {
 
 fn ensure_absent(path: &Path) -> Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(_) => Err(Error::ArgumentsBad.because(format_args!("{} is there already", path.display()))),
+        Ok(_) => Err(Error::ArgumentsBad.because(format_args!("{} already exists", path.display()))),
         Err(_) => Ok(()),
     }
 }
@@ -158,7 +158,7 @@ impl Token {
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<CreatedBackup> {
-        let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("nothing is scheduled"))?;
+        let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
         let keys: Vec<RecoveryKey> = schedule.recovery_keys()?;
         let recipients: Vec<_> = keys.into_iter().map(Recipient::Recovery).collect();
         self.authorize_backup(access, &recipients, Some(&schedule))?;

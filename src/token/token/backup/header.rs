@@ -114,7 +114,7 @@ impl BackupFile {
         if !start[MAGIC.len()..].starts_with(FORMAT_VERSION) {
             return Err(unsupported_file_error(
                 path,
-                "made by a newer Strongroom, or damaged in its first line",
+                "the backup was made by a newer Strongroom version, or its first line is damaged",
             ));
         }
         let length = start.last_chunk().map_or(0, |length| u32::from_le_bytes(*length)) as usize;
@@ -156,7 +156,7 @@ impl BackupFile {
     /// slots, and with `EncryptedDataInvalid` if it is damaged.
     pub fn unlock(self, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
         let token = parse_id(&self.header.token)
-            .ok_or_else(|| damaged_file_error(&self.path, "its header is damaged"))?;
+            .ok_or_else(|| damaged_file_error(&self.path, "the backup's header is damaged"))?;
         let opened = self.header.recipients.iter().map(|slot| slot.open(secrets, token));
         let Some(key) = opened.filter_map(Result::transpose).next().transpose()? else {
             let path = self.path.clone();

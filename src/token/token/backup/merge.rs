@@ -167,7 +167,7 @@ impl Token {
         let second_pass = read(path, secrets, progress, &mut |read_state, row| match row {
             ExportedRow::Record(row) if selected.contains_key(&row.record.header.id) => {
                 if selected[&row.record.header.id] != hash(&row.encode()) {
-                    return Err(Error::FunctionFailed.because("the backup was replaced in the meantime"));
+                    return Err(Error::FunctionFailed.because("the backup file was replaced while it was being read"));
                 }
                 writer.add(store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record))?)
             }
@@ -199,7 +199,7 @@ impl MergeWriter<'_> {
             restored = before.clone();
             check_login_valid(change, self.officer)?;
             if change.member_id().is_none() {
-                return Err(Error::ActionProhibited.because("this token left its cluster meanwhile"));
+                return Err(Error::ActionProhibited.because("this token left its cluster during the merge"));
             }
             let mut audit_entry = restore_audit_entry("merge", self.path, &self.contents.header, false);
             let origin = ImportSource::Backup(&self.contents.accounts);

@@ -117,15 +117,15 @@ impl Token {
             let id = user.header.id;
             if user.role != Role::User {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "{name} is an officer, who owns no objects, and whose shares for other users' resets are out \
-                     of date: create the officer again"
+                    "{name} is an officer and cannot be restored individually: officers own no objects, and their \
+                     password-reset shares in the backup are out of date; create the officer again"
                 )));
             }
             let present = change.user(id)?.is_some();
             if present && !force {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "{name} already exists: force replaces the user and all their objects with those in the \
-                     backup"
+                    "{name} already exists: use --force to replace the user and all their objects with those in \
+                     the backup"
                 )));
             }
             let locked = locked_users(change)?;

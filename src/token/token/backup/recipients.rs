@@ -59,7 +59,7 @@ impl FromStr for RecoveryKey {
         let key = decode_key(PUBLIC_KEY_PREFIX, text).and_then(|key| key[..].try_into().ok());
         key.map(RecoveryKey).ok_or_else(|| {
             Error::ArgumentsBad
-                .because("a recovery public key is strongroom-recovery- followed by 72 hex digits")
+                .because("a recovery public key must be strongroom-recovery- followed by 72 hex digits")
         })
     }
 }
@@ -109,7 +109,7 @@ impl BackupSecret {
         let mut keys =
             lines.filter_map(|line| decode_key(PRIVATE_KEY_PREFIX, std::str::from_utf8(line).ok()?));
         keys.next().map(BackupSecret::Recovery).ok_or_else(|| {
-            Error::ArgumentsBad.because("no recovery key in that file: strongroom-recovery-secret-…")
+            Error::ArgumentsBad.because("no recovery key in that file: expected a line that starts with strongroom-recovery-secret-")
         })
     }
 }

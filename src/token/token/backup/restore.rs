@@ -60,8 +60,8 @@ pub enum ClusterRestoreMode {
 pub struct RestoreOptions {
     /// Overwrite newer data too.
     pub force: bool,
-    /// The public key with which the backup's audit log must be signed. When restoring over an existing token, the
-    /// check that the token secrets match already gives this guarantee.
+    /// The public key with which the backup's audit log must be signed. A restore over an existing token needs no
+    /// separate check of the backup, because it already requires the backup to have the same token secrets.
     pub audit_key: Option<[u8; 32]>,
     pub cluster: ClusterRestoreMode,
     /// In a full merge, also restore records that may have been destroyed before the cluster was founded.
@@ -153,7 +153,7 @@ impl Token {
             RestoreScope::Whole => (0..MAX_WRITE_ATTEMPTS)
                 .find_map(|_| self.restore_over_existing(access, from, options, progress).transpose())
                 .unwrap_or_else(|| {
-                    Err(Error::FunctionFailed.because("the token was changed meanwhile: try again"))
+                    Err(Error::FunctionFailed.because("the token was modified during the restore: try again"))
                 }),
             _ if cluster == ClusterRestoreMode::New => Err(Error::ArgumentsBad.because(
                 "a new cluster can only be created from a whole backup, or on a host without a token",
@@ -177,7 +177,7 @@ impl Token {
     ) -> Result<RestoreOutcome> {
         members::check_name(name)?;
         if self.file_exists() {
-            return Err(Error::ActionProhibited.because("there is a token already"));
+            return Err(Error::ActionProhibited.because("a token already exists in this slot"));
         }
         let options =
             RestoreOptions { audit_key, cluster: ClusterRestoreMode::New, ..RestoreOptions::default() };
@@ -259,8 +259,9 @@ impl Token {
         let contents = contents::read(path, secrets, progress, on_row)?;
         if !store.has_identity(&contents.identity) {
             return Err(Error::ArgumentsBad.because(format_args!(
-                "this backup is of token {}, but the current token is {}: it is never overwritten. Move its file \
-                 away to restore the other one, or configure another slot",
+                "this backup is of token {}, but the current token is {}, and a different token is never \
+                 overwritten. To restore the backup, move the current token's file away, or configure another \
+                 slot",
                 contents.identity.token,
                 store.token_id()
             )));
@@ -334,16 +335,17 @@ pub(super) fn check_cluster_mode(
 ) -> Result<()> {
     match cluster {
         ClusterRestoreMode::Unspecified if member => Err(Error::ActionProhibited.because(
-            "this token is a member of a cluster. With --merge, it stays a member, and the others receive what \
-             they are missing; with --new-cluster, it leaves, and the whole backup replaces it here, to start a \
-             cluster of its own",
+            "this token is a member of a cluster. Use --merge to stay in the cluster and add the missing data to \
+             all members, or --new-cluster to leave the cluster, replace this token with the whole backup, and \
+             start a separate cluster",
         )),
         ClusterRestoreMode::Unspecified if cluster_involved => Err(Error::ActionProhibited.because(
-            "this backup was made in a cluster. If that cluster still exists, `strongroom cluster join` it and \
-             restore with --merge; --new-cluster creates a standalone token, to start a cluster of its own",
+            "this backup was made in a cluster. If that cluster still exists, run `strongroom cluster join` and \
+             then restore with --merge; otherwise use --new-cluster to create a standalone token, which can start \
+             a new cluster",
         )),
         ClusterRestoreMode::Merge if !member => {
-            Err(Error::ActionProhibited.because("there is no member of a cluster here to merge a backup into"))
+            Err(Error::ActionProhibited.because("cannot merge the backup: this host is not a member of a cluster"))
         }
         _ => Ok(()),
     }

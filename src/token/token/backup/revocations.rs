@@ -100,16 +100,18 @@ pub(super) fn keep_locked(change: &mut WriteTransaction<'_>, locked: &[User]) ->
     match officers.first() {
         Some(name) if change.officers()?.iter().all(User::is_locked_by_officer) => {
             Err(Error::ActionProhibited.because(format_args!(
-                "every officer in the backup is locked now, and a restore keeps locks, so nobody could manage the \
-                 token. Run `strongroom user unlock {name}` first, and change that password after the restore"
+                "every officer in the backup is locked now, and would stay locked after the restore, so nobody \
+                 could manage the token. Run `strongroom user unlock {name}` first, and change that password \
+                 after the restore"
             )))
         }
         _ => Ok(()),
     }
 }
 
-/// The crypto users whom an officer locked after a given audit entry, and never unlocked. A password change or a
-/// deletion may have ended the lock, but restoring the backup would bring back the password that was locked out.
+/// The crypto users whom an officer locked after the backup was made, and never explicitly unlocked. A password reset
+/// or a deletion may have ended the lock since. These users must be locked again after a restore, because the restore
+/// brings back the password that the officer wanted to block.
 pub(super) struct LockedSinceBackup(BTreeSet<Id>);
 
 impl LockedSinceBackup {

@@ -233,14 +233,14 @@ impl StreamDecryptor {
         if computed == stored {
             Ok(true)
         } else {
-            Err(self.damaged_error("the checksum at its end is damaged"))
+            Err(self.damaged_error("the checksum at the end of the backup is damaged"))
         }
     }
 
     pub fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
         while !out.is_empty() {
             if self.ready.is_empty() && !self.decrypt_next_chunk()? {
-                return Err(self.damaged_error("it ends within a row"));
+                return Err(self.damaged_error("the backup ends in the middle of a row"));
             }
             let part = out.len().min(self.ready.len());
             out[..part].copy_from_slice(&self.chunk[self.ready.start..self.ready.start + part]);

@@ -271,7 +271,8 @@ impl KeyRestore<'_> {
         let Some((id, now)) = others.first() else { return Ok(()) };
         let name = change.user(*now)?.map_or_else(|| "another user".to_owned(), |user| user.name);
         Err(prohibited_error(format_args!(
-            "the key now belongs to {name} (object {id}), who keeps it: have it transferred back first"
+            "the key now belongs to {name} (object {id}), and a restore does not change its owner: have it \
+             transferred back first"
         )))
     }
 
@@ -280,11 +281,12 @@ impl KeyRestore<'_> {
         let then = self.contents.accounts.get(&owner).map_or("its owner", |user| user.name.as_str());
         Ok(prohibited_error(match change.user(owner)? {
             None => format!(
-                "{then}, who owned the key, was deleted: --only-user {then} brings user and keys back"
+                "the key's owner, {then}, was deleted: use --only-user {then} to restore the user and their keys"
             ),
             Some(now) => format!(
-                "a reset destroyed the keys that {0} had at that time. To recover the key anyway, restore the \
-                 backup elsewhere, and have {0} copy it here: `strongroom key replicate`",
+                "a password reset destroyed the encryption keys that {0} had when the backup was made. To recover \
+                 the key anyway, restore the backup elsewhere, and have {0} copy it here: `strongroom key \
+                 replicate`",
                 now.name
             ),
         }))

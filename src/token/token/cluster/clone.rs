@@ -39,7 +39,7 @@ impl Token {
     pub fn create_as_clone_of(&self, other: &Token, name: &str) -> Result<()> {
         check_name(name)?;
         if self.file_exists() {
-            return Err(Error::ActionProhibited.because("there is a token already"));
+            return Err(Error::ActionProhibited.because("a token already exists in this slot"));
         }
         let new_store = Store::copy(&self.config, &*other.store()?, |change| {
             leave_cluster(change)?;

@@ -220,7 +220,7 @@ impl ApprovedJoin<'_> {
     /// `ActionProhibited` if a token already exists.
     pub fn create_token(self, config: &SlotConfig) -> Result<()> {
         if Store::exists(config) {
-            return Err(Error::ActionProhibited.because("there is a token already"));
+            return Err(Error::ActionProhibited.because("a token already exists in this slot"));
         }
         Store::create_from(config, self.token, self.ring, |change| {
             let host = host::store_identity(change, &self.joining.seed)?;
@@ -243,7 +243,7 @@ impl Token {
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             if change.member_id().is_some() {
-                return Err(Error::ActionProhibited.because("this token is a member of a cluster already"));
+                return Err(Error::ActionProhibited.because("this token is already a member of a cluster"));
             }
             let host = host::load_or_generate(change)?;
             // A restored backup may still list the members of its former cluster. They do not belong to the new one.
@@ -279,7 +279,7 @@ impl Token {
             }
             if change.load(RecordKind::Gone, request.member.id)?.is_some() {
                 let reason =
-                    "this host was removed from the cluster; it must join as a new host, with a file of its own";
+                    "this host was removed from the cluster; it must join as a new host, with a new token file";
                 return Err(Error::ActionProhibited.because(reason));
             }
             if change.load(RecordKind::Member, request.member.id)?.is_none() {

@@ -1,9 +1,9 @@
 //! Reconciliation after a network partition, so that conflicting writes never lose a key.
 //!
 //! When two versions of a user record conflict, one is discarded (`store::merge`). The discarded version may be the
-//! only one that has some of the user's keys, or has them escrowed under a new reset key. So on every host that
-//! resolves the conflict, the winning version [`inherit`]s those keys. The remaining repairs need secrets that are only
-//! available at login:
+//! only one that has some of the user's keys, or has them escrowed under a new reset key. So every host that resolves
+//! the conflict copies those keys into the winning version ([`merge_discarded_version`]). The remaining repairs need
+//! secrets that are only available at login:
 //!
 //! * When an officer logs in (reset policy `keeps`), unlinked keys are linked, and user keys escrowed under an earlier
 //!   reset key are re-encrypted under the current one.
@@ -115,7 +115,7 @@ pub fn inherit(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Resu
     }
     let Ok(body) = change.decrypt_body(&discarded.record, BodyKey::Seal) else {
         log::warn!(
-            "cluster: an older version of {} cannot be decrypted, so nothing is carried over from it",
+            "cluster: the discarded version of record {} cannot be decrypted, so none of its data was merged",
             other.id
         );
         return Ok(());
@@ -151,7 +151,8 @@ impl Token {
         };
         if let Err(error) = repaired {
             log::warn!(
-                "{}: data that another host encrypted for earlier keys is still pending: {error:?}",
+                "{}: could not re-encrypt data that another host encrypted for this user's earlier keys: \
+                 {error:?}",
                 login.name
             );
         }

@@ -44,8 +44,8 @@ impl ImportOutcome {
                 Some(prohibited_error("the destination has a newer version, which is kept"))
             }
             ImportOutcome::Destroyed => Some(prohibited_error(
-                "it was destroyed there, and stays destroyed: run `strongroom backup restore --merge` there to \
-                 restore it by name",
+                "the record was destroyed at the destination, and replication does not recreate it: to restore it \
+                 by name, run `strongroom backup restore --merge` at the destination",
             )),
             ImportOutcome::Imported | ImportOutcome::Unchanged | ImportOutcome::Rejected(_) => None,
         }
@@ -91,7 +91,7 @@ impl Token {
         let id = |handle: &Handle| {
             let (found, _) = self.resolve_for(access, Operation::Replicate, *handle)?;
             let found =
-                found.ok_or_else(|| prohibited_error("a session object exists only in its session"))?;
+                found.ok_or_else(|| prohibited_error("a session object cannot be replicated"))?;
             Ok(found.header.id)
         };
         let ids = handles.iter().map(id).collect::<Result<Vec<_>>>()?;
@@ -321,7 +321,7 @@ impl Token {
             let Some(data_key) = &data_key else {
                 return Err(prohibited_error(format_args!(
                     "{} has different keys at the destination after a password change, and this officer cannot \
-                     decrypt the object for them: its owner can replicate it",
+                     re-encrypt the object for that user: ask the object's owner to replicate it",
                     source_user.name
                 )));
             };
@@ -334,8 +334,8 @@ impl Token {
         match &missing[..] {
             [] => Ok(destination),
             [first, ..] => Err(prohibited_error(format_args!(
-                "the destination first needs {}, who own or use it: `strongroom user replicate {first} --to-slot \
-                 NUMBER`",
+                "the destination first needs these users, who own or use the object: {}; run `strongroom user \
+                 replicate {first} --to-slot NUMBER`",
                 missing.join(", ")
             ))),
         }
@@ -451,8 +451,8 @@ fn check_objects_stay_readable(change: &WriteTransaction<'_>, before: &User) -> 
         return Ok(());
     }
     Err(prohibited_error(format_args!(
-        "{0} has different keys at the destination, and objects that only those keys decrypt: both are kept. {0} \
-         can still copy more keys there with `strongroom key replicate`",
+        "cannot replace user {0}: the user has different keys at the destination, and some objects there can only \
+         be decrypted with those keys. {0} can still copy keys to the destination with `strongroom key replicate`",
         user.name
     )))
 }

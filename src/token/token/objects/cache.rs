@@ -305,7 +305,8 @@ impl Token {
             policy::may(access, policy::use_operation(key), key, found)?;
             if key.is_suspended() {
                 let reason = format_args!(
-                    "key {} is suspended, by its owner or by a restore because it may be stolen",
+                    "key {} is suspended, either by its owner or by a restore because the key may have been \
+                     stolen",
                     key.id()
                 );
                 return Err(Error::KeyFunctionNotPermitted.because(reason));

@@ -141,7 +141,7 @@ fn is_retired_version(object: &Object) -> bool {
 
 /// Returns the object as stored in its record, without applying the restrictions record.
 fn stored_object(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject) -> Result<Object> {
-    let changed = || Error::FunctionFailed.because("the key was changed meanwhile");
+    let changed = || Error::FunctionFailed.because("the key was modified concurrently");
     let id = found.header.id;
     let record =
         change.load(RecordKind::Object, id)?.filter(|now| now.header.version == found.header.version);
@@ -307,8 +307,9 @@ impl Token {
                     .fold(audit_entry.object(id), |audit_entry, other| audit_entry.object(Id(*other)));
                 change.audit(access.login, audit_entry)?;
             }
-            // Rewrite a key's record even if nothing seems to change: an older Strongroom version may have resumed the
-            // key in its attributes only, and not in the restrictions record.
+            // Rewrite a key's record even if nothing seems to change. An older Strongroom version may have lifted the
+            // key's suspension only in the key's attributes, and not in the restrictions record, so the two may
+            // disagree.
             let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
             if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
                 let mut object = object;

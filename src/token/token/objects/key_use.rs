@@ -128,7 +128,7 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
         Ok(()) => return Ok(()),
         Err(ValidityError::NotYetValid) => ("is not valid before CKA_START_DATE", key.id()),
         Err(ValidityError::Expired) => {
-            ("is past its CKA_END_DATE, and can only process data that it protected before", key.id())
+            ("is past its CKA_END_DATE, and can only be used on existing data, for example to decrypt or verify", key.id())
         }
     };
     Err(Error::KeyFunctionNotPermitted.because(format_args!("key {object} {attribute}")))
@@ -142,10 +142,10 @@ fn add_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
             error.because(format_args!("a newer version has replaced key {id}"))
         }
         Error::KeyFunctionNotPermitted => {
-            error.because(format_args!("{} of key {id} is false", attribute_label(key_use.usage)))
+            error.because(format_args!("attribute {} of key {id} is false", attribute_label(key_use.usage)))
         }
         Error::MechanismInvalid => {
-            error.because(format_args!("CKA_ALLOWED_MECHANISMS of key {id} does not name {name}"))
+            error.because(format_args!("CKA_ALLOWED_MECHANISMS of key {id} does not include {name}"))
         }
         other => other,
     }

@@ -104,7 +104,7 @@ impl RestrictionsRecord {
         let read = read.filter(|(series, _)| record_id(*series) == id);
         let (series, restrictions) = read.ok_or_else(|| {
             Error::DeviceError
-                .because(format_args!("the restrictions {id} are of a newer Strongroom, or damaged"))
+                .because(format_args!("restrictions record {id} was written by a newer Strongroom version, or is damaged"))
         })?;
         Ok(RestrictionsRecord { series, restrictions })
     }

@@ -35,7 +35,7 @@ const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA
 
 /// Fails with an error whose message names the switch that would allow the call.
 fn reject_with_switch_hint(switch: AllowSwitch, error: Error, reason: impl std::fmt::Display) -> Result<()> {
-    Err(error.because(format_args!("{reason} (`{} = true` in [slot.allow] lets it)", switch.name())))
+    Err(error.because(format_args!("{reason} (set `{} = true` in [slot.allow] to allow this)", switch.name())))
 }
 
 /// Reports a violation of `rule`: fails if this token enforces it, and succeeds otherwise.
@@ -160,16 +160,17 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
         _ => false,
     };
     if new {
-        let reason = "a use that tells what the key did before comes with the key or never";
+        let reason = "a usage that could reveal the key's earlier results can only be enabled when the key is created";
         reject_if_enforced(Rule::NoNewUse, reason)?;
     }
     if has_mixed_usages(before) && !has_mixed_usages(after) && has_any(after, &KEY_MANAGEMENT_USAGES) {
-        let reason = "a key that worked on data does not become one that only wraps or unwraps";
+        let reason = "a key that could be used on data cannot be changed into a key that only wraps or unwraps";
         reject_if_enforced(Rule::StaysMixed, reason)?;
     }
     if after.flag(CKA_DERIVE) && before.is_hidden() && exposes_oracle(before) && !exposes_oracle(after) {
         let reason =
-            "a key that derives does not lose all its other uses: they may have told already what it derives";
+            "a derivation key cannot have all its other usages disabled: they may already have revealed the \
+             values that it derives";
         reject_if_enforced(Rule::RootStaysTold, reason)?;
     }
     let is_freely_exportable = after.flag(CKA_EXTRACTABLE) && !after.flag(CKA_WRAP_WITH_TRUSTED);
@@ -178,7 +179,8 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
         && !protects_other_keys(after)
         && is_freely_exportable
     {
-        let reason = "a key that wrapped, unwrapped or derived goes on leaving under CKA_TRUSTED keys only: set CKA_WRAP_WITH_TRUSTED, too";
+        let reason = "a key that could wrap, unwrap or derive must remain exportable only under CKA_TRUSTED keys: also set \
+         CKA_WRAP_WITH_TRUSTED";
         reject_if_enforced(Rule::GuardsStayLater, reason)?;
     }
     Ok(())
@@ -224,7 +226,8 @@ fn merge_required_attributes(template: Template, imposed: &Template) -> Result<T
     merge(template, imposed).map_err(|error| {
         let switch = AllowSwitch::Loosening.name();
         error.because(format_args!(
-            "the template makes the new key less protected than the old one (`{switch} = true` in [slot.allow] lets it)"
+            "the template makes the new key less protected than the old one (set `{switch} = true` in \
+             [slot.allow] to allow this)"
         ))
     })
 }

@@ -40,8 +40,8 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
             (CKA_EXTRACTABLE, true),
             (CKA_EXTRACTABLE, false),
         ],
-        applies_to: "a secret key that a program brings into a session to derive from",
-        reason: "it can be read, or nothing that is derived from it could be",
+        applies_to: "a secret key that a program imports as a session object for key derivation",
+        reason: "the key must be readable, or no key derived from it could be read",
         switch: AllowSwitch::Loosening,
         condition: |new| {
             let is_imported = new.class == CKO_SECRET_KEY && new.origin == Origin::Created;
@@ -50,15 +50,15 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
     },
     SkippedDefaults {
         defaults: &[(CKA_EXTRACTABLE, true)],
-        applies_to: "an AES key that is asked to wrap",
-        reason: "one that may leave wraps no sensitive key",
+        applies_to: "an AES key whose template sets CKA_WRAP",
+        reason: "an extractable key cannot wrap sensitive keys",
         switch: AllowSwitch::ForeignWrappingKeys,
         condition: |new| new.has_cipher() && new.requests_any(&[CKA_WRAP]),
     },
     SkippedDefaults {
         defaults: &[(CKA_ENCRYPT, true), (CKA_DECRYPT, true), (CKA_SIGN, true), (CKA_VERIFY, true)],
-        applies_to: "an AES key that is asked to wrap or unwrap, and not to work on data",
-        reason: "one that works on data wraps no sensitive key and unwraps nothing",
+        applies_to: "an AES key whose template enables wrapping or unwrapping, but no data usage",
+        reason: "a key with a data usage cannot wrap sensitive keys or unwrap any key",
         switch: AllowSwitch::WrapAndDecrypt,
         condition: |new| {
             new.has_cipher() && new.requests_any(&KEY_MANAGEMENT_USAGES) && !new.requests_any(&DATA_USAGES)
@@ -73,22 +73,22 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
             (CKA_WRAP, true),
             (CKA_UNWRAP, true),
         ],
-        applies_to: "a secret key that is asked to derive",
-        reason: "other uses would tell what it derives",
+        applies_to: "a secret key whose template sets CKA_DERIVE",
+        reason: "other usages could reveal the values that the key derives",
         switch: AllowSwitch::Loosening,
         condition: |new| new.class == CKO_SECRET_KEY && new.requests_any(&[CKA_DERIVE]),
     },
     SkippedDefaults {
         defaults: &[(CKA_UNWRAP, true)],
-        applies_to: "an AES key that works on data",
-        reason: "it unwraps nothing",
+        applies_to: "an AES key with a data usage, such as encryption",
+        reason: "a key with a data usage cannot unwrap keys",
         switch: AllowSwitch::WrapAndDecrypt,
         condition: |new| new.has_cipher() && has_any(&new.completed, &DATA_USAGES),
     },
     SkippedDefaults {
         defaults: &[(CKA_WRAP, true), (CKA_UNWRAP, true)],
-        applies_to: "a sensitive AES or private key that may leave, and is not asked to wrap or unwrap",
-        reason: "one that does so leaves under CKA_TRUSTED keys only",
+        applies_to: "a sensitive, extractable AES or private key whose template does not enable wrapping or unwrapping",
+        reason: "a key that can wrap or unwrap can only be exported under CKA_TRUSTED keys",
         switch: AllowSwitch::WrapWrappingKeys,
         condition: |new| {
             let guards = new.has_cipher() || new.class == CKO_PRIVATE_KEY;

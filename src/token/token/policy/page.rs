@@ -8,8 +8,8 @@ use std::path::Path;
 /// Returns the page with the named section replaced by `text`.
 fn replace_section(page: &str, (section, text): &(&str, String)) -> String {
     let (start, end) = (format!("<!-- {section} -->\n"), format!("<!-- end of {section} -->"));
-    let (before, rest) = page.split_once(&start).unwrap_or_else(|| panic!("there is no {start}"));
-    let (_, after) = rest.split_once(&end).unwrap_or_else(|| panic!("there is no {end}"));
+    let (before, rest) = page.split_once(&start).unwrap_or_else(|| panic!("the page has no marker {start}"));
+    let (_, after) = rest.split_once(&end).unwrap_or_else(|| panic!("the page has no marker {end}"));
     format!("{before}{start}{text}{end}{after}")
 }
 
@@ -27,5 +27,5 @@ pub fn check_file(name: &str, expected: impl FnOnce(&str) -> String) {
     if std::env::var("SNAPSHOTS").is_ok_and(|what| what == "overwrite") {
         return std::fs::write(&path, expected).expect(name);
     }
-    assert!(actual == expected, "{name} is not what the code says: SNAPSHOTS=overwrite writes it anew");
+    assert!(actual == expected, "{name} does not match the code: run with SNAPSHOTS=overwrite to regenerate it");
 }

@@ -163,7 +163,7 @@ impl EarlierKeys {
     }
 }
 
-/// The field tags of an encoded `UnlinkedKeys` start here.
+/// The field tag of the public key in an encoded `UnlinkedKeys`. The tags of its other fields follow.
 const PUBLIC_KEY_FIELD: u64 = 1;
 const SALT: u64 = 2;
 const MEMORY_KIB: u64 = 3;

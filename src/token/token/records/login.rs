@@ -123,8 +123,8 @@ impl Login {
             return Error::UserNotLoggedIn;
         }
         Error::UserNotLoggedIn.because(format_args!(
-            "the login of {} ended: an officer ended it, it expired, or the user got new keys with a password, \
-             was locked or was deleted; log in again, or restart the program",
+            "the login of {} ended: an officer ended it, it expired, a password change renewed the user's keys, \
+             or the user was locked or deleted; log in again, or restart the program",
             self.name
         ))
     }

@@ -34,10 +34,10 @@ pub fn token_fields(label: &str, policy: ResetPolicy) -> Object {
     fields
 }
 
-/// Reads the token's own record from the file, or as a transaction sees it.
+/// Reads the token's metadata record, either from the store or within a write transaction.
 pub(in crate::token) trait ReadTokenRecord: ReadRecords {
     fn token_record(&self) -> Result<(RecordHeader, Object)> {
-        let missing = || Error::DeviceError.because("the token's own record is missing");
+        let missing = || Error::DeviceError.because("the token's metadata record is missing");
         let record = self.load(RecordKind::Token, self.token_id())?.ok_or_else(missing)?;
         let fields = Object::decode(&self.decrypt_body(&record, BodyKey::Seal)?)?;
         Ok((record.header, fields))
@@ -61,7 +61,7 @@ pub(in crate::token) trait ReadTokenRecord: ReadRecords {
 
 impl<T: ReadRecords> ReadTokenRecord for T {}
 
-/// The reset policy in the fields of the token's own record.
+/// Decodes the reset policy from the fields of the token's metadata record.
 pub(in crate::token) fn reset_policy_in(fields: &Object) -> Result<ResetPolicy> {
     let threshold = fields.number(RESET_THRESHOLD).and_then(|number| u32::try_from(number).ok());
     match (fields.number(RESET_POLICY), threshold) {
@@ -87,7 +87,7 @@ impl WriteTransaction<'_> {
         self.set_token_field(LABEL, Some(Value::Bytes(label.as_bytes().to_vec())))
     }
 
-    /// Writes the next version of the token's own record.
+    /// Writes the next version of the token's metadata record.
     pub(in crate::token) fn put_token_record(&mut self, header: RecordHeader, fields: &Object) -> Result<()> {
         let next = RecordHeader { version: header.version + 1, ..header };
         self.put(next, BodyKey::Seal, &fields.encode(), &[])

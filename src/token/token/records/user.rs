@@ -50,7 +50,8 @@ const RESET_REQUEST: u64 = 17;
 const SHAREHOLDER_STATUS: u64 = 18;
 /// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
 pub const AUDIT_KEY: u64 = 20;
-/// Present when the user chose the password. (22 and 27 are fields of the token's own record: `resets.rs`.)
+/// This field is present if the user chose the password, and absent if the password is temporary. (Tags 22 and 27
+/// belong to the token record: see `resets.rs`.)
 const USER_CHOSE_PASSWORD: u64 = 23;
 /// The links to the user's earlier keys; the next field holds the unlinked keys (`earlier_keys.rs`). Each field is
 /// absent when empty.
@@ -358,7 +359,7 @@ impl<T: ReadRecords> ReadUsers for T {}
 
 pub(in crate::token) fn no_such_user(name: &str) -> Error {
     if name == host::NAME {
-        return Error::ArgumentsBad.because("appliance is this host's own identity (AU), and not a person");
+        return Error::ArgumentsBad.because("the name appliance is reserved for this host's own identity (AU), and is not a user account");
     }
     Error::ArgumentsBad.because(format_args!("there is no user {name}"))
 }

@@ -94,9 +94,9 @@ fn own_share(officer: &Login, user: &User) -> Option<Secret> {
 /// any other officer, or if there are too few shares.
 pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
     let prohibited = |reason: &str| prohibited(&format!("reset of {}", user.name), reason);
-    let request = user.request.as_ref().ok_or_else(|| prohibited("nobody has requested it"))?;
+    let request = user.request.as_ref().ok_or_else(|| prohibited("nobody has requested this reset"))?;
     if request.officer != officer.user {
-        return Err(prohibited("another officer requested it, and only that officer can finish it"));
+        return Err(prohibited("another officer requested this reset, and only that officer can finish it"));
     }
     if request.is_expired() {
         return Err(prohibited("the request is more than a day old"));
@@ -106,7 +106,7 @@ pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result
         shares.extend(decrypt_share(officer, &request.approval_aad(user.header.id, *from), sealed));
     }
     if shares.len() < threshold as usize {
-        return Err(prohibited(&format!("{} of {threshold} officers approved it", shares.len())));
+        return Err(prohibited(&format!("{} of {threshold} officers approved the reset", shares.len())));
     }
     let keys = shamir::combine(&shares)
         .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.escrowed_keys, user.public));
@@ -142,16 +142,16 @@ impl Token {
             let share = own_share(officer, user);
             let id = user.header.id;
             let request = user.request.as_mut().filter(|request| !request.is_expired());
-            let request = request.ok_or_else(|| prohibited("nobody has requested it"))?;
+            let request = request.ok_or_else(|| prohibited("nobody has requested this reset"))?;
             if request.officer == officer.user {
-                return Err(prohibited("the officer who requested it has already approved it"));
+                return Err(prohibited("the officer who requested the reset already counts as an approver"));
             }
             let share = share.ok_or_else(|| {
                 prohibited("this officer was added after the user's last password change, and holds no share")
             })?;
             let requester = change.user(request.officer)?.filter(|requester| requester.role == Role::Officer);
             let requester =
-                requester.ok_or_else(|| prohibited("the user who requested it is no longer an officer"))?;
+                requester.ok_or_else(|| prohibited("the user who requested the reset is no longer an officer"))?;
             let sealed = user_keys::encrypt_reset_share(
                 &requester.public,
                 &request.approval_aad(id, officer.user),

@@ -75,8 +75,8 @@ impl ResetKey {
             }
             Error::ActionProhibited.because(format_args!(
                 "{}'s keys are encrypted under a different reset key than this officer has: either a change from \
-                 another host has yet to arrive, or another officer has that key, and can pass it on by setting a \
-                 new password",
+                 another host has not been replicated yet, or another officer has that key and can pass it on by \
+                 resetting this officer's password",
                 user.name
             ))
         })
@@ -198,8 +198,8 @@ pub fn prepare_officer_deletion(
             let (header, mut fields) = change.token_record()?;
             if old.key_id < ResetKeyId::of(&fields) {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "{} has an older reset key than the token: another officer can pass on the current one by \
-                     setting a new password",
+                    "officer {} has an outdated reset key: another officer can provide the current one by \
+                     resetting that officer's password",
                     acting.name
                 )));
             }
@@ -230,7 +230,7 @@ fn move_to_new_reset_key(
         match old.recover_keys(&user) {
             Ok(keys) => new.escrow(&mut user, &keys)?,
             Err(_) => {
-                log::warn!("{}'s keys could not be decrypted for a reset before, and still cannot", user.name)
+                log::warn!("{}'s escrowed keys cannot be decrypted, so they were not moved to the new reset key", user.name)
             }
         }
     }
@@ -273,8 +273,8 @@ pub fn rekey_imported_user(
         Some(keys) => new.escrow(user, &keys)?,
         None => {
             log::warn!(
-                "{}: {} does not have the reset key from that time, so no officer can reset this password until \
-                 {0} changes it",
+                "{}: officer {} does not have the reset key that protects this user's keys, so no officer can \
+                 reset the password until {0} changes it",
                 user.name,
                 acting.name
             );

@@ -34,8 +34,8 @@ pub fn withdraw_officer(change: &mut WriteTransaction<'_>, officer: &User, thres
         && shareholders.len() == threshold as usize
     {
         return Err(Error::ActionProhibited.because(format_args!(
-            "reset policy quorum: {threshold} officers must hold shares, and without {} it would be {}; \
-             another one must take part first (`strongroom reset request OFFICER`)",
+            "reset policy quorum: {threshold} officers must hold shares, but without {} there would be only {}; \
+             make another officer a shareholder first (`strongroom reset request OFFICER`)",
             officer.name,
             shareholders.len() - 1
         )));
@@ -76,7 +76,7 @@ pub fn request_shareholder_status(
     request: ResetRequest,
 ) -> Result<ResetRequest> {
     match officer.shareholder_status {
-        ShareholderStatus::Shareholder => Err(prohibited(&officer.name, "takes part in resets already")),
+        ShareholderStatus::Shareholder => Err(prohibited(&officer.name, "already holds shares for password resets")),
         ShareholderStatus::TemporaryPassword => Err(prohibited(
             &officer.name,
             "another officer knows the password; the officer must change it first (`strongroom user \
@@ -103,12 +103,12 @@ pub fn approve(
     let name = officer.name.clone();
     let shareholders: Vec<Id> = change.shareholders()?.iter().map(|holder| holder.header.id).collect();
     let request = officer.request.as_mut().filter(|request| !request.is_expired());
-    let request = request.ok_or_else(|| prohibited(&name, "nobody has requested it"))?;
+    let request = request.ok_or_else(|| prohibited(&name, "nobody has requested that this officer become a shareholder"))?;
     if !shareholders.contains(&approving.user) {
         return Err(prohibited(&name, "this officer holds no shares"));
     }
     if request.approvals.iter().any(|(from, _)| *from == approving.user) {
-        return Err(prohibited(&name, "this officer has already approved it"));
+        return Err(prohibited(&name, "this officer has already approved the request"));
     }
     request.approvals.push((approving.user, Vec::new()));
     let approval_count = request.approvals.iter().filter(|(from, _)| shareholders.contains(from)).count();

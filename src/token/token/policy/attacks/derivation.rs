@@ -74,7 +74,8 @@ pub fn check_derived_length(
         return Ok(());
     }
     let reason = format!(
-        "what is derived from a hidden key has 112 bits at least, and here whole groups of {unit} bytes"
+        "a key derived from a sensitive or non-extractable key must have at least 112 bits, and in this case a \
+         multiple of {unit} bytes"
     );
     reject_if_enforced(allowed, Rule::LongDerived, Error::KeySizeRange, reason)
 }
@@ -91,7 +92,8 @@ pub fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism)
         return Ok(());
     }
     let reason = format_args!(
-        "{} derives from a hidden key that does nothing else (or nothing that CKA_ALLOWED_MECHANISMS names)",
+        "{} can derive from a sensitive or non-extractable key only if that key has no other usage (or \
+         CKA_ALLOWED_MECHANISMS rules out the others)",
         mechanism.name
     )
     .to_string();
@@ -103,7 +105,7 @@ pub fn may_derive_data(allowed: AllowedSwitches, source: &Key) -> Result<()> {
     if !source.object().is_hidden() {
         return Ok(());
     }
-    let reason = "what is derived from a hidden key is not shown";
+    let reason = "data derived from a sensitive or non-extractable key cannot be revealed";
     reject_if_enforced(allowed, Rule::NoData, Error::KeyFunctionNotPermitted, reason)
 }
 
@@ -113,6 +115,6 @@ pub fn check_key_truncation(allowed: AllowedSwitches, key: &Key, mechanism: &Mec
         return Ok(());
     }
     let reason =
-        format_args!("{} without a seed copies the beginning of a hidden key", mechanism.name).to_string();
+        format_args!("{} without a seed would copy the first bytes of a sensitive or non-extractable key", mechanism.name).to_string();
     reject_if_enforced(allowed, Rule::NoCopyByCut, Error::KeyFunctionNotPermitted, reason)
 }

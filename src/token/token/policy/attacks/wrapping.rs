@@ -19,7 +19,7 @@ fn check_key_management_only(allowed: AllowedSwitches, key: &Key) -> Result<()> 
         return Ok(());
     }
     let reason = format!(
-        "{} works on data (CKA_ENCRYPT, …, CKA_VERIFY), so it neither wraps sensitive keys nor unwraps any",
+        "key {} has a data usage (CKA_ENCRYPT, …, CKA_VERIFY), so it cannot wrap sensitive keys or unwrap any key",
         key.id()
     );
     reject_if_enforced(allowed, Rule::ManagesOrWorks, Error::KeyFunctionNotPermitted, reason)
@@ -68,7 +68,7 @@ pub fn may_wrap(
     let (under, bits) =
         (strength::bits(wrapping).min(intermediate_bits.unwrap_or(u64::MAX)), max_strength_bits(key));
     if under < bits {
-        let reason = format!("a key of {bits} bits of security under one of {under}");
+        let reason = format!("a key with {bits} bits of security cannot be wrapped under a key with only {under} bits");
         reject_if_enforced(allowed, Rule::AsStrong, Error::WrappingKeySizeRange, reason)?;
     }
     if by.flag(CKA_TRUSTED) {
@@ -78,15 +78,15 @@ pub fn may_wrap(
     // other party of the key agreement.
     if !is_confined_to_token(by) {
         let reason =
-            "somebody outside may know what the wrapping key wraps, and no officer made it CKA_TRUSTED";
+            "the wrapping key may be known outside the token, and no officer has marked it CKA_TRUSTED";
         reject_if_enforced(allowed, Rule::MadeHere, Error::KeyNotWrappable, reason)?;
     }
     if wrapped.is_private() && by.class() == CKO_SECRET_KEY && !by.is_private() {
-        let reason = "the wrapping key is anybody's, who needs no login (CKA_PRIVATE is false), and the wrapped one is not";
+        let reason = "a key that requires a login cannot be wrapped under a key that anyone can use (CKA_PRIVATE is false)";
         reject_if_enforced(allowed, Rule::NeedsLogin, Error::KeyNotWrappable, reason)?;
     }
     if protects_other_keys(wrapped) {
-        let reason = "a key that wraps, unwraps or derives leaves under a CKA_TRUSTED key only";
+        let reason = "a key that can wrap, unwrap or derive can only be wrapped under a CKA_TRUSTED key";
         reject_if_enforced(allowed, Rule::GuardsStay, Error::KeyNotWrappable, reason)?;
     }
     Ok(())
@@ -100,7 +100,7 @@ pub fn check_wrap_params(allowed: AllowedSwitches, params: &Params) -> Result<()
     if params.tag_bits().is_none_or(|bits| bits >= MIN_WRAP_TAG_BITS) {
         return Ok(());
     }
-    let reason = format_args!("a wrapped key has a tag of {MIN_WRAP_TAG_BITS} bits at least").to_string();
+    let reason = format_args!("key wrapping requires an authentication tag of at least {MIN_WRAP_TAG_BITS} bits").to_string();
     reject_if_enforced(allowed, Rule::LongTag, Error::MechanismParamInvalid, reason)
 }
 
@@ -151,7 +151,8 @@ fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &
     if !exposes_unwrapped_keys && !exposes_derived_keys {
         return Ok(());
     }
-    let reason = "an unwrapped key unwraps or derives only if the key above it is trusted, or came from outside with a CKA_UNWRAP_TEMPLATE that rules out leaving and all other uses";
+    let reason = "an unwrapped key may unwrap or derive only if the unwrapping key is trusted, or was imported with a \
+     CKA_UNWRAP_TEMPLATE that forbids export and all other usages";
     reject_if_enforced(allowed, Rule::UnwrapsOnce, Error::TemplateInconsistent, reason)
 }
 
