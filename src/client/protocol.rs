@@ -29,9 +29,9 @@ pub fn check_version(version: u8) -> std::result::Result<(), &'static str> {
     match version {
         VERSION => Ok(()),
         _ if FUTURE_VERSIONS.contains(&version) => {
-            Err("it is newer than this library, which must be updated")
+            Err("the service is newer than this library; update the library")
         }
-        _ => Err("it is not a Strongroom service"),
+        _ => Err("the peer is not a Strongroom service"),
     }
 }
 

@@ -97,7 +97,7 @@ pub fn start(slot: &SlotConfig) {
         Ok(()) => threads.all.push(thread),
         Err(error) => {
             threads.spare_tokens.push(thread.token);
-            log::warn!("cluster: no thread could be started for slot {}: {error}", slot.id);
+            log::warn!("cluster: cannot start the replication thread for slot {}: {error}", slot.id);
         }
     }
 }
@@ -204,7 +204,7 @@ impl ReplicationThread {
         // The abandoned thread still holds the open store, so the new thread first closes the token and then opens the
         // store again.
         if let Err(error) = self.spawn(ReplicationThread::close) {
-            log::warn!("cluster: no thread could be started for {}: {error}", self.token.path().display());
+            log::warn!("cluster: cannot start the replication thread for {}: {error}", self.token.path().display());
         }
         loop {
             std::thread::park();
@@ -294,8 +294,8 @@ impl AgentHooks for ReplicationThread {
     fn on_state_change(&self, connected: bool, reason: &str) {
         let before = std::mem::replace(&mut locked(&self.state).connected, connected);
         match connected {
-            true if !before => log::info!("cluster: in step, by a thread of this program"),
-            false if before => log::warn!("cluster: cut off: {reason}"),
+            true if !before => log::info!("cluster: in sync, replicated by a background thread of this program"),
+            false if before => log::warn!("cluster: disconnected from etcd: {reason}"),
             _ => {}
         }
     }

@@ -86,7 +86,7 @@ impl EtcdClient {
 
     /// Like `connect`, but `lookup_mode` selects the thread that resolves host names.
     pub async fn connect_with(config: &ClusterConfig, lookup_mode: LookupMode) -> Result<EtcdClient> {
-        let mut last = EtcdError::Unavailable("no endpoint".into());
+        let mut last = EtcdError::Unavailable("no etcd endpoint is configured".into());
         for endpoint in &config.endpoints {
             match Self::connect_to(config, endpoint, lookup_mode).await {
                 Ok(client) => return Ok(client),
@@ -113,7 +113,7 @@ impl EtcdClient {
         // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
         // block us forever.
         let silent =
-            |_| EtcdError::Unavailable(format!("{endpoint}: no answer in {} s", CONNECT_TIMEOUT.as_secs()));
+            |_| EtcdError::Unavailable(format!("{endpoint}: no response within {} s", CONNECT_TIMEOUT.as_secs()));
         let traffic = Arc::default();
         let dial = EtcdConnector { lookup_mode, traffic: Arc::clone(&traffic) };
         let channel = tokio::time::timeout(CONNECT_TIMEOUT, reached.connect_with_connector(dial)).await;
@@ -325,7 +325,7 @@ impl EtcdClient {
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let opened = tokio::time::timeout(IDLE_TIMEOUT, self.grpc.streaming(request, path, codec)).await;
-        let opened = opened.map_err(|_| EtcdError::Unavailable("no answer to a watch".into()))?;
+        let opened = opened.map_err(|_| EtcdError::Unavailable("no response to a watch request".into()))?;
         let watch = |response: tonic::Response<_>| EtcdWatch {
             responses: response.into_inner(),
             partial_revision: Vec::new(),
@@ -384,7 +384,7 @@ async fn with_idle_timeout<T>(
         silent = if now == received { silent + 1 } else { 0 };
         received = now;
     }
-    Err(EtcdError::Unavailable(format!("no answer in {} s", IDLE_TIMEOUT.as_secs())))
+    Err(EtcdError::Unavailable(format!("no response within {} s", IDLE_TIMEOUT.as_secs())))
 }
 
 /// The innermost cause of an error. The outer ones only say "transport error".

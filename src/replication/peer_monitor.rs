@@ -199,12 +199,12 @@ fn format_state_change(
     away: Option<u64>,
 ) -> String {
     let name = peer.name;
-    let since = away.map(|away| format!(", {away} s after it was in step last")).unwrap_or_default();
+    let since = away.map(|away| format!(", {away} s after it was last in sync")).unwrap_or_default();
     match now {
         MemberSyncState::InStep if before == MemberSyncState::Unheard => {
-            format!("{name} appeared, and is in step")
+            format!("{name} appeared, and is in sync")
         }
-        MemberSyncState::InStep => format!("{name} is in step again{since}"),
+        MemberSyncState::InStep => format!("{name} is in sync again{since}"),
         MemberSyncState::Behind => format!("{name} is behind in replication{since}"),
         MemberSyncState::Silent => {
             format!("{name} went silent: no heartbeat for {} s", SILENCE_TIMEOUT.as_secs())
@@ -213,8 +213,8 @@ fn format_state_change(
         MemberSyncState::Differs => {
             let digest = peer.status.as_ref().map(|(_, status)| status.digest.as_str()).unwrap_or_default();
             format!(
-                "{name} says that it has everything, and its digest {digest} differs{since}: `strongroom cluster \
-                 verify` on both hosts names the records"
+                "{name} reports that it is up to date, but its digest {digest} differs{since}: run `strongroom \
+                 cluster verify` on both hosts to list the differing records"
             )
         }
     }

@@ -40,7 +40,8 @@ impl QuotaMonitor {
         )
         .await?
         .then(|| {
-            "nobody compacts etcd's history: it grows until etcd is full, and destroyed objects stay in it"
+            "etcd's history is not being compacted: it will grow until etcd is full, and it retains destroyed \
+             objects"
                 .into()
         });
         let warnings: Vec<String> = [quota_warning, is_history_uncompacted].into_iter().flatten().collect();

@@ -96,7 +96,7 @@ impl ReplicationReport {
             Some((true, since)) => format!(" after {}", seconds(now - since)),
             None => String::new(),
         };
-        log::warn!("cluster: cut off{after}: {}", printable(reason));
+        log::warn!("cluster: disconnected from etcd{after}: {}", printable(reason));
         self.since = Some((false, now));
     }
 
@@ -108,12 +108,12 @@ impl ReplicationReport {
     /// Logs the start of a full resync.
     pub fn log_full_resync(&mut self, reason: &str) {
         let reason = self.resync_reason.take().unwrap_or_else(|| reason.to_owned());
-        log::info!("cluster: everything is read again: {reason}");
+        log::info!("cluster: starting a full resync: {reason}");
     }
 
     pub fn log_caught_up(&self, received: u64, took: Duration, revision: i64) {
         log::info!(
-            "cluster: caught up: {received} records taken in {}, up to revision {revision}",
+            "cluster: caught up: {received} records received in {}, up to revision {revision}",
             seconds(took)
         );
     }
@@ -127,7 +127,7 @@ impl ReplicationReport {
         };
         *count += 1;
         if *count == MAX_LOGGED_REJECTIONS + 1 {
-            log::warn!("cluster: more values were refused in this minute than are logged here");
+            log::warn!("cluster: too many values were rejected in this minute; further rejections are not logged");
         }
         *count <= MAX_LOGGED_REJECTIONS
     }
@@ -143,8 +143,8 @@ pub fn full_resync_reason(
     revision: i64,
 ) -> Option<&'static str> {
     match () {
-        () if position.revision == 0 => Some("nothing has been read yet"),
-        () if position.etcd_cluster_id != cluster_id => Some("it is another etcd"),
+        () if position.revision == 0 => Some("nothing has been read from etcd yet"),
+        () if position.etcd_cluster_id != cluster_id => Some("this host is now connected to another etcd cluster"),
         () if position.revision > revision => Some("etcd was rolled back to an older state"),
         () if requested => Some("some records were skipped"),
         () => None,

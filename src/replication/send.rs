@@ -178,7 +178,7 @@ impl Replica<'_> {
             }
             if self.member.store.is_pending(id)? {
                 return Err(
-                    EtcdError::Refused(format!("it does not accept the record of member {id}")).into()
+                    EtcdError::Refused(format!("the record of member {id} was not accepted")).into()
                 );
             }
         }

@@ -31,8 +31,8 @@ impl std::fmt::Display for ReplicationError {
             ),
             ReplicationError::NotRecognised(names) => write!(
                 f,
-                "not known as a member by {names}: this host's writes are refused there; the agent of a member \
-                 that knows this host fixes that as soon as it runs"
+                "this host is not known as a member by {names}, so its writes are rejected there; to fix this, \
+                 run the agent on a member that knows this host"
             ),
             ReplicationError::WrongEpoch(cluster_epoch, local_epoch) => write!(
                 f,

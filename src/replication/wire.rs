@@ -54,9 +54,9 @@ impl fmt::Display for ValueRejection {
             ValueRejection::RemovedSigner(id) => {
                 write!(f, "signed by {id}, who was removed from this cluster")
             }
-            ValueRejection::NewerFormat => write!(f, "of a form that this version does not know"),
+            ValueRejection::NewerFormat => write!(f, "the value is in a format that this version does not support"),
             ValueRejection::UnknownEpoch(epoch) => {
-                write!(f, "from epoch {epoch}, whose key this host does not have")
+                write!(f, "the value is from epoch {epoch}, whose key this host does not have")
             }
         }
     }
@@ -155,13 +155,13 @@ fn signed_message(token: Id, key: &[u8], tail: &[u8], has_epoch_number: bool) ->
     [begin, &token.0, &(key.len() as u32).to_le_bytes(), key, tail].concat()
 }
 
-/// Whether this is the key of a member or epoch record. These records belong to no epoch.
+/// Returns whether this is the etcd key of a member record or an epoch record. Such records belong to no epoch.
 fn is_epoch_independent(key: &[u8]) -> bool {
     let directory = key.rsplit(|byte| *byte == b'/').nth(1);
     directory == Some(b"m") || directory == Some(b"e")
 }
 
-/// Encrypts and signs the value for a key.
+/// Encrypts and signs a value that will be stored under this etcd key.
 pub fn pack(store: &Store, signer: &MemberSigner, key: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
     let epoch = (!is_epoch_independent(key)).then(|| store.ring().current_epoch());
     let sealed = store.seal_for((ENCRYPTION_LABEL, epoch), key, plain)?;
@@ -269,7 +269,7 @@ fn unpack_signed(
     value: &[u8],
 ) -> std::result::Result<Secret, ValueRejection> {
     let (signer, signature, tail) =
-        split_value(value).ok_or(ValueRejection::Invalid("too short to be a Strongroom value"))?;
+        split_value(value).ok_or(ValueRejection::Invalid("the value is too short to be a Strongroom value"))?;
     let is_signed = |public: &[u8; 32], has_epoch_number| {
         let statement = signed_message(store.token_id(), key, tail, has_epoch_number);
         signed == Some(has_epoch_number)
@@ -286,13 +286,13 @@ fn unpack_signed(
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
             Some(number) => ValueRejection::UnknownEpoch(number),
             None => {
-                ValueRejection::Invalid("altered, from a closed epoch, or from another cluster or etcd key")
+                ValueRejection::Invalid("the value was altered, belongs to a closed epoch, or comes from another cluster or etcd key")
             }
         });
     };
     let public = public.ok_or(ValueRejection::UnknownSigner(signer))?;
     if !is_signed(public, has_epoch_number) {
-        return Err(ValueRejection::Invalid("its signature is wrong"));
+        return Err(ValueRejection::Invalid("the signature is invalid"));
     }
     Ok(plain)
 }
@@ -319,17 +319,17 @@ pub fn unpack_signed_record(
     let whole = whole.and_then(|(_, row)| RecordRow::decode(row)).ok_or(ValueRejection::NewerFormat)?;
     let (kind, id) = (whole.record.header.kind, whole.record.header.id);
     if etcd_keys.id(key) != Some(id) || (kind != RecordKind::Gone && etcd_keys.key_for(kind, id) != key) {
-        return Err(ValueRejection::Invalid("a record that belongs under another etcd key"));
+        return Err(ValueRejection::Invalid("the record is stored under the wrong etcd key"));
     }
     if !store.has_epoch_of(&whole.record.header) {
         let number = whole.record.header.epoch;
         if number > store.ring().current_epoch() {
             return Err(ValueRejection::UnknownEpoch(number));
         }
-        return Err(ValueRejection::Invalid("a record of an epoch that is over"));
+        return Err(ValueRejection::Invalid("the record belongs to a closed epoch"));
     }
     if (kind == RecordKind::Token) != (id == store.token_id()) {
-        return Err(ValueRejection::Invalid("the description of another token"));
+        return Err(ValueRejection::Invalid("the record describes a different token"));
     }
     Ok(whole)
 }
@@ -497,7 +497,8 @@ mod tests {
         // The sender did not know the new epoch yet, and encrypted the value under the earlier one.
         row.record.header.epoch = 3;
         assert_eq!(taken(&super::encode_plaintext(&row)), Err(ValueRejection::UnknownEpoch(3)));
-        // The number of a later epoch counts only if a member signed it.
+        // A value that claims a later epoch is reported as `UnknownEpoch` only if a member signed that epoch number. A
+        // forged number makes the value invalid.
         let mut claimed = present.clone();
         claimed[16 + SIGNATURE_LENGTH] = 9;
         assert!(matches!(

@@ -73,7 +73,7 @@ fn build_response(
         Err(DecodeError::Unknown(name)) => response.fields(&[("unknown", &name)]),
         Err(DecodeError::TooLarge) => response.fields(&[("error", &Error::HostMemory)]),
         Err(DecodeError::Malformed) => {
-            return Err(io::Error::new(ErrorKind::InvalidData, "a malformed request"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request"));
         }
     }
     Ok(response.finish())

@@ -41,8 +41,8 @@ struct RegistryState {
 /// The clients of a service.
 pub struct ClientRegistry {
     max_connections: usize,
-    /// The maximum number of connections per account. A quarter of the total is reserved for other accounts, if there
-    /// are any.
+    /// The maximum number of connections per account. If several accounts can connect, one account may use only three
+    /// quarters of the total limit.
     max_connections_per_account: usize,
     /// How long a login lasts before the PIN is required again. `None` means that it lasts as long as the client runs.
     max_login_age: Option<Duration>,
@@ -118,8 +118,8 @@ impl ClientRegistry {
             .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
         if all >= self.max_connections || own >= self.max_connections_per_account && !is_privileged {
             log::warn!(
-                "{process} was rejected: there are {all} connections already, and {own} of them belong to its \
-                 account"
+                "{process} was rejected: the connection limit is reached, with {all} connections open, {own} of \
+                 them from the same account"
             );
             state.usage(account, process).1.refused += 1;
             return None;

@@ -11,8 +11,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The maximum number of programs per account that are counted separately; `MAX_ACCOUNTS` does the same for accounts.
-/// The rest are aggregated, so that a client connecting under thousands of names cannot exhaust memory.
+/// The maximum number of programs per account that get their own usage counters. `MAX_ACCOUNTS` limits the accounts in
+/// the same way. Any further ones share a counter, so that a client connecting under thousands of names cannot exhaust
+/// memory.
 const MAX_PROGRAMS_PER_ACCOUNT: usize = 20;
 const MAX_ACCOUNTS: usize = 100;
 
@@ -76,7 +77,8 @@ impl ConnectionCounters {
         /// The kernel's clock tick, on all supported platforms.
         const TICK: Duration = Duration::from_millis(10);
         let stat = self.thread.as_ref().and_then(|thread| std::fs::read_to_string(thread).ok());
-        // The thread name is in parentheses. Eleven fields follow it, and then the user and system CPU times.
+        // In the `stat` file, the thread name is in parentheses. Eleven other fields follow it, and then the user and
+        // system CPU times.
         let rest = stat.as_ref().and_then(|stat| stat.rsplit_once(") "));
         let times = rest.into_iter().flat_map(|(_, rest)| rest.split(' ').skip(11).take(2));
         times.filter_map(|ticks| ticks.parse::<u32>().ok()).map(|ticks| TICK * ticks).sum()

@@ -35,7 +35,7 @@ impl IsolationViolation {
                 .to_owned(),
             // Suggest a restart, because systemd does not change the group of an open socket when a package update
             // changes the unit.
-            ExposedTo::WholeGroup => "`systemctl restart strongroom-serve.socket` if its unit now has another group \
+            ExposedTo::WholeGroup => "run `systemctl restart strongroom-serve.socket` if the unit's group has changed \
              (SocketGroup=strongroom-clients), and restart the programs that connect; or give the directory mode \
              0700"
                 .to_owned(),

@@ -47,7 +47,7 @@ impl Admission {
         let connections = u32::try_from(max_threads - max_threads / 4).unwrap_or(u32::MAX);
         if connections < config.connections {
             log::warn!(
-                "the memory limit of this process allows {connections} connections, not {}",
+                "the memory limit of this process allows only {connections} connections instead of {}",
                 config.connections
             );
             config.connections = connections;

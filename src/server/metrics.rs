@@ -46,7 +46,7 @@ impl metrics::MetricsSource for ServiceMetrics {
         for (labels, counters) in &all {
             connected.get_or_create(labels).set(counters.connected as i64);
         }
-        service.register("connections", "Connections that there are now", connected);
+        service.register("connections", "Connections that are currently open", connected);
         let mut counter = |name, help, value: fn(&UsageTotals) -> u64| {
             let family = Family::<Labels, Counter>::default();
             for (labels, counters) in &all {
@@ -57,11 +57,11 @@ impl metrics::MetricsSource for ServiceMetrics {
         counter("accepted_connections", "Connections that were accepted", |counters| counters.accepted);
         counter(
             "refused_connections",
-            "Connections of accounts that may not connect, or beyond the most at once",
+            "Connections rejected because the account is not allowed or the connection limit was reached",
             |counters| counters.refused,
         );
-        counter("calls", "Calls that were answered", |counters| counters.calls);
-        counter("failed_calls", "Calls that were answered with an error", |counters| counters.failed);
+        counter("calls", "Calls that were completed", |counters| counters.calls);
+        counter("failed_calls", "Calls that returned an error", |counters| counters.failed);
         counter("logins", "Logins that succeeded", |counters| counters.logins);
         let busy = Family::<Labels, Counter<f64, AtomicU64>>::default();
         for (labels, counters) in &all {

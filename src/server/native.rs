@@ -107,8 +107,8 @@ impl Applications {
         let mut executor = RequestExecutor::new(&shared.application, client);
         let ended = handle_requests(stream, &mut executor, client, max_length);
         match shared.application.library().logged_in_users().is_empty() {
-            // The service is shutting down. Keep the logins, so that any process on this connection, such as a forked
-            // child, can resume them after the restart.
+            // The service is shutting down. Keep the resumable logins, so that the client and its forked children can
+            // resume them after the restart.
             _ if client.is_shutting_down() => {}
             // The client logged out, and no forked child shares this connection, so the login files are no longer
             // needed.
@@ -139,7 +139,7 @@ fn handle_requests(
         let (name, code) = match result {
             Ok(result) => result,
             Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
-            Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "a malformed request")),
+            Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
         };
         client.counts().record_call(name, code);
         responses.end();

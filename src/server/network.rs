@@ -156,7 +156,7 @@ async fn read_enrolment(
     tls: &mut TlsStream<&mut LimitedTcpStream>,
 ) -> io::Result<(EnrolmentCode, PublicKey)> {
     if tls.read_u8().await? != ADMIN_PROTOCOL_BYTE {
-        return Err(io::Error::other("it has no certificate"));
+        return Err(io::Error::other("the client presented no certificate"));
     }
     tls.write_u8(ADMIN_PROTOCOL_BYTE).await?;
     tls.flush().await?;

@@ -109,7 +109,8 @@ impl PendingState {
         }
         let all = self.unevicted_count;
         log::warn!(
-            "a connection from {source} was closed: {all} are not authenticated, {count} of them from this source"
+            "a connection from {source} was closed: {all} connections are waiting to authenticate, {count} of \
+             them from this source"
         );
         self.remove(source, serial).inspect(|entry| entry.evicted.notify_one());
         GRACE_PERIOD

@@ -96,7 +96,7 @@ pub fn half_of_memory() -> u32 {
     let host = rustix::system::sysinfo();
     let host = host.totalram as u64 * u64::from(host.mem_unit);
     let all = memory_limit::limit().map_or(host, |limit| limit.min(host));
-    // The minimum leaves space for a few large requests.
+    // Use at least 256 MiB, which leaves space for a few large requests.
     u32::try_from(all >> 21).unwrap_or(u32::MAX).max(256)
 }
 

@@ -32,7 +32,7 @@ pub fn reject_clients(sockets: &[UnixListener]) {
     let mut waiting: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
     let deadline = Instant::now() + REJECTION_PERIOD;
     while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|_| !sockets.is_empty()) {
-        // After an error of either call, the loop retries until the deadline.
+        // Ignore errors from `poll` and `accept`: the loop retries until the deadline.
         let _ = poll(&mut waiting, Some(&Timespec::try_from(left).unwrap_or_default()));
         sockets.iter().for_each(|socket| drop(socket.accept()));
     }
@@ -63,8 +63,8 @@ pub fn mode(config: &ServiceConfig) -> u32 {
 /// Removes a stale socket left by a previous service. Fails if a service is still listening on it.
 fn remove_stale_socket(path: &Path) -> Result<(), Problem> {
     match UnixStream::connect(path) {
-        Ok(_) => Err(Problem::new(format!("A service answers at {} already.", path.display()))
-            .next("nothing; or stop it first; or name another socket with --socket.")),
+        Ok(_) => Err(Problem::new(format!("A service is already listening on {}.", path.display()))
+            .next("use the running service, or stop it first, or choose another socket with --socket.")),
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             let _ = std::fs::remove_file(path);
             Ok(())

@@ -265,7 +265,7 @@ impl ConnectionPool {
         match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {address} is not trusted: {error}"),
             _ if has_logged_failure => {}
-            _ => log::warn!("no service answers at {address}: {error}"),
+            _ => log::warn!("no service responds at {address}: {error}"),
         }
         self.report_failure(start);
         locked(&self.state).has_logged_failure = true;
@@ -514,7 +514,7 @@ impl ConnectionPool {
             let pause = (start.elapsed() * GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
             state.no_growth_until = Some(Instant::now() + pause);
             drop(state);
-            log::warn!("no additional connection to {address}, so calls wait for a free one: {error}");
+            log::warn!("cannot open an additional connection to {address}, so calls will wait for a free one: {error}");
             return Ok(None);
         }
         state.end();
@@ -524,7 +524,7 @@ impl ConnectionPool {
         let reason = self
             .dialer
             .identity_error()
-            .unwrap_or_else(|| format!("no service answers at {address}: {error}"));
+            .unwrap_or_else(|| format!("no service responds at {address}: {error}"));
         Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
     }
 

@@ -333,7 +333,7 @@ impl LoadBalancer {
         let (host, application) = match to {
             Destination::Host(host) if !self.is_admitted(host) => {
                 let reason = self.dialer.identity_error().unwrap_or_else(|| {
-                    format!("no service answers at {}", self.dialer.slot.display_addresses())
+                    format!("no service responds at {}", self.dialer.slot.display_addresses())
                 });
                 return Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)));
             }

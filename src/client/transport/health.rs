@@ -69,7 +69,7 @@ pub(crate) fn is_socket_unresponsive(path: &Path, timeout: Duration) -> bool {
 /// Turns the `WouldBlock` of an expired socket timeout, whose message is misleading, into a readable `TimedOut` error.
 pub fn clarify_timeout(error: Error) -> Error {
     let hangs = error.kind() == ErrorKind::WouldBlock;
-    if hangs { Error::new(ErrorKind::TimedOut, "it does not answer") } else { error }
+    if hangs { Error::new(ErrorKind::TimedOut, "the service did not respond in time") } else { error }
 }
 
 /// Checks the health of the service at the other end of a connection.
@@ -118,7 +118,7 @@ impl HealthMonitor {
             Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
             Endpoint::Host(host, address) => is_worth_waiting_for(host, *address, timeout),
         };
-        let hangs = "it hangs: no response arrived, and it does not respond to other connections either";
+        let hangs = "the service is hung: no response arrived, and it failed a health check on a separate connection";
         if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
     }
 }

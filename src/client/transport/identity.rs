@@ -80,7 +80,8 @@ impl ClientIdentity {
     /// Encodes the identity as the content of its PEM file.
     pub fn pem(&self) -> String {
         let mut pem =
-            "# This client of Strongroom, and the hosts that it believes. Keep it secret.\n".to_owned();
+            "# The identity of a Strongroom client, and the public keys of its trusted hosts. Keep this file \
+             secret.\n".to_owned();
         pem += &pem_section("PRIVATE KEY", &self.key);
         pem += &pem_section("CERTIFICATE", &self.certificate);
         self.hosts.iter().fold(pem, |pem, host| pem + &pem_section("PUBLIC KEY", &tls::encode_spki(host)))

@@ -105,7 +105,7 @@ impl std::fmt::Display for TlsAuthError {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         to.write_str(match self {
             TlsAuthError::UnknownHost => "the host is not one of the hosts that this client trusts",
-            TlsAuthError::UnknownClient => "this client was revoked, or is enrolled at another token",
+            TlsAuthError::UnknownClient => "this client was revoked, or is enrolled with a different token",
             TlsAuthError::Expired => "this client's certificate has expired",
             TlsAuthError::NoToken => "the host has no token in this slot, or was removed from its cluster",
         })

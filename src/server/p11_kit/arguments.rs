@@ -5,7 +5,7 @@
 //! a mechanism, `z` and `s` are labels, and the prefix `f` marks an output buffer. Kinds that share a wire format but
 //! are passed differently to the C function have descriptive names instead.
 
-/// The signature of an argument or a result.
+/// Expands to the p11-kit wire signature of an argument kind or a result kind.
 macro_rules! signature {
     (handshake) => {
         "ay"
@@ -99,12 +99,12 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.output_buffer()?;
             (value.pointer(), &raw mut value.length) (value))
     };
-    // A buffer that the function fills completely.
+    // An output buffer that the C function fills completely.
     ($x:ident $name:ident $given:tt $told:tt (filled_fy $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.exact_output_buffer()?;
             (value.pointer(), value.length) (value))
     };
-    // A buffer for a signature, which only the last part of a message has.
+    // An output buffer for a signature. The buffer is present only in the call for the last part of a message.
     ($x:ident $name:ident $given:tt $told:tt (last_fy $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.final_output_buffer()?;
             (value.output_buffer.pointer(), value.length()) (value))
@@ -129,7 +129,8 @@ macro_rules! run {
     ($x:ident $name:ident ($($given:expr,)*) $told:tt () ([$fixed:expr] $($more:tt)*)) => {
         run!($x $name ($($given,)* $fixed,) $told () ($($more)*))
     };
-    // These results were already registered with their output buffers.
+    // These result kinds need no further code, because their values were already added to the results when their output
+    // buffers were read.
     ($x:ident $name:ident $given:tt $told:tt () (ay)) => { run!($x $name $given $told () ()) };
     ($x:ident $name:ident $given:tt $told:tt () (au)) => { run!($x $name $given $told () ()) };
     ($x:ident $name:ident $given:tt $told:tt () (aAu)) => { run!($x $name $given $told () ()) };

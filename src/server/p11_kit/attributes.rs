@@ -249,7 +249,8 @@ fn read_output_buffer(
     Ok(attribute_with_storage(kind, memory))
 }
 
-/// Per-attribute errors are sent together with the template, followed by the return code.
+/// For per-attribute errors such as CKR_ATTRIBUTE_SENSITIVE, the response still carries the template, followed by the
+/// return code.
 impl CallResult for Template {
     fn is_sent_with_error(&self, code: CK_RV) -> bool {
         matches!(code, CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID | CKR_BUFFER_TOO_SMALL)

@@ -23,8 +23,8 @@ pub struct Exchange<'a, 'b, 'c> {
     pub version: u8,
     /// How many more bytes of output buffers the client may request in this call.
     pub memory_budget: usize,
-    /// Whether the mechanism had a parameter, which the response to C_DeriveKey repeats. `None` if the mechanism never
-    /// has one.
+    /// Whether the request's mechanism had a parameter. The response to C_DeriveKey must repeat this flag. `None` if
+    /// the mechanism never takes a parameter.
     pub has_parameter: Option<bool>,
     pub call: &'static Call,
     /// The request's first argument. In every call that takes a mechanism, this is the session handle.

@@ -45,7 +45,7 @@ impl Application for CountingApplication {
     }
 }
 
-/// A request: the call's number, its signature, and the arguments.
+/// Builds a request from the call's number, its signature and the encoded arguments.
 fn request(number: u32, arguments: &[u8]) -> Vec<u8> {
     let mut request = Writer::default();
     request.uint32(number as usize);
@@ -185,7 +185,7 @@ fn samples() -> Vec<(Vec<u8>, u8)> {
         b"\x40\0\x02\x11\x01\0\0\0\x18\0\0\0\x01\0\0\0\x01\x01\0\0\0\x01\x01",
     ]
     .concat();
-    // CKM_RSA_PKCS_PSS with its three numbers, and CKM_AES_GCM.
+    // The mechanisms in the samples: CKM_RSA_PKCS_PSS with its three integer parameters, and CKM_AES_GCM.
     let pss = [&b"\0\0\0\x0d"[..], &[0, 0, 0, 0, 0, 0, 2, 0x50].repeat(3)].concat();
     let gcm = b"\0\0\x10\x87\x01\0\0\0\x02iv\0\0\0\0\0\0\0\x10\0\0\0\x03aad\0\0\0\0\0\0\0\x80";
     vec![
@@ -239,7 +239,7 @@ fn excessive_counts_and_lengths_are_rejected() {
     let random = request(64, &[&[0; 8][..], b"\x7f\xff\xff\xff"].concat());
     assert_eq!(run(&random, 1).unwrap().last(), Some(&(CKR_HOST_MEMORY as u8)));
     assert_eq!(Reader::new(b"abc").numbers(u32::MAX), Err(RequestError::Malformed));
-    // Excessively nested templates.
+    // Templates that are nested too deeply must be rejected.
     let deep = b"\0\0\0\x01\x40\0\x02\x11\x01\0\0\0\x18".repeat(1000);
     assert_eq!(
         run(&request(20, &[&[0; 8], &deep[..]].concat()), 1).unwrap().last(),
