@@ -100,7 +100,7 @@ impl sync::AgentHooks for SystemdNotifier {
     }
 
     fn on_progress(&self, done: u64, all: u64) {
-        self.notify(STATE_CATCHING_UP, &format!("reading what this host missed: {done} of {all} records"));
+        self.notify(STATE_CATCHING_UP, &format!("catching up with the cluster: {done} of {all} records"));
     }
 
     fn on_metrics(&self, now: &sync::ReplicationMetrics) {

@@ -150,7 +150,7 @@ fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
     let key = token.audit_key().map_err(|error| unusable(token, error))?;
     key.ok_or_else(|| {
         Failure::new("This host joined a cluster, but has not received the token's audit key yet.")
-            .next("start its agent; `strongroom cluster status` shows when it is in step.")
+            .next("start this host's agent; `strongroom cluster status` shows when the host is in sync.")
     })
 }
 
@@ -348,7 +348,7 @@ fn verify(token: &Token, against: Option<&Path>) -> Result<VerifyReport, Failure
         verified.faults.extend(faults);
         if verification.contains_remembered == Some(false) {
             verified.faults.push(format!(
-                "the earlier export ends with an entry {} that this log does not have: the log was truncated, \
+                "the earlier export ends with entry {}, which is missing from this log: the log was truncated, \
                  forked or restored from an older copy",
                 earlier_export.tip.sequence
             ));

@@ -174,14 +174,14 @@ fn create_scheduled(context: &mut Context) -> CommandResult {
 /// Formats the message that lists pruned backups.
 fn pruned_message(backups: &[PathBuf]) -> String {
     let names: Vec<_> = backups.iter().map(|path| path.display().to_string()).collect();
-    format!("{} backups are removed:\n{}", names.len(), names.join("\n"))
+    format!("Removed {} backups:\n{}", names.len(), names.join("\n"))
 }
 
 fn backup_output(created: &CreatedBackup, pruned: &[PathBuf]) -> Output {
     let recipients: Vec<_> = created.header.recipients.iter().map(|slot| slot.display_name()).collect();
     let sentence = format!(
-        "{}\n{} records and {} audit entries, for: {}.\n{}Next: run `strongroom backup verify` with the secret, \
-         and copy the backup to another machine.",
+        "{}\n{} records and {} audit entries, encrypted for: {}.\n{}Next: run `strongroom backup verify` with the \
+         passphrase or recovery key, and copy the backup to another machine.",
         created.path.display(),
         created.records,
         created.header.sequence,
@@ -249,7 +249,7 @@ fn list(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     let listed = token.list_backups(&folder, &mut |done, all| progress.update(done, all));
     progress.end();
     let listed = listed
-        .map_err(|_| Failure::new(format!("{} cannot be listed.", folder.display())).next("check the directory's permissions."))?;
+        .map_err(|_| Failure::new(format!("The backup directory {} cannot be read.", folder.display())).next("check the directory's permissions."))?;
     Ok(Output::rows("backups", listed.into_iter().map(backup_row).collect()))
 }
 
@@ -265,7 +265,7 @@ pub fn unusable_backup_failure(file: &Path, error: Error, consequence: &str) -> 
             let next = "use the passphrase that the backup was created with, or one of its recovery keys: `strongroom backup \
              list` shows its recipients.";
             return Failure::new(format!(
-                "{}: the backup is intact, but this secret does not open it.",
+                "{}: the backup is intact, but this passphrase or recovery key does not decrypt it.",
                 file.display()
             ))
             .next(next);

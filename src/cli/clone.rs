@@ -53,7 +53,7 @@ impl Run for Clone {
     fn run(&self, context: &mut Context) -> CommandResult {
         let (slot, etcd) = (context.slot()?, etcd_config(context)?);
         if context.token()?.path().exists() {
-            return Err(Failure::new(format!("There is a token already at {}.", slot.path.display()))
+            return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
                 .next("set a different `path` for the clone's slot."));
         }
         let name = name_or_host(self.name.clone());
@@ -144,7 +144,7 @@ impl Clone {
         };
         let slot = slots.into_iter().find(|slot| slot.id == number);
         slot.and_then(|slot| slot.cluster).ok_or_else(|| {
-            Failure::new(format!("Slot {number} names no etcd to clone from.")).next(
+            Failure::new(format!("Slot {number} has no etcd configured to clone from.")).next(
                 "specify the source cluster's configuration with --from-config, and the slot that has its \
                  [slot.cluster] section with --from-slot.",
             )

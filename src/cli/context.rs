@@ -239,9 +239,9 @@ pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
         ConnectError::NoService(error) if slot.uses_tls() => {
             let next = match (TlsAuthError::from_io_error(error), error.kind()) {
                 (Some(TlsAuthError::UnknownHost), _) => {
-                    "if it is new in the cluster, run `strongroom enroll --update`; if its key was renewed, run \
-                     the line that `serve host-key` prints on that host; otherwise check which machine has this \
-                     address."
+                    "if the host is new in the cluster, run `strongroom enroll --update`; if its key was renewed, \
+                     run the command that `serve host-key` prints on that host; otherwise check which machine has \
+                     this address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
                 (Some(_), _) => "enrol this client again: run `strongroom serve enroll` on one of the hosts.",
@@ -256,7 +256,8 @@ pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
             "This account may not connect to the service {address}, which has the token of slot {id}."
         ))
         .next(
-            "put the account into the socket's group (packages: strongroom-clients), and log in to the system again.",
+            "add the account to the socket's group (strongroom-clients if installed from a package), and log in \
+             to the system again.",
         ),
         ConnectError::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
             "The service {address}, which has the token of slot {id}, is not trusted: {error}."
@@ -267,7 +268,8 @@ pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
         ))
         .next("start the service: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
         ConnectError::ConnectionRejected => Failure::new(format!("The service {address} rejected this account.")).next(
-            "its log says why: the account is not in any [[service.client]], or there are too many connections.",
+            "check the service's log: either the account is not listed in any [[service.client]], or there are \
+             too many connections.",
         ),
         ConnectError::UnsupportedProtocol => Failure::new(format!("The service {address} is older than this command."))
             .next("restart the service with the installed version, or run the command as the service's account."),

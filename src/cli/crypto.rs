@@ -269,7 +269,8 @@ fn verify(
                         "The signature was created by {name}, another version of this key. ({code})"
                     ))
                     .next(format!(
-                        "`strongroom crypto verify {} FILE SIGNATURE` accepts it. Do not rely on it if that version was stolen.", argument(&name)
+                        "`strongroom crypto verify {} FILE SIGNATURE` verifies it with that version. Do not trust \
+                         the signature if that version was stolen.", argument(&name)
                     )));
                 }
             }

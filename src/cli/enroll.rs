@@ -59,7 +59,7 @@ impl Run for Enroll {
         }
         if context.options.config.is_some() {
             return Err(
-                Failure::usage("--machine and --config both name a configuration.").next("omit one of the two options.")
+                Failure::usage("--machine and --config cannot be combined: both select a configuration file.").next("omit one of the two options.")
             );
         }
         let config = Some(machine_configuration()?);
@@ -79,7 +79,7 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
 
 pub fn address(text: &str) -> Result<Address, &'static str> {
     Address::tls(text.strip_prefix("tls:").unwrap_or(text))
-        .ok_or("a host and its port are needed, such as hsm-a:9466")
+        .ok_or("expected HOST:PORT, such as hsm-a:9466")
 }
 
 /// Checks that a host list has no duplicates and no more than `MAX_HOSTS` entries.
@@ -94,7 +94,7 @@ pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
 }
 
 const HOST_LIST_ADVICE: &str =
-    "copy all of the line again, or name the addresses with --hosts. The line is still valid.";
+    "copy the whole enrolment line again, or specify the addresses with --hosts. The invitation is still valid.";
 
 impl Enroll {
     fn run_in(&self, context: &mut Context) -> CommandResult {
@@ -166,8 +166,9 @@ impl Enroll {
             return response;
         };
         notice(format!(
-            "Warning: slot {id} was enrolled already, and its programs are now the new client. The previous key is in \
-             {previous}: delete it if you do not need it. To have both clients, use another --slot or --config."
+            "Warning: slot {id} was already enrolled, and its programs now use the new client identity. The \
+             previous key is in {previous}: delete it if you do not need it. To keep both identities, use another \
+             --slot or --config."
         ));
         response.with("previous_identity", previous.into())
     }
@@ -182,7 +183,8 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
         ChecksumVerdict::AddressesChanged(printed) if count < printed => Err(Failure::usage(format!(
-            "This line has only {count} of the {printed} hosts that it was printed with: it was truncated."
+            "This enrolment line has only {count} of the {printed} hosts that it was printed with, so it was \
+             truncated."
         ))
         .next(HOST_LIST_ADVICE)),
         ChecksumVerdict::AddressesChanged(_) => {
@@ -203,7 +205,7 @@ fn accept(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Fai
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     line.invitation.accept().map_err(|cause| match cause {
         ConnectError::Refused(Error::PinIncorrect) => {
-            Failure::new(format!("This line was used already, or was replaced by a newer one.{or_typo}")).next(another)
+            Failure::new(format!("This enrolment line was already used, or was replaced by a newer one.{or_typo}")).next(another)
         }
         ConnectError::Refused(Error::PinExpired) => Failure::new("This enrolment line has expired.").next(another),
         ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => connection_failure(&slot, &cause)
@@ -234,7 +236,7 @@ fn update(context: &mut Context) -> CommandResult {
     let named = lists.first().into_iter().flatten().filter(|key| lists.iter().all(|list| list.contains(key)));
     let hosts: Vec<_> = named.copied().collect();
     if hosts.is_empty() || !is_current {
-        let apart = Failure::new("The slot's hosts have no member of their cluster in common.");
+        let apart = Failure::new("The slot's hosts disagree about the cluster's members: no member is listed by all of them.");
         return Err(failure.unwrap_or(apart.next("first delete any removed host from `service`.")));
     }
     let (count, added, removed) = replace_hosts(path, hosts)?;
@@ -280,7 +282,7 @@ fn is_accepted_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result
 fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure> {
     let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
     slot.ok_or_else(|| {
-        Failure::new(format!("The token of slot {} is not on remote hosts.", context.slot_id()))
+        Failure::new(format!("Slot {} is not configured with remote hosts.", context.slot_id()))
             .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")
     })
 }

@@ -89,6 +89,6 @@ pub fn status(slot: &RemoteSlot) -> CommandResult {
     if problems.is_empty() {
         return Ok(answer);
     }
-    let failure = Failure::new(format!("Something is wrong with {count} of {all} hosts."));
+    let failure = Failure::new(format!("{count} of {all} hosts are unreachable or partitioned."));
     Err(problems.into_iter().fold(failure, Failure::because).with_output(answer))
 }

@@ -133,7 +133,7 @@ pub fn password_from_file(path: &Path) -> Result<Secret, Failure> {
             "{} is empty: no password was tried, and nothing was changed.",
             path.display()
         ))
-        .next("check that the file, or the secret behind it, holds the password."));
+        .next("check that the file, or the secret mounted there, contains the password."));
     }
     Ok(password)
 }
@@ -448,7 +448,7 @@ fn resolve_actor(
     }
     let wrong_role = |name: &str, role, needed| {
         Failure::new(format!(
-            "{name} is {}, and this needs {}.",
+            "{name} is {}, but this command needs {}.",
             role_description(role),
             role_description(needed)
         ))
@@ -553,8 +553,8 @@ fn wrong_password_failure(
     Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
         .next(match (is_named, source) {
             (true, Some(source)) => format!(
-                "it is from {source}: unset that to be prompted; after {max_failures} different wrong passwords the user \
-                 is locked."
+                "the password came from {source}: unset that variable to be prompted; after {max_failures} \
+                 different wrong passwords the user is locked."
             ),
             (true, None) => format!("try again; after {max_failures} different wrong passwords the user is locked."),
             (false, _) => format!(

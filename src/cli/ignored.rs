@@ -124,7 +124,7 @@ const RULES: &[IgnoredOptionRule] = &[
         commands: &["serve", "agent"],
         options: &["--user"],
         applies: |_| true,
-        reason: "it names a user of the token, not a Unix account, and this command logs nobody in",
+        reason: "the option selects a token user, not a Unix account, and this command does not log in",
     },
     IgnoredOptionRule {
         commands: &["serve"],
@@ -241,7 +241,7 @@ const RULES: &[IgnoredOptionRule] = &[
             line.assigns("--attributes", "id")
                 || line.assigns("--private-attributes", "id") && line.assigns("--public-attributes", "id")
         },
-        reason: "the id among the attributes takes precedence",
+        reason: "the id given in the attribute options takes precedence",
     },
 ];
 

@@ -58,7 +58,7 @@ impl Init {
         let token = context.token()?;
         let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
         let sentence = format!(
-            "The token {} in {} is active already; nothing was changed.",
+            "The token {} in {} is already initialised; nothing was changed.",
             info.label,
             token.path().display()
         );

@@ -180,7 +180,7 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
 
 fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> CommandResult {
     if context.options.config != base.config {
-        return Err(Failure::usage("The configuration is chosen when the interactive mode starts."));
+        return Err(Failure::usage("The configuration can only be selected when interactive mode starts."));
     }
     arguments.execute(context)
 }

@@ -102,7 +102,7 @@ fn store_name(text: &str) -> Result<String, String> {
 /// dot segment never has a valid signature.
 fn key_id(text: &str) -> Result<String, String> {
     match text {
-        "." | ".." => Err("AWS treats it as a directory; choose another name".into()),
+        "." | ".." => Err("AWS treats . and .. as directory names; choose another key ID".into()),
         _ => parse_identifier(text, 128, "-._"),
     }
 }
@@ -166,8 +166,8 @@ fn create(
     for other in view.stores()? {
         if other.name == name || other.settings.prefix == settings.prefix {
             let other = other.name;
-            return Err(Failure::new(format!("The key store {other} has this name or prefix."))
-                .next(format!("choose others, or `strongroom kms delete-store {other}`.")));
+            return Err(Failure::new(format!("The key store {other} already uses this name or prefix."))
+                .next(format!("choose another name or prefix, or delete that store with `strongroom kms delete-store {other}`.")));
         }
     }
     let region = settings.region.clone();

@@ -44,7 +44,7 @@ impl Run for LogIn {
             });
         }
         if let Some(login) = context.logged_in()? {
-            return Err(Failure::new(format!("{} is logged in.", login.name)).next("`logout` first."));
+            return Err(Failure::new(format!("{} is already logged in.", login.name)).next("`logout` first."));
         }
         context.options.identity.user = self.name.clone().or(context.options.identity.user.take());
         context.options.identity.role = self.role.or(context.options.identity.role);

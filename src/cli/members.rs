@@ -96,7 +96,7 @@ impl Run for Command {
 /// Returns the etcd settings of this slot.
 pub fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
     context.slot()?.cluster.ok_or_else(|| {
-        Failure::new("The configuration names no etcd for this slot.").next(
+        Failure::new("No etcd is configured for this slot.").next(
             "add a [slot.cluster] section with endpoints, ca, certificate and key; docs/configuration.md has an \
              example.",
         )
@@ -121,7 +121,7 @@ fn not_a_member_error(error: Error) -> Failure {
     match error {
         Error::ActionProhibited => {
             Failure::new("This token is not a member of a cluster, or was removed from its cluster.")
-                .next("`strongroom cluster init` makes it the first one.")
+                .next("run `strongroom cluster init` to create a cluster with this token as its first member.")
         }
         other => other.into(),
     }
@@ -189,8 +189,8 @@ fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> Comma
         if is_join_incomplete(context)? {
             return initial_sync(context, &etcd_config);
         }
-        return Err(Failure::new(format!("There is a token already at {}.", slot.path.display()))
-            .next("nothing, if it is the cluster's; else give the slot another `path`."));
+        return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
+            .next("no action is needed if this is the cluster's token; otherwise set a different `path` for the slot."));
     }
     let joining = PendingJoin::new(&name_or_host(name)).map_err(invalid_name_error)?;
     let joined = await_approval(&joining, &etcd_config, wait, "")?;
@@ -341,7 +341,8 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandR
             "{name} is already a member; this join request is stale and was ignored."
         ))
         .next(
-            "nothing: its old request was left in etcd. `strongroom cluster list` shows the join requests.",
+            "no action is needed: the host's old request was left in etcd. `strongroom cluster list` shows the \
+             join requests.",
         ));
     }
     let welcome =

@@ -49,10 +49,10 @@ pub fn write_new(path: &Path, contents: Contents, bytes: &[u8]) -> Result<(), Fa
 pub fn write_failure(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();
     if path.is_dir() {
-        return Failure::new(format!("{name} is a folder.")).next("specify a file, not a directory.");
+        return Failure::new(format!("{name} is a directory.")).next("specify a file, not a directory.");
     }
     match error.kind() {
-        ErrorKind::AlreadyExists => Failure::new(format!("{name} exists already, and was not overwritten."))
+        ErrorKind::AlreadyExists => Failure::new(format!("{name} already exists, and was not overwritten."))
             .next("specify another file with --out, or remove the existing file first."),
         ErrorKind::NotFound => {
             Failure::new(format!("{name} cannot be written: its directory does not exist."))

@@ -47,8 +47,8 @@ impl Destination {
         let token = Token::new(slot);
         token.check_ready().map_err(|_| {
             Failure::new(format!("The token {} cannot be used.", token.path().display()))
-                .next("`strongroom cluster clone` creates it; `doctor` with its --config and --slot checks an existing \
-                 one.")
+                .next("create the destination token with `strongroom cluster clone`, or check an existing one by \
+                 running `doctor` with its --config and --slot.")
         })?;
         Ok(token)
     }
@@ -109,7 +109,7 @@ pub fn user(context: &mut Context, name: &str, to: &Destination) -> CommandResul
     other.close();
     let (sentence, done) = match replicated {
         ImportOutcome::Imported => (format!("{name} was replicated, with the same password."), 1),
-        _ => (format!("{name} was there already, unchanged."), 0),
+        _ => (format!("{name} already exists on the destination token, and was not changed."), 0),
     };
     Ok(Output::message(sentence, json!({ "username": name, "replicated": done })))
 }

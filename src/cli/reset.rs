@@ -48,7 +48,7 @@ impl Run for Command {
             Command::Approve { name } => {
                 change(context, name, Token::approve_reset, |user| match user.part {
                     Some(ShareholderStatus::Shareholder) => {
-                        "Approved: the officer takes part in resets of passwords set from now on."
+                        "Approved: the officer is now in the reset quorum for passwords set from now on."
                     }
                     _ => "Approved.",
                 })

@@ -142,12 +142,12 @@ fn add(context: &mut Context, config: &SealConfig) -> CommandResult {
             }
             // The token is open already, so this error is about the file or credential for the new seal.
             Error::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
-                .next("name a file with a passphrase, a key file or a credential that you can read."),
+                .next("specify a passphrase file, key file or credential that you can read."),
             _ => failure,
         }
     })?;
     let sentence = format!(
-        "Seal {number} opens the token, too: {}. Programs use it when their configuration names it.",
+        "Added seal {number}: {}. Programs use this seal if their configuration refers to it.",
         described(config)
     );
     Ok(Output::message(sentence, json!({ "number": number })))
@@ -159,7 +159,7 @@ fn remove(context: &mut Context, number: u32, force: bool) -> CommandResult {
         let failure = user_change_error(context, error, &format!("Seal {number} was not removed"));
         match error {
             Error::ActionProhibited => failure
-                .next("add another one first; --force removes the one in use, but never the last good one."),
+                .next("add another seal first; --force removes the seal in use, but never the last intact one."),
             Error::ArgumentsBad => failure.next("`strongroom seal status` shows the existing seals."),
             _ => failure,
         }
@@ -183,8 +183,8 @@ fn rotate(context: &mut Context, new: Option<&Path>) -> CommandResult {
         let failure = user_change_error(context, error, "The seal was not rotated");
         match error {
             Error::ActionProhibited => failure.next(
-                "`strongroom seal add` another one, name it in the configuration of every program, and `strongroom \
-                 seal remove` this one.",
+                "add a new seal with `strongroom seal add`, switch every program's configuration to it, and then \
+                 remove this seal with `strongroom seal remove`.",
             ),
             _ => failure,
         }

@@ -37,7 +37,7 @@ fn remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult {
     };
     let location = format!("The token of slot {id} is at the service {service}.");
     if !description.initialized {
-        let next = "There is none yet.\nNext: `strongroom init` creates it, as the service's account.";
+        let next = "The token does not exist yet.\nNext: create it by running `strongroom init` as the service's account.";
         return Ok(Output::message(format!("{location} {next}"), description));
     }
     let fields = Output::record(&description).render_text();

@@ -227,8 +227,8 @@ fn delete(context: &mut Context, name: &str, destroy: bool) -> CommandResult {
         let failure = user_change_error(context, error, &format!("{name} was not deleted"));
         match error {
             Error::ActionProhibited if owns => failure.next(
-                "--destroy-objects permanently destroys what the user owns; or let the user move it elsewhere \
-                 first.",
+                "use --destroy-objects to permanently destroy the user's objects, or ask the user to transfer \
+                 them first.",
             ),
             _ => failure,
         }
@@ -364,7 +364,7 @@ fn add_former_password(context: &mut Context, file: Option<&Path>) -> CommandRes
     context.ready_token()?.link_keys_by_former_password(person.access(), &former).map_err(
         |error| match error {
             Error::PinIncorrect | Error::ActionProhibited => {
-                Failure::new("This password did not decrypt anything.")
+                Failure::new("The former password did not decrypt any of this user's data.")
             }
             other => other.into(),
         },

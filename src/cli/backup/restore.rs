@@ -124,20 +124,22 @@ fn is_backup_of_another_token(token: &Token, id: &str) -> bool {
 fn token_mismatch_failure(backup: &Path, token: &Path) -> Failure {
     let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
     Failure::new(format!(
-        "{} is a backup of another token than {}, which is never overwritten; nothing was restored.",
+        "{} is a backup of a different token than {}, and an existing token is never overwritten by another; \
+         nothing was restored.",
         backup.display(),
         token.display()
     ))
     .next(format!(
-        "a restore creates the token itself, and needs no `init`. If no program uses the present token, move it aside and run \
-         this command again: `mkdir {aside} && mv {files}* {aside}`. To keep both, restore into another [[slot]]."
+        "a restore creates the token itself, and needs no `init`. If no program uses the existing token, move it \
+         aside and run this command again: `mkdir {aside} && mv {files}* {aside}`. To keep both tokens, restore \
+         into another [[slot]]."
     ))
 }
 
 /// Builds the error for an existing token that cannot be opened. No officer can log in to such a token, so it cannot be
 /// restored over.
 fn unusable_token_failure(path: &Path) -> Failure {
-    Failure::new(format!("The present token {} cannot be used; nothing was restored.", path.display())).next(format!(
+    Failure::new(format!("The existing token {} cannot be used; nothing was restored.", path.display())).next(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
          no login is needed then. `strongroom doctor` may suggest an alternative.",
         path.display()

@@ -33,8 +33,8 @@ const MAX_NAMES_IN_WARNING: usize = 10;
 pub const RENEW_CERTIFICATE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
  (`strongroom certificate delete`), because programs may select an expired certificate instead of its \
  replacement.";
-pub const RENEW_CLIENT: &str = "On a host, invite the machine again under a new name (`strongroom serve enroll`), and run \
-    the line on the client. Then revoke the old name (`strongroom serve revoke`).";
+pub const RENEW_CLIENT: &str = "On a host, invite the client again under a new name (`strongroom serve enroll`), and run the printed command on \
+ the client. Then revoke the old name (`strongroom serve revoke`).";
 
 /// A validity period in Unix seconds. `start` is 0 if it is unknown.
 #[derive(Clone, Copy)]

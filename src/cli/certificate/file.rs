@@ -141,7 +141,7 @@ impl Destination {
         self.path.iter().try_for_each(|path| check_output(context, path))?;
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
-                Err(Failure::new(format!("{} exists already, and was not overwritten.", path.display()))
+                Err(Failure::new(format!("{} already exists, and was not overwritten.", path.display()))
                     .next("add --force to replace the file, or specify another file with --out."))
             }
             _ => Ok(()),

@@ -138,7 +138,7 @@ fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Fai
         [key] => match preferred_certificate(&all, key) {
             Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
             None => {
-                Err(Failure::new(format!("There is no certificate {name}, and the key {name} has none."))
+                Err(Failure::new(format!("There is no certificate named {name}, and the key {name} has no certificate."))
                     .next("import a certificate with `strongroom certificate import FILE`."))
             }
         },
@@ -216,7 +216,7 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
             notice(format!(
-                "The chain ends before a root: the token has no certificate of the issuer {}.",
+                "The certificate chain is incomplete: the token has no certificate for the issuer {}.",
                 format_name(last.tbs_certificate().issuer())
             ));
             return Ok(chain);

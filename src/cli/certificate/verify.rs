@@ -85,11 +85,11 @@ struct PssParameters {
 const USE_SHA_2_ADVICE: &str = "ask for a new request that is signed with SHA-256, SHA-384 or SHA-512.";
 
 fn insecure_hash_failure(hash: &str) -> Failure {
-    Failure::new(format!("It is signed with {hash}, which is no longer secure.")).next(USE_SHA_2_ADVICE)
+    Failure::new(format!("The signature uses {hash}, which is no longer secure.")).next(USE_SHA_2_ADVICE)
 }
 
 fn unsupported_algorithm_failure(oid: &ObjectIdentifier) -> Failure {
-    Failure::new(format!("It is signed with {}, which is not supported for its key.", algorithm_name(oid)))
+    Failure::new(format!("The signature uses {}, which is not supported for this key type.", algorithm_name(oid)))
         .next(USE_SHA_2_ADVICE)
 }
 

@@ -114,8 +114,8 @@ impl Context {
         }
         Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
             .next(
-            "`strongroom init` creates it with an officer and a user, `strongroom cluster activate` with only an \
-             officer. If the token is stored elsewhere, move its directory back instead.",
+            "`strongroom init` creates the token with an officer and a user; `strongroom cluster activate` \
+             creates it with only an officer. If the token's directory was moved, move it back instead.",
         ))
     }
 
@@ -123,13 +123,13 @@ impl Context {
     pub fn ensure_no_token(&mut self) -> Result<(), Failure> {
         let token = self.token()?;
         let unusable = |_| {
-            Failure::new("There is a token already, and it cannot be used.")
+            Failure::new("A token already exists, but it cannot be used.")
                 .next("run `strongroom doctor` to find the cause.")
         };
         if token.info().map_err(unusable)?.serial.is_empty() {
             return Ok(());
         }
-        Err(Failure::new(format!("The token {} is active already.", token.path().display())).next(
+        Err(Failure::new(format!("The token {} is already initialised.", token.path().display())).next(
             "use the existing token; `strongroom status` describes it. For a second token, add a [[slot]] to the \
              configuration.",
         ))
@@ -189,7 +189,7 @@ pub fn unusable(token: &Token, error: Error) -> Failure {
     }
     let next = match error {
         Error::DeviceError => error.remedy(),
-        _ => "`strongroom doctor` checks its file and its seal key.",
+        _ => "run `strongroom doctor` to check the token's file and seal key.",
     };
     Failure::new(format!("The token {} cannot be used.", token.path().display())).next(next)
 }

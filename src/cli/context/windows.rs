@@ -27,8 +27,9 @@ impl Context {
     /// Returns the error for a slot that has no remote hosts configured.
     pub fn not_enrolled(&mut self) -> Failure {
         if self.config().is_ok_and(|config| config.remote.is_empty()) {
-            return Failure::new("This machine is no client of a token yet.")
-                .next("on one of the token's hosts, `serve enroll` prints a line for `strongroom enroll`.");
+            return Failure::new("This machine is not enrolled as a client of any token yet.")
+                .next("run `serve enroll` on one of the token's hosts; it prints the `strongroom enroll` command to run \
+                 here.");
         }
         Failure::new(format!("No hosts are configured for slot {}.", self.slot_id()))
             .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")

@@ -190,8 +190,8 @@ impl CryptoTask {
                     let (mechanism, earlier) =
                         (self.mechanism.name, versions::name(&self.session, *earlier)?);
                     notice(format!(
-                        "{mechanism} does not detect a wrong key. If this is not your data, an earlier version \
-                         encrypted it: `strongroom crypto decrypt {} FILE`.",
+                        "{mechanism} cannot detect a wrong key. If the output looks wrong, the data was encrypted \
+                         with an earlier key version: `strongroom crypto decrypt {} FILE`.",
                         argument(&earlier)
                     ));
                 }
@@ -224,7 +224,7 @@ impl CryptoTask {
         Err(match untried.is_empty() {
             true => failure,
             false => failure.next(format!(
-                "another version of the key may have encrypted it, and was not tried: {}.",
+                "the data may have been encrypted with one of these key versions, which were not tried: {}.",
                 untried.join(", ")
             )),
         })

@@ -23,9 +23,9 @@ fn mismatched(check: String, token: &Token) -> Option<Finding> {
         format!("{} ({}, by {shared})", certificate.label, certificate.id)
     });
     let names = abridge_names(names.collect());
-    let found = format!("certificates that programs pair with a key that they do not match: {names}");
-    let next = "Import the key's own certificate, or on a clone replicate the key again. `strongroom certificate delete \
-                ID` deletes the wrong one.";
+    let found = format!("these certificates do not match the key that programs will pair them with: {names}");
+    let next = "Import the certificate that matches the key, or on a clone replicate the key again. Delete the wrong \
+     certificate with `strongroom certificate delete ID`.";
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }
 

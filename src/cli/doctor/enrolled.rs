@@ -10,6 +10,6 @@ pub fn unrestricted(check: String, token: &Token) -> Option<Finding> {
     names.sort();
     let found =
         format!("these clients may try the password of any user, and so lock any crypto user: {}", names.join(", "));
-    let next = "Revoke each (`strongroom serve revoke NAME`), and enroll it again with --users.";
+    let next = "Revoke each client (`strongroom serve revoke NAME`), and enrol it again with --users.";
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }

@@ -51,7 +51,7 @@ pub fn module() -> Finding {
         None => Finding::warning(
             "module",
             format!("no {MODULE_FILE_NAME} next to this command or in the standard directories"),
-            "Install it, or name it in the variable STRONGROOM.",
+            "Install the module, or set the environment variable STRONGROOM to its path.",
         ),
     }
 }
@@ -177,7 +177,7 @@ fn check_disk_space(check: String, token: &Path) -> Option<Finding> {
     // A full disk may still allow creating an empty file, so the probe writes data.
     let is_full = left < 1024 || probe_write(token, &[1; 8192]).is_err_and(is_out_of_space);
     let found =
-        if left < 1024 { format!("it is full: {left} KiB are left") } else { "the quota is used up".into() };
+        if left < 1024 { format!("the disk is full: {left} KiB are left") } else { "the quota is used up".into() };
     is_full.then(|| {
         Finding::error(check, found, "Free some disk space: no changes can be saved, and logins may fail.")
     })
@@ -244,7 +244,8 @@ fn seal(check: String, slot: &SlotConfig) -> Finding {
         Err(error) => Finding::error(
             check,
             format!("{}: {error}", path.display()),
-            "Without it the token cannot be opened: restore it from your copy, or run this as its owner.",
+            "The token cannot be opened without its seal key: restore the key from your copy, or run this command \
+             as its owner.",
         ),
         Ok(file) if file.permissions().mode() & forbidden(&file) != 0 => {
             let mode = file.permissions().mode() & 0o7777;

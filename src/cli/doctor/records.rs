@@ -16,7 +16,7 @@ pub fn records(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
     let report = token.verify(&mut |done, all| progress.update(done, all));
     progress.end();
-    let next = "`strongroom verify` lists all of them; restore it from a backup.";
+    let next = "`strongroom verify` lists all faults; restore the token from a backup.";
     match report {
         Ok(report) if report.faults.is_empty() => Finding::ok(
             check,
@@ -49,7 +49,7 @@ fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> 
         let since = version.since.as_deref().and_then(|since| since.get(..10));
         let since = since.unwrap_or("before the audit log begins");
         let name = format!("{} {}", version.label, version.id);
-        format!("{} ({}'s, since {since})", name.trim_start(), version.owner)
+        format!("{} (owned by {}, since {since})", name.trim_start(), version.owner)
     });
     let found = format!("pending for more than a week: {}", abridge_names(names.collect()));
     let next = "The owner can identify the key with `strongroom key versions ID`. `strongroom key rotate KEY --finish` \

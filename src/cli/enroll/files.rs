@@ -158,7 +158,7 @@ fn add_slot(
     let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
     let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
     if used.contains(&id) || id > i32::MAX as u64 {
-        return Err(Failure::new(format!("{} cannot have another slot {id}.", file.display()))
+        return Err(Failure::new(format!("{}: slot {id} is already in use or out of range.", file.display()))
             .next("omit --slot, or specify another slot number."));
     }
     // Avoid file names that another slot refers to, even if that file is currently missing.
@@ -190,7 +190,7 @@ fn add_slot(
     let trial = create_temporary_file(file, &after).map_err(write_error(file))?;
     if Config::read(trial.path()).is_err() {
         return Err(Failure::new(format!(
-            "{} would be invalid with another [[slot]] at its end.",
+            "{} would be invalid if another [[slot]] were appended.",
             file.display()
         ))
         .next("rewrite each slot in that file as a [[slot]] table, or specify another configuration with --config."));

@@ -185,7 +185,7 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
             );
         }
         return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
-            .next("copy all of it."));
+            .next("copy the whole line again."));
     };
     // For compatibility with earlier releases, accept an enrolment line that is the last word of the text, even if
     // other enrolment lines precede it.
@@ -204,7 +204,7 @@ fn checksum_failure(command: &str) -> Failure {
     Failure::usage(format!(
         "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
     ))
-    .next("copy all of it again. Nothing was sent or changed.")
+    .next("copy the whole line again. Nothing was sent or changed.")
 }
 
 /// The keys in `keys:CHECKSUM:KEY,KEY`, or in the older `keys:KEY,KEY`.
@@ -213,7 +213,7 @@ pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
     let mut failure =
         Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
-            .next("copy all of it.");
+            .next("copy the whole line again.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match keys_at(&words, start + prefix.len()) {
             Ok(keys) => found.extend(keys),

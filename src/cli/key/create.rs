@@ -144,14 +144,14 @@ impl Create {
         } else if normalize_type_name(&key.algorithm) != self.kind.name {
             format!("its type is {}", key.algorithm)
         } else if other_id {
-            "it has another CKA_ID".to_owned()
+            "it has a different CKA_ID".to_owned()
         } else if let Some(name) =
             self.share_with.iter().find(|name| **name != key.owner && !key.shared_with.contains(name))
         {
             format!("it is not shared with {name}")
         } else {
             let data = json!({ "label": label, "id": key.id, "skipped": true });
-            return Ok(Some(Output::message(format!("{label} exists already; no key was created."), data)));
+            return Ok(Some(Output::message(format!("{label} already exists; no key was created."), data)));
         };
         Err(Failure::new(format!("A key {label} already exists, but {difference}; no key was created."))
             .next("choose another label, or use options that match the existing key."))

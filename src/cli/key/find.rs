@@ -66,7 +66,7 @@ pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Ve
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
 pub fn ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
-    let mut failure = Failure::new(format!("{} {what} are called {name}.", keys.len()));
+    let mut failure = Failure::new(format!("{} {what} are named {name}.", keys.len()));
     let mut class = CKO_SECRET_KEY;
     for key in keys.iter().take(MAX_LISTED_IDS) {
         let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
@@ -103,7 +103,7 @@ pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle,
                     "the public key with this name is a separate object: `key info` and `key delete` take --class \
                      public."
                 }
-                false => "`strongroom key list` shows what is yours and what is shared with you.",
+                false => "`strongroom key list` shows the keys that you own or that are shared with you.",
             };
             Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
                 .next(next))

@@ -250,7 +250,8 @@ pub fn template(base: Vec<Assignment>, overrides: &[Assignment], share_with: &[S
 fn generation_failure(error: Error) -> Failure {
     match error {
         Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
-            .next("AES: 16, 24 or 32 bytes; RSA: 2048 to 8192 bits in steps of 128; a secret: up to 64 KiB."),
+            .next("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
+             to 64 KiB for a generic secret."),
         Error::ArgumentsBad => Failure::new("No key was created.")
             .next("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
         Error::AttributeValueInvalid => Failure::from(error)
@@ -288,7 +289,7 @@ fn generate_symmetric(
     let label = &secret.label;
     warn_duplicate_label(&session, label)?;
     Ok(Output::message(
-        format!("{label} is made ({} bits).", length * 8),
+        format!("Created {label} ({} bits).", length * 8),
         json!({ "label": label, "id": id }),
     ))
 }

@@ -200,7 +200,7 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
         found.sort();
         if found.is_empty() {
             return Err(Failure::new(format!(
-                "{}: no file there is called {}.",
+                "{}: the directory has no file with one of the extensions {}.",
                 path.display(),
                 extensions.join(", ")
             ))
@@ -248,7 +248,7 @@ fn import_each<T>(
     mut import: impl FnMut(&T, &Session) -> Result<ImportResult, ImportError>,
 ) -> CommandResult {
     if sources.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
-        return Err(Failure::usage(format!("--label and --id are for one {noun}.")));
+        return Err(Failure::usage(format!("--label and --id can only be used when importing a single {noun}.")));
     }
     let session = context.user_session()?;
     if let [(name, source)] = sources {
@@ -329,9 +329,9 @@ fn summary(
         _ if is_dry_run => "fix the errors, and run the command without --dry-run.",
         true => "fix the errors, and run the command again.",
         false if placing.skip_existing => {
-            "the others are in the token; fix the failed ones, and run it again."
+            "the others were imported; fix the failed ones, and run the command again."
         }
-        false => "the others are in the token; fix the failed ones, and run it again with --skip-existing.",
+        false => "the others were imported; fix the failed ones, and run the command again with --skip-existing.",
     };
     let verb = if is_dry_run { "would not be" } else { "were not" };
     let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);

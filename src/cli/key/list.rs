@@ -181,7 +181,7 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
     if !hidden.is_empty() {
         hidden.sort();
         output::notice(format!(
-            "Java does not show {}: it needs a certificate with the key's CKA_ID beside each private key.",
+            "Java does not show {}: each private key needs a certificate with the same CKA_ID.",
             hidden.join(", ")
         ));
     }

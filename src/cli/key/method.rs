@@ -67,7 +67,7 @@ pub fn not_allowed_failure(error: Error, key: &str, other: &str, operation: &str
  argument(key)
         )),
         Error::KeyUnextractable => {
-            Failure::new(format!("{other} never leaves the token: its extractable attribute is false. ({code})"))
+            Failure::new(format!("{other} cannot be exported: its extractable attribute is false. ({code})"))
                 .next("this attribute cannot be changed; if you need an exportable key, generate a new one with \
                  extractable=true.")
         }

@@ -186,7 +186,7 @@ fn belonging_sentence(belonging: &RelatedObject) -> Option<String> {
         RelatedObjectOutcome::Copied => format!("Copied the {object}."),
         RelatedObjectOutcome::Unchanged => return None,
         RelatedObjectOutcome::NewerAtClone => {
-            format!("Did not copy the {object}: the clone changed it later.")
+            format!("Did not copy the {object}: the clone has a newer version of it.")
         }
         RelatedObjectOutcome::Refused => format!(
             "Did not copy the {object}: it belongs to another user, who must exist at the clone. An officer can \

@@ -132,7 +132,7 @@ fn proxy_users(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String,
             }
             (None, None) => {
                 let name = &user.name;
-                return Err(Failure::new(format!("There is no password for {name}.")).next(format!(
+                return Err(Failure::new(format!("No password is configured for {name}.")).next(format!(
                     "give the service the systemd credential {}, or set password_file in [[kms.user]].",
                     unit::credential(name)
                 )));

@@ -100,7 +100,7 @@ impl Run for Verify {
         let (other, unknown) = (named(Some(false)), named(None));
         let sentence = format!(
             "{records} records compared with etcd at revision {revision}: {} differ. Members with the same \
-             digest: {}; with another: {}; behind or not seen: {}.",
+             digest: {}; with a different digest: {}; behind or not seen: {}.",
             findings.len(),
             list(&named(Some(true))),
             list(&other),
@@ -118,9 +118,9 @@ impl Run for Verify {
                  altered copy."
             }
             false => {
-                "`strongroom cluster status` shows whether this host is in step; `strongroom cluster resync` \
-                 reads everything again and sends what etcd lacks. If this host has the correct data, do the same \
-                 on the others."
+                "`strongroom cluster status` shows whether this host is in sync; `strongroom cluster resync` \
+                 reads all records again and sends those that etcd lacks. If this host has the correct data, run \
+                 the resync on the other members too."
             }
         };
         let shown = Output::rows_with_table("findings", Vec::<()>::new(), findings).render_text();
@@ -147,12 +147,12 @@ impl Run for Resync {
             }
             ResyncError::Stop(stop) => replication_failure("The resync did not read all records.", stop),
             ResyncError::Postponed(why) => {
-                Failure::new("The agent will read everything again when etcd is back.")
+                Failure::new("The agent will resync when etcd is reachable again.")
                     .because(why)
-                    .next("nothing; `strongroom cluster status` shows when etcd is reachable again.")
+                    .next("no action is needed; `strongroom cluster status` shows when etcd is reachable again.")
             }
         })?;
-        let by = if done.by_agent { "whoever keeps this host in step" } else { "this command" };
+        let by = if done.by_agent { "this host's replication process" } else { "this command" };
         let mut sentence = format!("All records were read again by {by}.");
         if let (Some(taken), Some(sent)) = (done.received, done.sent) {
             sentence += &format!(" Taken: {taken} records. Sent: {sent}.");

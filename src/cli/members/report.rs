@@ -182,7 +182,7 @@ fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> Me
     let last_error = match (&overview.agent, row.this_host) {
         (_, false) => published.last_error.clone(),
         (Some(agent), true) => agent.last_error.clone(),
-        (None, true) => "nobody keeps this host in step: start `strongroom agent`".into(),
+        (None, true) => "replication is not running on this host: start `strongroom agent`".into(),
     };
     // This host's agent may be an older build than this command, so report the version that the agent published.
     let build =
@@ -254,8 +254,8 @@ fn state(overview: &ClusterOverview, row: &MemberOverview) -> String {
 }
 
 fn stale_file_warning(overview: &ClusterOverview) -> Option<String> {
-    let what = "this host's file is an older copy: its audit log lacks entries that this host reported to the others; its \
-     agent catches up from that point";
+    let what = "this host's file is an older copy: its audit log lacks entries that this host had reported to other members; \
+     the agent is catching up from that point";
     overview.is_older_copy.then(|| what.to_owned())
 }
 
@@ -295,7 +295,7 @@ fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
 fn problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
     let mut found = Vec::new();
     match &overview.agent {
-        None => found.push((AlertLevel::Critical, "nobody keeps this host in step".into())),
+        None => found.push((AlertLevel::Critical, "replication is not running on this host".into())),
         // An error that persists during a resync means that the other members reject this host's writes.
         Some(agent) if !agent.connected && (agent.reading.is_none() || !agent.last_error.is_empty()) => {
             found.push((AlertLevel::Critical, format!("this host is cut off: {}", agent.last_error)));

@@ -51,10 +51,10 @@ impl Enroll {
         checksum::add(&mut invitation);
         token.invite(officer.access(), name, &self.users, self.valid, &invitation.code).map_err(|error| {
             match error {
-                Error::ActionProhibited => Failure::new(format!("There is a client {name} already."))
+                Error::ActionProhibited => Failure::new(format!("A client named {name} already exists."))
                     .next(format!("choose another name, or `strongroom serve revoke {name}` first.")),
                 Error::ArgumentsBad => {
-                    Failure::usage(format!("{name} was not invited.")).next("correct the name or --users.")
+                    Failure::usage(format!("The invitation for {name} could not be created.")).next("correct the name or --users.")
                 }
                 other => other.into(),
             }

@@ -22,7 +22,8 @@ impl HostKey {
             token.renew_host_key(officer.access()).map_err(|error| match error {
                 Error::ActionProhibited if token.member_id().is_ok_and(|member| member.is_some()) => {
                     Failure::new(
-                        "This host is a member of a cluster, and the other members know it by its key.",
+                        "This host is a member of a cluster, so its key cannot be renewed: the other members \
+                         identify it by that key.",
                     )
                     .next("remove this host with `strongroom cluster remove` on another member, and then join it again.")
                 }
@@ -35,9 +36,9 @@ impl HostKey {
         clients.sort();
         let introduction = match self.renew {
             true => format!(
-                "This host has a new key, {fingerprint}. Earlier tickets and open invitations are no longer \
-                 valid.\nA client trusts the old key, and so any copy of the token, until it has run the line \
-                 below. Run it on each client ({}), and restart the programs there:",
+                "This host has a new key, {fingerprint}. Earlier login tickets and open invitations are no longer \
+                 valid.\nUntil a client has run the command below, it still trusts the old key, and therefore any \
+                 copy of the token. Run the command on each client ({}), and restart the programs there:",
                 if clients.is_empty() { "there is none".into() } else { clients.join(", ") }
             ),
             false => format!(

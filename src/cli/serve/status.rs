@@ -92,8 +92,8 @@ fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<Path
 }
 
 fn no_response_error(socket: &Path, error: std::io::Error) -> Failure {
-    Failure::new(format!("No service answers at {}: {}.", socket.display(), health::clarify_timeout(error)))
-        .next("`strongroom serve` starts it; --socket names another socket.")
+    Failure::new(format!("No service responds at {}: {}.", socket.display(), health::clarify_timeout(error)))
+        .next("start the service with `strongroom serve`, or specify another socket with --socket.")
 }
 
 impl Status {

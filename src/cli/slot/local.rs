@@ -32,8 +32,8 @@ pub fn rename(context: &mut Context, label: &str) -> CommandResult {
     token.rename(officer.access(), label)?;
     warn_about_colon(label);
     let sentence = format!(
-        "The token {former} is called {label} now.\nNext: change the label where programs name the token, as in \
-         `pkcs11:token=…` and TokenLabel, and restart them."
+        "Renamed the token {former} to {label}.\nNext: update the label wherever programs refer to the token, as \
+         in `pkcs11:token=…` and TokenLabel, and restart those programs."
     );
     Ok(Output::message(sentence, json!({ "from": former, "label": label })))
 }

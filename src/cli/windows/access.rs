@@ -90,11 +90,11 @@ impl Grant {
     fn resolve_account(&self) -> Result<Account, Failure> {
         // icacls prefixes a SID with an asterisk.
         let account = win32::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {
-            Failure::new(format!("Windows does not find the account {}: {error}.", self.account))
+            Failure::new(format!("Windows cannot find the account {}: {error}.", self.account))
                 .next(r#"an application pool is "IIS AppPool\NAME" and a service "NT SERVICE\NAME", once they exist."#)
         })?;
         if !self.revoke && includes_ordinary_users(&account) {
-            return Err(Failure::new(format!("With {}, any user could read the password.", account.name))
+            return Err(Failure::new(format!("Granting access to {} would let any user read the password.", account.name))
                 .next("specify the service's own account."));
         }
         if self.revoke && [SYSTEM, ADMINISTRATORS].contains(&&*account.sid) {

@@ -27,12 +27,12 @@ pub fn findings() -> Vec<Finding> {
         Ok(()) => Finding::ok("provider", format!("Windows can open the {PROVIDER}")),
         Err(error) => Finding::warning(
             "provider",
-            format!("Windows does not open the {PROVIDER}: {error}"),
+            format!("Windows cannot open the {PROVIDER}: {error}"),
             format!("Put {PROVIDER_DLL} into the system folder, and run `strongroom windows register`."),
         ),
     };
     let password = match win32::credential_user(CREDENTIAL_TARGET) {
-        Some(name) => Finding::ok("password", format!("this account keeps that of {name}")),
+        Some(name) => Finding::ok("password", format!("this account has a stored password for {name}")),
         None => Finding::none("password", "this account has no stored password"),
     };
     let mut findings = vec![provider, password];
@@ -134,7 +134,7 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
         Err(Error::PinLocked) => Finding::error(
             PASSWORD_CHECK,
             format!("the user in {path} is locked"),
-            "On a host, an officer ends the lock with `user unlock NAME`.",
+            "Ask an officer to run `user unlock NAME` on a host.",
         ),
         Err(error) => Finding::warning(
             PASSWORD_CHECK,

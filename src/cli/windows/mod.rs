@@ -67,7 +67,7 @@ impl Run for Command {
 /// Returns a function that converts the OS error of a failed `action` into the command's error.
 fn os_failure(action: &str) -> impl Fn(io::Error) -> Failure {
     move |error| {
-        let failure = Failure::new(format!("Windows did not {action}: {error}."));
+        let failure = Failure::new(format!("Windows could not {action}: {error}."));
         match error.kind() {
             ErrorKind::PermissionDenied => failure.next("run this as an administrator."),
             _ => failure,

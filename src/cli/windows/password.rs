@@ -33,7 +33,7 @@ impl Run for Password {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.machine && context.options.config.is_some() {
             return Err(
-                Failure::usage("--machine and --config both name a configuration.").next("omit one of the two options.")
+                Failure::usage("--machine and --config cannot be combined: both select a configuration file.").next("omit one of the two options.")
             );
         }
         match (&self.name, self.machine) {
@@ -41,7 +41,7 @@ impl Run for Password {
             (Some(name), true) => store_for_machine(&context.options, name),
             (None, false) => {
                 let was_stored =
-                    win32::delete_credential(CREDENTIAL_TARGET).map_err(os_failure("forget the password"))?;
+                    win32::delete_credential(CREDENTIAL_TARGET).map_err(os_failure("delete the stored password"))?;
                 Ok(removal_result(was_stored, "This account"))
             }
             (None, true) => remove_for_machine(),
@@ -116,7 +116,7 @@ fn remove_for_machine() -> CommandResult {
 
 fn removal_result(was_stored: bool, owner: &str) -> Output {
     let message = if was_stored {
-        "The password is forgotten.".to_owned()
+        "The stored password was deleted.".to_owned()
     } else {
         format!("{owner} has no stored password.")
     };

@@ -171,13 +171,14 @@ impl SourceObject {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
             return Err(
-                self.not_extractable_error(session, "It is not extractable: it never leaves that token.")
+                self.not_extractable_error(session, "The key is not extractable, so it cannot be exported from the source token.")
             );
         }
         let wrapping_key = Secret::random(32)?;
         let wrapped = session.wrap(self.handle, &wrapping_key).map_err(|module_error| match module_error.code {
             CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
-                self.not_extractable_error(session, "That token refuses to wrap it: it cannot wrap this key type, or requires a trusted wrapping key.")
+                self.not_extractable_error(session, "The source token refuses to wrap the key: it cannot wrap this key type, or requires a trusted \
+                 wrapping key.")
             }
             _ => module_error.into(),
         })?;
@@ -221,13 +222,13 @@ impl Pkcs11 {
         let module = Module::load(&self.module)?;
         if module.manufacturer()? == MANUFACTURER {
             return Err(Failure::new("That is Strongroom's own library, not another token's.")
-                .next("`strongroom key wrap` and `key import wrapped` take a key from one Strongroom token to another."));
+                .next("to copy a key between Strongroom tokens, use `strongroom key wrap` and `key import wrapped`."));
         }
         let token = token(&module, self.from_token.as_deref())?;
         let session = log_in(&module, &token)?;
         let source_objects = source_objects(&session)?;
         if source_objects.is_empty() {
-            return Err(Failure::new(format!("The token {} holds no key and no certificate.", token.1))
+            return Err(Failure::new(format!("The token {} has no keys or certificates.", token.1))
                 .next("select another token with --from-token, if there is one."));
         }
         // A migration takes several runs, so objects that an earlier run imported are not an error.

@@ -17,7 +17,8 @@ pub fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> 
         Some(Ok(Value::Date(Some(last)))) if *last < date_in_days(0) => {
             let last = attributes::format_value(&Value::Date(Some(*last)));
             Err(Failure::new(format!("{name} expired after {last}; nothing was imported.")).next(
-                "`strongroom key transport create` creates a new one; have the key wrapped again with it.",
+                "create a new transport key with `strongroom key transport create`, and ask the sender to wrap \
+                 the key again.",
             ))
         }
         _ => Ok(key),

@@ -52,7 +52,7 @@ pub struct WrappedKeyImport<'a> {
 fn unwrap_failure(error: Error) -> Failure {
     match error {
         Error::WrappedKeyInvalid | Error::WrappedKeyLenRange => {
-            Failure::new("This key cannot unwrap it, or the result is not a key of that type; nothing was imported.")
+            Failure::new("Unwrapping failed, or the result is not a key of the specified type; nothing was imported.")
                 .because("the key was wrapped with another key or hash, the file was modified or truncated, or the wrapped \
                  private key is not PKCS#8")
                 .next("check the transport key, --hash, --mgf and --key-type-class; `openssl pkcs8 -topk8 -nocrypt -outform DER` writes PKCS#8.")

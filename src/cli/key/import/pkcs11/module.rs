@@ -75,7 +75,7 @@ impl Module {
         // loaded.
         let functions = unsafe { list.as_ref() }.copied();
         let functions = functions
-            .ok_or_else(|| Failure::new(format!("{display_path} is no PKCS#11 library.")).next(next))?;
+            .ok_or_else(|| Failure::new(format!("{display_path} is not a PKCS#11 library.")).next(next))?;
         let module = Module { functions, _library: library };
         call!(module, C_Initialize(null_mut())).map_err(|module_error| {
             Failure::from(module_error).next(

@@ -70,7 +70,7 @@ impl ImportPlanner<'_> {
             // A concurrent import created the same key between the two searches.
             return Ok(Some(label.into()));
         }
-        Err(Failure::new(format!("A different key is called {label}; nothing was imported."))
+        Err(Failure::new(format!("A different key already has the label {label}; nothing was imported."))
             .because(format!("the existing key's check value is {}, but the new key's is {}", hex(&other), hex(check_value)))
             .next("check the file, its encoding and its key type; or import it with another --label."))
     }
