@@ -35,7 +35,7 @@ fn remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult {
         writable: info.flags & cryptoki_sys::CKF_WRITE_PROTECTED == 0,
         password_bytes: format!("{} to {}", info.min_pin_length, info.max_pin_length),
     };
-    let location = format!("The token of slot {id} is at the service {service}.");
+    let location = format!("The token of slot {id} is managed by the service {service}.");
     if !description.initialized {
         let next = "The token does not exist yet.\nNext: create it by running `strongroom init` as the service's account.";
         return Ok(Output::message(format!("{location} {next}"), description));

@@ -292,7 +292,7 @@ fn change_password(
 ) -> CommandResult {
     if let Some(remote) = context.remote_slot()? {
         let location = remote.display_addresses();
-        return Err(Failure::new(format!("The token of slot {} is at the service {location}, and a client cannot change a password.", remote.id))
+        return Err(Failure::new(format!("The token of slot {} is managed by the service {location}, and a client cannot change a password.", remote.id))
             .next("run this command on a host that has the token, as the service's account and with the service's configuration; add --user NAME to change that user's own password."));
     }
     let own = password_target(context, name)?;

@@ -75,7 +75,7 @@ impl Context {
         let id = self.slot_id();
         if let Some(remote) = self.remote_slot()? {
             let addresses = remote.display_addresses();
-            return Err(Failure::new(format!("The token of slot {id} is at the service {addresses}.")).next(
+            return Err(Failure::new(format!("The token of slot {id} is managed by the service {addresses}.")).next(
                 "run this command as the service's account with the service's configuration. Programs can use the \
                  slot from here, and so can `strongroom key`, `certificate`, `crypto` and `status`.",
             ));
