@@ -114,7 +114,8 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// Checks the length of a list or a map, and charges it against the item limit.
+    /// Validates the item count of a list or a map, and subtracts it from the number of items that may still be
+    /// decoded.
     fn items(&self, count: Option<u64>) -> DecodeResult<usize> {
         let count = count.and_then(|count| usize::try_from(count).ok()).ok_or(DecodeError::Malformed)?;
         self.limits.items.set(self.limits.items.get().checked_sub(count).ok_or(DecodeError::Malformed)?);
@@ -169,7 +170,8 @@ impl<'a> Fields<'a> {
         reader.end().map(|()| value)
     }
 
-    /// Fails if any field has not been consumed, because ignoring an unknown field could be wrong.
+    /// Fails if the map has a field that was not read. Unknown fields are rejected because ignoring one could change
+    /// the meaning of a request.
     pub fn end(&self) -> DecodeResult<()> {
         self.fields.first().map_or(Ok(()), |(name, _)| Err(DecodeError::Unknown((*name).to_owned())))
     }

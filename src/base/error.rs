@@ -89,10 +89,10 @@ codes! {
         "Use the key inside the token, or wrap it if CKA_EXTRACTABLE is true.";
     AttributeTypeInvalid = CKR_ATTRIBUTE_TYPE_INVALID:
         "The object's class or key type has no such attribute.",
-        "Check CKA_CLASS and CKA_KEY_TYPE; a program that asks for everything may ignore this.";
+        "Check CKA_CLASS and CKA_KEY_TYPE; a program that queries all attributes can ignore this error.";
     AttributeValueInvalid = CKR_ATTRIBUTE_VALUE_INVALID:
         "An attribute has a value that is not allowed or cannot be decoded.",
-        "Look at the values in a trace: lengths, DER encodings, sizes out of range.";
+        "Check the attribute values in a trace for wrong lengths, invalid DER encodings and sizes out of range.";
     BufferTooSmall = CKR_BUFFER_TOO_SMALL:
         "The output buffer is too small; nothing was lost and the operation is still active.",
         "Call again with a buffer of the length that was returned.";
@@ -100,14 +100,16 @@ codes! {
         "The program requested a locking model that this library does not support.",
         "Set CKF_OS_LOCKING_OK in C_Initialize.";
     CryptokiAlreadyInitialized = CKR_CRYPTOKI_ALREADY_INITIALIZED:
-        "C_Initialize was called before in this process.",
+        "C_Initialize has already been called in this process.",
         "Harmless: several libraries in one process share the module. Treat it as success.";
     CryptokiNotInitialized = CKR_CRYPTOKI_NOT_INITIALIZED:
-        "C_Initialize was not called, or C_Finalize was, perhaps by another thread or library of the process.",
-        "Call C_Initialize first; after a fork, in the child too.";
+        "The library is not initialised: C_Initialize was not called, or C_Finalize has been called since, \
+         perhaps by another thread or library in the process.",
+        "Call C_Initialize first. After a fork, call it again in the child process.";
     CurveNotSupported = CKR_CURVE_NOT_SUPPORTED:
         "The elliptic curve is not supported, or belongs to a different mechanism.",
-        "Choose in CKA_EC_PARAMS: P-224 to P-521, secp256k1, a brainpool curve (r1), Ed25519, Ed448, X25519 or X448.";
+        "Set CKA_EC_PARAMS to a supported curve: P-224 to P-521, secp256k1, a brainpool curve (r1), Ed25519, \
+         Ed448, X25519 or X448.";
     DataInvalid = CKR_DATA_INVALID:
         "The data is not valid for the mechanism.",
         "Raw RSA and pre-hashed input need a specific format; if you have a whole message, use a mechanism that \
@@ -117,13 +119,14 @@ codes! {
         "Use a mechanism that hashes or pads, or a larger key.";
     DeviceError = CKR_DEVICE_ERROR:
         "The token's file is damaged, was altered, or cannot be read.",
-        "Run `strongroom verify`: it names what is wrong. Restore that from a backup.";
+        "Run `strongroom verify` to find out what is damaged, and restore it from a backup.";
     DeviceMemory = CKR_DEVICE_MEMORY:
         "The disk or the memory is full. Nothing was changed.",
         "Free some space on the token's disk, then try again.";
     DeviceRemoved = CKR_DEVICE_REMOVED:
         "The token's file is gone, or the service that hosts the token has stopped.",
-        "Put the file back, or start the service again. `strongroom doctor` says where the configuration points.";
+        "Put the file back, or start the service again. `strongroom doctor` shows which file or service is \
+         configured.";
     DomainParamsInvalid = CKR_DOMAIN_PARAMS_INVALID:
         "The curve or domain parameters cannot be decoded or are not supported.",
         "CKA_EC_PARAMS takes a DER object identifier or a curve's name. Diffie-Hellman takes the primes of RFC \
@@ -134,7 +137,7 @@ codes! {
         "Check the key, mechanism and parameters. If they are correct, treat the data as forged.";
     EncryptedDataLenRange = CKR_ENCRYPTED_DATA_LEN_RANGE:
         "The ciphertext's length is impossible for this mechanism and key.",
-        "Check that all of it arrived and that nothing encoded it (base64, hex).";
+        "Check that the ciphertext is complete and is raw bytes, not base64 or hex.";
     FunctionCanceled = CKR_FUNCTION_CANCELED:
         "The call was cancelled by another call.",
         "Start the operation again.";
@@ -152,15 +155,16 @@ codes! {
         "An internal error occurred in the library. The session stays usable.",
         "Check the log, and include the error line in a bug report.";
     HostMemory = CKR_HOST_MEMORY:
-        "The process has no memory left; a login needs 64 MiB for a moment.",
-        "Give it more memory, or lower the cost of password hashing ([slot.kdf] memory_kib) and set the password \
-         again.";
+        "The process is out of memory; a login briefly needs 64 MiB.",
+        "Give the process more memory, or lower the cost of password hashing ([slot.kdf] memory_kib) and set the \
+         password again.";
     KeyChanged = CKR_KEY_CHANGED:
-        "The key of a saved operation state is not the one that was given.",
-        "Give C_SetOperationState the key the state was saved with.";
+        "The supplied key is not the one that the operation state was saved with.",
+        "Pass C_SetOperationState the key that the state was saved with.";
     KeyFunctionNotPermitted = CKR_KEY_FUNCTION_NOT_PERMITTED:
-        "The key may not be used for this: its CKA_ flag is false, its owner suspended it, today is outside its \
-         validity period, a newer version has replaced it, or an officer tried to use a private key.",
+        "The key may not be used for this operation: the usage attribute is false, its owner suspended it, today \
+         is outside its validity period, a newer version has replaced it, or an officer tried to use a private \
+         key.",
         "Log in as the crypto user (CU) who owns the key; check CKA_SIGN, CKA_DECRYPT, CKA_WRAP and the other \
          usage flags, and `strongroom key info`.";
     KeyHandleInvalid = CKR_KEY_HANDLE_INVALID:
@@ -171,109 +175,115 @@ codes! {
         "The key's value may not be digested.",
         "Only secret keys whose value may be read can be digested.";
     KeyNeeded = CKR_KEY_NEEDED:
-        "The saved operation state needs its key.",
-        "Give C_SetOperationState the key of the saved operation.";
+        "A key is required to restore the saved operation state.",
+        "Pass C_SetOperationState the key that the saved operation used.";
     KeyNotNeeded = CKR_KEY_NOT_NEEDED:
-        "The saved operation state has no key, and one was given.",
-        "Pass 0 for both keys.";
+        "A key was supplied, but the saved operation state does not use one.",
+        "Pass 0 for both key handles of C_SetOperationState.";
     KeyNotWrappable = CKR_KEY_NOT_WRAPPABLE:
-        "The key may not be wrapped by this one: it is of the wrong class, CKA_WRAP_WITH_TRUSTED is true and the \
-         wrapping key is not trusted, or a key protection rule forbids it.",
+        "The key may not be wrapped with this wrapping key: it is of the wrong class, CKA_WRAP_WITH_TRUSTED is \
+         true and the wrapping key is not trusted, or a key protection rule forbids it.",
         "Have an officer set CKA_TRUSTED on the wrapping key, or wrap with a trusted one; the log names the rule \
          and its switch.";
     KeySizeRange = CKR_KEY_SIZE_RANGE:
         "The key is too small or too large for the mechanism.",
-        "`strongroom mechanism info NAME` shows the sizes.";
+        "`strongroom mechanism info NAME` shows the supported key sizes.";
     KeyTypeInconsistent = CKR_KEY_TYPE_INCONSISTENT:
-        "The mechanism takes keys of another type.",
-        "`strongroom mechanism info NAME` shows which.";
+        "The mechanism does not support this key type.",
+        "`strongroom mechanism info NAME` shows the supported key types.";
     KeyUnextractable = CKR_KEY_UNEXTRACTABLE:
         "CKA_EXTRACTABLE is false: the key never leaves the token, and that cannot be changed.",
-        "Generate a new key with CKA_EXTRACTABLE true if it must be wrapped; keep this one where it is.";
+        "This key cannot be exported. If you need a key that can be wrapped, generate a new key with \
+         CKA_EXTRACTABLE true.";
     MechanismInvalid = CKR_MECHANISM_INVALID:
-        "There is no such mechanism, it cannot do this, [slot.allow] does not turn it on, or the key's CKA_ALLOWED_MECHANISMS leaves it out.",
-        "`strongroom mechanism list` shows what each can do and needs.";
+        "The mechanism is unknown, does not support this operation, is not enabled in [slot.allow], or is not in \
+         the key's CKA_ALLOWED_MECHANISMS.",
+        "`strongroom mechanism list` shows each mechanism's operations and the switch that it requires.";
     MechanismParamInvalid = CKR_MECHANISM_PARAM_INVALID:
         "The mechanism's parameter is missing, has the wrong size, or has invalid values.",
         "A trace shows what was passed; check IVs, tag lengths and hash names first.";
     NeedToCreateThreads = CKR_NEED_TO_CREATE_THREADS:
-        "The program forbids the threads that the library would need.",
-        "This library needs none; report it if you see this.";
+        "The program does not allow the library to create the threads that it needs.",
+        "This library does not need to create threads; report a bug if you see this code.";
     NoEvent = CKR_NO_EVENT:
         "No slot event happened.",
-        "Nothing to do: slots do not come and go.";
+        "Nothing to do: slots are never added or removed while the library is loaded.";
     ObjectHandleInvalid = CKR_OBJECT_HANDLE_INVALID:
         "There is no such object, or you cannot access it: it was deleted, or it is private and its owner is not \
          logged in.",
-        "Log in and search for it again.";
+        "Log in and search for the object again.";
     OperationActive = CKR_OPERATION_ACTIVE:
         "An operation of this kind is running in the session.",
-        "Finish it, cancel it (C_SessionCancel, or an Init with NULL), or use another session.";
+        "Finish the operation, cancel it (with C_SessionCancel, or its Init function with a NULL mechanism), or \
+         use another session.";
     OperationNotInitialized = CKR_OPERATION_NOT_INITIALIZED:
-        "No operation is running: there was no Init, or an error ended it.",
+        "No operation is active: its Init function was not called, or an error ended it.",
         "Call the Init function again; do not continue an operation after an error.";
     ParameterSetNotSupported = CKR_PARAMETER_SET_NOT_SUPPORTED:
         "The parameter set does not belong to the algorithm.",
-        "CKA_PARAMETER_SET is a CKP_ number of the key's own type, for example CKP_ML_DSA_65.";
+        "Set CKA_PARAMETER_SET to a CKP_ constant that matches the key type, for example CKP_ML_DSA_65.";
     Pending = CKR_PENDING:
         "The change is stored on this host, but the cluster's majority did not confirm it in time.",
-        "Do not repeat it: it is sent when the cluster is reachable again. `strongroom cluster status` counts the \
-         pending changes.";
+        "Do not repeat the change: it is replicated when the cluster is reachable again. `strongroom cluster \
+         status` counts the pending changes.";
     PinExpired = CKR_PIN_EXPIRED:
-        "The PIN is too old.",
-        "Set a new one: `strongroom user change-password`.";
+        "The PIN has expired.",
+        "Set a new password with `strongroom user change-password`.";
     PinIncorrect = CKR_PIN_INCORRECT:
         "The name or the password is wrong. The attempt was counted, if the token's file can be written.",
-        "A PIN is `name:password`, or the default user's plain password. `strongroom user list` shows names and locks.";
+        "A PIN is `name:password`, or the default user's plain password. `strongroom user list` shows the users \
+         and whether they are locked.";
     PinInvalid = CKR_PIN_INVALID:
         "The PIN has bytes that are not allowed.",
-        "Use any bytes but control characters.";
+        "Choose a PIN without control characters.";
     PinLenRange = CKR_PIN_LEN_RANGE:
         "The password is too short or too long.",
-        "`strongroom cluster info` shows the bounds; min_pin_length in the configuration sets the lower one.";
+        "`strongroom cluster info` shows the allowed lengths; min_pin_length in the configuration sets the \
+         minimum.";
     PinLocked = CKR_PIN_LOCKED:
-        "The user is locked, by too many wrong passwords or by an officer: in every process and across restarts.",
+        "The user is locked, after too many wrong passwords or by an officer. The lock applies to every process \
+         and persists across restarts.",
         "An officer can unlock the user with `strongroom user unlock NAME`, or by setting a new password: \
          `strongroom user set-password NAME`.";
     PublicKeyInvalid = CKR_PUBLIC_KEY_INVALID:
         "The public key is not a point on its curve, or is otherwise unusable.",
-        "Do not use it; ask its sender for the key again.";
+        "Do not use this public key; ask the sender to send it again.";
     RandomNoRng = CKR_RANDOM_NO_RNG:
         "There is no random generator.",
         "This library never returns this code; report it if you see it.";
     RandomSeedNotSupported = CKR_RANDOM_SEED_NOT_SUPPORTED:
-        "The generator takes no seed.",
-        "Harmless: it seeds itself from the operating system.";
+        "The random number generator does not accept a seed.",
+        "Harmless: the generator is seeded by the operating system.";
     SavedStateInvalid = CKR_SAVED_STATE_INVALID:
         "The saved operation state is invalid, or is from another version, token or login.",
         "Save it again with C_GetOperationState.";
     SessionAsyncNotSupported = CKR_SESSION_ASYNC_NOT_SUPPORTED:
-        "Asynchronous sessions are not built in.",
-        "Leave CKF_ASYNC_SESSION away.";
+        "Asynchronous sessions are not supported.",
+        "Open the session without CKF_ASYNC_SESSION.";
     SessionClosed = CKR_SESSION_CLOSED:
         "The session was closed while the call ran.",
-        "Open a new one.";
+        "Open a new session.";
     SessionCount = CKR_SESSION_COUNT:
         "Too many sessions are open.",
-        "Close those you do not need.";
+        "Close the sessions that you no longer need.";
     SessionExists = CKR_SESSION_EXISTS:
         "Sessions are open, so the token cannot be initialised.",
         "Close all sessions of this slot in this program.";
     SessionHandleInvalid = CKR_SESSION_HANDLE_INVALID:
         "There is no such session: it was closed, belongs to another process, or was opened before C_Finalize.",
-        "Open one with C_OpenSession.";
+        "Open a new session with C_OpenSession.";
     SessionParallelNotSupported = CKR_SESSION_PARALLEL_NOT_SUPPORTED:
-        "CKF_SERIAL_SESSION was not given.",
-        "Always set it: the standard requires it for backward compatibility.";
+        "The CKF_SERIAL_SESSION flag was not set.",
+        "Always set CKF_SERIAL_SESSION: the standard requires it for backward compatibility.";
     SessionReadOnly = CKR_SESSION_READ_ONLY:
-        "The session may not write.",
-        "Open it with CKF_RW_SESSION.";
+        "The session is read-only.",
+        "Open the session with CKF_RW_SESSION.";
     SessionReadOnlyExists = CKR_SESSION_READ_ONLY_EXISTS:
         "An officer cannot log in while read-only sessions are open.",
-        "Close them, or open them read-write.";
+        "Close the read-only sessions, or open them read-write.";
     SessionReadWriteSoExists = CKR_SESSION_READ_WRITE_SO_EXISTS:
         "A read-only session cannot be opened while an officer is logged in.",
-        "Open it with CKF_RW_SESSION, or log the officer out.";
+        "Open the session with CKF_RW_SESSION, or log the officer out.";
     SignatureInvalid = CKR_SIGNATURE_INVALID:
         "The signature does not match the data and the key.",
         "Check the mechanism, hash and salt length. If they are correct, treat the signature as forged.";
@@ -283,21 +293,23 @@ codes! {
          accepts one in DER.";
     SlotIdInvalid = CKR_SLOT_ID_INVALID:
         "There is no slot with this number.",
-        "`strongroom slot list` shows them; the configuration numbers them (id = 0).";
+        "`strongroom slot list` shows the slots; the `id` option in the configuration sets a slot's number.";
     StateUnsaveable = CKR_STATE_UNSAVEABLE:
         "This operation's state cannot be saved.",
         "Only digests and signatures that hash first can be saved; other operations must be restarted.";
     TemplateIncomplete = CKR_TEMPLATE_INCOMPLETE:
         "The template lacks an attribute that this kind of object needs.",
-        "The log names it; CKA_CLASS, CKA_KEY_TYPE, CKA_EC_PARAMS and CKA_MODULUS_BITS are the usual ones.";
+        "The log names the missing attribute; it is usually CKA_CLASS, CKA_KEY_TYPE, CKA_EC_PARAMS or \
+         CKA_MODULUS_BITS.";
     TemplateInconsistent = CKR_TEMPLATE_INCONSISTENT:
         "The template has attributes that conflict with each other, with the kind of object, or with a key \
          protection rule.",
-        "The log names them and the rule's switch; remove attributes that the class does not have, and create a \
-         separate key for each use.";
+        "The log names the conflicting attributes and the switch that relaxes the rule. Remove attributes that \
+         the class does not have, and create a separate key for each use.";
     TokenNotPresent = CKR_TOKEN_NOT_PRESENT:
         "The slot has no token now: its service is unreachable.",
-        "`strongroom doctor` says what is wrong with the service. A slot whose token is in a file always has one.";
+        "`strongroom doctor` says what is wrong with the service. This error does not occur with a local token \
+         file.";
     TokenNotRecognized = CKR_TOKEN_NOT_RECOGNIZED:
         "There is no token yet, or its file cannot be opened: the seal key is missing, unreadable or belongs to \
          another token.",
@@ -305,22 +317,23 @@ codes! {
          with the file and the seal key.";
     TokenWriteProtected = CKR_TOKEN_WRITE_PROTECTED:
         "The token's file or directory cannot be written by this user, or this host is cut off from its cluster.",
-        "Give the program's user write access to both, or see `strongroom cluster status`; reading and signing \
-         work without write access.";
+        "Give the program's user write access to the token's file and directory, or see `strongroom cluster \
+         status`; reading and signing work without write access.";
     UnwrappingKeyHandleInvalid = CKR_UNWRAPPING_KEY_HANDLE_INVALID:
         "There is no such unwrapping key, or you cannot access it.",
-        "Log in and search for it again.";
+        "Log in and search for the object again.";
     UnwrappingKeySizeRange = CKR_UNWRAPPING_KEY_SIZE_RANGE:
         "The unwrapping key's size does not fit the mechanism.",
-        "`strongroom mechanism info NAME` shows the sizes.";
+        "`strongroom mechanism info NAME` shows the supported key sizes.";
     UnwrappingKeyTypeInconsistent = CKR_UNWRAPPING_KEY_TYPE_INCONSISTENT:
         "The unwrapping key's type does not fit the mechanism.",
-        "`strongroom mechanism info NAME` shows which types do.";
+        "`strongroom mechanism info NAME` shows the supported key types.";
     UserAlreadyLoggedIn = CKR_USER_ALREADY_LOGGED_IN:
-        "Someone of this role is logged in already: a login counts for all sessions of a process.",
+        "A user with this role is already logged in: a login applies to all sessions of a process.",
         "Continue with the existing login, or log out first.";
     UserAnotherAlreadyLoggedIn = CKR_USER_ANOTHER_ALREADY_LOGGED_IN:
-        "The other role is logged in: an officer and a user cannot both be logged in within one process.",
+        "A user with the other role is logged in: an officer and a crypto user cannot both be logged in within \
+         one process.",
         "Log out first.";
     UserNotLoggedIn = CKR_USER_NOT_LOGGED_IN:
         "Nobody is logged in, or the login has the wrong role: users own and use keys, officers manage users.",
@@ -333,7 +346,7 @@ codes! {
         "Too many different users are logged in at once.",
         "A process can have one login per slot: log out first.";
     UserTypeInvalid = CKR_USER_TYPE_INVALID:
-        "The user type is none of CKU_SO, CKU_USER and CKU_CONTEXT_SPECIFIC.",
+        "The user type is not CKU_SO, CKU_USER or CKU_CONTEXT_SPECIFIC.",
         "Use CKU_USER for crypto users, CKU_SO for officers.";
     WrappedKeyInvalid = CKR_WRAPPED_KEY_INVALID:
         "The wrapped key cannot be decrypted or is not of the expected type: the wrapping key or mechanism is \
@@ -341,16 +354,17 @@ codes! {
         "Check wrapping key, mechanism, parameters, and CKA_KEY_TYPE of the template.";
     WrappedKeyLenRange = CKR_WRAPPED_KEY_LEN_RANGE:
         "The wrapped key's length is impossible for the mechanism.",
-        "Check that all of it arrived and that nothing encoded it.";
+        "Check that the wrapped key is complete and is raw bytes, not base64 or hex.";
     WrappingKeyHandleInvalid = CKR_WRAPPING_KEY_HANDLE_INVALID:
         "There is no such wrapping key, or you cannot access it.",
-        "Log in and search for it again.";
+        "Log in and search for the object again.";
     WrappingKeySizeRange = CKR_WRAPPING_KEY_SIZE_RANGE:
         "The wrapping key's size does not fit the mechanism, or it is weaker than the key that it is to wrap.",
-        "`strongroom mechanism info NAME` shows the sizes; wrap under a key as strong as the other (SP 800-57).";
+        "`strongroom mechanism info NAME` shows the supported key sizes; use a wrapping key at least as strong as \
+         the key to be wrapped (SP 800-57).";
     WrappingKeyTypeInconsistent = CKR_WRAPPING_KEY_TYPE_INCONSISTENT:
         "The wrapping key's type does not fit the mechanism.",
-        "`strongroom mechanism info NAME` shows which types do.";
+        "`strongroom mechanism info NAME` shows the supported key types.";
 }
 
 impl Error {

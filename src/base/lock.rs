@@ -38,7 +38,7 @@ mod order {
         static HELD: Cell<u16> = const { Cell::new(0) };
     }
 
-    /// Proof that this thread holds a rank. Dropping it releases the rank.
+    /// A guard that records that this thread holds a lock of a given rank. Dropping the guard clears the record.
     #[derive(Debug)]
     pub struct Held(u16);
 

@@ -208,7 +208,8 @@ mod tests {
             &[0x30, 0x81, 3, 2, 1, 5],
             // An OCTET STRING whose contents look like BER.
             &[4, 4, 0x30, 0x80, 0, 0],
-            // Truncated; no end-of-contents marker; trailing data; primitive with an indefinite length; a huge length.
+            // Invalid inputs, in order: truncated data, a missing end-of-contents marker, trailing data, a primitive
+            // element with an indefinite length, and a huge length.
             &[0x30, 0x80, 2, 1],
             &[0x30, 0x80, 2, 1, 5],
             &[0x30, 0x80, 0, 0, 0],

@@ -19,7 +19,7 @@ const ENUMERATED: u8 = 0x0a;
 const IA5_STRING: u8 = 0x16;
 const CONTEXT_0: u8 = 0xa0;
 
-/// dhKeyAgreement (PKCS #3).
+/// The OID dhKeyAgreement, which identifies a Diffie-Hellman key (PKCS #3).
 const DH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1");
 /// pkcs-5 (RFC 8018 §A.3). Its arcs up to `LAST_PBES1` identify the PBES1 ciphers.
 const PKCS5: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
@@ -37,7 +37,7 @@ pub fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     match ber::split(bytes) {
         Ok((_, [])) => Ok(()),
         _ if has_converted_line_ends(bytes) => {
-            Err(import_error(path, "it is binary, and was damaged by a conversion to Windows line ends")
+            Err(import_error(path, "it is binary, and was damaged by a conversion to Windows line endings")
                 .next("copy the whole file again, in binary mode."))
         }
         Err(BerError::Truncated) => {
@@ -103,7 +103,7 @@ fn not_a_key_error(path: &Path, what: &str) -> Problem {
 }
 
 fn damaged_key_error(path: &Path) -> Problem {
-    import_error(path, "its key is damaged, or its parts do not belong together")
+    import_error(path, "its key is damaged, or the key's components are inconsistent")
 }
 
 fn oid(element: &Element<'_>) -> Option<ObjectIdentifier> {
@@ -131,7 +131,7 @@ fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
         [SEQUENCE, BIT_STRING] => key(path, &fields[0], None)?,
         [INTEGER, OCTET_STRING, CONTEXT_0, ..] => diagnose_curve(path, fields[2].children()?.first(), true),
         [INTEGER, OCTET_STRING, ..] => diagnose_curve(path, None, true),
-        // SpecifiedECDomain (SEC 1 §C.2).
+        // This tag sequence is a SpecifiedECDomain: explicit curve parameters (SEC 1 §C.2).
         [INTEGER, SEQUENCE, SEQUENCE, OCTET_STRING, INTEGER, ..] => {
             unsupported_formats::block(path, EC_PARAMETERS)
         }
@@ -175,7 +175,7 @@ fn key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<P
             }
             _ => unsupported_key(path, "a Diffie-Hellman key in a custom group"),
         },
-        rfc5912::DHPUBLICNUMBER => unsupported_key(path, "a Diffie-Hellman key in the format of X9.42"),
+        rfc5912::DHPUBLICNUMBER => unsupported_key(path, "a Diffie-Hellman key in X9.42 format"),
         _ if is_supported(identifier.whole) => damaged_key_error(path),
         other => unsupported_key(path, &format!("a key for the algorithm {}", name(other))),
     })
@@ -198,7 +198,8 @@ fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: boo
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
             import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
-                "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` names the curve."
+                "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` converts it to a named \
+                 curve."
             ))
         }
         _ => import_error(path, "its EC key does not name its curve").next("export it again, as PKCS#8."),
@@ -229,10 +230,12 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
         [r, s] if r.max(s) <= MAX_SIGNATURE_INTEGER_LENGTH && s > 1 => {
             not_a_key_error(path, "an ECDSA or DSA signature")
         }
-        // DSA has p, q, g. Diffie-Hellman has p, g, and then q or the length of private keys.
+        // DSA parameters are (p, q, g). Diffie-Hellman parameters are (p, g), optionally followed by q or the private
+        // key length.
         [_, q, g] if 1 < q && q < g => unsupported_formats::block(path, DSA_PARAMETERS),
         [_, 1] if significant_bytes(&fields[1])[0] % 2 == 1 => {
-            let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: DER does not say which";
+            let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: the two look the same in \
+             DER";
             import_error(path, what).next(format!(
                 "if it is a key, `openssl rsa -RSAPublicKey_in -inform DER -in {} -pubout -out new.pem` converts it.",
                 quoted(path)

@@ -20,9 +20,10 @@ const PBE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c,
 const PBE_TRIPLE_DES: u8 = 3;
 const PBE_RC2_128: u8 = 5;
 const PBE_RC2_40: u8 = 6;
-/// id-PBMAC1 (RFC 9579).
+/// The DER encoding of the OID id-PBMAC1 (RFC 9579).
 const PBMAC1: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0e];
-/// The OID prefix digestAlgorithm (RFC 8018 §B.1). One more arc selects the HMAC: 7 is the first hash in `HASHES`.
+/// The OID prefix digestAlgorithm (RFC 8018 §B.1). One more arc selects the HMAC: arc 7 corresponds to the first entry
+/// of `SUPPORTED_MAC_HASHES`.
 const HMAC: &[u8] = &[0x06, 0x08, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x02];
 const HASHES: [Hash; 7] =
     [Hash::Sha1, Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512, Hash::Sha512_224, Hash::Sha512_256];

@@ -65,7 +65,7 @@ pub fn items(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem
         let kinds: Option<Vec<_>> = std::iter::once(kind(key)).chain(certificates).collect();
         let kinds = kinds.ok_or_else(|| match key.oth {
             Some(_) => multi_prime_error(path),
-            None => import_error(path, "its JSON Web Key is damaged, or its parts do not belong together"),
+            None => import_error(path, "its JSON Web Key is damaged, or the key's components are inconsistent"),
         })?;
         let name = key.kid.as_ref().map(|name| name.to_string());
         Ok(kinds.into_iter().map(move |kind| KeyFileItem { kind, name: name.clone() }))
@@ -170,7 +170,7 @@ mod tests {
         Some(read.map(|items| items.into_iter().map(|item| item.kind).collect()).map_err(|_| text.to_owned()))
     }
 
-    /// RFC 8037, appendix A.
+    /// The Ed25519 example key from RFC 8037, appendix A.
     const ED25519: &str = r#"{"kty":"OKP","crv":"Ed25519","d":"nWGxne_9WmC6hEr0kuwsxERJxWl7MmkZcDusAxyuf2A",
         "x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}"#;
 

@@ -88,7 +88,7 @@ pub fn encode(tag: &str, der: Vec<u8>) -> String {
 /// returns the file's bytes, assuming that they are DER.
 pub fn read_der(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
     let bytes = std::fs::read(path).map_err(|error| {
-        Problem::new(format!("{}: {error}.", path.display())).next("name a file you can read.")
+        Problem::new(format!("{}: {error}.", path.display())).next("specify a file that you can read.")
     })?;
     let blocks = blocks(&bytes).unwrap_or_default();
     let found = blocks.iter().find(|block| block.tag().ends_with(tag));
@@ -108,8 +108,8 @@ pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Problem> {
         _ => None,
     };
     key.ok_or_else(|| {
-        Problem::new(format!("{}: not an Ed25519 public key as PEM.", path.display()))
-            .next("`strongroom audit key` writes one.")
+        Problem::new(format!("{}: not an Ed25519 public key in PEM format.", path.display()))
+            .next("`strongroom audit key` exports the public key in this format.")
     })
 }
 

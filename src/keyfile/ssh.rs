@@ -86,7 +86,7 @@ pub fn putty(path: &Path, text: &str, passwords: &mut PasswordSource<'_>) -> Res
     let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
     let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
     if mac.is_none_or(|(_, mac)| mac.trim().len() < mac_length) {
-        return Err(truncated(path, "its PuTTY key does not end with a whole MAC"));
+        return Err(truncated(path, "its PuTTY key does not end with a complete MAC"));
     }
     let mut lines = text.lines().map(str::trim);
     let algorithm = lines.next().and_then(|line| Some(line.split_once(": ")?.1)).unwrap_or_default();
@@ -110,7 +110,7 @@ fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Problem {
         other => unsupported_key(path, &format!("a key for {other}")),
     };
     match algorithm.starts_with("sk-") {
-        true => failure.next("the key itself is in a security key (FIDO), and stays there."),
+        true => failure.next("the private key is stored in a FIDO security key, and cannot be exported from it."),
         false => failure,
     }
 }
@@ -142,12 +142,12 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
             let exponent = Secret::from(number(pair.private().d()));
             let whole = rsa::PrivateKey::complete(&public, &exponent);
             PrivateKey::Rsa(
-                whole.map_err(|_| import_error(path, "the parts of its RSA key do not belong together"))?,
+                whole.map_err(|_| import_error(path, "the components of its RSA key are inconsistent"))?,
             )
         }
         other => {
             let algorithm = other.algorithm().map(|algorithm| algorithm.to_string());
-            return Err(unsupported_algorithm_error(path, algorithm.as_deref().unwrap_or("something else")));
+            return Err(unsupported_algorithm_error(path, algorithm.as_deref().unwrap_or("an unknown algorithm")));
         }
     };
     Ok(KeyFileContent::Private(key))

@@ -44,10 +44,10 @@ const CSR_DESCRIPTION: &str = "a certificate request, not a key";
 const CSR_ADVICE: &str = "import the certificate that the CA issues for it.";
 const DH_GROUP: &str = "Diffie-Hellman parameters, not a key";
 const IMPORT_KEY_ADVICE: &str = "import the key itself.";
-const OPENPGP: &str = "a key of OpenPGP";
+const OPENPGP: &str = "an OpenPGP key";
 const GNUPG_ADVICE: &str = "leave it in GnuPG; generate a new key in Strongroom.";
 const NEBULA: &str = "a Nebula key or certificate";
-const COSIGN: &str = "a key of cosign";
+const COSIGN: &str = "a cosign key";
 const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
 const AGE: &str = "encrypted by age";
 const AGE_ADVICE: &str = "`age --decrypt --output new.pem FILE` decrypts it.";
@@ -66,7 +66,7 @@ const FORMATS: &[UnsupportedFormat] = &[
          converts it.",
     ),
     form(
-        // The format version, followed by the salt length.
+        // A BKS file starts with the format version, followed by the salt length.
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
         "a Bouncy Castle key store (BKS)",
         "`keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore new.p12 -deststoretype PKCS12 \
@@ -74,7 +74,7 @@ const FORMATS: &[UnsupportedFormat] = &[
     ),
     form(
         Prefix(b"SQLite format 3\0"),
-        "a database, perhaps another token's",
+        "an SQLite database, possibly from another token",
         "`strongroom key import pkcs11 MODULE` imports a token's keys through its PKCS#11 library.",
     ),
     form(
@@ -94,7 +94,7 @@ const FORMATS: &[UnsupportedFormat] = &[
     ),
     form(
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 7 | 11 | 19, b's' | b'e', b's' | b'c', b'h' | b'd', ..])),
-        "a key of Dropbear",
+        "a Dropbear key",
         "`dropbearconvert dropbear openssh FILE new` converts it.",
     ),
     // An old-format, version 4 secret-key or public-key packet, with a length field of one or two bytes.
@@ -110,17 +110,17 @@ const FORMATS: &[UnsupportedFormat] = &[
         "a PuTTY key whose comment is not in UTF-8",
         "`puttygen FILE -O private-openssh -o new` converts it.",
     ),
-    form(Prefix(b"== ed25519v1-secret"), "a key of Tor", NEW_KEY_ADVICE),
+    form(Prefix(b"== ed25519v1-secret"), "a Tor key", NEW_KEY_ADVICE),
     form(
         Prefix(b"$ANSIBLE_VAULT;"),
         "encrypted by Ansible",
         "`ansible-vault decrypt --output new.pem FILE` decrypts it.",
     ),
     form(Prefix(b"age-encryption.org/"), AGE, AGE_ADVICE),
-    form(Substring("AGE-SECRET-KEY-"), "a key of age", NEW_KEY_ADVICE),
-    form(Substring("untrusted comment: minisign"), "a key of minisign", NEW_KEY_ADVICE),
-    form(Substring("untrusted comment: signify"), "a key of signify", NEW_KEY_ADVICE),
-    form(Substring("[Interface]"), "a configuration of WireGuard", NEW_KEY_ADVICE),
+    form(Substring("AGE-SECRET-KEY-"), "an age key", NEW_KEY_ADVICE),
+    form(Substring("untrusted comment: minisign"), "a minisign key", NEW_KEY_ADVICE),
+    form(Substring("untrusted comment: signify"), "a signify key", NEW_KEY_ADVICE),
+    form(Substring("[Interface]"), "a WireGuard configuration file", NEW_KEY_ADVICE),
     form(
         Substring("<RSAKeyValue>"),
         "a .NET key (RSAKeyValue)",
@@ -162,7 +162,7 @@ const FORMATS: &[UnsupportedFormat] = &[
     ),
     form(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
     form(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
-    form(PemLabel(CRL_LABEL), "a certificate revocation list, not a key", "leave it where programs read it."),
+    form(PemLabel(CRL_LABEL), "a certificate revocation list, not a key", "a CRL is not stored in the token; keep it as a file for the programs that read it."),
     form(PemLabel(DH_PARAMETERS), DH_GROUP, IMPORT_KEY_ADVICE),
     form(PemLabel("X9.42 DH PARAMETERS"), DH_GROUP, IMPORT_KEY_ADVICE),
     form(PemLabel(DSA_PARAMETERS), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
@@ -174,7 +174,7 @@ const FORMATS: &[UnsupportedFormat] = &[
     form(PemLabel("OpenVPN"), "an OpenVPN static key", NEW_KEY_ADVICE),
     form(PemLabel("TSS2"), "a key that is bound to a TPM", NEW_KEY_ADVICE),
     form(PemLabel("PGP PRIVATE KEY"), OPENPGP, GNUPG_ADVICE),
-    form(PemLabel("PGP PUBLIC KEY"), OPENPGP, "GnuPG keeps it."),
+    form(PemLabel("PGP PUBLIC KEY"), OPENPGP, "keep the public key in your GnuPG keyring."),
     form(
         PemLabel("PGP MESSAGE"),
         "encrypted by OpenPGP",

@@ -32,7 +32,7 @@ fn invalid_key_error(what: impl Into<String>) -> Problem {
 fn rsa_rejection_reason(bits: u64, exponent: &[u8]) -> Option<String> {
     match exponent.last() {
         _ if !(1024..=8192).contains(&bits) => {
-            Some(format!("RSA keys have 1024 to 8192 bits, and this one has {bits}."))
+            Some(format!("RSA keys must have 1024 to 8192 bits, but this one has {bits}."))
         }
         Some(last) if last & 1 == 1 && exponent != [1] => None,
         _ => Some("Its public exponent is 1 or even, which is invalid for RSA.".into()),
@@ -55,7 +55,7 @@ pub fn certifiable_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem
     let half = public_key(info)?;
     match pkcs8::decode_public(&half.info) {
         Some(PublicKey::Rsa(rsa)) if bit_length(&rsa.public_exponent) < 17 => {
-            Err(Problem::new("Its public exponent is weak: less than 65537.").next("ask for a new key."))
+            Err(Problem::new("Its public exponent is weak: less than 65537.").next("ask the requester to generate a new key."))
         }
         _ => Ok(half),
     }
@@ -67,7 +67,7 @@ pub fn public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
         || invalid_key_error("Its public key is invalid, or its algorithm or curve is not supported.");
     let key = pkcs8::decode_public(info).or_else(|| pss_public(info).map(PublicKey::Rsa));
     let bytes = |kind, bytes: &[u8]| (kind, Value::Bytes(bytes.to_vec()));
-    let not_on_curve = |_| invalid_key_error("The point of its public key is not on the curve.");
+    let not_on_curve = |_| invalid_key_error("Its public key is invalid: the point is not on the curve.");
     let (key_type, parts, search_attribute, info, description) = match key.ok_or_else(unknown)? {
         PublicKey::Rsa(rsa) => {
             let size = bit_length(&rsa.modulus);
@@ -112,7 +112,7 @@ pub fn public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
         PublicKey::Dh(group, value) => {
             group
                 .validate_public(&value)
-                .map_err(|_| invalid_key_error("Its public value is not in its group."))?;
+                .map_err(|_| invalid_key_error("Its Diffie-Hellman public value is not a valid element of the group."))?;
             let info = pkcs8::dh_public_info(&group, &value);
             let parts =
                 vec![bytes(CKA_PRIME, group.prime()), bytes(CKA_BASE, &[2]), bytes(CKA_VALUE, &value)];
@@ -175,7 +175,7 @@ pub fn material(key: &PrivateKey) -> Result<KeyMaterial, Problem> {
     }
     import::from_bytes(CKO_PRIVATE_KEY, key_type(key), &pkcs8::encode(key)?).map_err(|_| {
         invalid_key_error(
-            "Its parts do not belong together: a public key, prime or exponent is another key's.",
+            "Its components are inconsistent: the public key, a prime or an exponent belongs to a different key.",
         )
     })
 }

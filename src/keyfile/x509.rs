@@ -1,4 +1,5 @@
-//! Builds X.509 certificates (RFC 5280) whose signature is computed elsewhere, and decides which certificate renews which.
+//! Builds X.509 certificates (RFC 5280) for an external signer, and decides whether a new certificate is a renewal of
+//! an existing one.
 
 use crate::x509_names::rfc4514;
 use der::asn1::{Any, BitString};

@@ -284,7 +284,7 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
             Err("C must be a country code of two letters, such as C=DE".into())
         }
         Some(COMMON_NAME) if text.chars().count() > MAX_COMMON_NAME_LENGTH => {
-            Err(format!("CN has at most {MAX_COMMON_NAME_LENGTH} characters; --host takes longer names"))
+            Err(format!("CN is limited to {MAX_COMMON_NAME_LENGTH} characters; use --host for longer names"))
         }
         _ => Ok(parsed),
     }

@@ -132,7 +132,7 @@ impl Defaults {
     }
 }
 
-/// `[slot.cluster]`: how to reach etcd, and when a change counts as done.
+/// `[slot.cluster]`: the etcd connection settings, and the durability that a change needs before it is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
     /// `endpoints`: addresses of etcd's servers, `https://host:port`, tried in turn.
@@ -154,7 +154,7 @@ pub struct ClusterConfig {
     /// `metrics`: the address at which `strongroom agent` serves its metrics (OpenMetrics). It must be a loopback
     /// address unless `metrics_from_network` is true. Absent: none.
     pub metrics: Option<SocketAddr>,
-    /// `background`: whether a thread in the program that loads the module replicates the token while no agent does.
+    /// `background`: whether the module starts a background thread that replicates the token when no agent is running.
     /// Default true; ignored if the program forbids threads.
     pub background: bool,
 }
@@ -170,16 +170,16 @@ pub enum Durability {
 /// What an officer needs to give a user a new password, and what that does to the user's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetPolicy {
-    /// Any officer can do it. The user's objects stay.
+    /// Any officer can reset a password, and the user's objects are kept.
     Keeps,
-    /// `threshold` officers must agree. The user's objects stay.
+    /// `threshold` officers must approve a password reset, and the user's objects are kept.
     Quorum { threshold: u32 },
-    /// Any officer can do it. The user's private objects are destroyed.
+    /// Any officer can reset a password, and the user's private objects are destroyed.
     Destroys,
 }
 
 impl ResetPolicy {
-    /// How many officers a `quorum` may need.
+    /// The valid range for the number of officers that the `quorum` reset policy requires.
     pub const THRESHOLDS: std::ops::RangeInclusive<u32> = 2..=8;
 }
 
@@ -203,7 +203,7 @@ impl ClusterConfig {
 }
 
 impl SlotConfig {
-    /// Whether a program that uses the token replicates it while no agent does.
+    /// Returns whether a program that uses this token replicates it in a background thread when no agent is running.
     pub fn syncs_in_background(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
     }
@@ -231,12 +231,13 @@ impl SlotConfig {
     }
 }
 
-/// `[slot.kdf]`: Argon2id cost of new passwords (old ones keep the cost they were made with).
+/// `[slot.kdf]`: the Argon2id cost parameters for new passwords. Existing passwords keep the parameters that they were
+/// hashed with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KdfCost {
-    /// `memory_kib`: 8192..=4194304. Default 65536 (64 MiB).
+    /// `memory_kib`: the Argon2id memory cost in KiB, 8192..=4194304. Default 65536 (64 MiB).
     pub memory_kib: u32,
-    /// `passes`: 1..=64. Default 3.
+    /// `passes`: the number of Argon2id iterations, 1..=64. Default 3.
     pub passes: u32,
 }
 
@@ -318,7 +319,7 @@ impl Config {
         data_directory().join("token-0.db")
     }
 
-    /// The file that is read if C_Initialize names none.
+    /// Returns the path of the configuration file that is used if C_Initialize does not specify one.
     pub fn default_path() -> Option<PathBuf> {
         find(None)
     }

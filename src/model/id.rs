@@ -20,7 +20,7 @@ impl Id {
 
     /// Reads an ID from stored data.
     pub fn from_bytes(bytes: &[u8]) -> Result<Id> {
-        bytes.try_into().map(Id).map_err(|_| Error::DeviceError.because("an id of the wrong length"))
+        bytes.try_into().map(Id).map_err(|_| Error::DeviceError.because("a stored ID has the wrong length"))
     }
 
     pub fn random() -> Result<Id> {
@@ -93,7 +93,7 @@ impl Id {
     }
 }
 
-/// Lower-case hex in the form of a UUID.
+/// The text form of an ID is lower-case hex, grouped like a UUID.
 impl Id {
     /// Returns the ID as ASCII text, in the same format as `Display`.
     pub fn text(&self) -> [u8; 36] {

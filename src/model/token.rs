@@ -19,7 +19,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// `CO`, `CU` or `AU`.
+    /// Returns the role's abbreviation: `CO` (crypto officer), `CU` (crypto user) or `AU` (appliance user).
     pub fn abbreviation(self) -> &'static str {
         match self {
             Role::Officer => "CO",

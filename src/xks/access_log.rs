@@ -107,12 +107,12 @@ impl AccessLog {
         let lines = String::from_utf8_lossy(&lines);
         if !lines.is_empty() && !(self.print)(escape_json(&lines).as_bytes()) {
             log::warn!(
-                "{} lines about requests were lost: standard output cannot be written",
+                "{} access log lines were lost: standard output cannot be written",
                 lines.lines().count()
             );
         }
         if dropped > 0 {
-            log::warn!("{dropped} lines about requests were dropped: standard output was too slow");
+            log::warn!("{dropped} access log lines were dropped: standard output was too slow");
         }
     }
 

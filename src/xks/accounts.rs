@@ -146,8 +146,8 @@ impl XksAccount {
         if self.token()?.user(&self.user)?.is_none() {
             let user = &self.user;
             return self.report_login_failure(&format!(
-                "there is no such user any more. Restore {user} (`strongroom backup restore FILE --only-user \
-                 {user}`); or, after a rename, put the new name into [[kms.user]] and restart this service"
+                "the user no longer exists. Restore {user} (`strongroom backup restore FILE --only-user {user}`); \
+                 or, after a rename, put the new name into [[kms.user]] and restart this service"
             ));
         }
         let password = match self.password() {
@@ -164,7 +164,7 @@ impl XksAccount {
                 Ok(())
             }
             Err(Error::PinIncorrect) => self.report_login_failure(&format!(
-                "the user has another password now. {}",
+                "the user's password has changed. {}",
                 self.password.remedy()
             )),
             Err(error) => self.report_login_failure(&format!("{}. {}", error.cause(), error.remedy())),
@@ -175,7 +175,7 @@ impl XksAccount {
     fn report_login_failure(&self, reason: &str) -> Result<()> {
         let mut last = self.last_login.lock();
         if last.logged_error != reason {
-            log::error!("AWS KMS gets errors for the key stores of {}: {reason}", self.user);
+            log::error!("AWS KMS requests to the key stores of {} are failing: {reason}", self.user);
             last.logged_error = reason.to_owned();
         }
         Err(Error::UserNotLoggedIn)

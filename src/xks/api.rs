@@ -229,7 +229,7 @@ impl<'a> RequestBody<'a> {
     pub fn read(json: &'a [u8]) -> Result<RequestBody<'a>, XksError> {
         // Discard the parser's error message, which may quote the body.
         serde_json::from_slice(json)
-            .map_err(|_| XksErrorKind::Validation.because("the body is not the JSON that the API has"))
+            .map_err(|_| XksErrorKind::Validation.because("the request body is not valid JSON for this API"))
     }
 
     /// Validates `requestMetadata`, and returns the caller's details from it.
@@ -313,8 +313,8 @@ impl<'a> RequestBody<'a> {
         }
         Ok(DecryptRequest {
             ciphertext: decode_base64_field(ciphertext, MAX_TEXT_LENGTH)?.to_vec(),
-            iv: decode_with_length(iv, &[12, 16], "initializationVector has 12 or 16 bytes")?,
-            tag: decode_with_length(tag, &[16], "authenticationTag has 16 bytes")?,
+            iv: decode_with_length(iv, &[12, 16], "initializationVector must be 12 or 16 bytes long")?,
+            tag: decode_with_length(tag, &[16], "authenticationTag must be 16 bytes long")?,
             aad: self.aad()?,
             metadata,
         })

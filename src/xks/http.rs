@@ -72,7 +72,7 @@ fn answer(status: u16, body: Vec<u8>) -> HttpResponse {
 /// Builds the response for a connection that lacks a required client certificate.
 fn missing_certificate_response() -> (AccessLogEntry, HttpResponse) {
     let refusal = XksErrorKind::AuthenticationFailed
-        .because("the connection has no client certificate, and client_ca asks for one");
+        .because("the connection has no client certificate, but client_ca requires one");
     let mut refused = answer(refusal.kind.status(), refusal.body());
     refused.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     (AccessLogEntry { refusal: Some(refusal), ..AccessLogEntry::default() }, refused)
@@ -119,7 +119,7 @@ impl XksProxy {
     }
 
     /// Shuts down gracefully: closes busy connections after their next response, stops processing new requests, and
-    /// waits up to about a second for those in flight.
+    /// waits up to about a second for in-flight requests.
     pub async fn shut_down(&self) {
         let pause = || tokio::time::sleep(Duration::from_millis(10));
         self.is_draining.store(true, Ordering::Relaxed);
@@ -237,7 +237,7 @@ impl XksProxy {
         }
         let body = read_body(body).await;
         let closes = !matches!(body, Some(Ok(_)));
-        let body = body.unwrap_or(Err(XksErrorKind::Validation.because("the request's body did not come")));
+        let body = body.unwrap_or(Err(XksErrorKind::Validation.because("the request body was not received")));
         let request = BufferedRequest::new(&self.accounts, route, head, body);
         let (entry, result) = if request.blocks_on_disk() {
             let proxy = Arc::clone(self);

@@ -84,9 +84,9 @@ impl XksMetrics {
 impl MetricsSource for XksMetrics {
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let kms = registry.sub_registry_with_prefix("kms");
-        kms.register("requests", "Requests of AWS KMS", self.requests.clone());
-        kms.register("caller_requests", "Requests by the AWS principal behind them", self.callers.clone());
-        let help = "How long requests took, from their head to the answer";
+        kms.register("requests", "Requests from AWS KMS", self.requests.clone());
+        kms.register("caller_requests", "Requests by calling AWS principal", self.callers.clone());
+        let help = "Request duration, from receiving the headers to the response";
         kms.register_with_unit("request_duration", help, Unit::Seconds, self.durations.clone());
         Ok(())
     }

@@ -26,11 +26,11 @@ const UNKNOWN_KEY: XksError = XksErrorKind::KeyNotFound.because("this key store 
 const KEY_DELETED: XksError = XksErrorKind::KeyNotFound.because("the key is deleted");
 const UNKNOWN_KEY_VERSION: XksError = XksErrorKind::InvalidCiphertext.because("the key has no such version");
 const UNRECOGNIZED_METADATA: XksError =
-    XksErrorKind::InvalidCiphertext.because("ciphertextMetadata is not this proxy's");
+    XksErrorKind::InvalidCiphertext.because("ciphertextMetadata was not created by this proxy");
 const ONLY_PENDING_VERSION: XksError =
     XksErrorKind::InvalidState.because("this user has only a pending version of the key");
 const GCM_NOT_ALLOWED: XksError =
-    XksErrorKind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS lack AES-GCM");
+    XksErrorKind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS does not include AES-GCM");
 
 /// The key that a request refers to, with its key store and account.
 pub struct RequestedKey<'a> {
@@ -160,19 +160,19 @@ impl<'a> RequestedKey<'a> {
             Error::KeyHandleInvalid | Error::ObjectHandleInvalid => KEY_DELETED,
             Error::MechanismInvalid => GCM_NOT_ALLOWED,
             Error::UserNotLoggedIn if !self.account.is_logged_out() => {
-                XksErrorKind::InvalidKeyUsage.because("the key asks for a password at each use")
+                XksErrorKind::InvalidKeyUsage.because("the key requires a password for each use")
             }
             Error::EncryptedDataInvalid | Error::EncryptedDataLenRange => XksErrorKind::InvalidCiphertext
-                .because("ciphertext, tag, IV, metadata and additional data do not belong together"),
+                .because("authentication failed: the ciphertext, tag, IV, metadata or additional data is wrong"),
             Error::KeyFunctionNotPermitted => {
                 let values = self.attributes(key, &key_state::STATE_ATTRIBUTES).unwrap_or_default();
                 match key_state::state_of(&values, key_state::date_in_days(0)) {
                     "suspended" => XksErrorKind::InvalidState.because("the key is suspended"),
                     "not yet valid" => XksErrorKind::InvalidState.because("the key is not valid yet"),
                     "expired" => {
-                        XksErrorKind::InvalidState.because("the key's last day is over: it only decrypts")
+                        XksErrorKind::InvalidState.because("the key has expired: it can only decrypt")
                     }
-                    _ => XksErrorKind::InvalidKeyUsage.because("the key may not do that"),
+                    _ => XksErrorKind::InvalidKeyUsage.because("the key does not permit this operation"),
                 }
             }
             other => other.into(),
@@ -196,7 +196,7 @@ impl<'a> RequestedKey<'a> {
         let decrypted =
             self.account.with_session(|session| decrypt(library, session, key, &sealed, &iv, frame_aad));
         if decrypted.map_err(|error| self.to_xks_error(key, error))? != request.plaintext {
-            return Err(XksErrorKind::Internal.because("the ciphertext does not open"));
+            return Err(XksErrorKind::Internal.because("the new ciphertext failed its decryption check"));
         }
         Ok(EncryptResponse::new(ciphertext, &iv, tag, &metadata, Some(&value)))
     }

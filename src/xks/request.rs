@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 const API_PATH: &str = "/kms/xks/v1/";
 const UNKNOWN_PATH: XksError = XksErrorKind::InvalidUriPath.because("no key store has this path");
 const REPLAYED_REQUEST: XksError =
-    XksErrorKind::AuthenticationFailed.because("the request was accepted before");
+    XksErrorKind::AuthenticationFailed.because("the request is a replay of one that was already accepted");
 const AMBIGUOUS_PATH: XksError =
     XksErrorKind::InvalidUriPath.because("two users have a key store with this path");
 
@@ -167,13 +167,13 @@ fn dispatch(
         return Ok(health::health_status(account).to_string().into_bytes());
     };
     if !account.is_key_use_allowed(&store.store.name, key_id, entry.caller.principal.as_deref()) {
-        return Err(XksErrorKind::AccessDenied.because("[[kms.allow]] does not name the caller for this key"));
+        return Err(XksErrorKind::AccessDenied.because("[[kms.allow]] does not permit this caller to use this key"));
     }
     let run = |key: &RequestedKey<'_>| match route.operation {
         XksOperation::Encrypt => {
             let encrypted = key.encrypt(&body.encryption()?)?;
             serde_json::to_vec(&encrypted)
-                .map_err(|_| XksErrorKind::Internal.because("the answer cannot be written"))
+                .map_err(|_| XksErrorKind::Internal.because("the response cannot be serialised"))
         }
         XksOperation::Decrypt => {
             let plaintext = key.decrypt(&body.decryption()?)?;

@@ -52,12 +52,12 @@ impl<'a> SignatureHeaders<'a> {
         let claim = SignatureHeaders::parse(headers).ok_or(INVALID_SIGNATURE)?;
         if claim.region != region {
             return Err(XksErrorKind::AuthenticationFailed
-                .because("the request is for another region than this key store"));
+                .because("the request is signed for a different region than this key store's"));
         }
         let date = claim.date;
         let skew = now.duration_since(date).or_else(|_| date.duration_since(now)).unwrap_or(Duration::MAX);
         if skew > MAX_CLOCK_SKEW {
-            let reason = "the request's date is more than 5 minutes off this host's clock";
+            let reason = "the request's date differs from this host's clock by more than 5 minutes";
             return Err(XksErrorKind::AuthenticationFailed.because(reason));
         }
         Ok(claim)

@@ -252,7 +252,7 @@ impl UserView {
             [] => Err(Problem::new(format!("There is no secret key {name}."))
                 .next("`strongroom key list` shows the available keys.")),
             _ => Err(Problem::new(format!("{} keys are called {name}.", found.len()))
-                .next("name one by its id: `strongroom key list`.")),
+                .next("specify the key by its id; `strongroom key list` shows the ids.")),
         }
     }
 

@@ -26,7 +26,7 @@ macro_rules! switches {
                 match self { $(AllowSwitch::$switch => $lets,)* }
             }
 
-            /// The attack that becomes possible.
+            /// Describes the attack that becomes possible when the switch is enabled.
             pub const fn attack(self) -> &'static str {
                 match self { $(AllowSwitch::$switch => $attack,)* }
             }
@@ -36,41 +36,47 @@ macro_rules! switches {
 
 switches! {
     WrapAndDecrypt = "wrap_and_decrypt":
-        "a key that works on data may wrap sensitive keys and unwrap keys too, and uses may come later",
-        "what it wrapped is decrypted with it";
+        "a key that can encrypt, decrypt, sign or verify may also wrap sensitive keys and unwrap keys, and usages \
+         may be added to a key later",
+        "a wrapped key can be decrypted with the key that wrapped it";
     WrapStronger = "wrap_stronger":
         "a key may be wrapped under a weaker one (SP 800-57)",
-        "the weaker key is broken first";
+        "an attacker only has to break the weaker wrapping key";
     UnauthenticatedWrap = "unauthenticated_wrap":
-        "keys may be wrapped and unwrapped by CBC, CBC with padding and RSA PKCS#1 v1.5, and with tags of less than 96 bits",
-        "padding oracles, and keys made of random or spliced bytes";
+        "keys may be wrapped and unwrapped with CBC, CBC with padding and RSA PKCS#1 v1.5, and with \
+         authentication tags shorter than 96 bits",
+        "padding oracle attacks, and forged keys unwrapped from random or spliced bytes";
     CallerNonceWrap = "caller_nonce_wrap":
-        "keys may be wrapped by AES-GCM and AES-CCM under a nonce of the caller's",
-        "two keys under one nonce tell each other";
+        "keys may be wrapped with AES-GCM and AES-CCM using a nonce that the caller chooses",
+        "if two keys are wrapped with the same nonce, knowing one reveals the other";
     ForeignWrappingKeys = "foreign_wrapping_keys":
-        "sensitive keys may be wrapped under public keys, and keys that were outside or may leave, that no officer trusts",
-        "the key that wraps is the attacker's own";
+        "sensitive keys may be wrapped with public, imported or extractable keys that no officer has marked as \
+         trusted",
+        "an attacker can wrap a sensitive key with a key that the attacker controls";
     WrapWrappingKeys = "wrap_wrapping_keys":
-        "keys that wrap, unwrap or derive may be wrapped under keys that no officer trusts",
-        "one comes back as a key that decrypts or signs";
+        "keys that can wrap, unwrap or derive may be wrapped with keys that no officer has marked as trusted",
+        "a wrapping key can be exported, and then unwrapped as a key that can decrypt or sign";
     Loosening = "loosening":
-        "an unwrapped or derived key may be less protected than the key it comes from, or be told by other uses of that",
-        "a sensitive key comes back as one that can be read";
+        "an unwrapped or derived key may be less protected than its parent key, or be computable through the \
+         parent key's other usages",
+        "a sensitive key can be wrapped, and then unwrapped as a readable key";
     WeakRsaKeys = "weak_rsa_keys":
-        "RSA keys with a small exponent, with ROCA's pattern or with primes close together are taken",
-        "they are factored or inverted outside";
+        "RSA keys with a small exponent, the ROCA fingerprint or primes that are close together are accepted",
+        "an attacker can factor or invert such a key without access to the token";
     JoinedKeys = "joined_keys":
-        "keys may be derived by joining, XOR and cutting (CKM_CONCATENATE_…, CKM_XOR_BASE_AND_DATA, CKM_EXTRACT_KEY_FROM_KEY), and cut by IKE version 1 without a seed",
-        "a key is read piece by piece";
+        "keys may be derived by concatenation, XOR and extraction (CKM_CONCATENATE_…, CKM_XOR_BASE_AND_DATA, \
+         CKM_EXTRACT_KEY_FROM_KEY), and truncated by IKEv1 derivation without a seed",
+        "a sensitive key can be recovered a few bits at a time";
     TlsVectors = "tls_vectors":
-        "TLS 1.2's key block may be derived with its initialisation vectors",
-        "who asks for shorter keys is told keys as vectors";
+        "TLS 1.2 key derivation may also return the IVs of the key block",
+        "a caller who requests shorter keys receives the real key bytes as IVs";
     TripleDes = "triple_des":
-        "triple DES keys and mechanisms are there",
-        "64-bit blocks collide after 32 GiB";
+        "triple DES keys and mechanisms are enabled",
+        "ciphertext blocks of 64 bits are likely to collide after 32 GiB of data";
     UnwrapWrappingKeys = "unwrap_wrapping_keys":
-        "unwrapped keys may unwrap and derive, whatever other uses they can be unwrapped with",
-        "unwrapped again, one decrypts or signs and tells what the first one unwrapped or derived";
+        "unwrapped keys may unwrap and derive, even if they could also be unwrapped with other usages",
+        "the same key can be unwrapped again as a decryption or signing key, which reveals the keys that the \
+         first copy unwrapped or derived";
 }
 
 impl AllowSwitch {
@@ -93,7 +99,7 @@ impl AllowSwitch {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AllowedSwitches(u32);
 
-/// The bit of `approved_only`, above those of all switches.
+/// The bit that stores `approved_only`. It is higher than the bits that store the switches.
 const APPROVED_ONLY: u32 = 1 << 31;
 
 impl AllowedSwitches {
@@ -125,7 +131,7 @@ impl AllowedSwitches {
         AllowSwitch::ALL.iter().copied().filter(move |switch| self.has(*switch))
     }
 
-    /// The names of the switches that are on, separated by blanks. Empty if all rules hold.
+    /// Returns the names of the enabled switches, separated by spaces, or an empty string if none is enabled.
     pub fn names(self) -> String {
         self.switches().map(AllowSwitch::name).collect::<Vec<_>>().join(" ")
     }
@@ -148,7 +154,7 @@ impl FileAllow {
             let switch = AllowSwitch::ALL.iter().find(|switch| switch.name() == name).ok_or_else(|| {
                 let known: Vec<_> = AllowSwitch::ALL.iter().map(|switch| switch.name()).collect();
                 let known = known.join(", ");
-                format!("allow: there is no {name:?}; there are {known}")
+                format!("allow: unknown switch {name:?}; the valid switches are {known}")
             })?;
             Ok(if on { allowed.and(*switch) } else { allowed })
         })

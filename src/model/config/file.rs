@@ -63,7 +63,7 @@ impl Config {
             return Err("two slots have the same id".into());
         }
         if remote.len() > MAX_REMOTE_SLOTS {
-            return Err(format!("more than {MAX_REMOTE_SLOTS} slots have a service"));
+            return Err(format!("more than {MAX_REMOTE_SLOTS} remote slots are configured"));
         }
         Ok(Config {
             log: file
@@ -227,7 +227,7 @@ pub(super) fn value_in_range<T: PartialOrd + std::fmt::Display>(
 ) -> ConfigResult<T> {
     let value = value.unwrap_or(default);
     if value < min || value > max {
-        return Err(format!("{name} is {value}, it must be {min} to {max}"));
+        return Err(format!("{name} is {value}, but must be between {min} and {max}"));
     }
     Ok(value)
 }
@@ -259,7 +259,7 @@ impl FileSlot {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {
                 (None, None, None) => Ok(None),
-                _ => Err("service_slot, service_account and service_identity need service".into()),
+                _ => Err("service_slot, service_account and service_identity require the `service` option".into()),
             };
         };
         let only = FileSlot {
@@ -271,16 +271,16 @@ impl FileSlot {
             ..FileSlot::default()
         };
         if *self != only {
-            return Err("a slot with service accepts only id and the options that begin with service".into());
+            return Err("a remote slot accepts only `id` and the options that begin with `service`".into());
         }
         let service = service.validate(directory)?;
         match (&service[..], &self.service_identity, &self.service_account) {
             ([Address::Unix(_)], None, _) | ([Address::Tls(_), ..], Some(_), None) => {}
-            ([Address::Unix(_)], ..) => return Err("service_identity is for hosts, not for a socket".into()),
+            ([Address::Unix(_)], ..) => return Err("service_identity applies only to TLS hosts, not to a Unix socket".into()),
             (_, None, _) => {
-                return Err("hosts need service_identity, which `strongroom enroll` writes".into());
+                return Err("a slot with TLS hosts requires service_identity, the file that `strongroom enroll` writes".into());
             }
-            _ => return Err("service_account is for a socket, not for hosts".into()),
+            _ => return Err("service_account applies only to a Unix socket, not to TLS hosts".into()),
         }
         Ok(Some(RemoteSlot {
             id: value_in_range("slot id", self.id, position as u64, 0, i32::MAX as u64)?,

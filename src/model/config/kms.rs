@@ -33,7 +33,7 @@ pub struct KmsConfig {
     pub allowed: Vec<KmsAccessRule>,
 }
 
-/// One `[[kms.user]]`.
+/// A crypto user whose key stores the proxy serves: one `[[kms.user]]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsUser {
@@ -43,7 +43,7 @@ pub struct KmsUser {
     pub password_file: Option<PathBuf>,
 }
 
-/// One `[[kms.allow]]`.
+/// A rule that limits which KMS callers may use a key: one `[[kms.allow]]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsAccessRule {

@@ -33,7 +33,7 @@ pub struct ServiceConfig {
     pub clients: Vec<ClientConfig>,
 }
 
-/// One `[[service.client]]`.
+/// A Unix account that may connect to the service's socket: one `[[service.client]]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
@@ -81,7 +81,8 @@ impl Addresses {
             };
             address.ok_or_else(|| {
                 format!(
-                    "service is {text:?}, it must be \"unix:\" and the path of a socket, or \"tls:HOST:PORT\""
+                    "service is {text:?}, but must be \"unix:\" followed by the path of a socket, or \
+                     \"tls:HOST:PORT\""
                 )
             })
         };
@@ -94,7 +95,7 @@ impl Addresses {
             return Err(format!("service must name one socket, or 1 to {MAX_HOSTS} hosts"));
         }
         match all.iter().enumerate().find(|(index, address)| all[..*index].contains(address)) {
-            Some((_, twice)) => Err(format!("service names {twice} twice")),
+            Some((_, twice)) => Err(format!("the `service` option lists {twice} twice")),
             None => Ok(all),
         }
     }

@@ -88,7 +88,7 @@ pub(super) fn wrap_key_plain(key: &Arc<Key>, params: Params, plain: &[u8]) -> Re
     key.aes_key_wrap()?.wrap(false, &filled)
 }
 
-/// Fails for a parameter other than the standard's initial value.
+/// Fails if the parameter specifies an IV other than the default initial value of AES key wrap.
 fn check_iv(params: &Params, padded: bool) -> Result<()> {
     let standard: &[u8] = if padded { &[0xa6, 0x59, 0x59, 0xa6] } else { &[0xa6; 8] };
     match params {

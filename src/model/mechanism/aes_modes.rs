@@ -28,12 +28,12 @@ fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> 
     if !(7..=13).contains(&nonce.len()) || !matches!(tag_length, 4 | 6 | 8 | 10 | 12 | 14 | 16) {
         return Err(Error::MechanismParamInvalid);
     }
-    // The nonce leaves 15 - n bytes for the length (SP 800-38C, appendix A.1).
+    // A nonce of n bytes leaves 15 - n bytes to encode the data length (SP 800-38C, appendix A.1).
     let max_length = 1_u64.checked_shl(8 * (15 - nonce.len() as u32)).map_or(u64::MAX, |more| more - 1);
     if !wraps && data_length as u64 > max_length {
         let length = nonce.len();
         return Err(Error::MechanismParamInvalid
-            .because(format_args!("AES-CCM with a nonce of {length} bytes takes up to {max_length} bytes")));
+            .because(format_args!("AES-CCM with a nonce of {length} bytes is limited to {max_length} bytes of data")));
     }
     let is_declared_length = move |length: usize| wraps || length == data_length;
     Ok(match direction {

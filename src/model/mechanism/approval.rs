@@ -55,7 +55,7 @@ impl FipsService<'_> {
             _ => self.mechanism.id == CKM_DH_PKCS_DERIVE,
         };
         if raw && !matches!(self.derived_key_type, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
-            let reason = "a key agreed without a KDF must be a generic secret or an HKDF key";
+            let reason = "the result of a key agreement without a KDF must be a generic secret or an HKDF key";
             return Err(Unapproved(Error::TemplateInconsistent, reason));
         }
         Ok(())
@@ -66,7 +66,7 @@ impl FipsService<'_> {
         check_key_type(key.object()).map_err(|reason| Unapproved(Error::KeyFunctionNotPermitted, reason))?;
         let bits = strength::bits(key);
         if bits < if applies_protection(self.usage) { MIN_STRENGTH_TO_PROTECT } else { MIN_LEGACY_STRENGTH } {
-            return Err(Unapproved(Error::KeySizeRange, "the key is too weak for this"));
+            return Err(Unapproved(Error::KeySizeRange, "the key is too weak for this operation"));
         }
         // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
         if applies_protection(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits)
@@ -91,12 +91,12 @@ impl FipsService<'_> {
     }
 }
 
-/// Whether this use of a key protects something new, or makes a key that does.
+/// Returns whether this key usage protects new data (such as encrypting or signing), or derives a key that could.
 fn applies_protection(usage: u64) -> bool {
     matches!(usage, CKA_ENCRYPT | CKA_SIGN | CKA_SIGN_RECOVER | CKA_WRAP | CKA_DERIVE | CKA_ENCAPSULATE)
 }
 
-/// Whether a mechanism is approved at all, whatever its key and parameter.
+/// Checks that the mechanism itself is FIPS-approved, regardless of the key and parameters.
 pub fn mechanism(row: &Mechanism) -> Verdict {
     if !row.approved {
         return Err(Unapproved(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
@@ -133,7 +133,7 @@ fn is_approved_tls_hash(hash: Hash) -> bool {
     matches!(hash, Hash::Sha256 | Hash::Sha384 | Hash::Sha512)
 }
 
-/// Checks a parameter, whatever the key.
+/// Checks the approval rules for mechanism parameters that do not depend on the key.
 fn check_params(params: &Params, usage: u64) -> Verdict {
     let new = applies_protection(usage);
     let (right, reason) = match params {
@@ -156,7 +156,7 @@ fn check_params(params: &Params, usage: u64) -> Verdict {
         Params::Gcm { tag_bits, .. } => {
             (!new || *tag_bits >= 96, "an AES-GCM tag must have at least 96 bits")
         }
-        Params::EcdhAes { kdf: None, .. } => (false, "a shared secret needs a KDF to become a key"),
+        Params::EcdhAes { kdf: None, .. } => (false, "a shared secret must pass through a KDF before it is used as a key"),
         Params::Ecdh { kdf: Some(kdf), .. } | Params::EcdhAes { kdf: Some(kdf), .. } => {
             let (AgreementKdf::X963(hash) | AgreementKdf::OneStep(hash)) = kdf;
             (is_approved_kdf_hash(*hash), "this hash is not approved")

@@ -6,7 +6,7 @@ use strongroom_crypto::Direction;
 use subtle::{ConditionallySelectable, ConstantTimeEq, ConstantTimeGreater, ConstantTimeLess};
 use zeroize::Zeroizing;
 
-/// A running cipher of whole blocks; both slices have the same length.
+/// The state of a block cipher mode that processes only whole blocks. The input and output slices have the same length.
 pub trait BlockMode<const BLOCK: usize> {
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()>;
 }
@@ -15,13 +15,13 @@ pub trait BlockMode<const BLOCK: usize> {
 pub struct BufferedBlockCipher<C, const BLOCK: usize> {
     cipher: C,
     direction: Direction,
-    /// The IV of a cipher with padding, which is CBC; `None` without padding.
+    /// The CBC IV if padding is enabled, or `None` if there is no padding.
     iv: Option<Vec<u8>>,
     buffer: Zeroizing<[u8; BLOCK]>,
     /// The number of bytes in the buffer.
     buffered: usize,
-    /// Whether the buffered block is already decrypted. It is the latest block of a padded decryption, decrypted early
-    /// so that the exact final length is known and a buffer of that length suffices.
+    /// Whether the buffered block is already decrypted. A padded decryption decrypts its most recent block early, so
+    /// that it can report the exact length of the final output.
     is_decrypted: bool,
 }
 
@@ -30,7 +30,7 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> BufferedBlockCiph
         Box::new(Self::new(cipher, direction, None))
     }
 
-    /// CBC with padding.
+    /// Starts a CBC operation with PKCS#7 padding.
     pub fn start_padded(cipher: C, direction: Direction, iv: Vec<u8>) -> Box<dyn Transform> {
         Box::new(Self::new(cipher, direction, Some(iv)))
     }
@@ -164,7 +164,7 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Transform for Buf
     }
 }
 
-/// How much of the last block is data (PKCS#7 padding), found in constant time.
+/// Returns the number of data bytes in the last block, without its PKCS#7 padding. Runs in constant time.
 fn unpadded_length<const BLOCK: usize>(block: &[u8; BLOCK]) -> Result<usize> {
     let fill = block[BLOCK - 1];
     let mut good = fill.ct_gt(&0) & !fill.ct_gt(&(BLOCK as u8));

@@ -16,7 +16,7 @@ fn value(key: &Key) -> Result<&[u8; LENGTH]> {
     key.value().try_into().map_err(|_| Error::KeySizeRange)
 }
 
-/// ChaCha20 alone: encryption and decryption are the same.
+/// Starts unauthenticated ChaCha20, in which encryption and decryption are the same operation.
 fn stream(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     let Params::ChaCha20 { block, nonce } = params else { return Err(Error::MechanismParamInvalid) };
     let mut cipher = chacha20::Stream::new(key.value(), nonce, *block)?;

@@ -45,8 +45,8 @@ fn cts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Tr
     }))
 }
 
-/// Encrypts. The last piece, `tail` bytes, is filled up with zeros, and the block before it is shortened to `tail`
-/// bytes.
+/// Encrypts with CBC-CS1. The final partial block of `tail` bytes is padded with zeros, and the second-to-last
+/// ciphertext block is truncated to `tail` bytes.
 fn seal(cipher: &mut BlockCipher, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
     let (whole, rest) = input.split_at(input.len() - tail);
     cipher.update(whole, &mut out[..whole.len()])?;
@@ -73,7 +73,7 @@ fn open(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], out: &mu
     Ok(())
 }
 
-/// XTS over one data unit, whose number is the parameter.
+/// Starts AES-XTS for one data unit, such as a disk sector. The parameter is the data unit's sequence number.
 fn aes_xts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(unit) = params else { return Err(Error::MechanismParamInvalid) };
     let unit: [u8; BLOCK] = unit[..].try_into().map_err(|_| Error::MechanismParamInvalid)?;

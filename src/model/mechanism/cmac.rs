@@ -22,7 +22,7 @@ struct Mac {
     /// The last block of input so far, which may be partial.
     last: Block,
     last_length: usize,
-    /// Whether anything came before `last`.
+    /// Whether any input blocks preceded `last`.
     has_earlier_blocks: bool,
 }
 

@@ -17,7 +17,8 @@ pub fn check(public: &Object, private: &Object) -> Result<()> {
         Some(CKK_ML_DSA) => CKM_ML_DSA,
         Some(CKK_SLH_DSA) => CKM_SLH_DSA,
         Some(CKK_ML_KEM) => CKM_ML_KEM,
-        // Key agreement keys: both objects contain the public value, each computed separately from the private one.
+        // Key agreement keys cannot sign, so compare the public key info of both objects. Each copy was computed
+        // separately from the private key.
         _ => {
             let [one, other] = [public, private].map(|half| half.bytes(CKA_PUBLIC_KEY_INFO));
             return if one == other { Ok(()) } else { Err(Error::DeviceError) };

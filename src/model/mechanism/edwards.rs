@@ -1,5 +1,6 @@
-//! Ed25519 and Ed448 (PKCS#11 3.2 §6.3, RFC 8032). CKM_EDDSA is pure without a parameter, or with phFlag false and no
-//! context. With a context it is Ed25519ctx, or Ed448 in that context; with phFlag it is Ed25519ph or Ed448ph.
+//! Ed25519 and Ed448 signatures (PKCS#11 3.2 §6.3, RFC 8032). The parameter of CKM_EDDSA selects the variant. With no
+//! parameter, or with phFlag false and no context, it is pure EdDSA. A context selects Ed25519ctx, or Ed448 with that
+//! context. Setting phFlag selects Ed25519ph or Ed448ph.
 
 use super::import::{
     check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve_error,
@@ -42,7 +43,7 @@ fn private_material(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
     Ok(material)
 }
 
-/// Checks an imported key, and returns the attributes that follow from it.
+/// Validates an imported key, and returns the attributes that are computed from it.
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {

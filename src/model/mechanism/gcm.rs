@@ -104,9 +104,9 @@ struct GcmOpen {
 
 /// A two-pass decryption: the first pass verifies the tag, and the second returns the plaintext.
 struct TwoPassDecryption {
-    /// Encrypts zeros to produce the key stream.
+    /// A GCM stream that encrypts zeros to produce the keystream for decryption.
     stream: GcmStream,
-    /// Encrypts the plaintext again, which gives the tag.
+    /// A second GCM stream that re-encrypts the plaintext to compute the expected tag.
     tag_stream: GcmStream,
     /// The hashes of the parts from the first pass.
     hashes: Vec<Vec<u8>>,

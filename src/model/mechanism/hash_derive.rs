@@ -1,5 +1,6 @@
-//! Derives a key by hashing another one (PKCS#11 3.2 §6.20.5 and its like; for SHAKE §6.32). Hashing is one-way, so the
-//! new key reveals nothing about its base key. It takes as many leading bytes of the digest as it needs.
+//! Derives a key by hashing a base key (PKCS#11 3.2 §6.20.5 and the corresponding sections for other hashes; §6.32 for
+//! SHAKE). Hashing is one-way, so the new key reveals nothing about the base key. The digest is truncated to the length
+//! of the new key.
 
 use super::concatenate::truncate_to_key_length;
 use super::kdf::BASE_KEY_TYPES;

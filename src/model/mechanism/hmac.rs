@@ -22,7 +22,7 @@ struct Mac {
     parts: Option<Box<Hmac>>,
 }
 
-/// The MAC's length; `None` if the parameter does not fit the mechanism.
+/// Returns the length of the MAC in bytes, or `None` if the parameter is not valid for the mechanism.
 fn length(hash: Hash, truncate: bool, params: &Params) -> Option<usize> {
     match params {
         Params::MacLength(length) if truncate && (1..=hash.length()).contains(length) => Some(*length),
@@ -36,7 +36,7 @@ impl Mac {
         self.parts.get_or_insert_with(|| Box::new(self.key.hmac(self.hash)))
     }
 
-    /// Shortens the MAC that `finish` writes.
+    /// Computes the full MAC with `finish`, and writes it to `out` truncated to the requested length.
     fn truncate(&self, out: &mut [u8], finish: impl FnOnce(&mut [u8])) -> usize {
         let mut mac = [0; 64];
         finish(&mut mac[..self.hash.length()]);

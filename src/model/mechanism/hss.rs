@@ -11,10 +11,10 @@ use strongroom_crypto::pkcs8;
 
 const LENGTH: u64 = PUBLIC_KEY_LENGTH as u64;
 
-/// id-alg-hss-lms-hashsig (RFC 9708).
+/// The DER encoding of the OID id-alg-hss-lms-hashsig (RFC 9708).
 const OID: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x10, 0x03, 0x11];
 
-/// Checks an imported public key, and returns the attributes that follow from it.
+/// Validates an imported public key, and returns the attributes that are computed from it.
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let value = object.bytes(CKA_VALUE);
     let key = PublicKey::new(value)?;

@@ -61,7 +61,7 @@ fn derive_skeyid_subkey(key: &Arc<Key>, params: Params, length: Option<usize>) -
     Ok(output)
 }
 
-/// RFC 7296 §2.13 (prf+).
+/// Expands key material with the IKEv2 function prf+ (RFC 7296 §2.13).
 fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, seed) = parameter_and_data(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;
@@ -100,7 +100,7 @@ pub const ROWS: &[Mechanism] = &[
 mod tests {
     use super::*;
 
-    /// RFC 4434 §4.1 and RFC 4615 §4: one message under keys of three lengths.
+    /// Checks the vectors of RFC 4434 §4.1 and RFC 4615 §4, which use one message with keys of three lengths.
     #[test]
     fn aes_prfs_accept_any_key_length() {
         let key = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 0xed, 0xcb];

@@ -200,7 +200,7 @@ pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMateri
     }
 }
 
-/// The lengths in bytes that a secret key of a type can have; empty if any length will do.
+/// Returns the valid lengths, in bytes, for a secret key of this type. An empty slice means that any length is valid.
 pub fn valid_key_lengths(key_type: u64) -> &'static [usize] {
     match key_type {
         CKK_AES => &[16, 24, 32],

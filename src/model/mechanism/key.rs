@@ -201,33 +201,33 @@ impl Key {
         self.cached.key_type
     }
 
-    /// Size in the unit of `Mechanism::sizes`.
+    /// Returns the key size, in the same unit (bits or bytes) as `Mechanism::sizes`.
     pub fn size(&self) -> u64 {
         self.cached.size
     }
 
-    /// CKA_PRIVATE.
+    /// Returns whether this is a private object (CKA_PRIVATE), which requires a login.
     pub fn is_private(&self) -> bool {
         self.flag(CKA_PRIVATE)
     }
 
-    /// CKA_TOKEN.
+    /// Returns whether this is a token object (CKA_TOKEN) rather than a session object.
     pub fn is_token(&self) -> bool {
         self.flag(CKA_TOKEN)
     }
 
-    /// CKA_ALWAYS_AUTHENTICATE.
+    /// Returns whether each use of the key requires the password again (CKA_ALWAYS_AUTHENTICATE).
     pub fn always_authenticate(&self) -> bool {
         self.flag(CKA_ALWAYS_AUTHENTICATE)
     }
 
-    /// A CK_BBOOL attribute, as [`Object::flag`].
+    /// Returns the value of a CK_BBOOL attribute, or false if it is absent.
     #[inline]
     pub fn flag(&self, kind: u64) -> bool {
         self.cached.flags & bit(kind) != 0
     }
 
-    /// Whether one of the CKA_ usage flags is set.
+    /// Returns whether the usage attribute `usage`, such as CKA_SIGN, is true.
     pub fn has_usage(&self, usage: u64) -> bool {
         self.flag(usage)
     }

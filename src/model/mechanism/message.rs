@@ -62,7 +62,7 @@ impl MessageParams {
         Ok(())
     }
 
-    /// The parameter that the mechanism's cipher takes.
+    /// Converts these per-message parameters and the additional data into the mechanism parameters for the cipher.
     pub fn params(&self, aad: Vec<u8>) -> Result<Params> {
         let (nonce, tag_length) = (&self.nonce, self.tag.len());
         Ok(match self.shape {

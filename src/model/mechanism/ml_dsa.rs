@@ -139,7 +139,8 @@ pub(super) fn required_prehash(hash: Option<Hash>) -> Result<PreHash> {
     hash.map(PreHash::Plain).ok_or(Error::MechanismParamInvalid)
 }
 
-/// Signs input that converts directly to the representative: a digest, or the representative itself.
+/// Starts a signing operation whose input is precomputed: a digest, or the message representative (μ) itself. The
+/// `representative` callback converts the input to μ.
 fn sign_precomputed(
     key: Arc<Key>,
     deterministic: bool,
@@ -169,7 +170,7 @@ fn check_digest(hash: PreHash, digest: &[u8]) -> Result<()> {
     if digest.len() == hash.length() { Ok(()) } else { Err(Error::DataLenRange) }
 }
 
-/// CKM_HASH_ML_DSA: the data is the digest.
+/// Starts signing with CKM_HASH_ML_DSA, whose input is a digest that the caller has computed.
 fn sign_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let (deterministic, context, hash) = signing_options(params)?;
     let hash = required_prehash(hash)?;

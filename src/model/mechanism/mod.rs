@@ -76,9 +76,9 @@ pub type StartSign = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
 pub type StartVerify = fn(Arc<Key>, Params) -> Result<Box<dyn Verifier>>;
 /// Starts a verify-recover operation, which returns the data embedded in a signature.
 pub type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
-/// Makes the value of a secret key from its checked template.
+/// A function that generates the value of a secret key from its validated template.
 pub type Generate = fn(Params, &Object) -> Result<Secret>;
-/// Makes (public, private) material from the checked public and private templates.
+/// A function that generates (public, private) key material from the validated public and private templates.
 pub type GeneratePair = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
 pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
@@ -101,7 +101,7 @@ pub type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 
 /// A row of the mechanism table. It supports the operations that are `Some`, from which its CKF_ flags are computed.
 pub struct Mechanism {
-    /// CKM_ number and name.
+    /// The mechanism's CKM_ constant. `name` holds the name of that constant.
     pub id: u64,
     pub name: &'static str,
     /// The C type of the mechanism's parameter.
@@ -131,15 +131,15 @@ pub struct Mechanism {
     pub derive: Option<Derive>,
     /// Derives a data object rather than a secret key.
     pub derive_data: Option<Derive>,
-    /// Makes the public key of a private key.
+    /// Derives the public key from a private key.
     pub public_half: Option<DerivePublicKey>,
     pub encapsulate: Option<Encapsulate>,
     pub decapsulate: Option<Decapsulate>,
     /// The switch that must be on for this mechanism to be available.
     pub needs: Option<AllowSwitch>,
-    /// The switch that must be on to wrap keys with it.
+    /// The `[slot.allow]` switch that must be enabled to wrap keys with this mechanism.
     pub wrap_needs: Option<AllowSwitch>,
-    /// The switch that must be on to unwrap keys with it.
+    /// The `[slot.allow]` switch that must be enabled to unwrap keys with this mechanism.
     pub unwrap_needs: Option<AllowSwitch>,
 }
 
@@ -172,7 +172,8 @@ pub const EMPTY_ROW: Mechanism = Mechanism {
     unwrap_needs: None,
 };
 
-/// Builds a row. Its name is that of its ID, and its operations are listed as `field: function`.
+/// Builds a row of the mechanism table. The name is taken from the CKM_ constant, and the supported operations are
+/// listed as `field: function`.
 macro_rules! row {
     ($id:ident, $params:expr, $keys:expr, $sizes:expr, $approved:expr $(, $field:ident: $function:expr)+ $(,)?) => {
         $crate::mechanism::Mechanism {
@@ -196,27 +197,27 @@ pub const FAMILIES: &[(&str, &[Mechanism])] = &[
     ("Elliptic curves", ec::ROWS),
     ("Edwards curves", edwards::ROWS),
     ("Montgomery curves", montgomery::ROWS),
-    ("Keys under elliptic curves", ecdh_aes::ROWS),
+    ("Key wrapping with ECDH", ecdh_aes::ROWS),
     ("Diffie-Hellman", dh::ROWS),
-    ("Public keys of private ones", public::ROWS),
+    ("Public key from a private key", public::ROWS),
     ("ML-DSA", ml_dsa::ROWS),
     ("SLH-DSA", slh_dsa::ROWS),
     ("HSS", hss::ROWS),
     ("ML-KEM", ml_kem::ROWS),
     ("AES", aes::ROWS),
-    ("Further modes of AES", aes_modes::ROWS),
+    ("Other AES modes", aes_modes::ROWS),
     ("AES with ciphertext stealing", ciphertext_stealing::ROWS),
     ("AES-XCBC-MAC", xcbc::ROWS),
-    ("AWS CloudHSM's numbers", cloudhsm::ROWS),
+    ("AWS CloudHSM vendor mechanisms", cloudhsm::ROWS),
     ("ChaCha20", chacha20::ROWS),
     ("Generic secrets", secret::ROWS),
     ("HMAC", hmac::ROWS),
     ("Key derivation", kdf::ROWS),
-    ("Keys of TLS 1.2", tls12::ROWS),
-    ("Keys of IKE", ike::ROWS),
-    ("Keys by a hash", hash_derive::ROWS),
-    ("Keys by encryption", encrypt_data::ROWS),
-    ("Keys joined and cut", concatenate::ROWS),
+    ("TLS 1.2 key derivation", tls12::ROWS),
+    ("IKE key derivation", ike::ROWS),
+    ("Key derivation by hashing", hash_derive::ROWS),
+    ("Key derivation by encryption", encrypt_data::ROWS),
+    ("Key derivation by concatenation and extraction", concatenate::ROWS),
     ("Triple DES", triple_des::ROWS),
     ("Digests", digest::ROWS),
     ("SHA-512/t", sha512_t::ROWS),
@@ -261,7 +262,8 @@ fn is_switch_on(needs: Option<AllowSwitch>, allowed: AllowedSwitches) -> bool {
 const EC_FLAGS: u64 = CKF_EC_F_P | CKF_EC_OID | CKF_EC_CURVENAME | CKF_EC_UNCOMPRESS | CKF_EC_COMPRESS;
 
 impl Mechanism {
-    /// CKF_ENCRYPT and so on, computed from what the row can do; EC flags for EC families.
+    /// Returns the mechanism's capability flags (CKF_ENCRYPT and so on), computed from the operations that it supports.
+    /// Elliptic curve mechanisms also get the CKF_EC_ flags.
     pub fn flags(&self) -> u64 {
         let capabilities = [
             (self.digest.is_some(), CKF_DIGEST),
@@ -289,7 +291,8 @@ impl Mechanism {
             .fold(0, |flags, (_, flag)| flags | *flag)
     }
 
-    /// The flags on a token with these switches; 0 if the token does not have this mechanism.
+    /// Returns the capability flags that remain with the given `[slot.allow]` switches, or 0 if the mechanism is
+    /// disabled.
     pub fn enabled_flags(&self, allowed: AllowedSwitches) -> u64 {
         if !is_switch_on(self.needs, allowed)
             || allowed.is_approved_only() && approval::mechanism(self).is_err()

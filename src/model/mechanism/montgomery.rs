@@ -23,7 +23,7 @@ fn private_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
     Ok(material)
 }
 
-/// Checks an imported key, and returns the attributes that follow from it.
+/// Validates an imported key, and returns the attributes that are computed from it.
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {

@@ -19,7 +19,8 @@ impl Key {
         self.count_nonces(1)
     }
 
-    /// Counts a short nonce, which uses as much of the limit as `nonces` full-length ones.
+    /// Charges `nonces` against this key's nonce limit. A short nonce is more likely to collide, so it counts as
+    /// several full-length nonces.
     pub fn count_nonces(&self, nonces: u64) -> Result<()> {
         let generated = &self.nonces().generated;
         if generated.fetch_add(nonces, Ordering::Relaxed) <= MAX_NONCES_PER_KEY - nonces {

@@ -59,7 +59,7 @@ pub trait Transform: Send {
     fn restart(&mut self, _params: &mut Params) -> bool {
         false
     }
-    /// The state that changes from part to part, if C_GetOperationState can save it.
+    /// Returns the operation's intermediate state, or `None` if C_GetOperationState cannot save it.
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         None
     }
@@ -74,7 +74,7 @@ pub trait Verifier: Send {
         self.update(data)?;
         self.finish(signature)
     }
-    /// As for [`Transform::resumable`].
+    /// Returns the verification's intermediate state, or `None` if C_GetOperationState cannot save it.
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         None
     }
@@ -130,8 +130,8 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
         Self { length, f, parts: Zeroizing::default(), padding: 0 }
     }
 
-    /// Like `new`, for an `f` whose output may be up to `padding` bytes shorter than `length` says. It may run more
-    /// than once.
+    /// Like `new`, but for a function `f` that removes padding, so that its output may be up to `padding` bytes shorter
+    /// than `length` predicts. `f` may be called more than once.
     pub fn unpadding(padding: usize, length: L, f: W) -> Self {
         Self { padding, ..Self::new(length, f) }
     }

@@ -12,9 +12,9 @@ use strongroom_crypto::{Hash, Secret};
 pub enum ParamShape {
     /// No parameter. Whatever the caller passes in its place is ignored.
     None,
-    /// Exactly this many bytes: an IV.
+    /// An IV of exactly this many bytes.
     Iv(usize),
-    /// None, or exactly this many bytes: the IV of a key wrap.
+    /// An optional key wrap IV. If present, it has exactly this many bytes.
     OptionalIv(usize),
     /// CK_MAC_GENERAL_PARAMS: a CK_ULONG.
     MacLength,
@@ -97,13 +97,13 @@ pub enum Params {
     None,
     Iv(Vec<u8>),
     MacLength(usize),
-    /// Hash of the message, hash of MGF1, salt length in bytes.
+    /// RSA-PSS parameters: the message hash, the MGF1 hash, and the salt length in bytes.
     Pss {
         hash: Hash,
         mgf: Hash,
         salt_length: usize,
     },
-    /// Hash, hash of MGF1, label (encoding parameter).
+    /// RSA-OAEP parameters: the hash, the MGF1 hash, and the label (encoding parameter).
     Oaep {
         hash: Hash,
         mgf: Hash,
@@ -117,18 +117,19 @@ pub enum Params {
         mgf: Hash,
         label: Vec<u8>,
     },
-    /// ulCounterBits, and the first counter block.
+    /// AES-CTR parameters: the width of the counter in bits (ulCounterBits), and the initial counter block.
     Ctr {
         counter_bits: u32,
         block: [u8; 16],
     },
-    /// IV, additional data, tag length in bits.
+    /// AES-GCM parameters: the IV, the additional authenticated data, and the tag length in bits.
     Gcm {
         iv: Iv,
         aad: Vec<u8>,
         tag_bits: usize,
     },
-    /// Length of the data in bytes, nonce, additional data, tag length in bytes.
+    /// AES-CCM parameters: the data length in bytes, the nonce, the additional authenticated data, and the tag length
+    /// in bytes.
     Ccm {
         data_length: usize,
         nonce: Vec<u8>,
@@ -139,12 +140,13 @@ pub enum Params {
         nonce: [u8; 12],
         aad: Vec<u8>,
     },
-    /// The number of the first block, and a nonce of 8, 12 or 24 bytes.
+    /// ChaCha20 parameters: the initial block counter, and a nonce of 8, 12 or 24 bytes.
     ChaCha20 {
         block: u64,
         nonce: Vec<u8>,
     },
-    /// KDF (`None`: CKD_NULL), shared data, the peer's point (raw or in an OCTET STRING).
+    /// ECDH parameters: the KDF (`None` for CKD_NULL), the shared data, and the peer's public point (raw or in an OCTET
+    /// STRING).
     Ecdh {
         kdf: Option<AgreementKdf>,
         shared: Vec<u8>,
@@ -168,7 +170,7 @@ pub enum Params {
         context: Vec<u8>,
         hash: Option<Hash>,
     },
-    /// Which steps of HKDF run, and the salt (`None`: zeros).
+    /// HKDF parameters. `extract` and `expand` select the steps to run. A `salt` of `None` means a salt of zeros.
     Hkdf {
         extract: bool,
         expand: bool,
@@ -214,9 +216,12 @@ impl Params {
         matches!(self, Params::Gcm { iv, .. } if iv.is_generated())
     }
 
-    /// Describes how key values are used as PRF input; `None` if they are not. If they are the only input
-    /// (`keys_only`), the output is also an intermediate value of other derivations. If the PRF is a cipher-based MAC
-    /// (`is_cipher_mac`), anyone with the cipher's key can recover the values from the output.
+    /// Describes how this derivation feeds key values into its PRF, or returns `None` if it does not.
+    ///
+    /// * `keys_only`: the key values are the only input, so the output equals an intermediate value of other
+    ///   derivations.
+    /// * `is_cipher_mac`: the PRF is a cipher-based MAC, so anyone with the cipher's key can recover the key values
+    ///   from the output.
     pub fn prf_key_input(&self) -> Option<PrfKeyInput> {
         let (prf, keys, keys_only) = match self {
             Params::Ike(ike) => {
@@ -348,7 +353,7 @@ pub struct Kdf {
 pub enum Prf {
     Hmac(Hash),
     AesCmac,
-    /// Only for IKE.
+    /// AES-XCBC-PRF-128, which only the IKE mechanisms use.
     AesXcbc,
 }
 
@@ -389,7 +394,7 @@ impl KdfField {
 /// An IV, stored inline if it has at most 16 bytes, as most do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Iv {
-    /// The whole IV, if it is longer than `short`.
+    /// Holds the IV if it does not fit into the inline array `short`; otherwise empty.
     long: Vec<u8>,
     short: [u8; 16],
     length: u8,

@@ -174,7 +174,7 @@ fn pkcs1_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     })
 }
 
-/// The block that a raw signature contains.
+/// Recovers the signed block from a raw RSA signature.
 fn recover_raw(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
     if signature.len() != key.length() {
         return Err(Error::SignatureLenRange);
@@ -209,7 +209,8 @@ fn start_verify_recover(
     )))
 }
 
-/// The parameters of PSS. `fixed` is the mechanism's hash, if it has one; the salt must fit the key.
+/// Validates the PSS parameters, and returns the hash, the MGF1 hash and the salt length. If the mechanism prescribes a
+/// hash (`fixed`), the parameters must name the same one. The salt must fit within the key's modulus.
 fn pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, Hash, usize)> {
     let Params::Pss { hash, mgf, salt_length } = params else { return Err(Error::MechanismParamInvalid) };
     let encoded_length = key.size().saturating_sub(1).div_ceil(8) as usize;

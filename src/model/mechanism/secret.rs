@@ -9,13 +9,13 @@ use strongroom_crypto::Secret;
 /// The maximum length in bytes of a generic secret or HMAC key, whether generated or imported.
 pub(super) const MAX_SECRET_LENGTH: u64 = 1 << 20;
 
-/// A random key of the template's length; `TemplateIncomplete` without CKA_VALUE_LEN,
-/// `KeySizeRange` for one that is not `allowed`.
+/// Generates a random key of the length that the template specifies. Returns `TemplateIncomplete` if CKA_VALUE_LEN is
+/// missing, and `KeySizeRange` if `allowed` rejects the length.
 pub(super) fn generate(template: &Object, allowed: fn(u64) -> bool) -> Result<Secret> {
     Secret::random(length(template, allowed)?)
 }
 
-/// The length that a template asks for; errors as for [`generate`].
+/// Returns the key length that the template specifies. Fails with the same errors as [`generate`].
 pub(super) fn length(template: &Object, allowed: fn(u64) -> bool) -> Result<usize> {
     let length = template.number(CKA_VALUE_LEN).ok_or(Error::TemplateIncomplete)?;
     if allowed(length) { Ok(length as usize) } else { Err(Error::KeySizeRange) }

@@ -23,8 +23,8 @@ pub(super) trait SeededKey: Sized {
 /// `PublicKey` and `PrivateKey`.
 macro_rules! parameter_sets {
     ($($number:ident: $set:ident),+) => {
-        /// `TemplateIncomplete` if the object names no parameter set, `ParameterSetNotSupported` if it names an unknown
-        /// one.
+        /// Returns the object's parameter set. Fails with `TemplateIncomplete` if it has none, and with
+        /// `ParameterSetNotSupported` if the set is unknown.
         pub(super) fn parameter_set(object: &Object) -> Result<Set> {
             match object.number(CKA_PARAMETER_SET).ok_or(Error::TemplateIncomplete)? {
                 $($number => Ok(Set::$set),)+
@@ -114,7 +114,7 @@ pub(super) fn private_key<K: SeededKey>(set: K::Set, parts: SeedAndValue) -> Res
     Ok(private_material(key.set(), value, &public, parts.seed))
 }
 
-/// A new pair from a random seed of `length` bytes: (public, private).
+/// Generates a key pair from a random seed of `length` bytes, and returns the (public, private) attributes.
 pub(super) fn generate_pair<K: SeededKey>(set: K::Set, length: usize) -> Result<(KeyMaterial, KeyMaterial)> {
     let seed = Secret::random(length)?;
     let key = K::from_seed(set, &seed)?;

@@ -53,7 +53,7 @@ fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     Ok(Box::new(SingleUseHash { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
 }
 
-/// The digest of the base key's value.
+/// Derives a key by hashing the base key's value with SHA-512/t.
 fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let mut state = Context::new(bits(params)?)?;
     let mut whole = Secret::zeroed(state.length());

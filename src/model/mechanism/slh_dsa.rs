@@ -18,7 +18,8 @@ const KEYS: &[u64] = &[CKK_SLH_DSA];
 /// The minimum and maximum SLH-DSA key size. PKCS#11 measures it as the length of the public key in bytes.
 const SIZES: (u64, u64) = (32, 64);
 
-/// `TemplateIncomplete` if the object names no parameter set, `ParameterSetNotSupported` if it names an unknown one.
+/// Returns the object's parameter set. Fails with `TemplateIncomplete` if it has none, and with
+/// `ParameterSetNotSupported` if the set is unknown.
 pub(super) fn parameter_set(object: &Object) -> Result<Set> {
     let wanted = object.number(CKA_PARAMETER_SET).ok_or(Error::TemplateIncomplete)?;
     Set::ALL.into_iter().find(|set| number(*set) == wanted).ok_or(Error::ParameterSetNotSupported)
@@ -48,7 +49,7 @@ pub(super) fn private_material(key: &PrivateKey) -> KeyMaterial {
     seeded::private_material((number(set), &set.oid_der()), value, key.public(), None)
 }
 
-/// Checks an imported key, and returns the attributes that follow from it.
+/// Validates an imported key, and returns the attributes that are computed from it.
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let (set, value) = (parameter_set(object)?, object.bytes(CKA_VALUE));
     if object.class() == CKO_PUBLIC_KEY {
@@ -104,7 +105,7 @@ fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     verify_with_prefix(key, slh_dsa::pure_prefix(&signing_options(params)?.1)?, None)
 }
 
-/// CKM_HASH_SLH_DSA: the data is the digest.
+/// Starts signing with CKM_HASH_SLH_DSA, whose input is a digest that the caller has computed.
 fn sign_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let (deterministic, context, hash) = signing_options(params)?;
     let hash = required_prehash(hash)?;
@@ -117,7 +118,7 @@ fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     verify_with_prefix(key, slh_dsa::prehash_prefix(&context, hash)?, Some(hash.length()))
 }
 
-/// A message that is hashed before `then` signs or verifies the digest.
+/// An operation that hashes the message, and passes the digest to the signing or verification operation in `then`.
 struct Hashing<T> {
     hasher: Option<PreHasher>,
     then: T,

@@ -15,18 +15,19 @@ const OTHER_PRODUCTS: [(&str, &str); 3] = [
 
 /// Why Strongroom lacks a mechanism that another product has, by the beginning of the mechanism's name.
 const UNSUPPORTED_REASONS: [(&str, &str); 9] = [
-    ("CKM_AES_MAC", "forged with ease where messages differ in length: CKM_AES_CMAC is what it should be"),
-    ("CKM_DES2_", "two keys of DES are disallowed since 2015 (SP 800-131A)"),
-    ("CKM_DES3_", "triple DES is there for old data, not to derive keys with"),
-    ("CKM_DES_", "a key is found in a day"),
-    ("CKM_DH_PKCS_PARAMETER_GEN", "groups are those of RFC 7919 and 3526, whose primes are known to be safe"),
-    ("CKM_DSA", "withdrawn by FIPS 186-5, and no client asks for it: ECDSA, EdDSA and ML-DSA took its place"),
+    ("CKM_AES_MAC", "easy to forge if messages differ in length: use CKM_AES_CMAC instead"),
+    ("CKM_DES2_", "two-key triple DES has been disallowed since 2015 (SP 800-131A)"),
+    ("CKM_DES3_", "triple DES is supported only for legacy data, not for key derivation"),
+    ("CKM_DES_", "the key can be found by brute force in a day"),
+    ("CKM_DH_PKCS_PARAMETER_GEN", "only the groups of RFC 7919 and RFC 3526 are supported, because their primes are known to be safe"),
+    ("CKM_DSA", "withdrawn by FIPS 186-5, and no client requires it: ECDSA, EdDSA and ML-DSA have replaced it"),
     (
         "CKM_HOTP",
-        "its counter may not repeat, which the hosts of a cluster cannot promise without asking each other",
+        "its signature counter must never repeat, which the hosts of a cluster cannot guarantee without \
+         coordination",
     ),
-    ("CKM_MD5", "broken since 2004"),
-    ("KRM_SSHKDF_DERIVE", "Kryoptic's own, for SSH's keys"),
+    ("CKM_MD5", "cryptographically broken since 2004"),
+    ("KRM_SSHKDF_DERIVE", "a Kryoptic vendor mechanism for deriving SSH keys"),
 ];
 
 /// Maps each mechanism name, as Strongroom spells it, to the other products that support the mechanism.
@@ -122,7 +123,8 @@ pub fn markdown() -> String {
             let _ = writeln!(text, "| {} | {} |", names.join(", "), cells.join(" | "));
         }
     }
-    text += "\nWhat others have and Strongroom has not:\n\n| mechanism | in | why not |\n|---|---|---|\n";
+    text += "\nMechanisms that other tokens support and Strongroom does not:\n\n| mechanism | in | why not \
+     |\n|---|---|---|\n";
     let (mut rows, peers) = (Vec::new(), products_by_mechanism());
     for (name, products) in peers.iter().filter(|(name, _)| all().all(|row| row.name != **name)) {
         let reason = UNSUPPORTED_REASONS

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, tls12};
 
-/// Bytes of a master secret, and of RSA's pre-master secret.
+/// The length in bytes of a master secret, and of an RSA pre-master secret.
 pub const MASTER_SECRET_LENGTH: usize = 48;
 
 /// The mechanisms that a master secret may be used with. HMAC is excluded: TLS 1.2 derives its keys with HMAC under the
@@ -64,18 +64,18 @@ fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     };
     if FINISHED_LABELS.iter().any(|label| seed.starts_with(label)) {
         return Err(Error::MechanismParamInvalid
-            .because("keying material that TLS exports from a master secret cannot be a key"));
+            .because("keying material exported from a TLS master secret cannot be used as a key"));
     }
     Ok(tls12::prf(&key.hmac(*hash), seed, length.ok_or(Error::TemplateIncomplete)?))
 }
 
-/// The key block: MAC keys, keys, and initialisation vectors if the parameter asks for them.
+/// Derives the TLS key block: the MAC keys, the encryption keys, and the IVs if the parameter requests them.
 fn key_block(key: &Key, params: &Params) -> Result<Secret> {
     let Params::TlsKeys(keys) = params else { return Err(Error::MechanismParamInvalid) };
     Ok(tls12::prf(&key.hmac(keys.hash), &keys.seed, 2 * (keys.mac + keys.key + keys.iv)))
 }
 
-/// The verify_data of a `finished` message over the handshake's hash.
+/// Starts computing the verify_data of a TLS Finished message. The input is the handshake hash.
 fn finished(key: Arc<Key>, params: &Params) -> Result<Box<dyn Transform>> {
     let Params::TlsMac { hash, length, server } = *params else { return Err(Error::MechanismParamInvalid) };
     let label = FINISHED_LABELS[usize::from(!server)];

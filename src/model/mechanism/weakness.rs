@@ -18,7 +18,7 @@ pub fn find_weakness(object: &Object) -> Option<&'static str> {
         return Some("its public exponent is below 65537");
     }
     if is_roca(&public.modulus) {
-        return Some("its modulus has the pattern of ROCA (CVE-2017-15361)");
+        return Some("its modulus has the ROCA fingerprint (CVE-2017-15361)");
     }
     if object.class() != CKO_PRIVATE_KEY {
         return None;
@@ -46,7 +46,7 @@ fn is_roca(modulus: &[u8]) -> bool {
     })
 }
 
-/// |a - b|, big-endian.
+/// Returns |a - b| for two big-endian integers.
 fn difference(a: &[u8], b: &[u8]) -> Vec<u8> {
     let (a, b) = (strip_leading_zeros(a), strip_leading_zeros(b));
     let (large, small) = if (a.len(), a) >= (b.len(), b) { (a, b) } else { (b, a) };
@@ -96,7 +96,7 @@ mod tests {
             object.set(CKA_PRIME_2, Value::Bytes(prime));
         };
         assert!(key(&[1, 0, 1], close).unwrap().contains("Fermat"));
-        // Congruent to a power of 65537 (here the 0th) modulo each of the primes.
+        // Build a modulus with the ROCA fingerprint: it is congruent to 1, which is 65537^0, modulo each of the primes.
         let pattern = |object: &mut Object| {
             let product = ROCA_PRIMES.iter().fold(1u128, |product, prime| product * u128::from(*prime));
             let mut modulus = (product + 1).to_be_bytes().to_vec();

@@ -86,7 +86,8 @@ macro_rules! attributes {
         /// The CK_BBOOL attributes in the order of their bits, which is also the order of their types.
         pub const FLAGS: &[AttributeType] = &[$($flag),+];
 
-        /// One bit for each CK_BBOOL attribute, and 0 for any other. The bits are never stored.
+        /// Returns the bit mask of a CK_BBOOL attribute, or 0 for any other attribute. The masks are used only in
+        /// memory, and are never stored.
         #[inline]
         pub const fn bit(kind: AttributeType) -> u32 {
             match kind {

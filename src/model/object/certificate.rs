@@ -116,7 +116,7 @@ pub fn validity(der: &[u8]) -> Option<[Vec<u8>; 2]> {
     let mut next = || match times.peek()? {
         UTC_TIME => {
             let text = times.take(UTC_TIME)?;
-            // RFC 5280 §4.1.2.5.1: the years 1950 to 2049.
+            // A two-digit UTCTime year means 1950 to 2049 (RFC 5280 §4.1.2.5.1).
             let century: &[u8] = if text.first()? < &b'5' { b"20" } else { b"19" };
             Some([century, text].concat())
         }

@@ -22,7 +22,8 @@ fn compute(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
     })
 }
 
-/// The check value that an object without this attribute has: empty, unless it is a secret key.
+/// Returns the check value for an object that does not store one. It is computed for a secret key, and empty for any
+/// other object.
 pub fn default_for(object: &Object) -> Value {
     let value = object.bytes(CKA_VALUE);
     if object.class() != CKO_SECRET_KEY || value.is_empty() {

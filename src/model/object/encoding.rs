@@ -23,7 +23,7 @@ impl Object {
         Secret::from(encode(&self.attributes()))
     }
 
-    /// `DeviceError` when the bytes are not exactly one encoded object.
+    /// Decodes an object. Returns `DeviceError` unless the bytes are exactly one encoded object.
     pub fn decode(bytes: &[u8]) -> Result<Object> {
         let attributes =
             decode(bytes, 0).ok_or_else(|| Error::DeviceError.because("an object cannot be decoded"))?;

@@ -42,7 +42,7 @@ enum Stricter {
     Less,
 }
 
-/// A restriction: an attribute of keys, and its stricter value.
+/// A restriction that owners can set on a key: the attribute, and which of its values counts as stricter.
 struct Rule {
     kind: AttributeType,
     stricter: Stricter,
@@ -104,7 +104,7 @@ pub fn copy_stricter(from: &Object, to: &mut Object) {
     }
 }
 
-/// What a statement is about.
+/// The target of a restriction statement: an attribute, a user and a key version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Subject {
     kind: AttributeType,
@@ -128,7 +128,8 @@ struct ActiveRecord {
     ended_below: u64,
 }
 
-/// A value for a restriction, with the host that wrote it and a number that increases monotonically on that host.
+/// One entry of the restrictions CRDT: a value for a restriction, the host that wrote it, and a sequence number that
+/// increases monotonically on that host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Statement {
     subject: Subject,
@@ -144,8 +145,8 @@ fn new_exceptions(kind: AttributeType) -> Vec<RawId> {
     is_restriction(kind).then_some(WRITTEN_TO_VERSIONS).into_iter().collect()
 }
 
-/// The host that writes a statement, and its time in milliseconds. Numbering by time keeps a host from reusing numbers
-/// after its file is rolled back.
+/// The host that writes a statement, and that host's current time in milliseconds. Statement numbers are based on the
+/// time, so a host does not reuse a number after its token file is rolled back.
 #[derive(Clone, Copy, Debug)]
 pub struct StatementAuthor {
     pub host: RawId,
@@ -372,10 +373,14 @@ impl Restrictions {
         }
     }
 
-    /// Encodes the record: format 1 (1 byte), the number of authors (4), then for each its ID (16) and last number (8).
-    /// Then for each statement the attribute (8), user (16), version (16), author (16), number (8), the length (1) and
-    /// bytes of the value, and the count (4) and IDs (16) of the exempt versions. A value is 1 or 0, a date, or what
-    /// [`Restrictions::set_active_record`] or `history.rs` writes.
+    /// Encodes the restrictions for storage. Sizes are in bytes:
+    ///
+    /// * The format version, which is 1 (1), and the number of authors (4).
+    /// * For each author: its ID (16) and its last statement number (8).
+    /// * For each statement: the attribute (8), user (16), version (16), author (16) and number (8); the value's length
+    ///   (1) and bytes; and the count (4) and IDs (16 each) of the exempt versions.
+    ///
+    /// A value is 1 or 0, a date, or what [`Restrictions::set_active_record`] or `history.rs` writes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&(self.version_vector.len() as u32).to_le_bytes());

@@ -27,8 +27,8 @@ const INDEXED: &[AttributeType] = &[
     CKA_CLASS,
 ];
 
-/// A point of an elliptic curve in the form that keys hold: a DER OCTET STRING. A search may also give the bare
-/// point.
+/// Converts an EC point to the form in which keys store it: a DER OCTET STRING. A search template may contain the raw
+/// point instead.
 fn canonical_point(bytes: &[u8]) -> Cow<'_, [u8]> {
     let mut reader = Reader::new(bytes);
     let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn ec_point_matches_raw_and_der() {
-        // The last one begins like an OCTET STRING of 63 bytes, but is a point of P-256.
+        // The last point starts like a 63-byte OCTET STRING, but is a raw P-256 point.
         for raw in [
             vec![7; 32],
             vec![7; 57],

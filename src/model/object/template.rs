@@ -42,7 +42,7 @@ pub enum CallerRole {
     Officer,
 }
 
-/// A checked template without key material.
+/// A validated template with its defaults filled in. Adding the key material completes the object.
 #[derive(Debug)]
 pub struct ObjectBuilder {
     object: Object,
@@ -147,8 +147,8 @@ fn default_to_readable(object: &mut Object) {
     }
 }
 
-/// Gives a public or private token key a default CKA_ID: the SHA-1 of the public key, as for certificates. Many
-/// programs find a certificate's key by that alone.
+/// Sets a default CKA_ID on a public or private token key: the SHA-1 hash of the public key, as in certificates. Many
+/// programs use only CKA_ID to find the key that belongs to a certificate.
 fn set_default_key_id(object: &mut Object) {
     let is_asymmetric_token_key =
         matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
@@ -329,8 +329,8 @@ fn check_change(
     // trusted key. Nobody may add a usage to a retired key.
     let new_use = rule.has(rules::USAGE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
-    // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may only be stored elsewhere or be more
-    // strictly protected.
+    // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may differ only in where it is stored,
+    // or by being more strictly protected.
     let bypasses_modifiable =
         is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::ERASABLE) && !one_way;
     let needs_officer = rule.has(rules::OFFICER_ONLY) || new_use && trusted;

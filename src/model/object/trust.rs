@@ -22,7 +22,7 @@ const TRUST_PURPOSES: [AttributeType; 7] = [
 
 const UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
 const DISTRUST: u64 = CKT_NOT_TRUSTED as u64;
-/// The greatest CK_TRUST.
+/// The highest valid CK_TRUST value.
 const MAX_TRUST_VALUE: u64 = CKT_TRUST_MUST_VERIFY_TRUST as u64;
 
 /// Defaults CKA_PRIVATE to true for a trust object that a non-officer stores on the token.
@@ -45,7 +45,7 @@ pub fn check(object: &Object, caller: CallerRole) -> Result<()> {
     }
     if object.is_token() && !object.is_private() && caller != CallerRole::Officer {
         return Err(
-            Error::AttributeReadOnly.because("only an officer can set trust that is visible to everyone")
+            Error::AttributeReadOnly.because("only an officer can create or change a trust object that is visible to all users")
         );
     }
     Ok(())

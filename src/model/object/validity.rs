@@ -9,10 +9,10 @@ use super::{AttributeType, Object, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
-/// Days since 1970-01-01.
+/// A date, as the number of days since 1970-01-01.
 pub type Day = i64;
 
-/// The first and the last day of a key that has dates.
+/// A key's validity period: the first and the last day on which it may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
     from: Day,
@@ -72,7 +72,7 @@ pub fn check(object: &Object) -> Result<()> {
     }
 }
 
-/// The day of a CK_DATE (YYYYMMDD) in the Gregorian calendar; `None` if there is no such day.
+/// Converts a CK_DATE (YYYYMMDD, Gregorian calendar) to a day number, or returns `None` if the date is invalid.
 pub fn day(date: &[u8; 8]) -> Option<Day> {
     if !date.iter().all(u8::is_ascii_digit) {
         return None;

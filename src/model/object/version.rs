@@ -31,7 +31,7 @@ pub fn is_versioned(object: &Object) -> bool {
     matches!(object.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) && object.is_token()
 }
 
-/// A key's version, 1 for one that was never replaced.
+/// Returns a key's version number, which is 1 if the key has never been rotated.
 pub fn number(object: &Object) -> u64 {
     object.number(CKA_STRONGROOM_VERSION).unwrap_or(1)
 }
@@ -209,8 +209,8 @@ pub fn pair_identifying_attribute(key_type: Option<u64>) -> AttributeType {
     }
 }
 
-/// The template of a public key for a private key that has none in the token. It gets the counterpart of each use
-/// of the private key: verifying for signing, for example.
+/// Builds the template of a public key, for a private key whose public key is not in the token. The public key's usages
+/// mirror those of the private key: for example, it can verify if the private key can sign.
 pub fn public_template(private: &Object) -> Template {
     let mut template = vec![
         (CKA_TOKEN, Value::Bool(true)),

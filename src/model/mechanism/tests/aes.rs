@@ -241,7 +241,7 @@ fn xts_key_halves_must_differ() {
     }
 }
 
-/// The derived key is the beginning of the ciphertext, as long as the key needs.
+/// The derived key is the ciphertext, truncated to the requested key length.
 #[test]
 fn encrypt_data_derives_key_from_ciphertext() {
     let (key, data) = (aes_key(&hex(KEY)), hex(PLAIN));

@@ -9,7 +9,7 @@ fn template(prime: &[u8], base: &[u8]) -> Object {
     object(CKO_PUBLIC_KEY, CKK_DH, &[(CKA_PRIME, prime), (CKA_BASE, base)])
 }
 
-/// A pair in RFC 7919's group of 2048 bits.
+/// Generates a key pair in the 2048-bit group of RFC 7919.
 pub fn pair() -> (Arc<Key>, Arc<Key>) {
     generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(&groups::all()[0], &[2])).unwrap()
 }

@@ -29,7 +29,7 @@ fn both_parties_derive_the_same_secret() {
         assert_eq!(agree(&their_private, ecdh(None, b"", point), None).unwrap(), secret, "{curve:?}");
         let cofactor = find(CKM_ECDH1_COFACTOR_DERIVE).unwrap().derive.unwrap();
         assert_eq!(cofactor(&their_private, ecdh(None, b"", point), None).unwrap(), secret);
-        // A shorter key lacks the leading bytes; a longer one is impossible.
+        // A shorter derived key drops the secret's leading bytes. Requesting a key longer than the secret fails.
         let short = agree(&their_private, ecdh(None, b"", point), Some(16)).unwrap();
         assert_eq!(short[..], secret[secret.len() - 16..]);
         let long = agree(&their_private, ecdh(None, b"", point), Some(secret.len() + 1));
@@ -134,7 +134,8 @@ fn ed25519_is_rfc8032_test_2() {
     }
 }
 
-/// RFC 8032 §7.2 (`foo`) and §7.3. No signature is valid in another form, or in another context.
+/// Checks the vectors of RFC 8032 §7.2 (context `foo`) and §7.3. A signature must not verify under a different EdDSA
+/// variant or context.
 #[test]
 fn ed25519ctx_and_ed25519ph_match_rfc8032() {
     let with_context = Params::Eddsa { prehash: false, context: b"foo".to_vec() };
@@ -206,7 +207,7 @@ fn edwards_curves_are_selected_by_oid_or_name() {
     assert_eq!(generate(b"Ed25519").err(), Some(Error::DomainParamsInvalid));
 }
 
-/// RFC 8032 §7.4 (`foo`) and §7.5.
+/// Checks the vectors of RFC 8032 §7.4 (context `foo`) and §7.5.
 #[test]
 fn ed448_context_and_ed448ph_match_rfc8032() {
     let prehash = |context: &[u8]| Params::Eddsa { prehash: true, context: context.to_vec() };

@@ -13,7 +13,8 @@ fn params(key_bits: usize, kdf: Option<Hash>) -> Params {
     }
 }
 
-/// Unwraps step by step: agrees with the point at the beginning, derives, unwraps.
+/// Unwraps a key without the mechanism under test: performs ECDH with the ephemeral point, derives the AES key, and
+/// unwraps with it.
 fn unwrap_manually(private: &Arc<Key>, point: &[u8], wrapped: &[u8]) -> Secret {
     let ecdh = Params::Ecdh { kdf: None, shared: vec![], public: point.to_vec() };
     let secret = find(CKM_ECDH1_DERIVE).unwrap().derive.unwrap()(private, ecdh, None).unwrap();
@@ -61,7 +62,8 @@ fn all_decryption_failures_return_the_same_error() {
     let with = || params(256, Some(Hash::Sha256));
     let wrapped = row.wrap.unwrap()(&public, with(), &[7; 32]).unwrap();
     let unwrap = |wrapped: &[u8]| row.unwrap.unwrap()(&private, with(), wrapped).err();
-    // A point off the curve, another point, and a changed wrapped key.
+    // Three corruptions must give the same error: a point off the curve, a different valid point, and a modified
+    // wrapped key.
     let mut other = wrapped.to_vec();
     other.splice(
         ..67,

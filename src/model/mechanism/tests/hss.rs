@@ -48,7 +48,8 @@ fn verifies_rfc_8554_signatures() {
 #[test]
 fn verifies_single_level_signature() {
     let [[public, _, signature], _] = &published_vectors()[..] else { panic!() };
-    // The upper tree signed the lower one's public key.
+    // In the two-level vector, the upper tree signs the lower tree's public key. Use that as a single-level signature
+    // and its message.
     let (upper, lower) = (12 + 32 * (1 + 34 + 5), 56);
     let public = [&[0, 0, 0, 1], &public[4..]].concat();
     let signed = [&[0; 4], &signature[4..4 + upper]].concat();

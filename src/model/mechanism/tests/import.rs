@@ -17,7 +17,7 @@ const RSA_PARTS: [u64; 8] = [
     CKA_COEFFICIENT,
 ];
 
-/// The RSA test key with some parts replaced, or left out where the change is empty.
+/// Imports the RSA test key with the components in `changes` replaced. An empty replacement omits the component.
 fn import_rsa(changes: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let object = RSA.1.object();
     let part = |kind: &u64| {

@@ -1,9 +1,9 @@
-//! Digests, HMAC and CMAC: each row against the example of its standard, which finds a row that names the wrong hash.
+//! Known-answer tests for digests, HMAC and CMAC. They catch a mechanism table row that uses the wrong hash.
 
 use super::*;
 
-/// Digest and HMAC numbers of one hash; the digest of "abc" (FIPS 180-4, FIPS 202 examples) and the
-/// HMAC of RFC 4231's second test case, whose key is "Jefe".
+/// For each hash: the digest, HMAC and general-length HMAC mechanisms; the expected digest of "abc" (FIPS 180-4 and
+/// FIPS 202 examples); and the expected HMAC for RFC 4231's test case 2, whose key is "Jefe".
 const KNOWN_ANSWERS: &[(u64, u64, u64, &str, &str)] = &[
     (
         CKM_SHA_1,
@@ -186,7 +186,7 @@ fn cmacs_of_rfc4493() {
     }
 }
 
-/// RFC 3566 §4.
+/// Checks the test vectors of RFC 3566 §4.
 #[test]
 fn xcbc_macs_of_rfc3566() {
     let (key, data) = (aes_key(&(0..16).collect::<Vec<_>>()), (0..34).collect::<Vec<u8>>());

@@ -10,7 +10,7 @@ fn params(row: &Mechanism) -> Params {
     params_for(row, 0)
 }
 
-/// Keys for both directions: (encrypt or verify, decrypt or sign).
+/// Returns test key pairs for a mechanism, each as (key to encrypt or verify, key to decrypt or sign).
 fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
     match row.keys[0] {
         CKK_RSA => vec![RSA.clone()],
@@ -37,7 +37,7 @@ fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
     }
 }
 
-/// Lengths of input that the row can take.
+/// Returns input lengths that are valid for the mechanism.
 fn lengths(row: &Mechanism) -> &'static [usize] {
     match row.id {
         CKM_AES_ECB | CKM_AES_CBC | CKM_DES3_ECB | CKM_DES3_CBC => &[0, 16, 32, 208],

@@ -9,7 +9,7 @@ use strongroom_crypto::{Hash, ml_dsa};
 const MU: u64 = CKM_VENDOR_DEFINED | 0x5352_0001;
 const SETS: [u64; 3] = [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87];
 
-/// A key as C_CreateObject makes it.
+/// Imports a key with the same validation as C_CreateObject.
 fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let mut object = object(class, CKK_ML_DSA, parts);
     object.set(CKA_PARAMETER_SET, Value::Ulong(set));
@@ -17,7 +17,7 @@ fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     Ok(key_with_material(object, material))
 }
 
-/// A new pair with this parameter set.
+/// Generates a key pair with this parameter set.
 pub(super) fn pair(set: u64) -> (Arc<Key>, Arc<Key>) {
     let mut template = object(CKO_PUBLIC_KEY, CKK_ML_DSA, &[]);
     template.set(CKA_PARAMETER_SET, Value::Ulong(set));

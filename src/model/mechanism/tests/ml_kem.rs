@@ -7,7 +7,7 @@ use strongroom_crypto::ml_kem::{SHARED_SECRET_LENGTH, Set};
 
 const SETS: [u64; 3] = [CKP_ML_KEM_512, CKP_ML_KEM_768, CKP_ML_KEM_1024];
 
-/// A key as C_CreateObject makes it.
+/// Imports a key with the same validation as C_CreateObject.
 fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let mut object = object(class, CKK_ML_KEM, parts);
     object.set(CKA_PARAMETER_SET, Value::Ulong(set));
@@ -15,7 +15,7 @@ fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     Ok(key_with_material(object, material))
 }
 
-/// A new pair with this parameter set.
+/// Generates a key pair with this parameter set.
 fn pair(set: u64) -> (Arc<Key>, Arc<Key>) {
     let mut template = object(CKO_PUBLIC_KEY, CKK_ML_KEM, &[]);
     template.set(CKA_PARAMETER_SET, Value::Ulong(set));
@@ -125,7 +125,7 @@ fn imports_are_checked() {
             wrong[at] ^= 1;
             assert_eq!(private_key(&[(CKA_VALUE, &wrong)]).err(), bad, "{set:?} {at}");
         }
-        // A coefficient that is not reduced.
+        // A public key with a coefficient that is not reduced modulo q must be rejected.
         let mut wrong = public.value().to_vec();
         (wrong[0], wrong[1]) = (0xff, wrong[1] | 0x0f);
         assert_eq!(import(CKO_PUBLIC_KEY, number, &[(CKA_VALUE, &wrong)]).err(), bad);

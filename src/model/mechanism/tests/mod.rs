@@ -72,7 +72,7 @@ fn key_with_material(mut object: Object, material: KeyMaterial) -> Arc<Key> {
     Arc::new(Key::new(object))
 }
 
-/// A key as C_CreateObject makes it.
+/// Imports a key with the same validation as C_CreateObject.
 fn import_key(class: u64, key_type: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let object = object(class, key_type, parts);
     let material = validate_import(&object)?;

@@ -169,7 +169,7 @@ fn rsa_aes_key_wrap_is_oaep_plus_kwp() {
         }
     }
     assert_eq!(wrap(public, params(64, Hash::Sha1), b"key").err(), Some(Error::MechanismParamInvalid));
-    // An OAEP block that holds no AES key.
+    // A valid OAEP ciphertext whose plaintext is not a valid AES key must be rejected too.
     let odd = encrypt(CKM_RSA_PKCS_OAEP, public, oaep(Hash::Sha256, b""), b"short").unwrap();
     let blob = [&odd[..], &[0; 24]].concat();
     assert_eq!(open(&blob, Hash::Sha256).err(), Some(Error::EncryptedDataInvalid));

@@ -4,7 +4,7 @@
 use super::*;
 use strongroom_crypto::Hash;
 
-/// A key as C_CreateObject makes it.
+/// Imports a key with the same validation as C_CreateObject.
 fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let mut object = object(class, CKK_SLH_DSA, parts);
     object.set(CKA_PARAMETER_SET, Value::Ulong(set));
@@ -12,7 +12,7 @@ fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     Ok(key_with_material(object, material))
 }
 
-/// A new pair with this parameter set.
+/// Generates a key pair with this parameter set.
 pub(super) fn pair(set: u64) -> (Arc<Key>, Arc<Key>) {
     let mut template = object(CKO_PUBLIC_KEY, CKK_SLH_DSA, &[]);
     template.set(CKA_PARAMETER_SET, Value::Ulong(set));
@@ -68,7 +68,8 @@ fn imports_are_checked() {
     let again = private_key(set, value).unwrap();
     assert_eq!(again.object().get(CKA_PUBLIC_KEY_INFO), public.object().get(CKA_PUBLIC_KEY_INFO));
     assert_eq!(import(CKO_PRIVATE_KEY, set, &[]).err(), Some(Error::TemplateIncomplete));
-    // SK.seed and PK.seed determine the root; SK.prf may be anything.
+    // Corrupt SK.seed, PK.seed and the root in turn: the two seeds determine the root. SK.prf is skipped, because any
+    // value is valid.
     for at in [0, 32, 63] {
         let mut wrong = value.to_vec();
         wrong[at] ^= 1;

@@ -101,7 +101,8 @@ impl Restrictions {
         self.history().highest
     }
 
-    /// Whether a version is retired although its number may be higher than the active version's.
+    /// Returns whether a version is explicitly marked as retired. Such a version may have a higher number than the
+    /// active version.
     pub fn is_marked_retired(&self, version: RawId) -> bool {
         let subject = Subject { kind: HISTORY.0, user: HISTORY.1, version };
         let values = self.statements.iter().filter(|one| one.subject == subject).map(|one| &one.value[..]);
@@ -116,8 +117,8 @@ impl Restrictions {
         }
     }
 
-    /// Suspends one key version by a statement alone, for a caller that cannot decrypt the key to change its
-    /// attributes.
+    /// Suspends one key version by recording a restriction statement, without changing the key's attributes. This is
+    /// for callers that cannot decrypt the key object.
     pub fn suspend(&mut self, writer: StatementAuthor, version: RawId) {
         self.set_for_version(writer, (CKA_STRONGROOM_SUSPENDED, ALL), version, &[1]);
     }

@@ -27,7 +27,7 @@ pub enum Default {
     /// The same value as another flag of the object. That flag's attribute type must be numerically smaller, so that
     /// its default is set first.
     Follows(AttributeType),
-    /// True, unless the template asks for one of these uses.
+    /// The attribute defaults to true, unless the template enables one of the listed usages.
     Unless(&'static [AttributeType]),
 }
 
@@ -37,7 +37,7 @@ pub struct AttributeRule {
     pub kind: AttributeType,
     pub default: Default,
     flags: u32,
-    /// [`attribute::bit`] of `kind`.
+    /// The bit mask that [`attribute::bit`] assigns to `kind`, or 0 if it is not a boolean attribute.
     pub bit: u32,
 }
 
@@ -55,9 +55,9 @@ pub const MODIFIABLE: u32 = 16;
 pub const MODIFIABLE_ON_COPY: u32 = 32;
 /// The attribute cannot be read if the key is sensitive or non-extractable (footnote 7).
 pub const HIDDEN: u32 = 64;
-/// Once true, always true (footnote 11).
+/// The attribute cannot be changed back once it is true (footnote 11 of the PKCS#11 attribute tables).
 pub const STAYS_TRUE: u32 = 128;
-/// Once false, always false (footnote 12).
+/// The attribute cannot be changed back once it is false (footnote 12 of the PKCS#11 attribute tables).
 pub const STAYS_FALSE: u32 = 256;
 /// Only an officer may set or clear the attribute (footnote 10). PKCS#11 lets anyone clear CKA_TRUSTED. Strongroom does
 /// not, because a user could then enable decryption on the wrapping key and decrypt the keys that it wrapped.
@@ -117,7 +117,8 @@ const fn number(kind: AttributeType, default: u64, flags: u32) -> AttributeRule 
 pub struct AttributeRules(&'static table::Table);
 
 impl AttributeRules {
-    /// `AttributeValueInvalid` for an unknown class or key type, `TemplateIncomplete` for a key without a type.
+    /// Returns the rules for a class and key type. Fails with `AttributeValueInvalid` if either is unknown, and with
+    /// `TemplateIncomplete` for a key without a key type.
     pub fn new(class: u64, key_type: Option<u64>) -> Result<AttributeRules> {
         if let Some(table) = rows::of_class(class) {
             return Ok(AttributeRules(table));
@@ -168,7 +169,8 @@ impl AttributeRules {
     }
 }
 
-/// The attributes that objects of a class and key type have; none if there are no such objects.
+/// Returns the attributes that objects of this class and key type have. The result is empty if the combination is not
+/// supported.
 pub fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterator<Item = AttributeType> {
     AttributeRules::new(class, key_type).into_iter().flat_map(|rules| rules.iter()).map(|rule| rule.kind)
 }

@@ -27,7 +27,7 @@ const WRAP_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 /// Like [`WRAP_USAGES`], for secret keys, where CKA_DERIVE has the same effect.
 const KEY_MANAGEMENT_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
 
-/// All objects (§4.3, §4.4).
+/// The attribute rules that all objects share (PKCS#11 3.2 §4.3, §4.4).
 const STORAGE: &[AttributeRule] = &[
     bytes(CKA_CLASS, REQUIRED_ON_CREATE),
     flag(CKA_TOKEN, false, MODIFIABLE_ON_COPY),
@@ -91,7 +91,7 @@ const TRUST: &[AttributeRule] = &[
     number(CKA_TRUST_OCSP_SIGNING, TRUST_UNKNOWN, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
-/// Profiles (§4.14).
+/// The attribute rules for profile objects (PKCS#11 3.2 §4.14).
 const PROFILE: &[AttributeRule] = &[bytes(CKA_PROFILE_ID, 0)];
 
 /// Validation objects. Only the `fips` build has one (`token/objects/profile.rs`).
@@ -109,7 +109,7 @@ const VALIDATION: &[AttributeRule] = &[
     bytes(CKA_VALIDATION_PROFILE, 0),
 ];
 
-/// All keys (§4.7).
+/// The attribute rules that all keys share (PKCS#11 3.2 §4.7).
 const KEY: &[AttributeRule] = &[
     bytes(CKA_KEY_TYPE, REQUIRED_ON_CREATE),
     bytes(CKA_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
@@ -228,10 +228,11 @@ const EC_PUBLIC: &[AttributeRule] = &[
     flag(CKA_ENCRYPT, false, USAGE_FLAGS),
 ];
 
-/// Edwards curves (§6.3.5), in addition to what all curves have: they are for signatures only.
+/// Additional rules for Edwards private keys (§6.3.5). These keys only sign, so CKA_DERIVE defaults to false.
 const EDWARDS_PRIVATE: &[AttributeRule] = &[flag(CKA_DERIVE, false, USAGE_FLAGS)];
 
-/// Montgomery curves (§6.3.7), in addition to what all curves have: they are for key agreement only.
+/// Additional rules for Montgomery keys (§6.3.7). These keys only perform key agreement, so signing and verifying
+/// default to false.
 const MONTGOMERY_PUBLIC: &[AttributeRule] = &[flag(CKA_VERIFY, false, USAGE_FLAGS)];
 
 const MONTGOMERY_PRIVATE: &[AttributeRule] = &[flag(CKA_SIGN, false, USAGE_FLAGS)];
@@ -267,7 +268,8 @@ const DH_PRIVATE: &[AttributeRule] = &[
     flag(CKA_DERIVE, true, USAGE_FLAGS),
 ];
 
-/// Public keys of a parameter set: ML-DSA (§6.67.3), ML-KEM (§6.68.3), SLH-DSA (§6.69.3).
+/// Rules for the public keys of algorithms that have a parameter set: ML-DSA (§6.67.3), ML-KEM (§6.68.3) and SLH-DSA
+/// (§6.69.3).
 const PARAMETER_SET_PUBLIC: &[AttributeRule] = &[
     bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
@@ -290,7 +292,7 @@ const SLH_DSA_PRIVATE: &[AttributeRule] = &[
     flag(CKA_DECRYPT, false, USAGE_FLAGS),
 ];
 
-/// Public keys of HSS (§6.65.2), which only verify. The other attributes are read from the value.
+/// Rules for HSS public keys (§6.65.2), which can only verify. The CKA_HSS_ attributes are parsed from CKA_VALUE.
 const HSS_PUBLIC: &[AttributeRule] = &[
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_HSS_LEVELS, COMPUTED),

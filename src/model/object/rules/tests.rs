@@ -1,9 +1,9 @@
-//! Checks the rows against each other, and against what clients rely on.
+//! Checks that the attribute rule tables are consistent, and that their defaults are what PKCS#11 clients expect.
 
 use super::*;
 use strongroom_crypto::Secret;
 
-/// Every class and key type there is.
+/// Returns the combinations of object class and key type that these tests cover.
 fn classes_and_key_types() -> Vec<(u64, Option<u64>)> {
     let mut all = vec![(CKO_DATA, None), (CKO_CERTIFICATE, None), (CKO_PROFILE, None)];
     for key_type in [CKK_RSA, CKK_EC, CKK_EC_EDWARDS, CKK_EC_MONTGOMERY] {
