@@ -64,7 +64,7 @@ fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     };
     if FINISHED_LABELS.iter().any(|label| seed.starts_with(label)) {
         return Err(Error::MechanismParamInvalid
-            .because("keying material exported from a TLS master secret cannot be used as a key"));
+            .because("a key cannot be derived with the label of a TLS Finished message, because that output is public"));
     }
     Ok(tls12::prf(&key.hmac(*hash), seed, length.ok_or(Error::TemplateIncomplete)?))
 }
