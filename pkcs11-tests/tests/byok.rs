@@ -105,7 +105,7 @@ fn openssl_unwraps_keys_wrapped_by_token() {
     assert_eq!(receiver()["trusted"], true);
     vault.checked_output(&wrap);
     let wrapped = vault.read("wrapped");
-    assert!(vault.expect_failure(1, &wrap).contains("exists already"));
+    assert!(vault.expect_failure(1, &wrap).contains("already exists"));
     std::fs::remove_file(vault.path("wrapped")).expect("remove");
     vault.write("first", &wrapped[..384]);
     vault.write("second", &wrapped[384..]);

@@ -357,7 +357,7 @@ fn cluster_commands_report_that_token_has_no_cluster() {
     assert!(strongroom(&["cluster", "activate"]).0);
     for words in [&["agent"][..], &["cluster", "init"], &["cluster", "status"]] {
         let (done, printed) = strongroom(words);
-        assert!(!done && printed.contains("names no etcd"), "{words:?}: {printed}");
+        assert!(!done && printed.contains("No etcd is configured"), "{words:?}: {printed}");
     }
     let text = std::fs::read_to_string(&config).expect("configuration");
     let more = "[slot.cluster]\nendpoints = [\"https://127.0.0.1:1\"]\nca = \"ca\"\ncertificate = \"c\"\nkey = \"k\"\n";
@@ -375,6 +375,6 @@ fn cluster_commands_report_that_token_has_no_cluster() {
         "{printed}"
     );
     let (done, printed) = strongroom(&["cluster", "join"]);
-    assert!(!done && printed.contains("There is a token already"), "{printed}");
+    assert!(!done && printed.contains("A token already exists"), "{printed}");
     drop(directory);
 }

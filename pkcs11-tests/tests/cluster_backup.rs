@@ -323,7 +323,7 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     assert!(run_ok(&mut shared).contains("later"));
     // A key that was destroyed in the clone stays destroyed.
     run_ok(&mut remote.command(0, &["key", "delete", "later", "--yes"]));
-    assert_fails(&mut owner("later"), &["destroyed there"]);
+    assert_fails(&mut owner("later"), &["destroyed at the destination"]);
     let logs = [
         (hosts.strongroom(A, &["audit", "list", "--json"], ""), "replicated-out"),
         (run_ok(&mut remote.command(0, &["audit", "list", "--json"])), "replicated-in"),

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 /// The number of status updates that a host publishes in a day.
 const STATUS_UPDATES_PER_DAY: u32 = 17_280;
-const COMPACTION_WARNING: &str = "nobody compacts etcd's history";
+const COMPACTION_WARNING: &str = "etcd's history is not being compacted";
 
 #[test]
 fn hosts_warn_operator_about_needed_maintenance() {

@@ -199,7 +199,7 @@ fn unreadable_wal_makes_the_token_unavailable() {
     let login = format!("login {}", std::str::from_utf8(PIN).expect("text"));
     assert_eq!(reader.request(&login), format_code(CKR_TOKEN_NOT_RECOGNIZED));
     let log = std::fs::read_to_string(config.with_file_name("log")).expect("log");
-    assert!(log.contains("token.db-wal: this user may not read it") && log.contains("chmod"), "{log}");
+    assert!(log.contains("token.db-wal: this user cannot read this file") && log.contains("chmod"), "{log}");
     fixture.set_mode("token.db-wal", 0o644);
     fixture.set_mode("token.db-shm", 0o644);
     assert_eq!(reader.request(&login), OK);
@@ -300,7 +300,7 @@ fn role_full_disk() {
     let mut doctor = Command::new(pkcs11_tests::tool_path());
     let ran =
         doctor.arg("--config").arg(fixture.config()).args(["doctor", "--quick"]).output().expect("doctor");
-    assert!(String::from_utf8_lossy(&ran.stdout).contains("it is full"), "{ran:?}");
+    assert!(String::from_utf8_lossy(&ran.stdout).contains("the disk is full"), "{ran:?}");
     for guess in 0..4 {
         assert_eq!(login(format!("wrong-{guess}").as_bytes(), &[]), format_code(CKR_PIN_INCORRECT));
     }

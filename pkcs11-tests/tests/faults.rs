@@ -207,9 +207,9 @@ fn unsupported_formats_and_foreign_files_are_rejected() {
     for (offset, value, word) in [
         (63, 200, "newer"),
         (60, 0x7f, "newer"),
-        (63, 3, "of format 3, which only pre-release builds created"),
-        (63, 2, "of format 2, which only pre-release builds created"),
-        (63, 1, "of format 1, which only pre-release builds created"),
+        (63, 3, "has format 3, which only pre-release builds created"),
+        (63, 2, "has format 2, which only pre-release builds created"),
+        (63, 1, "has format 1, which only pre-release builds created"),
         (63, 0, "unknown format"),
         (68, 0x11, "not a Strongroom"),
     ] {

@@ -38,7 +38,7 @@ fn init_creates_a_token_and_suggests_working_commands() {
         assert!(ran.status.success(), "{line}: {}", output_text(&ran));
     }
     let again = run_shell(home.path(), "strongroom init");
-    assert!(output_text(&again).contains("is active already"), "{}", output_text(&again));
+    assert!(output_text(&again).contains("is already initialised"), "{}", output_text(&again));
     // A password that is too short leaves nothing behind.
     let other = tempfile::tempdir().expect("folder");
     let short = run_shell(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
@@ -135,7 +135,7 @@ fn unwritable_log_falls_back_to_stderr() {
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
     let doctor = run_shell(home.path(), "strongroom --config c.toml doctor --quick");
     assert_eq!(doctor.status.code(), Some(1));
-    assert!(output_text(&doctor).contains("its lines go to standard error"), "{}", output_text(&doctor));
+    assert!(output_text(&doctor).contains("logging to standard error instead"), "{}", output_text(&doctor));
     assert!(run_shell(home.path(), "strongroom init").status.success());
     let module = pkcs11_tests::module_path().canonicalize().expect("the module: build it first");
     let line = format!(
@@ -144,7 +144,7 @@ fn unwritable_log_falls_back_to_stderr() {
     );
     let tool = output_text(&run_shell(home.path(), &line));
     assert!(
-        tool.contains("its lines go to standard error") && tool.contains("WARN CKR_PIN_INCORRECT"),
+        tool.contains("logging to standard error instead") && tool.contains("WARN CKR_PIN_INCORRECT"),
         "{tool}"
     );
 }

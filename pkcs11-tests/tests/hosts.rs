@@ -130,10 +130,10 @@ fn invitation_is_single_use_and_expires_after_an_hour() {
         "cannot be written",
     );
     run_for_json(&first, &["enroll", &line]);
-    assert_contains(&run_expecting_failure(&second, &["enroll", &line]), "used already");
+    assert_contains(&run_expecting_failure(&second, &["enroll", &line]), "already used");
     assert_contains(
         &run_expecting_failure(&site.config, &["serve", "enroll", "web1", "--hosts", "a:1"]),
-        "There is a client web1 already",
+        "A client named web1 already exists",
     );
     assert_contains(
         &run_expecting_failure(&site.config, &["serve", "enroll", "web3", "--hosts", "a:1", "--users", "x"]),
@@ -336,7 +336,7 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
         assert_eq!(sign(&module, session, key), CKR_OK);
     }
     let log = std::fs::read_to_string(log).expect("its log");
-    assert_contains(&log, "are not authenticated");
+    assert_contains(&log, "are waiting to authenticate");
     assert!(log.lines().count() < 150 && !log.contains("no thread"), "{log}");
 }
 
@@ -584,5 +584,5 @@ fn an_unreadable_key_is_not_reported_as_a_missing_service() {
         &log,
         &format!("cannot read the client's key for slot 0: {}", identity_path(&client).display()),
     );
-    assert!(!log.contains("no service answers"), "{log}");
+    assert!(!log.contains("no service responds"), "{log}");
 }

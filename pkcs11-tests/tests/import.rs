@@ -199,14 +199,14 @@ fn keys_that_fail_validation_are_rejected() {
     let der = |name: &str| vault.openssl(&format!("ec -in {name}.pem -outform DER"));
     let point = |name: &str| vault.openssl(&format!("ec -in {name}.pem -pubout -outform DER"))[26..].to_vec();
     vault.write("mixed.key", replace_first(&der("one"), &point("one"), &point("two")));
-    refused("mixed.key", "do not belong together");
+    refused("mixed.key", "are inconsistent");
     let mut off = point("one");
     off[64] ^= 1;
     let public = vault.openssl("pkey -in one.pem -pubout -outform DER");
     vault.write("off.der", replace_first(&public, &point("one"), &off));
     refused("off.der", "not on the curve");
     vault.write("off.key", replace_first(&der("one"), &point("one"), &off));
-    refused("off.key", "do not belong together");
+    refused("off.key", "are inconsistent");
     generate_key_pair(&vault, "small", "RSA -pkeyopt rsa_keygen_bits:768");
     refused("small.pem", "this one has 768");
     generate_key_pair(&vault, "rsa", "RSA -pkeyopt rsa_keygen_bits:2048");
@@ -214,7 +214,7 @@ fn keys_that_fail_validation_are_rejected() {
     let mut wrong = whole.clone();
     wrong[700] ^= 2;
     vault.write("parts.key", wrong);
-    refused("parts.key", "do not belong together");
+    refused("parts.key", "are inconsistent");
     generate_key_pair(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
     refused("curve.pem", "the curve brainpoolP256t1");
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit -out explicit.pem");
@@ -261,7 +261,7 @@ fn different_secret_key_with_same_label_is_not_a_duplicate() {
     for different in [import("other.bin", "aes"), import("one.bin", "generic-secret")] {
         for words in [&different[..], &different[..8]] {
             let output = vault.expect_failure(1, words);
-            assert!(output.contains("A different key is called data"), "{output}");
+            assert!(output.contains("A different key already has the label data"), "{output}");
         }
     }
     assert_eq!(labels(&vault), ["data"]);
@@ -397,7 +397,7 @@ fn secret_key_import_checks_encoding_and_permissions() {
     assert_eq!(text.as_bytes(), vault.read("mac.b64"));
     // An officer cannot import keys, a key cannot be shared with an unknown user, and a user cannot set CKA_TRUSTED.
     let officer = vault.expect_failure(1, &[&hex[..], &["--user", "so", "--label", "x"]].concat());
-    assert!(officer.contains("this needs a crypto user"), "{officer}");
+    assert!(officer.contains("this command needs a crypto user"), "{officer}");
     let nobody = vault.expect_failure(1, &[&hex[..], &["--label", "x", "--share-with", "nobody"]].concat());
     assert!(nobody.contains("nobody"), "{nobody}");
     let trusted =

@@ -382,5 +382,5 @@ fn truncated_files_are_called_truncated() {
         crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),
     );
     let output = vault.expect_failure(1, &["key", "import", "text.der"]);
-    assert!(output.contains("Windows line ends"), "{output}");
+    assert!(output.contains("Windows line endings"), "{output}");
 }

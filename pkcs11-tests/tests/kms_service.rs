@@ -164,7 +164,7 @@ fn deleted_user_is_not_reported_as_missing_key_store() {
             assert!(status == 200 || (status, &*name) == (500, "InternalException"), "{status} {name}");
         }
         let messages = String::from_utf8(vault.read("messages")).expect("text");
-        messages.contains("no such user").then_some(messages)
+        messages.contains("no longer exists").then_some(messages)
     });
     assert!(messages.contains("--only-user user"), "{messages}");
     // The remedy that the log suggests works without a restart.
@@ -233,7 +233,7 @@ fn duplicate_request_is_accepted_only_briefly() {
     assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()));
     kms.request(&Request { time: None, ..seen }).expect_ok();
     let line = poll_until_some("a line", || proxy.lines().into_iter().find(|line| line["status"] == 401));
-    assert_eq!(line["reason"], "the request was accepted before");
+    assert_eq!(line["reason"], "the request is a replay of one that was already accepted");
 }
 
 #[test]

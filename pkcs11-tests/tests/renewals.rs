@@ -357,7 +357,7 @@ fn doctor_reports_a_key_version_pending_for_over_a_week() {
     let found = finding("+8d").expect("a finding");
     let id = vault.json(&["key", "info", "data.next"])["id"].as_str().expect("an id").to_owned();
     assert!(found.contains("web.next") && found.contains(&id), "{found}");
-    assert_eq!(found.matches("user's, since").count(), 2, "{found}");
+    assert_eq!(found.matches("owned by user, since").count(), 2, "{found}");
     run_script(&vault, "strongroom key rotate web --retire-now; strongroom key delete data.next --yes");
     assert_eq!(finding("+8d"), None);
 }

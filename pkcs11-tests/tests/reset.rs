@@ -170,7 +170,7 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     let set = ["user", "set-password", "user"];
     let alone = run_as_officer(&config, "so", &set);
     assert!(!alone.status.success());
-    assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested it"), "{alone:?}");
+    assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested this reset"), "{alone:?}");
     assert_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
     assert!(!run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(), "his own");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));

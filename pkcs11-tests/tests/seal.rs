@@ -125,12 +125,12 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
 fn invalid_or_unauthorized_seal_commands_are_rejected() {
     let _one = MODULE_LOCK.lock();
     let place = SealFixture::new("key_file = \"token.seal\"");
-    place.assert_fails(&["seal", "remove", "1"], "the last good one");
-    place.assert_fails(&["seal", "remove", "1", "--force"], "the last good one");
+    place.assert_fails(&["seal", "remove", "1"], "the last valid seal");
+    place.assert_fails(&["seal", "remove", "1", "--force"], "the last valid seal");
     place.assert_fails(&["seal", "remove", "5"], "there is no seal 5");
-    place.assert_fails(&["seal", "add", "--key-file", "token.seal"], "opens seal 1 already");
+    place.assert_fails(&["seal", "add", "--key-file", "token.seal"], "already opens seal 1");
     place.run_ok(&["seal", "add", "--passphrase-file", "words"]);
-    place.assert_fails(&["seal", "remove", "1"], "this configuration opens the token with");
+    place.assert_fails(&["seal", "remove", "1"], "the current configuration opens the token with");
     place.assert_fails(&["seal", "rotate", "--new-passphrase-file", "words"], "not sealed with a passphrase");
     for words in [&["seal", "add", "--key-file", "x.seal"][..], &["seal", "rotate"], &["seal", "remove", "2"]]
     {
@@ -150,7 +150,7 @@ fn invalid_or_unauthorized_seal_commands_are_rejected() {
     let mut rotate = place.command(&credential, &["seal", "rotate"]);
     let output = rotate.env("CREDENTIALS_DIRECTORY", place.directory.path()).output().expect("strongroom");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("cannot be replaced from here") && text.contains("seal add"), "{text}");
+    assert!(text.contains("cannot be replaced by this command") && text.contains("seal add"), "{text}");
     let log = place.run_ok(&["audit", "list"]);
     let recorded = ["seal-added", "seal-removed", "seal-rotated"].map(|event| log.matches(event).count());
     assert_eq!(recorded, [1, 0, 0], "{log}");
@@ -159,7 +159,7 @@ fn invalid_or_unauthorized_seal_commands_are_rejected() {
     place.assert_does_not_open(
         &place.config,
         None,
-        "sealed by a passphrase; the configuration says key file",
+        "sealed by a passphrase, but the configuration specifies a key file",
     );
     place.assert_opens(&place.config_with_seal("passphrase_file = \"words\""), None);
 }
@@ -298,7 +298,7 @@ fn damaged_seal_is_reported_and_other_seals_still_work() {
     let good = std::fs::read(place.path("token.db")).expect("token file");
     let at = seal_row_offset(&good, "seal-1");
     for (position, why) in
-        [(0, "seal 1 in it is damaged"), (1, "seal 1 in it is damaged"), (60, "does not open")]
+        [(0, "seal 1 in the file is damaged"), (1, "seal 1 in the file is damaged"), (60, "does not open")]
     {
         let mut altered = good.clone();
         altered[at + position] ^= if position == 1 { 3 } else { 0x40 };

@@ -224,7 +224,7 @@ fn cli_reports_the_address_of_the_service() {
     for (words, expected) in [
         (&["slot", "list"][..], "at a service"),
         (&["doctor"], "answers at"),
-        (&["status"], "The token of slot 0 is at the service"),
+        (&["status"], "The token of slot 0 is managed by the service"),
     ] {
         let text = ask(words);
         assert!(text.contains(expected) && text.contains(&place), "{words:?}: {text}");

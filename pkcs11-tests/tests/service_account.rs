@@ -70,7 +70,7 @@ fn only_the_configured_service_account_is_trusted() {
     for other in ["root", "1", "no-such-account"] {
         configure(other);
         assert_eq!(probe_slot(&module, &config), (false, CKR_TOKEN_NOT_PRESENT), "{other}");
-        let why = format!("account {number} listens there, and service_account is {other:?}");
+        let why = format!("the socket's listener runs as UID {number}, but service_account is {other:?}");
         assert!(std::fs::read_to_string(&log).expect("a log").contains(&why), "{other}");
         for words in [&["doctor"][..], &["key", "list"]] {
             let output =

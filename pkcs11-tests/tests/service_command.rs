@@ -229,7 +229,7 @@ fn login_persists_in_interactive_mode() {
     let output = String::from_utf8(ran.stdout).expect("text");
     let first = output.find("hers (private) and hers (public) are made.").expect("alice's key");
     let place = format!(
-        "The token of slot 0 is at the service {}.",
+        "The token of slot 0 is managed by the service {}.",
         socket(&vault.path("strongroom.toml")).display()
     );
     for (line, times) in [
@@ -253,7 +253,7 @@ fn service_errors_are_explained() {
     let service = Service::start(&vault.path("strongroom.toml"));
     let output =
         |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
-    assert!(output(&["key", "replicate", "x", "--to-slot", "1"]).contains("is at the service"));
+    assert!(output(&["key", "replicate", "x", "--to-slot", "1"]).contains("is managed by the service"));
     assert!(output(&["user", "list"]).contains("run this command as the service's account"));
     let wrong = remote_command(&vault, &["key", "list"])
         .env("STRONGROOM_PASSWORD", "wrong-one")

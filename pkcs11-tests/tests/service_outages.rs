@@ -222,9 +222,9 @@ fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
         assert_eq!(program.request_number("call 1"), CKR_OK);
         for words in ["worker 0", "reload 1"] {
             site.hosts[0].kill();
-            let before = count_in_log(&client, "no service answers");
+            let before = count_in_log(&client, "no service responds");
             program.send(words);
-            wait_until("it misses the service", || count_in_log(&client, "no service answers") > before);
+            wait_until("it misses the service", || count_in_log(&client, "no service responds") > before);
             site.hosts[0].restart(&[]);
             assert_eq!(program.read_response(), "0", "{words} at {client:?}");
         }
@@ -358,11 +358,11 @@ fn calls_share_the_connections_that_a_full_service_allows() {
             std::thread::sleep(SLOW_POLL_INTERVAL);
             assert_eq!(program.request_number("threads 20"), CKR_OK);
             calls += 120;
-            assert_eq!(count_in_log(&client, "no service answers"), 0);
-            count_in_log(&client, "no additional connection") >= refusals
+            assert_eq!(count_in_log(&client, "no service responds"), 0);
+            count_in_log(&client, "cannot open an additional connection") >= refusals
         });
         assert!(
-            count_in_log(&client, "no additional connection") as u64 <= 1 + begun.elapsed().as_secs() / 5
+            count_in_log(&client, "cannot open an additional connection") as u64 <= 1 + begun.elapsed().as_secs() / 5
         );
         assert_eq!(site.hosts[0].calls(), calls, "no connection was dropped");
         program.kill();

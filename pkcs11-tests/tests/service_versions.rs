@@ -129,10 +129,10 @@ fn library_works_with_a_service_that_lacks_newer_requests() {
 #[test]
 fn library_logs_why_a_service_is_incompatible() {
     for (version, why) in [
-        (0x83, "it is newer than this library, which must be updated"),
-        (0x80, "it is not a Strongroom service"),
-        (2, "it is not a Strongroom service"),
-        (0, "it is not a Strongroom service"),
+        (0x83, "the service is newer than this library; update the library"),
+        (0x80, "the peer is not a Strongroom service"),
+        (2, "the peer is not a Strongroom service"),
+        (0, "the peer is not a Strongroom service"),
     ] {
         let directory = tempfile::tempdir().expect("a folder");
         // The mock sends only its version, and keeps the connection open.

@@ -193,10 +193,10 @@ fn usage_errors_have_clear_messages() {
         new.import_from(new.library, "4321", &["--from-token", "one"]),
         "is wrong; that token counts this as a failed login",
     );
-    refused(new.import(&["--from-token", "one"]), "holds no key and no certificate");
+    refused(new.import(&["--from-token", "one"]), "has no keys or certificates");
     refused(new.import_from(Path::new("missing.so"), "1234", &[]), "missing.so cannot be loaded");
     refused(new.import_from(Path::new("strongroom.toml"), "1234", &[]), "strongroom.toml cannot be loaded");
-    refused(new.import_from(Path::new("libc.so.6"), "1234", &[]), "libc.so.6 is no PKCS#11 library");
+    refused(new.import_from(Path::new("libc.so.6"), "1234", &[]), "libc.so.6 is not a PKCS#11 library");
     let own = module_path().canonicalize().expect("the module: build it first");
     refused(new.import_from(&own, "1234", &[]), "That is Strongroom's own library");
     refused(Migration::new(&[]).import(&[]), "no initialised token");

@@ -169,7 +169,7 @@ fn hard_link_is_harmless_but_cannot_be_opened() {
     std::fs::hard_link(place.path("token.db"), copies.join("token.db")).expect("link");
     let mut program = place.program(&place.config);
     place.create_object(&mut program);
-    place.assert_verify_fails(&place.config_for_path(&copies.join("token.db"), ""), "by another name");
+    place.assert_verify_fails(&place.config_for_path(&copies.join("token.db"), ""), "under another name");
     place.create_object(&mut program);
     program.finish();
     place.assert_token_intact();
@@ -384,5 +384,5 @@ fn directory_or_inaccessible_path_is_reported() {
         place.folder.path()
     );
     let (succeeded, words) = with_mounts(&script, &config);
-    assert!(!succeeded && words.contains("cannot look into"), "{words}");
+    assert!(!succeeded && words.contains("cannot access the directory"), "{words}");
 }

@@ -17,11 +17,11 @@ with_password() { # with_password PASSWORD WORD…
 
 # Enrolment
 
-fails "before an enrolment, the command says how to get one" "no client of a token yet" exe key list
+fails "before an enrolment, the command says how to get one" "not enrolled as a client" exe key list
 exe_line=$("$strongroom" serve enroll exe --hosts "$host" | grep -o "$host/[^ ']*")
 step "enroll writes this account's configuration" saying 'slot 0 in .*AppData.Roaming.Strongroom.config.toml' exe enroll "$exe_line"
 step "enroll --update replaces the client's file" saying "1 in all, 0 new" exe enroll --update
-step "status names the service" saying "at the service $host" exe status
+step "status names the service" saying "managed by the service $host" exe status
 step "serve status shows the host" saying "$host .*answers" exe serve status
 
 # Keys and signatures. The data has all bytes that a text mode would change.
@@ -80,8 +80,8 @@ step "windows link --machine warns that TLS needs the machine's enrolment" \
 
 fails "windows password refuses a wrong one" "password of user is wrong" with_password not-the-password windows password user
 step "windows password keeps the right one" exe windows password user
-step "doctor finds the host and the password" saying "$host.*answers in.*keeps that of user.*services and TLS need" exe doctor --json
-step "windows password --forget" saying "is forgotten" exe windows password --forget
+step "doctor finds the host and the password" saying "$host.*answers in.*has a stored password for user.*services and TLS need" exe doctor --json
+step "windows password --forget" saying "was deleted" exe windows password --forget
 
 # What needs no token, and mistakes
 

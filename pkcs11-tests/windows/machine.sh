@@ -25,7 +25,7 @@ step "doctor misses the password file" reported "machine: password +look .*does 
 step "doctor names who can read" reported 'machine: access +ok .*readable by NT AUTHORITY.SYSTEM'
 fails "password --machine refuses a wrong one" "password of user is wrong" with_password not-the-password windows password --machine user
 step "and stores nothing" test ! -e "$folder/password"
-fails "password --machine takes no other configuration" "both name" exe --config other.toml windows password --machine user
+fails "password --machine takes no other configuration" "cannot be combined" exe --config other.toml windows password --machine user
 # As cmd's `echo user:… > password` writes it.
 printf 'user:%s \r\n' "$pin" >"$folder/password"
 fails "doctor finds a blank after the password" "refuses the name or password .*white space" exe doctor
@@ -47,8 +47,8 @@ fails "grant --revoke reports access that is inherited" "Everyone inherits its a
 chmod 700 "${folder%/*}"
 step "grant --revoke removes an account" exe windows grant --revoke Everyone
 step "from the folder's ACL" has_mode '7.0'
-fails "grant refuses a group of all users" "any user could read" exe windows grant 'BUILTIN\Users'
-fails "grant refuses an unknown account" "does not find the account" exe windows grant 'IIS AppPool\none'
+fails "grant refuses a group of all users" "would let any user read" exe windows grant 'BUILTIN\Users'
+fails "grant refuses an unknown account" "cannot find the account" exe windows grant 'IIS AppPool\none'
 fails "grant keeps the system's access" "must keep its access" exe windows grant --revoke '*S-1-5-18'
 # A mode has no room for another account, so Wine's trace of the call has to show the entry.
 traced() { WINEDEBUG=-all,+advapi "$@" 2>&1 | tr -d '\r\n\t'; }
@@ -75,5 +75,5 @@ line=$("$strongroom" serve enroll person --hosts "$host" | grep -o "$host/[^ ']*
 step "a person can still enrol" saying 'AppData.Roaming.Strongroom.config.toml' exe enroll "$line"
 step "and their doctor does not call the machine's configuration missing" saying "access to .*ProgramData.* is denied" exe doctor
 chmod 700 "$folder"
-step "password --machine --forget" saying "is forgotten" exe windows password --machine --forget
+step "password --machine --forget" saying "was deleted" exe windows password --machine --forget
 step "removes the file" test ! -e "$folder/password"

@@ -471,7 +471,7 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
     let (key, _) = writer.encode_record(&row).unwrap();
     let value = wire::pack(&writer.member.store, &writer.member.signer, &key, &[9, 1, 2, 3]).unwrap();
     reader.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
-    assert!(reader.report.condition.last_error.contains("of a form that this version does not know"));
+    assert!(reader.report.condition.last_error.contains("in a format that this version does not support"));
     assert_eq!(
         reader.member.store.full_record(writer.member.signer.id).unwrap().unwrap(),
         row,

@@ -259,30 +259,30 @@ mod tests {
             let lines: Vec<String> = lines.into_iter().map(|(_, line)| line).collect();
             (lines.join("; "), monitor.member_states()[0].clone())
         };
-        assert_eq!(observe(100, status(10, "one", 0), 0).0, "b appeared, and is in step");
+        assert_eq!(observe(100, status(10, "one", 0), 0).0, "b appeared, and is in sync");
         assert_eq!(observe(101, status(10, "one", 0), 5).0, "");
         // A transient digest mismatch, then a persistent one.
         assert_eq!(observe(102, status(10, "two", 0), 6).0, "");
         assert_eq!(observe(103, status(10, "one", 0), 7).0, "");
         assert_eq!(observe(104, status(10, "two", 0), 8).0, "");
         let (line, public) = observe(104, status(10, "two", 0), 11);
-        assert!(line.contains("two differs, 4 s after it was in step last"), "{line}");
+        assert!(line.contains("two differs, 4 s after it was last in sync"), "{line}");
         assert_eq!((public.standing, public.since, public.in_step), (MemberSyncState::Differs, 1_008, 1_007));
         assert_eq!(observe(105, status(10, "two", 0), 20).0, "", "once");
         assert_eq!(
             observe(106, status(10, "one", 0), 21).0,
-            "b is in step again, 14 s after it was in step last"
+            "b is in sync again, 14 s after it was last in sync"
         );
         // The member lags briefly, then for long, then goes silent, and then returns.
         assert_eq!(observe(107, status(9, "one", 0), 22).0, "");
         assert_eq!(observe(108, status(9, "one", 0), 36).0, "");
         assert_eq!(observe(109, status(9, "one", 0), 50).0, "");
-        assert_eq!(observe(110, status(9, "one", 0), 52).0, "b is behind, 31 s after it was in step last");
+        assert_eq!(observe(110, status(9, "one", 0), 52).0, "b is behind in replication, 31 s after it was last in sync");
         assert_eq!(observe(110, status(9, "one", 0), 66).0, "");
         let (line, public) = observe(110, status(9, "one", 0), 67);
         assert_eq!(line, "b went silent: no heartbeat for 15 s");
         assert_eq!((public.standing, public.heard), (MemberSyncState::Silent, 1_052));
-        assert!(observe(111, status(10, "one", 0), 68).0.starts_with("b is in step again"));
+        assert!(observe(111, status(10, "one", 0), 68).0.starts_with("b is in sync again"));
     }
 
     #[test]

@@ -457,7 +457,7 @@ mod tests {
         assert_eq!(take(&signed_by_removed_host), Err(ValueRejection::RemovedSigner(out.id)));
         let mut in_anothers_name = signed_by_removed_host.clone();
         in_anothers_name[..16].copy_from_slice(&member.id.0);
-        assert_eq!(take(&in_anothers_name), Err(ValueRejection::Invalid("its signature is wrong")));
+        assert_eq!(take(&in_anothers_name), Err(ValueRejection::Invalid("the signature is invalid")));
         // The earlier epoch's secret is discarded.
         let mut mark = strongroom_token::store::ReencryptCursor::default();
         while let Some(next) = store.write(|change| change.reencrypt_batch(mark, 9)).unwrap() {
@@ -492,7 +492,7 @@ mod tests {
         row.record.header.epoch = 1;
         assert_eq!(
             taken(&super::encode_plaintext(&row)),
-            Err(ValueRejection::Invalid("a record of an epoch that is over"))
+            Err(ValueRejection::Invalid("the record belongs to a closed epoch"))
         );
         // The sender did not know the new epoch yet, and encrypted the value under the earlier one.
         row.record.header.epoch = 3;

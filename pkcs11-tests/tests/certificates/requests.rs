@@ -176,7 +176,7 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
     let export = ["certificate", "export", "web", "--chain"];
     let partial = vault.run(&export);
     assert_eq!(partial.stdout, files(&["web.pem"]));
-    assert!(text(partial.stderr).contains("no certificate of the issuer CN=Issuing"));
+    assert!(text(partial.stderr).contains("no certificate for the issuer CN=Issuing"));
     assert!(
         vault.expect_failure(1, &["certificate", "export", "issuing"]).contains("the key issuing has none")
     );

@@ -125,7 +125,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     hosts.stop_agent(B);
     let (code, output) = run_json(hosts, B, &["cluster", "status", "--check"]);
     let output = output["data"].as_str().expect("a line");
-    assert!(code == 2 && output.starts_with("CRITICAL - nobody keeps this host in step"), "{code}: {output}");
+    assert!(code == 2 && output.starts_with("CRITICAL - replication is not running on this host"), "{code}: {output}");
     let public = hosts.command(B, &["agent", "--metrics", "0.0.0.0:9464"]).output().expect("strongroom");
     assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").port();
@@ -139,7 +139,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     let length = heard.recv(&mut word).expect("the service manager's line");
     assert!(String::from_utf8_lossy(&word[..length]).contains("READY=1"));
     for line in
-        ["connected to https://", "caught up: ", "a appeared, and is in step", "c appeared, and is in step"]
+        ["connected to https://", "caught up: ", "a appeared, and is in sync", "c appeared, and is in sync"]
     {
         agent.wait_for_output(&format!("strongroom: cluster: {line}"));
     }
@@ -171,12 +171,12 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     // While B is partitioned, the log reports that only once, however often the agent retries. Metrics are still
     // served.
     hosts.proxies[B].cut();
-    agent.wait_for_output("cluster: cut off after");
+    agent.wait_for_output("cluster: disconnected from etcd after");
     poll_until_some("it tried often", || {
         (metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(())
     });
     std::thread::sleep(std::time::Duration::from_millis(1_500));
-    assert_eq!(agent.text().matches("cut off").count(), 1, "{}", agent.text());
+    assert_eq!(agent.text().matches("disconnected from etcd").count(), 1, "{}", agent.text());
     hosts.proxies[B].heal();
     poll_until_some("it is back", || {
         (metrics(port)["strongroom_cluster_disconnections_total"] == 1.0).then_some(())
@@ -281,7 +281,7 @@ fn divergence_is_detected_and_repaired() {
     hosts.assert_all_converged();
     hosts.stop_agent(A);
     let agent = CapturedProcess::start(hosts.command(A, &["agent"]), true);
-    agent.wait_for_output("c appeared, and is in step");
+    agent.wait_for_output("c appeared, and is in sync");
     hosts.stop_agent(C);
     let alone = hosts.user(C);
     let renamed = hosts.set(alone, hosts.find(alone, "of-c")[0], &[bytes(CKA_LABEL, b"never-sent")]);
@@ -293,7 +293,7 @@ fn divergence_is_detected_and_repaired() {
     let lost = Command::new("python3").args(["-c", lose, &file]).status().expect("python3");
     assert!(lost.success());
     hosts.start_agent(C);
-    agent.wait_for_output("c says that it has everything, and its digest");
+    agent.wait_for_output("c reports that it is up to date, but its digest");
     let (code, output) = run_json(hosts, A, &["cluster", "status"]);
     let row = member(&output["data"], "c");
     assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{output}");
@@ -314,7 +314,7 @@ fn divergence_is_detected_and_repaired() {
     let digests = output["shown"]["members"].as_array().expect("members");
     assert_eq!(digests.iter().filter(|row| row["same_digest"] == false).count(), 2, "{output}");
     assert_eq!(run_json(hosts, C, &["cluster", "resync"]).0, 0);
-    agent.wait_for_output("c is in step again");
+    agent.wait_for_output("c is in sync again");
     let there = hosts.user(B);
     poll_until_some("it was sent", || hosts.find(there, "never-sent").first().copied());
     assert_eq!(agent.text().matches("its digest").count(), 1, "told once");

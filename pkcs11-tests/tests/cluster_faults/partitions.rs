@@ -31,7 +31,7 @@ pub fn one_way_partition(hosts: &mut TestCluster) {
     });
     for host in [A, B] {
         let why = hosts.wait_until_disconnected(host);
-        assert!(why.contains("no answer"), "{why}");
+        assert!(why.contains("no response"), "{why}");
         let user = hosts.user(host);
         assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
         assert!(hosts.find(user, "refused").is_empty());

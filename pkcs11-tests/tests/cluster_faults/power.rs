@@ -92,7 +92,7 @@ pub fn power_failure(hosts: &mut TestCluster) {
     let struck: Vec<usize> = std::iter::once(0).chain((first..ends.len()).step_by(pace)).collect();
     for at in &struck {
         let output = restart_and_catch_up(hosts, ends[*at]);
-        assert!(output.contains("caught up") && !output.contains("everything is read again"), "{output}");
+        assert!(output.contains("caught up") && !output.contains("starting a full resync"), "{output}");
         assert_keys_on_all_hosts(hosts, &["power-0"]);
         hosts.kill_agent(C);
     }

@@ -93,7 +93,7 @@ impl Round<'_> {
             let output = output + &String::from_utf8_lossy(&again.stderr);
             let made = directory.join("token.db").exists();
             assert!(
-                again.status.success() || !made || output.contains("There is a token already"),
+                again.status.success() || !made || output.contains("A token already exists"),
                 "{output}"
             );
         }

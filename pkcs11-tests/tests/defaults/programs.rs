@@ -123,8 +123,8 @@ fn doctor_and_status_report_the_defaults_setting() {
         |start: &str, words: &str| doctor.lines().any(|line| line.starts_with(start) && line.contains(words));
     assert!(!says("slot 0: defaults", "") && !says("slot 0: left out", ""), "{doctor}");
     assert!(says("slot 1: defaults", "softhsm2"), "{doctor}");
-    assert!(says("slot 1: left out", "CKA_UNWRAP of an AES key that works on data"), "{doctor}");
-    assert!(says("slot 2: left out", "CKA_EXTRACTABLE of an AES key that is asked to wrap"), "{doctor}");
+    assert!(says("slot 1: left out", "CKA_UNWRAP of an AES key with a data usage"), "{doctor}");
+    assert!(says("slot 2: left out", "CKA_EXTRACTABLE of an AES key whose template sets CKA_WRAP"), "{doctor}");
     let status = |slot| command_output(&["status", "--json", "--slot", slot]);
     assert!(status("1").contains("\"defaults\":\"softhsm2\""), "{}", status("1"));
     assert!(!status("0").contains("defaults"), "{}", status("0"));

@@ -71,7 +71,7 @@ fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
     expect_success(home, "echo old >file; chmod 640 file");
     for command in ["key export signing", "audit export", "backup recovery-key generate"] {
         let output = expect_failure(home, 1, &format!("strongroom {command} --out file"));
-        assert!(output.contains("file exists already") && !output.contains("os error"), "{output}");
+        assert!(output.contains("file already exists") && !output.contains("os error"), "{output}");
     }
     assert_eq!(std::fs::read(&file).expect("the file"), b"old\n");
     assert!(

@@ -96,7 +96,7 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
     // An invitation code without a checksum is still sent. This host does not know the code.
     assert_contains(
         &run_expecting_failure(&site.machine_config("web1"), &["enroll", &old(live, &down[0])]),
-        "used already",
+        "already used",
     );
     for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
         let output = stderr_text(&run_with_stdin(&site.machine_config("web1"), &["enroll", "-"], text));
@@ -237,7 +237,7 @@ fn a_local_failure_leaves_the_invitation_valid() {
     fs::create_dir(directory).expect("a folder");
     for (content, cause) in [
         ("[[slot", "cannot be used"),
-        ("[[slot]]\nid = 1\n", "another slot 1"),
+        ("[[slot]]\nid = 1\n", "slot 1 is already in use"),
         ("slot = [{ id = 0 }]\n", "would be invalid"),
     ] {
         fs::write(&config, content).expect("a configuration");

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 /// The error that shows that a line parsed. The interactive mode parses a whole line before it rejects `--config` with
 /// this message, so nothing is executed.
-const PARSED_MARKER: &str = "The configuration is chosen when the interactive mode starts";
+const PARSED_MARKER: &str = "The configuration can only be selected when interactive mode starts";
 
 /// Sample values for the placeholders whose options check their values.
 const PLACEHOLDER_VALUES: [(&str, &str); 6] = [

@@ -104,7 +104,7 @@ fn host_identity_is_bound_to_its_token_file() {
         file.execute("UPDATE meta SET value = ? WHERE name = 'appliance'", [wrong]).unwrap();
         assert_eq!(token.host_identity().err(), Some(Error::DeviceError));
         let faults = token.verify(&mut |_, _| {}).unwrap().faults;
-        assert_eq!(faults, ["this host's identity (AU) was altered"]);
+        assert_eq!(faults, ["this host's identity key (appliance user, AU) was altered"]);
     }
     token.initialize(OFFICER_PIN, "anew").unwrap();
     let reinitialised = token.host_identity().unwrap().unwrap();
