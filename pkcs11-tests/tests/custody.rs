@@ -104,7 +104,8 @@ fn check_sharing_through_cli(module: &Module, session: CK_SESSION_HANDLE, bob: &
     }
     let refused = strongroom(config, &["key", "share", "by-command", "--with", "eve"]);
     assert!(
-        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("no crypto user (CU) named eve")
+        !refused.status.success()
+            && String::from_utf8_lossy(&refused.stderr).contains("no crypto user (CU) named eve")
     );
     let refused = strongroom(config, &["key", "share", "signing", "--with", "bob"]);
     assert!(!refused.status.success(), "a key that was given away");

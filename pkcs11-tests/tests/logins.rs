@@ -238,7 +238,10 @@ fn stopped_writer_is_reported_and_does_not_block_valid_logins() {
     at.module.login(session, CKU_USER, PIN).expect("nothing has to be written");
     let guess = guess.wait_with_output().expect("guess");
     let text = output_text(&guess);
-    assert!(!guess.status.success() && text.contains("held the write lock on the token file for 10 s"), "{text}");
+    assert!(
+        !guess.status.success() && text.contains("held the write lock on the token file for 10 s"),
+        "{text}"
+    );
     assert!(text.contains(&number), "{number}: {text}");
     drop(holder);
 }

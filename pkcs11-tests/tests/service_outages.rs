@@ -362,7 +362,8 @@ fn calls_share_the_connections_that_a_full_service_allows() {
             count_in_log(&client, "cannot open an additional connection") >= refusals
         });
         assert!(
-            count_in_log(&client, "cannot open an additional connection") as u64 <= 1 + begun.elapsed().as_secs() / 5
+            count_in_log(&client, "cannot open an additional connection") as u64
+                <= 1 + begun.elapsed().as_secs() / 5
         );
         assert_eq!(site.hosts[0].calls(), calls, "no connection was dropped");
         program.kill();

@@ -127,7 +127,9 @@ fn create_failure(error: Error) -> Failure {
         Error::DeviceError => {
             "`strongroom verify` shows what is wrong with the token; no backup file was left behind."
         }
-        Error::UserNotLoggedIn => "specify the user with --user NAME; scheduled backups must be encrypted for a recovery key.",
+        Error::UserNotLoggedIn => {
+            "specify the user with --user NAME; scheduled backups must be encrypted for a recovery key."
+        }
         _ => "fix the error above; no file was left behind.",
     };
     Failure::new("No backup was created.").next(next)
@@ -248,8 +250,10 @@ fn list(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     let mut progress = Progress::new("backups");
     let listed = token.list_backups(&folder, &mut |done, all| progress.update(done, all));
     progress.end();
-    let listed = listed
-        .map_err(|_| Failure::new(format!("The backup directory {} cannot be read.", folder.display())).next("check the directory's permissions."))?;
+    let listed = listed.map_err(|_| {
+        Failure::new(format!("The backup directory {} cannot be read.", folder.display()))
+            .next("check the directory's permissions.")
+    })?;
     Ok(Output::rows("backups", listed.into_iter().map(backup_row).collect()))
 }
 
@@ -276,7 +280,9 @@ pub fn unusable_backup_failure(file: &Path, error: Error, consequence: &str) -> 
         Error::ArgumentsBad => {
             "`strongroom backup list --folder FOLDER` shows which files are backups, and of which token."
         }
-        Error::ActionProhibited => "see the reason above; if the token has newer data than the backup, use --force to overwrite that data.",
+        Error::ActionProhibited => {
+            "see the reason above; if the token has newer data than the backup, use --force to overwrite that data."
+        }
         Error::DeviceMemory => "free some disk space, and try again.",
         other => other.remedy(),
     };

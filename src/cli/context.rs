@@ -113,9 +113,10 @@ impl Context {
         let is_clustered =
             config.slots.iter().any(|slot| slot.id == self.slot_id() && slot.cluster.is_some());
         let (is_used, reason) = match is_clustered {
-            true => {
-                (self.durability.as_ref() == Some(wanted), "durability can only be set when interactive mode starts")
-            }
+            true => (
+                self.durability.as_ref() == Some(wanted),
+                "durability can only be set when interactive mode starts",
+            ),
             false => {
                 (wanted == "local", "this slot has no [slot.cluster], so changes are stored on one host only")
             }

@@ -58,9 +58,10 @@ impl Run for Enroll {
             return self.run_in(context);
         }
         if context.options.config.is_some() {
-            return Err(
-                Failure::usage("--machine and --config cannot be combined: both select a configuration file.").next("omit one of the two options.")
-            );
+            return Err(Failure::usage(
+                "--machine and --config cannot be combined: both select a configuration file.",
+            )
+            .next("omit one of the two options."));
         }
         let config = Some(machine_configuration()?);
         self.run_in(&mut Context::new(Options { config, ..context.options.clone() }))
@@ -78,8 +79,7 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
 }
 
 pub fn address(text: &str) -> Result<Address, &'static str> {
-    Address::tls(text.strip_prefix("tls:").unwrap_or(text))
-        .ok_or("expected HOST:PORT, such as hsm-a:9466")
+    Address::tls(text.strip_prefix("tls:").unwrap_or(text)).ok_or("expected HOST:PORT, such as hsm-a:9466")
 }
 
 /// Checks that a host list has no duplicates and no more than `MAX_HOSTS` entries.
@@ -93,8 +93,7 @@ pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
     Ok(())
 }
 
-const HOST_LIST_ADVICE: &str =
-    "copy the whole enrolment line again, or specify the addresses with --hosts. The invitation is still valid.";
+const HOST_LIST_ADVICE: &str = "copy the whole enrolment line again, or specify the addresses with --hosts. The invitation is still valid.";
 
 impl Enroll {
     fn run_in(&self, context: &mut Context) -> CommandResult {
@@ -236,7 +235,9 @@ fn update(context: &mut Context) -> CommandResult {
     let named = lists.first().into_iter().flatten().filter(|key| lists.iter().all(|list| list.contains(key)));
     let hosts: Vec<_> = named.copied().collect();
     if hosts.is_empty() || !is_current {
-        let apart = Failure::new("The slot's hosts disagree about the cluster's members: no member is listed by all of them.");
+        let apart = Failure::new(
+            "The slot's hosts disagree about the cluster's members: no member is listed by all of them.",
+        );
         return Err(failure.unwrap_or(apart.next("first delete any removed host from `service`.")));
     }
     let (count, added, removed) = replace_hosts(path, hosts)?;

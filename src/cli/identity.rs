@@ -140,7 +140,8 @@ pub fn password_from_file(path: &Path) -> Result<Secret, Failure> {
 
 fn read_password(path: &Path) -> Result<Secret, Failure> {
     let bytes = read_small(path).map_err(|e| {
-        Failure::new(format!("The password file {} cannot be read: {e}.", path.display())).next("specify a readable file.")
+        Failure::new(format!("The password file {} cannot be read: {e}.", path.display()))
+            .next("specify a readable file.")
     })?;
     let password = Secret::from(config::parse_password_file(bytes));
     if password.trim_ascii().len() != password.len() {
@@ -157,7 +158,8 @@ fn password_file_path(file: Option<&Path>, descriptor: Option<u32>) -> Option<Re
     match (file, descriptor) {
         (Some(path), _) => Some(Ok(path.into())),
         (None, Some(_)) if cfg!(windows) => {
-            Some(Err(Failure::usage("Windows has no file descriptors.").next("pass the password in a file instead.")))
+            Some(Err(Failure::usage("Windows has no file descriptors.")
+                .next("pass the password in a file instead.")))
         }
         (None, Some(number)) => Some(Ok(format!("/dev/fd/{number}").into())),
         (None, None) => None,

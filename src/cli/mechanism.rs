@@ -112,7 +112,8 @@ pub fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
     let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let found = all().find(|row| normalize(row.name) == normalize(name) || Some(row.id) == number);
     found.ok_or_else(|| {
-        Failure::new(format!("There is no mechanism {name}.")).next("`strongroom mechanism list` shows the supported mechanisms.")
+        Failure::new(format!("There is no mechanism {name}."))
+            .next("`strongroom mechanism list` shows the supported mechanisms.")
     })
 }
 

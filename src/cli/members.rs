@@ -119,10 +119,10 @@ pub fn replication_failure(what: &str, stop: ReplicationError) -> Failure {
 
 fn not_a_member_error(error: Error) -> Failure {
     match error {
-        Error::ActionProhibited => {
-            Failure::new("This token is not a member of a cluster, or was removed from its cluster.")
-                .next("run `strongroom cluster init` to create a cluster with this token as its first member.")
-        }
+        Error::ActionProhibited => Failure::new(
+            "This token is not a member of a cluster, or was removed from its cluster.",
+        )
+        .next("run `strongroom cluster init` to create a cluster with this token as its first member."),
         other => other.into(),
     }
 }

@@ -46,9 +46,10 @@ impl Destination {
         })?;
         let token = Token::new(slot);
         token.check_ready().map_err(|_| {
-            Failure::new(format!("The token {} cannot be used.", token.path().display()))
-                .next("create the destination token with `strongroom cluster clone`, or check an existing one by \
-                 running `doctor` with its --config and --slot.")
+            Failure::new(format!("The token {} cannot be used.", token.path().display())).next(
+                "create the destination token with `strongroom cluster clone`, or check an existing one by \
+                 running `doctor` with its --config and --slot.",
+            )
         })?;
         Ok(token)
     }
@@ -90,10 +91,10 @@ pub fn replication_error(what: &str) -> impl Fn(Error) -> Failure {
     let unchanged = format!("{what} was not replicated; nothing was changed.");
     move |error| match error {
         Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
-        Error::UserNotLoggedIn | Error::ObjectHandleInvalid | Error::KeyHandleInvalid => {
-            Failure::new(&*unchanged)
-                .next("log in to both tokens as the object's owner or as an officer, with --user and --to-user.")
-        }
+        Error::UserNotLoggedIn | Error::ObjectHandleInvalid | Error::KeyHandleInvalid => Failure::new(
+            &*unchanged,
+        )
+        .next("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
         other => other.into(),
     }
 }

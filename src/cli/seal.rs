@@ -158,8 +158,9 @@ fn remove(context: &mut Context, number: u32, force: bool) -> CommandResult {
     context.ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
         let failure = user_change_error(context, error, &format!("Seal {number} was not removed"));
         match error {
-            Error::ActionProhibited => failure
-                .next("add another seal first; --force removes the seal in use, but never the last intact one."),
+            Error::ActionProhibited => failure.next(
+                "add another seal first; --force removes the seal in use, but never the last intact one.",
+            ),
             Error::ArgumentsBad => failure.next("`strongroom seal status` shows the existing seals."),
             _ => failure,
         }

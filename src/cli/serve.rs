@@ -88,7 +88,8 @@ impl Run for Serve {
             let config = self.config(context)?;
             if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
                 output::notice(
-                    "systemd opens the socket, so pass the same --socket option to `--print-unit socket`.".into(),
+                    "systemd opens the socket, so pass the same --socket option to `--print-unit socket`."
+                        .into(),
                 );
             }
             return Ok(Output::text(unit.text(context, &config, &command)?));

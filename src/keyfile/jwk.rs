@@ -65,7 +65,9 @@ pub fn items(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem
         let kinds: Option<Vec<_>> = std::iter::once(kind(key)).chain(certificates).collect();
         let kinds = kinds.ok_or_else(|| match key.oth {
             Some(_) => multi_prime_error(path),
-            None => import_error(path, "its JSON Web Key is damaged, or the key's components are inconsistent"),
+            None => {
+                import_error(path, "its JSON Web Key is damaged, or the key's components are inconsistent")
+            }
         })?;
         let name = key.kid.as_ref().map(|name| name.to_string());
         Ok(kinds.into_iter().map(move |kind| KeyFileItem { kind, name: name.clone() }))

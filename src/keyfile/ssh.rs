@@ -110,7 +110,9 @@ fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Problem {
         other => unsupported_key(path, &format!("a key for {other}")),
     };
     match algorithm.starts_with("sk-") {
-        true => failure.next("the private key is stored in a FIDO security key, and cannot be exported from it."),
+        true => {
+            failure.next("the private key is stored in a FIDO security key, and cannot be exported from it.")
+        }
         false => failure,
     }
 }
@@ -147,7 +149,10 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
         }
         other => {
             let algorithm = other.algorithm().map(|algorithm| algorithm.to_string());
-            return Err(unsupported_algorithm_error(path, algorithm.as_deref().unwrap_or("an unknown algorithm")));
+            return Err(unsupported_algorithm_error(
+                path,
+                algorithm.as_deref().unwrap_or("an unknown algorithm"),
+            ));
         }
     };
     Ok(KeyFileContent::Private(key))

@@ -162,7 +162,11 @@ const FORMATS: &[UnsupportedFormat] = &[
     ),
     form(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
     form(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
-    form(PemLabel(CRL_LABEL), "a certificate revocation list, not a key", "a CRL is not stored in the token; keep it as a file for the programs that read it."),
+    form(
+        PemLabel(CRL_LABEL),
+        "a certificate revocation list, not a key",
+        "a CRL is not stored in the token; keep it as a file for the programs that read it.",
+    ),
     form(PemLabel(DH_PARAMETERS), DH_GROUP, IMPORT_KEY_ADVICE),
     form(PemLabel("X9.42 DH PARAMETERS"), DH_GROUP, IMPORT_KEY_ADVICE),
     form(PemLabel(DSA_PARAMETERS), "DSA parameters, not a key", IMPORT_KEY_ADVICE),

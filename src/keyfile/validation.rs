@@ -55,7 +55,8 @@ pub fn certifiable_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem
     let half = public_key(info)?;
     match pkcs8::decode_public(&half.info) {
         Some(PublicKey::Rsa(rsa)) if bit_length(&rsa.public_exponent) < 17 => {
-            Err(Problem::new("Its public exponent is weak: less than 65537.").next("ask the requester to generate a new key."))
+            Err(Problem::new("Its public exponent is weak: less than 65537.")
+                .next("ask the requester to generate a new key."))
         }
         _ => Ok(half),
     }
@@ -110,9 +111,9 @@ pub fn public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
             )
         }
         PublicKey::Dh(group, value) => {
-            group
-                .validate_public(&value)
-                .map_err(|_| invalid_key_error("Its Diffie-Hellman public value is not a valid element of the group."))?;
+            group.validate_public(&value).map_err(|_| {
+                invalid_key_error("Its Diffie-Hellman public value is not a valid element of the group.")
+            })?;
             let info = pkcs8::dh_public_info(&group, &value);
             let parts =
                 vec![bytes(CKA_PRIME, group.prime()), bytes(CKA_BASE, &[2]), bytes(CKA_VALUE, &value)];

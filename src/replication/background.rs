@@ -204,7 +204,10 @@ impl ReplicationThread {
         // The abandoned thread still holds the open store, so the new thread first closes the token and then opens the
         // store again.
         if let Err(error) = self.spawn(ReplicationThread::close) {
-            log::warn!("cluster: cannot start the replication thread for {}: {error}", self.token.path().display());
+            log::warn!(
+                "cluster: cannot start the replication thread for {}: {error}",
+                self.token.path().display()
+            );
         }
         loop {
             std::thread::park();
@@ -294,7 +297,9 @@ impl AgentHooks for ReplicationThread {
     fn on_state_change(&self, connected: bool, reason: &str) {
         let before = std::mem::replace(&mut locked(&self.state).connected, connected);
         match connected {
-            true if !before => log::info!("cluster: in sync, replicated by a background thread of this program"),
+            true if !before => {
+                log::info!("cluster: in sync, replicated by a background thread of this program")
+            }
             false if before => log::warn!("cluster: disconnected from etcd: {reason}"),
             _ => {}
         }

@@ -280,7 +280,11 @@ fn delegate_resync(
             }
             _ => {
                 let since = *disconnected_since.get_or_insert_with(Instant::now);
-                let reason = || now.map_or("no process on this host is replicating the token".into(), |now| now.last_error);
+                let reason = || {
+                    now.map_or("no process on this host is replicating the token".into(), |now| {
+                        now.last_error
+                    })
+                };
                 if since.elapsed() >= SETTLE_TIME {
                     return Err(ResyncError::Postponed(reason()));
                 }

@@ -210,6 +210,9 @@ pub fn rotate(
                 Err(existing) => host.handle_existing_value(&key, new.row.record.header.id, existing),
             }
         }
-        Err(ReplicationError::Local(Error::FunctionFailed.because("cannot rotate the epoch key: other members keep starting new epochs")))
+        Err(ReplicationError::Local(
+            Error::FunctionFailed
+                .because("cannot rotate the epoch key: other members keep starting new epochs"),
+        ))
     })?
 }

@@ -112,8 +112,9 @@ impl EtcdClient {
             .connect_timeout(CONNECT_TIMEOUT);
         // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
         // block us forever.
-        let silent =
-            |_| EtcdError::Unavailable(format!("{endpoint}: no response within {} s", CONNECT_TIMEOUT.as_secs()));
+        let silent = |_| {
+            EtcdError::Unavailable(format!("{endpoint}: no response within {} s", CONNECT_TIMEOUT.as_secs()))
+        };
         let traffic = Arc::default();
         let dial = EtcdConnector { lookup_mode, traffic: Arc::clone(&traffic) };
         let channel = tokio::time::timeout(CONNECT_TIMEOUT, reached.connect_with_connector(dial)).await;
@@ -137,10 +138,9 @@ impl EtcdClient {
             self.call_once("/etcdserverpb.Auth/Authenticate", request).await?;
         match response {
             Ok(response) => {
-                let token = response
-                    .token
-                    .parse()
-                    .map_err(|_| EtcdError::Refused("etcd returned an invalid authentication token".into()))?;
+                let token = response.token.parse().map_err(|_| {
+                    EtcdError::Refused("etcd returned an invalid authentication token".into())
+                })?;
                 self.token = Some(token);
                 Ok(())
             }
@@ -343,7 +343,10 @@ impl EtcdWatch {
             return Err(EtcdError::Compacted);
         }
         if message.canceled {
-            return Err(EtcdError::Unavailable(format!("etcd cancelled the watch: {}", message.cancel_reason)));
+            return Err(EtcdError::Unavailable(format!(
+                "etcd cancelled the watch: {}",
+                message.cancel_reason
+            )));
         }
         let changes = message.events.into_iter().filter_map(|event| {
             let KeyValue { key, mod_revision, value, .. } = event.kv?;

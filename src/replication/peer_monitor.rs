@@ -277,7 +277,10 @@ mod tests {
         assert_eq!(observe(107, status(9, "one", 0), 22).0, "");
         assert_eq!(observe(108, status(9, "one", 0), 36).0, "");
         assert_eq!(observe(109, status(9, "one", 0), 50).0, "");
-        assert_eq!(observe(110, status(9, "one", 0), 52).0, "b is behind in replication, 31 s after it was last in sync");
+        assert_eq!(
+            observe(110, status(9, "one", 0), 52).0,
+            "b is behind in replication, 31 s after it was last in sync"
+        );
         assert_eq!(observe(110, status(9, "one", 0), 66).0, "");
         let (line, public) = observe(110, status(9, "one", 0), 67);
         assert_eq!(line, "b went silent: no heartbeat for 15 s");

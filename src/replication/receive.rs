@@ -202,7 +202,9 @@ impl Replica<'_> {
         if self.member.signers.insert(member.record.header.id, signs).is_none() {
             self.etcd.unsendable.clear();
             if std::mem::take(&mut self.etcd.saw_unknown_signer) {
-                self.request_full_resync("a new member joined, and some of its records may have been rejected earlier");
+                self.request_full_resync(
+                    "a new member joined, and some of its records may have been rejected earlier",
+                );
             }
         }
     }

@@ -127,7 +127,9 @@ impl ReplicationReport {
         };
         *count += 1;
         if *count == MAX_LOGGED_REJECTIONS + 1 {
-            log::warn!("cluster: too many values were rejected in this minute; further rejections are not logged");
+            log::warn!(
+                "cluster: too many values were rejected in this minute; further rejections are not logged"
+            );
         }
         *count <= MAX_LOGGED_REJECTIONS
     }
@@ -144,7 +146,9 @@ pub fn full_resync_reason(
 ) -> Option<&'static str> {
     match () {
         () if position.revision == 0 => Some("nothing has been read from etcd yet"),
-        () if position.etcd_cluster_id != cluster_id => Some("this host is now connected to another etcd cluster"),
+        () if position.etcd_cluster_id != cluster_id => {
+            Some("this host is now connected to another etcd cluster")
+        }
         () if position.revision > revision => Some("etcd was rolled back to an older state"),
         () if requested => Some("some records were skipped"),
         () => None,

@@ -177,9 +177,7 @@ impl Replica<'_> {
                 self.send_one(client, row).await?;
             }
             if self.member.store.is_pending(id)? {
-                return Err(
-                    EtcdError::Refused(format!("the record of member {id} was not accepted")).into()
-                );
+                return Err(EtcdError::Refused(format!("the record of member {id} was not accepted")).into());
             }
         }
         Ok(())

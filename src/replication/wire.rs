@@ -54,7 +54,9 @@ impl fmt::Display for ValueRejection {
             ValueRejection::RemovedSigner(id) => {
                 write!(f, "signed by {id}, who was removed from this cluster")
             }
-            ValueRejection::NewerFormat => write!(f, "the value is in a format that this version does not support"),
+            ValueRejection::NewerFormat => {
+                write!(f, "the value is in a format that this version does not support")
+            }
             ValueRejection::UnknownEpoch(epoch) => {
                 write!(f, "the value is from epoch {epoch}, whose key this host does not have")
             }
@@ -268,8 +270,8 @@ fn unpack_signed(
     (key, signed): (&[u8], Option<bool>),
     value: &[u8],
 ) -> std::result::Result<Secret, ValueRejection> {
-    let (signer, signature, tail) =
-        split_value(value).ok_or(ValueRejection::Invalid("the value is too short to be a Strongroom value"))?;
+    let (signer, signature, tail) = split_value(value)
+        .ok_or(ValueRejection::Invalid("the value is too short to be a Strongroom value"))?;
     let is_signed = |public: &[u8; 32], has_epoch_number| {
         let statement = signed_message(store.token_id(), key, tail, has_epoch_number);
         signed == Some(has_epoch_number)
@@ -285,9 +287,9 @@ fn unpack_signed(
         let later = epoch_number(tail).filter(|number| *number > store.ring().current_epoch());
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
             Some(number) => ValueRejection::UnknownEpoch(number),
-            None => {
-                ValueRejection::Invalid("the value was altered, belongs to a closed epoch, or comes from another cluster or etcd key")
-            }
+            None => ValueRejection::Invalid(
+                "the value was altered, belongs to a closed epoch, or comes from another cluster or etcd key",
+            ),
         });
     };
     let public = public.ok_or(ValueRejection::UnknownSigner(signer))?;

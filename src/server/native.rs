@@ -139,7 +139,9 @@ fn handle_requests(
         let (name, code) = match result {
             Ok(result) => result,
             Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
-            Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
+            Err(_) => {
+                return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request"));
+            }
         };
         client.counts().record_call(name, code);
         responses.end();

@@ -160,7 +160,8 @@ async fn read_enrolment(
     }
     tls.write_u8(ADMIN_PROTOCOL_BYTE).await?;
     tls.flush().await?;
-    let not_an_enrolment = || io::Error::other("the client presented no certificate, and did not request enrolment");
+    let not_an_enrolment =
+        || io::Error::other("the client presented no certificate, and did not request enrolment");
     let length = usize::try_from(tls.read_u32_le().await?)
         .ok()
         .filter(|length| *length <= MAX_ENROLMENT_REQUEST_LENGTH);

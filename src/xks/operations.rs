@@ -163,7 +163,9 @@ impl<'a> RequestedKey<'a> {
                 XksErrorKind::InvalidKeyUsage.because("the key requires a password for each use")
             }
             Error::EncryptedDataInvalid | Error::EncryptedDataLenRange => XksErrorKind::InvalidCiphertext
-                .because("authentication failed: the ciphertext, tag, IV, metadata or additional data is wrong"),
+                .because(
+                    "authentication failed: the ciphertext, tag, IV, metadata or additional data is wrong",
+                ),
             Error::KeyFunctionNotPermitted => {
                 let values = self.attributes(key, &key_state::STATE_ATTRIBUTES).unwrap_or_default();
                 match key_state::state_of(&values, key_state::date_in_days(0)) {

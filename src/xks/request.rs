@@ -167,7 +167,9 @@ fn dispatch(
         return Ok(health::health_status(account).to_string().into_bytes());
     };
     if !account.is_key_use_allowed(&store.store.name, key_id, entry.caller.principal.as_deref()) {
-        return Err(XksErrorKind::AccessDenied.because("[[kms.allow]] does not permit this caller to use this key"));
+        return Err(
+            XksErrorKind::AccessDenied.because("[[kms.allow]] does not permit this caller to use this key")
+        );
     }
     let run = |key: &RequestedKey<'_>| match route.operation {
         XksOperation::Encrypt => {

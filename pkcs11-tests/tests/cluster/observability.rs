@@ -125,7 +125,10 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     hosts.stop_agent(B);
     let (code, output) = run_json(hosts, B, &["cluster", "status", "--check"]);
     let output = output["data"].as_str().expect("a line");
-    assert!(code == 2 && output.starts_with("CRITICAL - replication is not running on this host"), "{code}: {output}");
+    assert!(
+        code == 2 && output.starts_with("CRITICAL - replication is not running on this host"),
+        "{code}: {output}"
+    );
     let public = hosts.command(B, &["agent", "--metrics", "0.0.0.0:9464"]).output().expect("strongroom");
     assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").port();

@@ -92,10 +92,7 @@ impl Round<'_> {
             let again = join(&["--wait", "1"]).output().expect("strongroom");
             let output = output + &String::from_utf8_lossy(&again.stderr);
             let made = directory.join("token.db").exists();
-            assert!(
-                again.status.success() || !made || output.contains("A token already exists"),
-                "{output}"
-            );
+            assert!(again.status.success() || !made || output.contains("A token already exists"), "{output}");
         }
         let survived = self.kill_and_rerun(&["cluster", "remove", &name]) && survived;
         poll_until_some("B knows that it left", || {

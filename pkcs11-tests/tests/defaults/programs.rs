@@ -124,7 +124,10 @@ fn doctor_and_status_report_the_defaults_setting() {
     assert!(!says("slot 0: defaults", "") && !says("slot 0: left out", ""), "{doctor}");
     assert!(says("slot 1: defaults", "softhsm2"), "{doctor}");
     assert!(says("slot 1: left out", "CKA_UNWRAP of an AES key with a data usage"), "{doctor}");
-    assert!(says("slot 2: left out", "CKA_EXTRACTABLE of an AES key whose template sets CKA_WRAP"), "{doctor}");
+    assert!(
+        says("slot 2: left out", "CKA_EXTRACTABLE of an AES key whose template sets CKA_WRAP"),
+        "{doctor}"
+    );
     let status = |slot| command_output(&["status", "--json", "--slot", slot]);
     assert!(status("1").contains("\"defaults\":\"softhsm2\""), "{}", status("1"));
     assert!(!status("0").contains("defaults"), "{}", status("0"));

@@ -56,7 +56,11 @@ impl AgentMetricsSource {
             "The etcd revision up to which this host has applied all changes",
             replication.applied_revision.max(local.revision),
         );
-        gauge("etcd_revision", "The revision that etcd reported in its last response", replication.etcd_revision);
+        gauge(
+            "etcd_revision",
+            "The revision that etcd reported in its last response",
+            replication.etcd_revision,
+        );
         gauge(
             "etcd_warnings",
             "Number of warnings that etcd will run out of space",

@@ -35,7 +35,10 @@ pub fn notice_lines(notices: &RestoreNotices) -> Vec<String> {
          `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`."));
     }
     if !untrusted.is_empty() {
-        lines.push(format!("These keys stay untrusted, because an officer has revoked their trust: {}.", format_id_list(untrusted)));
+        lines.push(format!(
+            "These keys stay untrusted, because an officer has revoked their trust: {}.",
+            format_id_list(untrusted)
+        ));
     }
     lines
 }

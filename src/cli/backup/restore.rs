@@ -56,7 +56,10 @@ impl Run for Restore {
         let token = context.token()?;
         let file = &resolve_backup_path(token, &self.file);
         let id = |id: &String| {
-            let wrong = || Failure::usage(format!("{id} is not a valid object ID.")).next("specify the object's CKA_UNIQUE_ID.");
+            let wrong = || {
+                Failure::usage(format!("{id} is not a valid object ID."))
+                    .next("specify the object's CKA_UNIQUE_ID.")
+            };
             parse_id(id).ok_or_else(wrong)
         };
         let scope = match (&self.only_user, &self.only_key, &self.only_version) {

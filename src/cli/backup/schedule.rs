@@ -198,8 +198,11 @@ fn write_units(
     for (name, text) in units {
         let path = folder.join(name);
         fs::write(&path, text).map_err(|e| {
-            Failure::new(format!("{}: {e}; the schedule was saved, but its systemd timer was not written.", path.display()))
-                .next("specify a writable directory, or use the crontab line.")
+            Failure::new(format!(
+                "{}: {e}; the schedule was saved, but its systemd timer was not written.",
+                path.display()
+            ))
+            .next("specify a writable directory, or use the crontab line.")
         })?;
         let _ = writeln!(message, "Wrote {}.", path.display());
     }

@@ -67,8 +67,9 @@ fn prompt_alternatives(option: &str) -> String {
 pub fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
-            Failure::usage(format!("{text} is not a recovery public key, or is mistyped."))
-                .next("`strongroom backup recovery-key generate` creates a recovery key and prints its public key.")
+            Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
+                "`strongroom backup recovery-key generate` creates a recovery key and prints its public key.",
+            )
         })
     };
     texts.iter().map(parsed).collect()

@@ -160,6 +160,9 @@ impl Destination {
             .and_then(|()| draft.commit())
             .map_err(|error| write_failure(path, &error))?;
         let path = path.display().to_string();
-        Ok(Output::message(format!("The {what} was written to {path}."), json!({ "file": path, "bytes": text.len() })))
+        Ok(Output::message(
+            format!("The {what} was written to {path}."),
+            json!({ "file": path, "bytes": text.len() }),
+        ))
     }
 }

@@ -137,10 +137,10 @@ fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Fai
         }
         [key] => match preferred_certificate(&all, key) {
             Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
-            None => {
-                Err(Failure::new(format!("There is no certificate named {name}, and the key {name} has no certificate."))
-                    .next("import a certificate with `strongroom certificate import FILE`."))
-            }
+            None => Err(Failure::new(format!(
+                "There is no certificate named {name}, and the key {name} has no certificate."
+            ))
+            .next("import a certificate with `strongroom certificate import FILE`.")),
         },
         _ => Err(Failure::new(format!("{} keys are named {name}.", keys.len()))
             .next("select the certificate by its ID: `strongroom certificate list`.")),

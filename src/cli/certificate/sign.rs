@@ -130,11 +130,13 @@ impl Sign {
         best.map(|(_, one)| one).ok_or_else(|| match self.ca_certificate {
             Some(_) => Failure::new(format!("This is not a CA certificate for the key {}.", self.key))
                 .next("specify the CA certificate that belongs to the key."),
-            None => Failure::new(format!("The token has no CA certificate for the key {}.", self.key)).next(format!(
-                "import a CA certificate with `strongroom certificate import FILE`, or create one with \
+            None => Failure::new(format!("The token has no CA certificate for the key {}.", self.key)).next(
+                format!(
+                    "import a CA certificate with `strongroom certificate import FILE`, or create one with \
                  `strongroom certificate self-sign {} --ca`.",
-                argument(&self.key)
-            )),
+                    argument(&self.key)
+                ),
+            ),
         })
     }
 

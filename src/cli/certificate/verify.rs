@@ -89,8 +89,11 @@ fn insecure_hash_failure(hash: &str) -> Failure {
 }
 
 fn unsupported_algorithm_failure(oid: &ObjectIdentifier) -> Failure {
-    Failure::new(format!("The signature uses {}, which is not supported for this key type.", algorithm_name(oid)))
-        .next(USE_SHA_2_ADVICE)
+    Failure::new(format!(
+        "The signature uses {}, which is not supported for this key type.",
+        algorithm_name(oid)
+    ))
+    .next(USE_SHA_2_ADVICE)
 }
 
 /// Returns the name of an OID, or its dotted form if it is unknown.
@@ -105,7 +108,8 @@ fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Fail
 }
 
 fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure> {
-    let malformed = || Failure::new("The signature's RSASSA-PSS parameters are malformed.").next(USE_SHA_2_ADVICE);
+    let malformed =
+        || Failure::new("The signature's RSASSA-PSS parameters are malformed.").next(USE_SHA_2_ADVICE);
     let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<PssParameters>());
     let parameters = parameters.transpose().map_err(|_| malformed())?.unwrap_or_default();
     let mgf = match parameters.mask {
@@ -177,7 +181,9 @@ fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey
             (ID_EC_PUBLIC_KEY, Some(curve)) => {
                 format!("The public key's curve, {}, is not supported", algorithm_name(&curve))
             }
-            (oid, _) => format!("The public key's type or parameters ({}) are not supported", algorithm_name(&oid)),
+            (oid, _) => {
+                format!("The public key's type or parameters ({}) are not supported", algorithm_name(&oid))
+            }
         };
         Failure::new(format!("{what}.")).next("ask for a request with a new key, such as P-256 or RSA-3072.")
     })

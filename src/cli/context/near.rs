@@ -112,8 +112,7 @@ impl Context {
         if token.file_exists() {
             return Ok(token);
         }
-        Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
-            .next(
+        Err(Failure::new(format!("There is no token yet at {}.", token.path().display())).next(
             "`strongroom init` creates the token with an officer and a user; `strongroom cluster activate` \
              creates it with only an officer. If the token's directory was moved, move it back instead.",
         ))

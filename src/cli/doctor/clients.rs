@@ -67,7 +67,11 @@ fn check_p11_kit() -> Finding {
 fn check_openssl() -> Finding {
     let named = std::env::var_os("OPENSSL_CONF").map(PathBuf::from);
     let files = [named, Some("/etc/ssl/openssl.cnf".into())].into_iter().flatten().filter_map(read).collect();
-    module_finding("OpenSSL", files, "set OPENSSL_CONF to a configuration that loads the module; see examples/openssl")
+    module_finding(
+        "OpenSSL",
+        files,
+        "set OPENSSL_CONF to a configuration that loads the module; see examples/openssl",
+    )
 }
 
 fn check_openssh() -> Finding {
@@ -105,7 +109,11 @@ fn check_nss() -> Finding {
     let profiles = home(".mozilla/firefox").and_then(|directory| std::fs::read_dir(directory).ok());
     directories.extend(profiles.into_iter().flatten().flatten().map(|entry| entry.path()));
     let files = directories.into_iter().filter_map(|directory| read(directory.join("pkcs11.txt"))).collect();
-    module_finding("Firefox, NSS", files, "use modutil -add, or Security Devices in Firefox; see examples/nss")
+    module_finding(
+        "Firefox, NSS",
+        files,
+        "use modutil -add, or Security Devices in Firefox; see examples/nss",
+    )
 }
 
 #[cfg(test)]

@@ -15,7 +15,8 @@ pub fn replication(check: String, token: &Token) -> Vec<Finding> {
 
 fn outdated_members(check: String, token: &Token) -> Option<Finding> {
     let older = versions::outdated(token).ok()?.older;
-    let found = format!("these members are too old to enforce all restrictions and locks: {}", older.join(", "));
+    let found =
+        format!("these members are too old to enforce all restrictions and locks: {}", older.join(", "));
     (!older.is_empty()).then(|| Finding::warning(check, found, REMEDY))
 }
 

@@ -8,8 +8,10 @@ pub fn unrestricted(check: String, token: &Token) -> Option<Finding> {
     let unrestricted = clients.filter(|client| client.users.is_empty() && !client.has_expired());
     let mut names: Vec<_> = unrestricted.map(|client| client.name).collect();
     names.sort();
-    let found =
-        format!("these clients may try the password of any user, and so lock any crypto user: {}", names.join(", "));
+    let found = format!(
+        "these clients may try the password of any user, and so lock any crypto user: {}",
+        names.join(", ")
+    );
     let next = "Revoke each client (`strongroom serve revoke NAME`), and enrol it again with --users.";
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }

@@ -176,8 +176,11 @@ fn check_disk_space(check: String, token: &Path) -> Option<Finding> {
     let left = free_space(token).map_or(u64::MAX, |free| free >> 10);
     // A full disk may still allow creating an empty file, so the probe writes data.
     let is_full = left < 1024 || probe_write(token, &[1; 8192]).is_err_and(is_out_of_space);
-    let found =
-        if left < 1024 { format!("the disk is full: {left} KiB are left") } else { "the quota is used up".into() };
+    let found = if left < 1024 {
+        format!("the disk is full: {left} KiB are left")
+    } else {
+        "the quota is used up".into()
+    };
     is_full.then(|| {
         Finding::error(check, found, "Free some disk space: no changes can be saved, and logins may fail.")
     })

@@ -106,8 +106,10 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
         }
         let found = format!("none in {}", folder.display());
         let next = match schedule {
-            Some(_) => "Create the first backup with `strongroom backup create --scheduled`, and install a timer that runs \
-             this command.",
+            Some(_) => {
+                "Create the first backup with `strongroom backup create --scheduled`, and install a timer that runs \
+             this command."
+            }
             None => {
                 "Create a backup with `strongroom backup create`, or schedule regular backups with `strongroom \
                  backup schedule`."

@@ -72,8 +72,9 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
 pub fn isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
     use strongroom_server::isolation::{self, IsolationViolation};
     let breaches = isolation::find_violations(config).into_iter();
-    let found =
-        |breach: &IsolationViolation| format!("programs that may connect to the service can also write to {}", breach.path);
+    let found = |breach: &IsolationViolation| {
+        format!("programs that may connect to the service can also write to {}", breach.path)
+    };
     breaches
         .map(|breach| Finding::error("service", found(&breach), format!("{}.", breach.remedy())))
         .collect()

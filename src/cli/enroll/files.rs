@@ -52,7 +52,9 @@ pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
-            _ => format!("run this command as {ADMINISTRATOR}, or specify your own configuration file with --config."),
+            _ => format!(
+                "run this command as {ADMINISTRATOR}, or specify your own configuration file with --config."
+            ),
         };
         Failure::new(format!("{} cannot be written: {error}.", path.display())).next(next)
     }
@@ -158,8 +160,11 @@ fn add_slot(
     let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
     let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
     if used.contains(&id) || id > i32::MAX as u64 {
-        return Err(Failure::new(format!("{}: slot {id} is already in use or out of range.", file.display()))
-            .next("omit --slot, or specify another slot number."));
+        return Err(Failure::new(format!(
+            "{}: slot {id} is already in use or out of range.",
+            file.display()
+        ))
+        .next("omit --slot, or specify another slot number."));
     }
     // Avoid file names that another slot refers to, even if that file is currently missing.
     let is_named = |path: &PathBuf| {

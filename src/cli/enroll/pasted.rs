@@ -47,7 +47,8 @@ pub fn text(arguments: &[String]) -> Result<String, Failure> {
                 .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));
         }
     };
-    Err(Failure::usage(format!("Standard input {problem}.")).next("pass the line on standard input, or as an argument."))
+    Err(Failure::usage(format!("Standard input {problem}."))
+        .next("pass the line on standard input, or as an argument."))
 }
 
 fn is_base64(c: char) -> bool {
@@ -180,9 +181,8 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
         tails.filter_map(|(start, tail)| choose_candidate(words.candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
         if host_keys(text).is_ok() {
-            return Err(
-                Failure::usage("This line is from `strongroom serve host-key`.").next("pass this line to --trust.")
-            );
+            return Err(Failure::usage("This line is from `strongroom serve host-key`.")
+                .next("pass this line to --trust."));
         }
         return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
             .next("copy the whole line again."));

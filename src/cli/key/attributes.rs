@@ -111,7 +111,9 @@ pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
         AttributeShape::Mechanisms => {
             let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
             let found = words.map(|word| Some(mechanism(word).ok()?.id));
-            Value::Mechanisms(found.collect::<Option<_>>().ok_or_else(|| wrong("a comma-separated list of mechanisms"))?)
+            Value::Mechanisms(
+                found.collect::<Option<_>>().ok_or_else(|| wrong("a comma-separated list of mechanisms"))?,
+            )
         }
         AttributeShape::Secret => {
             return Err(format!("{name} is key material: import it with `strongroom key import`"));

@@ -248,7 +248,9 @@ fn import_each<T>(
     mut import: impl FnMut(&T, &Session) -> Result<ImportResult, ImportError>,
 ) -> CommandResult {
     if sources.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
-        return Err(Failure::usage(format!("--label and --id can only be used when importing a single {noun}.")));
+        return Err(Failure::usage(format!(
+            "--label and --id can only be used when importing a single {noun}."
+        )));
     }
     let session = context.user_session()?;
     if let [(name, source)] = sources {
@@ -331,7 +333,9 @@ fn summary(
         false if placing.skip_existing => {
             "the others were imported; fix the failed ones, and run the command again."
         }
-        false => "the others were imported; fix the failed ones, and run the command again with --skip-existing.",
+        false => {
+            "the others were imported; fix the failed ones, and run the command again with --skip-existing."
+        }
     };
     let verb = if is_dry_run { "would not be" } else { "were not" };
     let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);

@@ -26,10 +26,10 @@ pub fn key_change_error_for(session: &Session, found: Handle, error: Error, key:
     let owner = state::text(session, found, CKA_STRONGROOM_OWNER).ok();
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
     match error {
-        Error::ActionProhibited if is_own() => {
-            Failure::new(format!("The attributes of {key} forbid this change, even for its owner; nothing was changed."))
-                .next(format!("`strongroom key info {}` shows what it allows.", argument(key)))
-        }
+        Error::ActionProhibited if is_own() => Failure::new(format!(
+            "The attributes of {key} forbid this change, even for its owner; nothing was changed."
+        ))
+        .next(format!("`strongroom key info {}` shows what it allows.", argument(key))),
         other => key_change_error(other, key),
     }
 }

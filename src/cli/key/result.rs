@@ -38,5 +38,8 @@ fn write(
     };
     write_new(path, contents, &bytes)?;
     let (length, path) = (bytes.len(), path.display().to_string());
-    Ok(Output::message(format!("The {what} was written to {path}."), json!({ "file": path, "bytes": length })))
+    Ok(Output::message(
+        format!("The {what} was written to {path}."),
+        json!({ "file": path, "bytes": length }),
+    ))
 }

@@ -147,9 +147,9 @@ impl Run for Resync {
             }
             ResyncError::Stop(stop) => replication_failure("The resync did not read all records.", stop),
             ResyncError::Postponed(why) => {
-                Failure::new("The agent will resync when etcd is reachable again.")
-                    .because(why)
-                    .next("no action is needed; `strongroom cluster status` shows when etcd is reachable again.")
+                Failure::new("The agent will resync when etcd is reachable again.").because(why).next(
+                    "no action is needed; `strongroom cluster status` shows when etcd is reachable again.",
+                )
             }
         })?;
         let by = if done.by_agent { "this host's replication process" } else { "this command" };

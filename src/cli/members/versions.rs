@@ -20,7 +20,8 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
 ];
 
 /// What to do about an older member.
-pub const REMEDY: &str = "Update Strongroom on those members, and restart their agents, services and programs.";
+pub const REMEDY: &str =
+    "Update Strongroom on those members, and restart their agents, services and programs.";
 
 /// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
 pub fn warn_after(command: &str, context: &mut Context, mut output: Output) -> Output {

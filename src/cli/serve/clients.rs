@@ -54,7 +54,8 @@ impl Enroll {
                 Error::ActionProhibited => Failure::new(format!("A client named {name} already exists."))
                     .next(format!("choose another name, or `strongroom serve revoke {name}` first.")),
                 Error::ArgumentsBad => {
-                    Failure::usage(format!("The invitation for {name} could not be created.")).next("correct the name or --users.")
+                    Failure::usage(format!("The invitation for {name} could not be created."))
+                        .next("correct the name or --users.")
                 }
                 other => other.into(),
             }
@@ -93,8 +94,9 @@ fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Addres
         false => listen.to_string(),
     };
     let all = [this].into_iter().chain(others.into_iter().map(|member| with_port(member.name)));
-    let unusable =
-        |host: &str| Failure::new(format!("{host} is not a valid address.")).next("specify the hosts with --hosts.");
+    let unusable = |host: &str| {
+        Failure::new(format!("{host} is not a valid address.")).next("specify the hosts with --hosts.")
+    };
     all.map(|host| Address::tls(&host).ok_or_else(|| unusable(&host))).collect()
 }
 
@@ -134,9 +136,8 @@ pub fn revoke(context: &mut Context, name: &str) -> CommandResult {
     let token = context.ready_token()?;
     let officer = context.officer(false)?;
     token.revoke(officer.access(), name).map_err(|error| match error {
-        Error::ArgumentsBad => {
-            Failure::new(format!("There is no client {name}.")).next("`strongroom serve clients` lists the clients.")
-        }
+        Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
+            .next("`strongroom serve clients` lists the clients."),
         other => other.into(),
     })?;
     let sentence = format!(

@@ -94,8 +94,11 @@ impl Grant {
                 .next(r#"an application pool is "IIS AppPool\NAME" and a service "NT SERVICE\NAME", once they exist."#)
         })?;
         if !self.revoke && includes_ordinary_users(&account) {
-            return Err(Failure::new(format!("Granting access to {} would let any user read the password.", account.name))
-                .next("specify the service's own account."));
+            return Err(Failure::new(format!(
+                "Granting access to {} would let any user read the password.",
+                account.name
+            ))
+            .next("specify the service's own account."));
         }
         if self.revoke && [SYSTEM, ADMINISTRATORS].contains(&&*account.sid) {
             return Err(Failure::new(format!(

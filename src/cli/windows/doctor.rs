@@ -118,7 +118,11 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
         Ok(session) => session,
         Err(error) => {
             let (found, next) = connection_failure(slot, &error).message_and_advice();
-            return Finding::warning(PASSWORD_CHECK, format!("the password in {path} was not tested. {found}"), next);
+            return Finding::warning(
+                PASSWORD_CHECK,
+                format!("the password in {path} was not tested. {found}"),
+                next,
+            );
         }
     };
     match log_in(&session, &pin) {

@@ -32,16 +32,17 @@ pub struct Password {
 impl Run for Password {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.machine && context.options.config.is_some() {
-            return Err(
-                Failure::usage("--machine and --config cannot be combined: both select a configuration file.").next("omit one of the two options.")
-            );
+            return Err(Failure::usage(
+                "--machine and --config cannot be combined: both select a configuration file.",
+            )
+            .next("omit one of the two options."));
         }
         match (&self.name, self.machine) {
             (Some(name), false) => store_for_account(context, name),
             (Some(name), true) => store_for_machine(&context.options, name),
             (None, false) => {
-                let was_stored =
-                    win32::delete_credential(CREDENTIAL_TARGET).map_err(os_failure("delete the stored password"))?;
+                let was_stored = win32::delete_credential(CREDENTIAL_TARGET)
+                    .map_err(os_failure("delete the stored password"))?;
                 Ok(removal_result(was_stored, "This account"))
             }
             (None, true) => remove_for_machine(),
@@ -59,7 +60,8 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
     );
     let password = context.log_in(Some(Role::User))?.password.unwrap_or_default();
     let password = str::from_utf8(&password).map_err(|_| {
-        Failure::new("Windows can only store passwords that are valid UTF-8 text.").next("choose another password.")
+        Failure::new("Windows can only store passwords that are valid UTF-8 text.")
+            .next("choose another password.")
     })?;
     Ok(Zeroizing::new(password.to_owned()))
 }
@@ -82,8 +84,10 @@ fn store_for_machine(options: &Options, name: &str) -> CommandResult {
     let mut context = Context::new(Options { config: Some(configuration), ..options.clone() });
     let slot = machine::provider_slot(context.config()?).ok_or_else(machine::not_enrolled)?.id;
     if *context.options.slot.get_or_insert(slot) != slot {
-        return Err(Failure::usage(format!("The key storage provider uses slot {slot}, the first remote slot."))
-            .next("omit --slot."));
+        return Err(Failure::usage(format!(
+            "The key storage provider uses slot {slot}, the first remote slot."
+        ))
+        .next("omit --slot."));
     }
     let password = verify_password(&mut context, name)?;
     if password.ends_with(['\r', '\n']) {

@@ -514,7 +514,9 @@ impl ConnectionPool {
             let pause = (start.elapsed() * GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
             state.no_growth_until = Some(Instant::now() + pause);
             drop(state);
-            log::warn!("cannot open an additional connection to {address}, so calls will wait for a free one: {error}");
+            log::warn!(
+                "cannot open an additional connection to {address}, so calls will wait for a free one: {error}"
+            );
             return Ok(None);
         }
         state.end();

@@ -118,7 +118,8 @@ impl HealthMonitor {
             Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
             Endpoint::Host(host, address) => is_worth_waiting_for(host, *address, timeout),
         };
-        let hangs = "the service is hung: no response arrived, and it failed a health check on a separate connection";
+        let hangs =
+            "the service is hung: no response arrived, and it failed a health check on a separate connection";
         if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
     }
 }

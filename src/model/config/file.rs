@@ -259,7 +259,10 @@ impl FileSlot {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {
                 (None, None, None) => Ok(None),
-                _ => Err("service_slot, service_account and service_identity require the `service` option".into()),
+                _ => {
+                    Err("service_slot, service_account and service_identity require the `service` option"
+                        .into())
+                }
             };
         };
         let only = FileSlot {
@@ -276,7 +279,9 @@ impl FileSlot {
         let service = service.validate(directory)?;
         match (&service[..], &self.service_identity, &self.service_account) {
             ([Address::Unix(_)], None, _) | ([Address::Tls(_), ..], Some(_), None) => {}
-            ([Address::Unix(_)], ..) => return Err("service_identity applies only to TLS hosts, not to a Unix socket".into()),
+            ([Address::Unix(_)], ..) => {
+                return Err("service_identity applies only to TLS hosts, not to a Unix socket".into());
+            }
             (_, None, _) => {
                 return Err("a slot with TLS hosts requires service_identity, the file that `strongroom enroll` writes".into());
             }

@@ -32,8 +32,9 @@ fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> 
     let max_length = 1_u64.checked_shl(8 * (15 - nonce.len() as u32)).map_or(u64::MAX, |more| more - 1);
     if !wraps && data_length as u64 > max_length {
         let length = nonce.len();
-        return Err(Error::MechanismParamInvalid
-            .because(format_args!("AES-CCM with a nonce of {length} bytes is limited to {max_length} bytes of data")));
+        return Err(Error::MechanismParamInvalid.because(format_args!(
+            "AES-CCM with a nonce of {length} bytes is limited to {max_length} bytes of data"
+        )));
     }
     let is_declared_length = move |length: usize| wraps || length == data_length;
     Ok(match direction {

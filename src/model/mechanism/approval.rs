@@ -55,7 +55,8 @@ impl FipsService<'_> {
             _ => self.mechanism.id == CKM_DH_PKCS_DERIVE,
         };
         if raw && !matches!(self.derived_key_type, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
-            let reason = "the result of a key agreement without a KDF must be a generic secret or an HKDF key";
+            let reason =
+                "the result of a key agreement without a KDF must be a generic secret or an HKDF key";
             return Err(Unapproved(Error::TemplateInconsistent, reason));
         }
         Ok(())
@@ -156,7 +157,9 @@ fn check_params(params: &Params, usage: u64) -> Verdict {
         Params::Gcm { tag_bits, .. } => {
             (!new || *tag_bits >= 96, "an AES-GCM tag must have at least 96 bits")
         }
-        Params::EcdhAes { kdf: None, .. } => (false, "a shared secret must pass through a KDF before it is used as a key"),
+        Params::EcdhAes { kdf: None, .. } => {
+            (false, "a shared secret must pass through a KDF before it is used as a key")
+        }
         Params::Ecdh { kdf: Some(kdf), .. } | Params::EcdhAes { kdf: Some(kdf), .. } => {
             let (AgreementKdf::X963(hash) | AgreementKdf::OneStep(hash)) = kdf;
             (is_approved_kdf_hash(*hash), "this hash is not approved")

@@ -125,7 +125,8 @@ fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
     }
     let blocks = length.div_ceil(hash.length() as u64);
     if cancellation::is_serving_client() && u64::from(iterations) * blocks > MAX_CLIENT_PBKDF2_ITERATIONS {
-        let reason = "the service limits PBKDF2 to 16,777,216 iterations in total, summed over all output blocks";
+        let reason =
+            "the service limits PBKDF2 to 16,777,216 iterations in total, summed over all output blocks";
         return Err(Error::MechanismParamInvalid.because(reason));
     }
     let derived = derive::pbkdf2(hash, &password, &salt, iterations, length as usize)?;

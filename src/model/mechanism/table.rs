@@ -19,8 +19,14 @@ const UNSUPPORTED_REASONS: [(&str, &str); 9] = [
     ("CKM_DES2_", "two-key triple DES has been disallowed since 2015 (SP 800-131A)"),
     ("CKM_DES3_", "triple DES is supported only for legacy data, not for key derivation"),
     ("CKM_DES_", "the key can be found by brute force in a day"),
-    ("CKM_DH_PKCS_PARAMETER_GEN", "only the groups of RFC 7919 and RFC 3526 are supported, because their primes are known to be safe"),
-    ("CKM_DSA", "withdrawn by FIPS 186-5, and no client requires it: ECDSA, EdDSA and ML-DSA have replaced it"),
+    (
+        "CKM_DH_PKCS_PARAMETER_GEN",
+        "only the groups of RFC 7919 and RFC 3526 are supported, because their primes are known to be safe",
+    ),
+    (
+        "CKM_DSA",
+        "withdrawn by FIPS 186-5, and no client requires it: ECDSA, EdDSA and ML-DSA have replaced it",
+    ),
     (
         "CKM_HOTP",
         "its signature counter must never repeat, which the hosts of a cluster cannot guarantee without \

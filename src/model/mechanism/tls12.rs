@@ -63,8 +63,9 @@ fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
         return Err(Error::MechanismParamInvalid);
     };
     if FINISHED_LABELS.iter().any(|label| seed.starts_with(label)) {
-        return Err(Error::MechanismParamInvalid
-            .because("a key cannot be derived with the label of a TLS Finished message, because that output is public"));
+        return Err(Error::MechanismParamInvalid.because(
+            "a key cannot be derived with the label of a TLS Finished message, because that output is public",
+        ));
     }
     Ok(tls12::prf(&key.hmac(*hash), seed, length.ok_or(Error::TemplateIncomplete)?))
 }

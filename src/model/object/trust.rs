@@ -44,9 +44,8 @@ pub fn check(object: &Object, caller: CallerRole) -> Result<()> {
         return Err(Error::TemplateIncomplete);
     }
     if object.is_token() && !object.is_private() && caller != CallerRole::Officer {
-        return Err(
-            Error::AttributeReadOnly.because("only an officer can create or change a trust object that is visible to all users")
-        );
+        return Err(Error::AttributeReadOnly
+            .because("only an officer can create or change a trust object that is visible to all users"));
     }
     Ok(())
 }

@@ -163,7 +163,10 @@ impl ChainVerifier {
         let before = from_hex(&entry.previous).and_then(|hash| hash.try_into().ok());
         let key = self.key.and_then(|key| PublicKey::new(&key).ok());
         let (Some(hash), Some(key), Some(signature)) = (before, key, from_hex(detail("signature"))) else {
-            return self.report_fault(format!("checkpoint {} cannot be checked: the public key, hash or signature is missing or malformed", entry.sequence));
+            return self.report_fault(format!(
+                "checkpoint {} cannot be checked: the public key, hash or signature is missing or malformed",
+                entry.sequence
+            ));
         };
         let sequence = entry.sequence.saturating_sub(1);
         let signed_text = checkpoint_statement(&token, &AuditTip { sequence, hash });

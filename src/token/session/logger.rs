@@ -31,7 +31,9 @@ impl Logger {
 fn open_sink(config: &Config) -> Option<LogSink> {
     let path = config.log.as_deref()?;
     Some(LogSink::open(Path::new(path), 0o666).unwrap_or_else(|error| {
-        print_warning(format_args!("cannot open log file {path}: {error}; logging to standard error instead"));
+        print_warning(format_args!(
+            "cannot open log file {path}: {error}; logging to standard error instead"
+        ));
         LogSink::StandardError
     }))
 }

@@ -18,7 +18,10 @@ const INITIAL_CELLS: u64 = 8;
 /// Further cells are allocated one row at a time, to bound the allocation in any one call.
 const CELLS_PER_ROW: u64 = 512;
 const MAX_ROWS: usize = 2048;
-const _: () = assert!(CELLS_PER_ROW * (MAX_ROWS as u64) < 1 << INDEX_BITS, "every session index must fit into a handle");
+const _: () = assert!(
+    CELLS_PER_ROW * (MAX_ROWS as u64) < 1 << INDEX_BITS,
+    "every session index must fit into a handle"
+);
 /// Rows are never freed, so a new one is allocated only if this much memory remains available.
 const MIN_FREE_MEMORY: usize = 32 << 20;
 

@@ -38,7 +38,11 @@ pub fn install(config: &Config) {
 fn start(path: &Path) {
     let sink = SINK.get_or_init(|| {
         let opened = LogSink::open(path, 0o600);
-        opened.inspect_err(|error| print_warning(format_args!("cannot open trace file {}: {error}", path.display()))).ok()
+        opened
+            .inspect_err(|error| {
+                print_warning(format_args!("cannot open trace file {}: {error}", path.display()))
+            })
+            .ok()
     });
     if sink.is_some() {
         TRACE_ENABLED.store(true, Ordering::Relaxed);

@@ -51,11 +51,14 @@ pub fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error
     }
     let seconds = BUSY_TIMEOUT.get().as_secs();
     let lock_holder = match connection.path().and_then(write_lock_holder) {
-        Some(process) => format!("pid {process}; stop it, or resume it (kill -CONT {process}) if it is suspended"),
+        Some(process) => {
+            format!("pid {process}; stop it, or resume it (kill -CONT {process}) if it is suspended")
+        }
         None => "its pid is unknown; it may be running in another container".to_owned(),
     };
-    Error::FunctionFailed
-        .because(format_args!("another process has held the write lock on the token file for {seconds} s: {lock_holder}"))
+    Error::FunctionFailed.because(format_args!(
+        "another process has held the write lock on the token file for {seconds} s: {lock_holder}"
+    ))
 }
 
 /// Returns the PID of the process that holds the write lock of a database in WAL mode.

@@ -188,7 +188,9 @@ pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
         elements.push(element);
     }
     if stored_sum(connection, bucket)? != sum {
-        return Err(Error::DeviceError.because(format_args!("integrity check failed: the records in digest bucket {bucket} of the token file were altered")));
+        return Err(Error::DeviceError.because(format_args!(
+            "integrity check failed: the records in digest bucket {bucket} of the token file were altered"
+        )));
     }
     Ok(VerifiedBucket(elements))
 }
@@ -212,7 +214,9 @@ pub fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     if statement.exists(params![bucket(id), kind as u8, id.0]).map_err(sql_error)? {
-        return Err(Error::DeviceError.because(format_args!("record {id} exists, but its index entry is damaged")));
+        return Err(
+            Error::DeviceError.because(format_args!("record {id} exists, but its index entry is damaged"))
+        );
     }
     Ok(())
 }

@@ -200,7 +200,10 @@ pub fn seal_for(
     associated: &[u8],
     plain: &[u8],
 ) -> Result<Vec<u8>> {
-    let unknown = || Error::DeviceError.because("cannot encrypt: this token file does not have the key of the requested epoch");
+    let unknown = || {
+        Error::DeviceError
+            .because("cannot encrypt: this token file does not have the key of the requested epoch")
+    };
     let key = keys.purpose(purpose, epoch).ok_or_else(unknown)?;
     encrypt_bytes(&key, &[&keys.token.0[..], associated].concat(), plain)
 }

@@ -62,8 +62,9 @@ impl ExportVerifier {
     pub fn new(identity: &TokenIdentity) -> Result<ExportVerifier> {
         // No exported row is encrypted under the file key, so the root secret is passed as a placeholder for that key.
         let keys = StoreKeys::new(identity.token, identity.ring.root.clone(), identity.ring.clone());
-        let state = StateRow::parse(&identity.state, &keys)?
-            .ok_or_else(|| Error::DeviceError.because("the exported token state fails authentication: it was altered"))?;
+        let state = StateRow::parse(&identity.state, &keys)?.ok_or_else(|| {
+            Error::DeviceError.because("the exported token state fails authentication: it was altered")
+        })?;
         Ok(ExportVerifier { keys, state, sums: BTreeMap::new(), records: 0, log: AuditTip::default() })
     }
 

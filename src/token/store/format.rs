@@ -112,7 +112,9 @@ pub fn check(connection: &Connection, path: &Path) -> Result<()> {
     }
     match pragma("user_version").map_err(sql_error)? {
         FIRST_FORMAT_VERSION..=CURRENT_FORMAT_VERSION => Ok(()),
-        newer if newer > CURRENT_FORMAT_VERSION => Err(unrecognized("the file was created by a newer Strongroom version")),
+        newer if newer > CURRENT_FORMAT_VERSION => {
+            Err(unrecognized("the file was created by a newer Strongroom version"))
+        }
         old @ 1..FIRST_FORMAT_VERSION => {
             Err(unrecognized(&format!("the file has format {old}, which only pre-release builds created")))
         }

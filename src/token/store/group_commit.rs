@@ -129,9 +129,8 @@ impl WriterGuard<'_> {
     fn writer(&mut self) -> Result<&mut Writer> {
         let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
         if let Some(group) = revoked.and_then(|writer| writer.open_group) {
-            group.signal.complete(Err(
-                Error::DeviceError.because("the application closed the token file's descriptor during a write")
-            ));
+            group.signal.complete(Err(Error::DeviceError
+                .because("the application closed the token file's descriptor during a write")));
         }
         if self.slot.is_none() {
             if self.store.connector.is_wal_empty() {

@@ -318,7 +318,9 @@ fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
     }
     let damaged = match damaged[..] {
         [] => String::new(),
-        _ => format!("; seal {} in the file is damaged or was written by a newer version", damaged.join(", ")),
+        _ => {
+            format!("; seal {} in the file is damaged or was written by a newer version", damaged.join(", "))
+        }
     };
     let kind = |provider| if provider == SealProvider::Key { "key file" } else { "passphrase" };
     let described = provider::describe_source(&config.seal);

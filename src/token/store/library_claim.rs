@@ -112,7 +112,10 @@ impl LibraryClaim {
                 }
                 Ok(None) => return Err(already_claimed_error(path)),
                 Err(error) => {
-                    log::warn!("{}: cannot check whether another copy of the library has this file open: {error}", path.display());
+                    log::warn!(
+                        "{}: cannot check whether another copy of the library has this file open: {error}",
+                        path.display()
+                    );
                     return Ok(());
                 }
             },

@@ -78,7 +78,9 @@ fn location_problem(path: &Path, one_host_only: bool) -> Option<String> {
 fn describe_inaccessible_directory(path: &Path) -> String {
     let inaccessible =
         path.ancestors().skip(1).find_map(|directory| Some((directory, fs::metadata(directory).ok()?)));
-    let Some((directory, found)) = inaccessible else { return "the token file's directory is not accessible".into() };
+    let Some((directory, found)) = inaccessible else {
+        return "the token file's directory is not accessible".into();
+    };
     let owner = if found.uid() == 0 { "root".into() } else { format!("user {}", found.uid()) };
     format!(
         "cannot access the directory {} (mode {:o}, owned by {owner}) as user {}: run the program as its owner, \

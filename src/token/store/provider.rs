@@ -160,7 +160,8 @@ fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Sec
     let line =
         text.split(|b| *b == b'\n').find(|line| !line.is_empty() && line[0] != b'#').unwrap_or_default();
     decode_hex(line).ok_or_else(|| {
-        Error::TokenNotRecognized.because(format_args!("seal key {}: the key in this file is not 64 hex digits", path.display()))
+        Error::TokenNotRecognized
+            .because(format_args!("seal key {}: the key in this file is not 64 hex digits", path.display()))
     })
 }
 

@@ -77,7 +77,10 @@ pub(super) fn inner(keys: &StoreKeys, record: &Record) -> Result<Option<Record>>
     };
     match inner.filter(|(header, _)| same(header)) {
         Some((header, body)) => Ok(Some(Record { header, body: body.to_vec() })),
-        None => Err(Error::DeviceError.because(format_args!("restored record {} is corrupt: the record nested in it does not match its header", outer.id))),
+        None => Err(Error::DeviceError.because(format_args!(
+            "restored record {} is corrupt: the record nested in it does not match its header",
+            outer.id
+        ))),
     }
 }
 

@@ -124,8 +124,9 @@ impl WriteTransaction<'_> {
             )));
         }
         let greatest = rows.last().map_or(0, |row| row.number);
-        let none_left =
-            || Error::DeviceError.because("cannot add a seal: an existing seal has the highest possible number, so the token file was altered");
+        let none_left = || {
+            Error::DeviceError.because("cannot add a seal: an existing seal has the highest possible number, so the token file was altered")
+        };
         let number = greatest.checked_add(1).ok_or_else(none_left)?;
         wrapping.save(self.connection, self.keys, number, replaces)
     }

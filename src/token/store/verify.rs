@@ -19,7 +19,9 @@ pub fn verify(
     let pages: String =
         connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0)).map_err(sql_error)?;
     if pages != "ok" {
-        report.faults.push(format!("SQLite's integrity check found damaged pages in the token file: {pages}"));
+        report
+            .faults
+            .push(format!("SQLite's integrity check found damaged pages in the token file: {pages}"));
     }
     let mut sums: BTreeMap<u16, DigestSum> = BTreeMap::new();
     let lists = RecordKind::ALL.map(|kind| search::list(connection, kind).map(|headers| (kind, headers)));
@@ -56,7 +58,9 @@ pub fn verify(
         Err(_) => report.faults.push("the token file's state row was altered".into()),
         Ok(state) => {
             if digest::sum_of_buckets(connection, keys)? != state.root {
-                report.faults.push("the root of the state digest does not match the stored bucket digests".into());
+                report
+                    .faults
+                    .push("the root of the state digest does not match the stored bucket digests".into());
             }
             if state.records != report.records {
                 report.faults.push(format!("found {} records, expected {}", report.records, state.records));

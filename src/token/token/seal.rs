@@ -59,9 +59,8 @@ impl Token {
         let (officer, store) = self.authorize_seal_change(access)?;
         let wrapping = KeySlotKey::from_config(seal)?;
         if let Some(opened) = store.opened_by(seal)? {
-            return Err(
-                Error::ArgumentsBad.because(format_args!("this secret already opens seal {}", opened.number()))
-            );
+            return Err(Error::ArgumentsBad
+                .because(format_args!("this secret already opens seal {}", opened.number())));
         }
         self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;

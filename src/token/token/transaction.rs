@@ -79,7 +79,8 @@ impl Token {
                     return Err(Error::FunctionFailed.because("another host made a conflicting change first"));
                 }
                 ReplicationOutcome::Pending => {
-                    let reason = "the change is stored on this host, but the cluster's majority has not confirmed it";
+                    let reason =
+                        "the change is stored on this host, but the cluster's majority has not confirmed it";
                     return Err(Error::Pending.because(reason));
                 }
             }

@@ -64,12 +64,14 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
         (Some(token), true) => Ok(token),
         (Some(_), false) => Err(Failure::new(format!("There are several tokens: {labels}."))
             .next("select one with --from-token; if labels are identical, rename the source tokens first.")),
-        (None, _) if labels.is_empty() => Err(Failure::new("The source PKCS#11 library reports no initialised token.")
-            .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`).")),
-        (None, _) => {
-            Err(Failure::new(format!("The source PKCS#11 library has no token with that label; it has: {labels}."))
-                .next("select one of these tokens with --from-token."))
+        (None, _) if labels.is_empty() => {
+            Err(Failure::new("The source PKCS#11 library reports no initialised token.")
+                .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`)."))
         }
+        (None, _) => Err(Failure::new(format!(
+            "The source PKCS#11 library has no token with that label; it has: {labels}."
+        ))
+        .next("select one of these tokens with --from-token.")),
     }
 }
 
@@ -170,9 +172,10 @@ impl SourceObject {
     fn export_by_wrapping(&self, session: &Session<'_>) -> Result<Secret, ImportError> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
-            return Err(
-                self.not_extractable_error(session, "The key is not extractable, so it cannot be exported from the source token.")
-            );
+            return Err(self.not_extractable_error(
+                session,
+                "The key is not extractable, so it cannot be exported from the source token.",
+            ));
         }
         let wrapping_key = Secret::random(32)?;
         let wrapped = session.wrap(self.handle, &wrapping_key).map_err(|module_error| match module_error.code {

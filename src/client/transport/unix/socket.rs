@@ -38,7 +38,9 @@ pub(crate) fn check_peer_account(stream: &UnixStream, wanted: &str) -> Result<()
     if peer_uid == 0 || resolve_uid(wanted) == Some(peer_uid) {
         return Ok(());
     }
-    Err(Error::other(format!("the socket's listener runs as UID {peer_uid}, but service_account is {wanted:?}")))
+    Err(Error::other(format!(
+        "the socket's listener runs as UID {peer_uid}, but service_account is {wanted:?}"
+    )))
 }
 
 /// Resolves a local account's name or number to its UID.

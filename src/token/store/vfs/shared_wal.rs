@@ -174,7 +174,10 @@ pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict>
     let pair = entry.pair.or_else(|| pair_of(&entry.paths)).ok_or(WalConflict::WalUnlinked(0))?;
     let mark = marker_lock_for(pair, &entry.paths);
     if let Err(error) = marker_locks::acquire(file, mark) {
-        log::warn!("{}: cannot take the lock that tells other processes which WAL is in use: {error}", entry.paths[0].display());
+        log::warn!(
+            "{}: cannot take the lock that tells other processes which WAL is in use: {error}",
+            entry.paths[0].display()
+        );
     }
     match marker_locks::find_other(file, Some(mark)) {
         Some(other) => Err(WalConflict::of(mark, other)),

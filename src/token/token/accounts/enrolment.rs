@@ -62,9 +62,10 @@ impl Token {
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
         if !is_plain || !(1..=MAX_NAME_LENGTH).contains(&name.len()) {
-            return Err(Error::ArgumentsBad
-                .because("a client name must be 1 to 64 characters long, and contain only letters, digits and the \
-                 characters -._"));
+            return Err(Error::ArgumentsBad.because(
+                "a client name must be 1 to 64 characters long, and contain only letters, digits and the \
+                 characters -._",
+            ));
         }
         let store = self.store()?;
         let id_of = |name: &String| match store.user_named(name)? {

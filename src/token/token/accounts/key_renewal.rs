@@ -104,7 +104,10 @@ fn escrow_keys(
 ) -> Result<bool> {
     if user.role == Role::Officer {
         let Some(secret) = login.current_reset_key(user) else {
-            log::warn!("officer {} has no usable reset key, so their encryption keys were not renewed", user.name);
+            log::warn!(
+                "officer {} has no usable reset key, so their encryption keys were not renewed",
+                user.name
+            );
             return Ok(false);
         };
         ResetKey { secret, key_id: user.reset_key_id }.grant_to_officer(user, &keys.public)?;

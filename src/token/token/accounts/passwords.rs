@@ -426,7 +426,9 @@ impl Token {
                 log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
             }
             Err(Error::DeviceMemory) => {
-                log::error!("the disk is full, and nobody can log in, because failed logins cannot be counted");
+                log::error!(
+                    "the disk is full, and nobody can log in, because failed logins cannot be counted"
+                );
             }
             Err(_) => {}
         }

@@ -83,7 +83,8 @@ impl Token {
         self.write(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, access.login.ok_or(Error::UserNotLoggedIn)?)?;
             if !is_log_unchanged(change, first, exported)? {
-                let reason = "nothing was removed: the audit log was replaced during pruning; export it again";
+                let reason =
+                    "nothing was removed: the audit log was replaced during pruning; export it again";
                 return Err(Error::FunctionFailed.because(reason));
             }
             let removed = change.remove_audit_lines(upto)?;

@@ -143,7 +143,8 @@ pub(super) fn read(
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
-        Some(fault) => Err(Error::DeviceError.because(format_args!("the audit log in the backup failed verification: {fault}"))),
+        Some(fault) => Err(Error::DeviceError
+            .because(format_args!("the audit log in the backup failed verification: {fault}"))),
         None => Ok(BackupContents { header, identity, tip, counts, audit_key, accounts, logout_counters }),
     }
 }

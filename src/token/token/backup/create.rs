@@ -158,7 +158,9 @@ impl Token {
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<CreatedBackup> {
-        let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
+        let schedule = self
+            .schedule()?
+            .ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
         let keys: Vec<RecoveryKey> = schedule.recovery_keys()?;
         let recipients: Vec<_> = keys.into_iter().map(Recipient::Recovery).collect();
         self.authorize_backup(access, &recipients, Some(&schedule))?;

@@ -167,7 +167,9 @@ impl Token {
         let second_pass = read(path, secrets, progress, &mut |read_state, row| match row {
             ExportedRow::Record(row) if selected.contains_key(&row.record.header.id) => {
                 if selected[&row.record.header.id] != hash(&row.encode()) {
-                    return Err(Error::FunctionFailed.because("the backup file was replaced while it was being read"));
+                    return Err(
+                        Error::FunctionFailed.because("the backup file was replaced while it was being read")
+                    );
                 }
                 writer.add(store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record))?)
             }

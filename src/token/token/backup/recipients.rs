@@ -109,7 +109,9 @@ impl BackupSecret {
         let mut keys =
             lines.filter_map(|line| decode_key(PRIVATE_KEY_PREFIX, std::str::from_utf8(line).ok()?));
         keys.next().map(BackupSecret::Recovery).ok_or_else(|| {
-            Error::ArgumentsBad.because("no recovery key in that file: expected a line that starts with strongroom-recovery-secret-")
+            Error::ArgumentsBad.because(
+                "no recovery key in that file: expected a line that starts with strongroom-recovery-secret-",
+            )
         })
     }
 }

@@ -19,7 +19,9 @@ const AUDIT_ENTRY_TAG: u8 = 3;
 const IDENTITY_TAG: u8 = 4;
 
 fn encode_length(bytes: usize) -> Result<[u8; 4]> {
-    u32::try_from(bytes).map(u32::to_le_bytes).map_err(|_| Error::DeviceMemory.because("a backup row is larger than 4 GiB"))
+    u32::try_from(bytes)
+        .map(u32::to_le_bytes)
+        .map_err(|_| Error::DeviceMemory.because("a backup row is larger than 4 GiB"))
 }
 
 /// Encodes a row into the stream.

@@ -210,7 +210,9 @@ impl Token {
     /// Removes backups older than the schedule's retention period from its directory, provided that newer backups cover
     /// that period. Requires no login.
     pub fn prune_as_scheduled(&self, access: Access<'_>, now: SystemTime) -> Result<Vec<PathBuf>> {
-        let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
+        let schedule = self
+            .schedule()?
+            .ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
         let host = Login::for_appliance_user(&*self.store()?)?;
         let access = Access { login: Some(&host), ..access };
         self.remove_expired_backups(

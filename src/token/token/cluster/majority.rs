@@ -60,7 +60,8 @@ pub fn quorum_reachability(path: &std::path::Path) -> QuorumReachability {
 
 /// Returns the error for a change that was rejected because this host cannot reach a majority.
 pub fn no_quorum_error(reason: &str) -> Error {
-    Error::TokenWriteProtected.because(format_args!("durability is quorum, but {reason}; nothing was changed"))
+    Error::TokenWriteProtected
+        .because(format_args!("durability is quorum, but {reason}; nothing was changed"))
 }
 
 /// Returns how long to sleep before polling a change's outcome again. The interval starts at 1 ms, which is short

@@ -90,8 +90,7 @@ impl Token {
     ) -> Result<Vec<ImportOutcome>> {
         let id = |handle: &Handle| {
             let (found, _) = self.resolve_for(access, Operation::Replicate, *handle)?;
-            let found =
-                found.ok_or_else(|| prohibited_error("a session object cannot be replicated"))?;
+            let found = found.ok_or_else(|| prohibited_error("a session object cannot be replicated"))?;
             Ok(found.header.id)
         };
         let ids = handles.iter().map(id).collect::<Result<Vec<_>>>()?;

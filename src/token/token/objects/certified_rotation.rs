@@ -230,7 +230,10 @@ impl Token {
     pub(in crate::token) fn activate_certified_keys(&self, access: Access<'_>, certificates: &[Object]) {
         for certificate in certificates {
             if let Err(error) = self.activate_key_for_certificate(access, certificate) {
-                log::warn!("the certificate was imported, but its pending key version could not be activated: {}", error.name());
+                log::warn!(
+                    "the certificate was imported, but its pending key version could not be activated: {}",
+                    error.name()
+                );
             }
         }
     }

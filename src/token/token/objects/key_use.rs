@@ -127,9 +127,10 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
     let (attribute, object) = match validity.allows(usage, today()) {
         Ok(()) => return Ok(()),
         Err(ValidityError::NotYetValid) => ("is not valid before CKA_START_DATE", key.id()),
-        Err(ValidityError::Expired) => {
-            ("is past its CKA_END_DATE, and can only be used on existing data, for example to decrypt or verify", key.id())
-        }
+        Err(ValidityError::Expired) => (
+            "is past its CKA_END_DATE, and can only be used on existing data, for example to decrypt or verify",
+            key.id(),
+        ),
     };
     Err(Error::KeyFunctionNotPermitted.because(format_args!("key {object} {attribute}")))
 }

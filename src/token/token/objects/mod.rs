@@ -88,7 +88,9 @@ impl Token {
                 if is_already_applied {
                     return match records == new_objects.len() {
                         true => Ok(()),
-                        false => Err(Error::DeviceError.because("the retried request's token objects exist, but its session objects were lost")),
+                        false => Err(Error::DeviceError.because(
+                            "the retried request's token objects exist, but its session objects were lost",
+                        )),
                     };
                 }
                 new_objects.iter().filter(|(_, object, _)| object.is_token()).try_for_each(

@@ -103,8 +103,9 @@ impl RestrictionsRecord {
         let read = split.and_then(|(series, rest)| Some((Id(*series), Restrictions::decode(rest)?)));
         let read = read.filter(|(series, _)| record_id(*series) == id);
         let (series, restrictions) = read.ok_or_else(|| {
-            Error::DeviceError
-                .because(format_args!("restrictions record {id} was written by a newer Strongroom version, or is damaged"))
+            Error::DeviceError.because(format_args!(
+                "restrictions record {id} was written by a newer Strongroom version, or is damaged"
+            ))
         })?;
         Ok(RestrictionsRecord { series, restrictions })
     }

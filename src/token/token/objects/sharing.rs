@@ -107,8 +107,9 @@ impl Token {
 
     fn person(&self, store: &Store, name: &str) -> Result<Id> {
         let user = store.user_named(name)?.filter(|user| user.role == Role::User);
-        let unknown_user_error =
-            || Error::AttributeValueInvalid.because(format_args!("there is no crypto user (CU) named {name}"));
+        let unknown_user_error = || {
+            Error::AttributeValueInvalid.because(format_args!("there is no crypto user (CU) named {name}"))
+        };
         user.map(|user| user.header.id).ok_or_else(unknown_user_error)
     }
 

@@ -79,7 +79,10 @@ impl Token {
     /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
     pub fn trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let not_found = || Error::ArgumentsBad.because(format_args!("there is no secret key with CKA_PRIVATE set and id {id}"));
+        let not_found = || {
+            Error::ArgumentsBad
+                .because(format_args!("there is no secret key with CKA_PRIVATE set and id {id}"))
+        };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
             let owner = change.load(RecordKind::Object, id)?.ok_or_else(not_found)?.header.owner;

@@ -35,7 +35,8 @@ const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA
 
 /// Fails with an error whose message names the switch that would allow the call.
 fn reject_with_switch_hint(switch: AllowSwitch, error: Error, reason: impl std::fmt::Display) -> Result<()> {
-    Err(error.because(format_args!("{reason} (set `{} = true` in [slot.allow] to allow this)", switch.name())))
+    Err(error
+        .because(format_args!("{reason} (set `{} = true` in [slot.allow] to allow this)", switch.name())))
 }
 
 /// Reports a violation of `rule`: fails if this token enforces it, and succeeds otherwise.
@@ -160,16 +161,17 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
         _ => false,
     };
     if new {
-        let reason = "a usage that could reveal the key's earlier results can only be enabled when the key is created";
+        let reason =
+            "a usage that could reveal the key's earlier results can only be enabled when the key is created";
         reject_if_enforced(Rule::NoNewUse, reason)?;
     }
     if has_mixed_usages(before) && !has_mixed_usages(after) && has_any(after, &KEY_MANAGEMENT_USAGES) {
-        let reason = "a key that could be used on data cannot be changed into a key that only wraps or unwraps";
+        let reason =
+            "a key that could be used on data cannot be changed into a key that only wraps or unwraps";
         reject_if_enforced(Rule::StaysMixed, reason)?;
     }
     if after.flag(CKA_DERIVE) && before.is_hidden() && exposes_oracle(before) && !exposes_oracle(after) {
-        let reason =
-            "a derivation key cannot have all its other usages disabled: they may already have revealed the \
+        let reason = "a derivation key cannot have all its other usages disabled: they may already have revealed the \
              values that it derives";
         reject_if_enforced(Rule::RootStaysTold, reason)?;
     }

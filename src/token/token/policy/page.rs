@@ -27,5 +27,8 @@ pub fn check_file(name: &str, expected: impl FnOnce(&str) -> String) {
     if std::env::var("SNAPSHOTS").is_ok_and(|what| what == "overwrite") {
         return std::fs::write(&path, expected).expect(name);
     }
-    assert!(actual == expected, "{name} does not match the code: run with SNAPSHOTS=overwrite to regenerate it");
+    assert!(
+        actual == expected,
+        "{name} does not match the code: run with SNAPSHOTS=overwrite to regenerate it"
+    );
 }

@@ -80,7 +80,8 @@ pub(in crate::token) fn load_or_generate(change: &mut WriteTransaction<'_>) -> R
 fn seed(records: &impl ReadRecords) -> Result<Option<Secret>> {
     let Some(sealed) = records.local_value(IDENTITY_ROW)? else { return Ok(None) };
     let seed = user_keys::unwrap(&records.derived_secret(WRAPPING_KEY_LABEL), &records.token_id().0, &sealed);
-    seed.map(Some).map_err(|_| Error::DeviceError.because("this host's identity key (appliance user, AU) was altered"))
+    seed.map(Some)
+        .map_err(|_| Error::DeviceError.because("this host's identity key (appliance user, AU) was altered"))
 }
 
 /// Derives a host's X25519 key pair from its seed. Other hosts use it to encrypt secrets for this one.
@@ -100,7 +101,8 @@ pub(in crate::token) fn encryption_key(change: &WriteTransaction<'_>) -> Result<
 }
 
 fn require_seed(change: &WriteTransaction<'_>) -> Result<Secret> {
-    seed(change)?.ok_or_else(|| Error::DeviceError.because("this host has no identity key (appliance user, AU)"))
+    seed(change)?
+        .ok_or_else(|| Error::DeviceError.because("this host has no identity key (appliance user, AU)"))
 }
 
 /// Loads the host identity from the token file, and fails with `DeviceError` if it was altered. A file restored by

@@ -359,7 +359,9 @@ impl<T: ReadRecords> ReadUsers for T {}
 
 pub(in crate::token) fn no_such_user(name: &str) -> Error {
     if name == host::NAME {
-        return Error::ArgumentsBad.because("the name appliance is reserved for this host's own identity (AU), and is not a user account");
+        return Error::ArgumentsBad.because(
+            "the name appliance is reserved for this host's own identity (AU), and is not a user account",
+        );
     }
     Error::ArgumentsBad.because(format_args!("there is no user {name}"))
 }

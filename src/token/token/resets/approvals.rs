@@ -150,8 +150,8 @@ impl Token {
                 prohibited("this officer was added after the user's last password change, and holds no share")
             })?;
             let requester = change.user(request.officer)?.filter(|requester| requester.role == Role::Officer);
-            let requester =
-                requester.ok_or_else(|| prohibited("the user who requested the reset is no longer an officer"))?;
+            let requester = requester
+                .ok_or_else(|| prohibited("the user who requested the reset is no longer an officer"))?;
             let sealed = user_keys::encrypt_reset_share(
                 &requester.public,
                 &request.approval_aad(id, officer.user),

@@ -230,7 +230,10 @@ fn move_to_new_reset_key(
         match old.recover_keys(&user) {
             Ok(keys) => new.escrow(&mut user, &keys)?,
             Err(_) => {
-                log::warn!("{}'s escrowed keys cannot be decrypted, so they were not moved to the new reset key", user.name)
+                log::warn!(
+                    "{}'s escrowed keys cannot be decrypted, so they were not moved to the new reset key",
+                    user.name
+                )
             }
         }
     }

@@ -76,7 +76,9 @@ pub fn request_shareholder_status(
     request: ResetRequest,
 ) -> Result<ResetRequest> {
     match officer.shareholder_status {
-        ShareholderStatus::Shareholder => Err(prohibited(&officer.name, "already holds shares for password resets")),
+        ShareholderStatus::Shareholder => {
+            Err(prohibited(&officer.name, "already holds shares for password resets"))
+        }
         ShareholderStatus::TemporaryPassword => Err(prohibited(
             &officer.name,
             "another officer knows the password; the officer must change it first (`strongroom user \
@@ -103,7 +105,8 @@ pub fn approve(
     let name = officer.name.clone();
     let shareholders: Vec<Id> = change.shareholders()?.iter().map(|holder| holder.header.id).collect();
     let request = officer.request.as_mut().filter(|request| !request.is_expired());
-    let request = request.ok_or_else(|| prohibited(&name, "nobody has requested that this officer become a shareholder"))?;
+    let request = request
+        .ok_or_else(|| prohibited(&name, "nobody has requested that this officer become a shareholder"))?;
     if !shareholders.contains(&approving.user) {
         return Err(prohibited(&name, "this officer holds no shares"));
     }

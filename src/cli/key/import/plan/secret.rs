@@ -71,7 +71,11 @@ impl ImportPlanner<'_> {
             return Ok(Some(label.into()));
         }
         Err(Failure::new(format!("A different key already has the label {label}; nothing was imported."))
-            .because(format!("the existing key's check value is {}, but the new key's is {}", hex(&other), hex(check_value)))
+            .because(format!(
+                "the existing key's check value is {}, but the new key's is {}",
+                hex(&other),
+                hex(check_value)
+            ))
             .next("check the file, its encoding and its key type; or import it with another --label."))
     }
 }

@@ -114,7 +114,10 @@ pub fn check_key_truncation(allowed: AllowedSwitches, key: &Key, mechanism: &Mec
     if !key.object().is_hidden() {
         return Ok(());
     }
-    let reason =
-        format_args!("{} without a seed would copy the first bytes of a sensitive or non-extractable key", mechanism.name).to_string();
+    let reason = format_args!(
+        "{} without a seed would copy the first bytes of a sensitive or non-extractable key",
+        mechanism.name
+    )
+    .to_string();
     reject_if_enforced(allowed, Rule::NoCopyByCut, Error::KeyFunctionNotPermitted, reason)
 }

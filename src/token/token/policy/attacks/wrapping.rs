@@ -68,7 +68,9 @@ pub fn may_wrap(
     let (under, bits) =
         (strength::bits(wrapping).min(intermediate_bits.unwrap_or(u64::MAX)), max_strength_bits(key));
     if under < bits {
-        let reason = format!("a key with {bits} bits of security cannot be wrapped under a key with only {under} bits");
+        let reason = format!(
+            "a key with {bits} bits of security cannot be wrapped under a key with only {under} bits"
+        );
         reject_if_enforced(allowed, Rule::AsStrong, Error::WrappingKeySizeRange, reason)?;
     }
     if by.flag(CKA_TRUSTED) {
@@ -100,7 +102,9 @@ pub fn check_wrap_params(allowed: AllowedSwitches, params: &Params) -> Result<()
     if params.tag_bits().is_none_or(|bits| bits >= MIN_WRAP_TAG_BITS) {
         return Ok(());
     }
-    let reason = format_args!("key wrapping requires an authentication tag of at least {MIN_WRAP_TAG_BITS} bits").to_string();
+    let reason =
+        format_args!("key wrapping requires an authentication tag of at least {MIN_WRAP_TAG_BITS} bits")
+            .to_string();
     reject_if_enforced(allowed, Rule::LongTag, Error::MechanismParamInvalid, reason)
 }
 
